@@ -77,7 +77,7 @@ def _watch(thread_id: int, stop: threading.Event) -> None:
         point = None if progress is None else progress()
         count = count + 1 if point is not None and point == previous else 0
         previous = point
-        if count == BLOCKED_INTERVALS:
+        if count >= BLOCKED_INTERVALS and count.bit_count() == 1:  # a loop has many lines
             _warn_once(
                 _user_line(_workflow_stack(sys._current_frames().get(thread_id))),
                 "blocks the worker, which can't start other tasks or runs meanwhile. Use `await "
