@@ -47,7 +47,7 @@ def test_the_table_has_all_options_of_a_task_and_only_real_settings():
     ],
 )
 def test_a_mistaken_option_warns_and_is_still_set(app, caplog, option, value, advice):
-    task = app.task(feed, **{option: value})
+    task = app.task(**{option: value})(feed)
 
     [warning] = caplog.messages
     assert advice in warning
@@ -58,7 +58,7 @@ def test_custom_options_cause_no_warning(app, caplog):
     class Timed(Task):
         timeout = None
 
-    app.task(feed, base=Timed, timeout=3, team="hares", once={}, lazy=False, max_retries=None)
+    app.task(base=Timed, timeout=3, team="hares", once={}, lazy=False, max_retries=None)(feed)
 
     assert [] == caplog.messages
 
@@ -66,15 +66,21 @@ def test_custom_options_cause_no_warning(app, caplog):
 def test_a_misspelt_annotation_warns(app, caplog):
     app.conf.task_annotations = {"feed": {"ratelimit": "1/s"}}
 
-    app.task(feed, name="feed")
+    app.task(name="feed")(feed)
 
     assert "did you mean 'rate_limit'" in caplog.text
 
 
 def test_a_late_setting_applies_unless_the_task_has_a_value(app):
-    task = app.task(feed, ignore_result=False, time_limit=0)
+    task = app.task(ignore_result=False, time_limit=0)(feed)
 
     app.conf.update(task_ignore_result=True, task_track_started=True, task_time_limit=5)
 
     names = "ignore_result", "track_started", "time_limit"
     assert [False, True, 5] == [resolve_option(task, name, app.conf) for name in names]
+
+
+def test_options_next_to_the_function_warn(app, caplog):
+    app.task(feed, queue="slow")
+
+    assert "Write app.task(queue=...)(feed)" in caplog.text

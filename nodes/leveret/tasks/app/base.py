@@ -40,7 +40,7 @@ from leveret.tasks.calls.message_builder import prepare_message
 from leveret.tasks.config.annotations import find_annotations
 from leveret.tasks.config.configuration import Configuration, config_module_from_env, import_by_name
 from leveret.tasks.config.settings import runs_as_celery
-from leveret.tasks.config.task_options import warn_about_options
+from leveret.tasks.config.task_options import warn_about_dropped_options, warn_about_options
 from leveret.tasks.config.timezones import app_timezone
 from leveret.tasks.control import Control
 from leveret.tasks.endpoint.batch import OutgoingMessage
@@ -543,6 +543,7 @@ class App(Producer):
         """
         if function is None:
             return partial(self._add_task, options=options)
+        warn_about_dropped_options(function.__name__, options)
         return self._add_task(function, options={})
 
     if TYPE_CHECKING:

@@ -158,6 +158,16 @@ def warn_about_options(task_name: str, options: Mapping[str, object], base: type
             )
 
 
+def warn_about_dropped_options(task_name: str, options: Iterable[str]) -> None:
+    """Log the options of `app.task(function, ...)`.
+
+    They have never applied. Applying them could rename or reroute a task whose calls are waiting.
+    """
+    for name in options:
+        problem = f"has no effect next to the function. Write app.task({name}=...)({task_name})"
+        _warn_once(task_name, name, problem)
+
+
 def _is_custom(name: str, value: object, base: type) -> bool:
     if callable(getattr(base, name, None)):  # `retry=3` would hide the method
         return callable(value)

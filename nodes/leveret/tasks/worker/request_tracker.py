@@ -48,7 +48,8 @@ class RequestTracker:
     async def wait_for_any(self) -> None:
         """Wait for the next attempt, unless there are some."""
         if not self._attempts:
-            self._added = self._added or trio.Event()
+            if self._added is None:
+                self._added = trio.Event()
             await self._added.wait()
 
     def remove(self, attempt: Attempt) -> None:
