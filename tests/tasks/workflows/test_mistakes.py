@@ -80,6 +80,7 @@ async def test_a_replay_gets_the_same_ids_from_all_kinds_of_calls(app, leveret_w
         results = [
             mail.apply_async(countdown=3),
             app.send_task("mail"),
+            await mail.send(),
             (mail.s() | mail.s()).delay(),
             group(mail.s(), mail.s()).delay(),
             chord(mail.s() for _ in range(1))(mail.s()),
@@ -87,13 +88,14 @@ async def test_a_replay_gets_the_same_ids_from_all_kinds_of_calls(app, leveret_w
         run = other.delay()
         run.signal("go")
         run.cancel()
+        await (await other.send()).signal_async("go")
         seen.append([run.id, *(one.as_tuple() for one in results)])
         await flow.sleep(3)
 
     async with leveret_worker(app):
         await (await main.send())
 
-    assert 8 == len(sent)
+    assert 11 == len(sent)
     assert [seen[0]] * 2 == seen
 
 
@@ -188,6 +190,19 @@ async def test_the_log_names_a_line_that_awaits_an_event_loop(
             await (await main.send())
 
     assert ["await sleep(1)"] == warned_lines("uses asyncio .*flow.sleep")
+
+
+async def test_a_refused_wait_does_not_wake_the_worker_later(app, leveret_worker):
+    event = trio.Event()
+
+    @app.workflow
+    async def main(flow):
+        await event.wait()
+
+    async with leveret_worker(app):
+        with pytest.raises(RuntimeError, match="only methods of flow"):
+            await (await main.send())
+        assert 0 == event.statistics().tasks_waiting
 
 
 async def test_a_workflow_is_not_blamed_for_asyncio_in_its_step(app, leveret_worker, warned_lines):

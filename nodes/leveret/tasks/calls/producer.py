@@ -270,6 +270,8 @@ class Producer(SignatureApp):
         **options: Any,
     ) -> Any:
         """Send a signature from trio or asyncio code, and return its result once confirmed."""
+        if send_guard.get() is not None:  # a workflow's code can't await the broker
+            return self.call(task, args, kwargs, **options)
         await self._prepare_reply_to()
         if _is_plain_call(task) and not (options or args or kwargs):
             result, batch, key = self._build_simple_batch(task)

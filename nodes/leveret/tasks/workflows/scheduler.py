@@ -478,6 +478,9 @@ class BranchScheduler:
                 "a workflow can await only methods of flow: use flow.sleep instead of trio.sleep, "
                 "flow.open_nursery instead of trio.open_nursery, and flow.call for everything else"
             )
+            # Otherwise trio would later wake the worker's own task, which crashes the worker.
+            if (abort_wait := getattr(awaited, "abort_func", None)) is not None:
+                abort_wait(Error(refused).unwrap)
             self._ready_branches.appendleft((branch, Error(refused)))
             return
         if branch.is_cancel_pending:

@@ -139,6 +139,8 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     async def start_async(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
         """Start the run with this ID from trio or asyncio code, or return it if it exists."""
+        if send_guard.get() is not None:  # a workflow's code can't await the broker
+            return self.start(id, *args, **kwargs)
         await self.app._prepare_reply_to()
         run, batch = self._prepare_start(id, args, kwargs)
         await self.app._send_async(batch)
@@ -427,6 +429,9 @@ class Run(Generic[T]):
         self._app._send(self._batch_for_record(record))
 
     async def _send_async(self, record: Record) -> None:
+        if send_guard.get() is not None:  # a workflow's code can't await the broker
+            self._send(record)
+            return
         await self._app._run_operation_async(self._check_exists)
         await self._app._send_async(self._batch_for_record(record))
 
