@@ -128,7 +128,7 @@ _OTHER_NAMES: Final = {
     "soft_timeout": "soft_time_limit",
     "store_results": "ignore_result",
 }
-"""What the settings, and libraries such as Dramatiq, RQ and Huey, call our options."""
+"""The names of our options in the settings, and in libraries such as Dramatiq, RQ and Huey."""
 
 
 def resolve_option(task: object, name: str, conf: Configuration) -> Any:
