@@ -84,3 +84,17 @@ def test_options_next_to_the_function_warn(app, caplog):
     app.task(feed, queue="slow")
 
     assert "Write app.task(queue=...)(feed)" in caplog.text
+
+
+def test_options_next_to_the_function_apply_under_the_name_of_celery(app, monkeypatch):
+    monkeypatch.setattr("leveret.tasks.app.base.runs_as_celery", lambda: True)
+
+    def pour():
+        pass
+
+    task = app.task(pour, name="water", queue="slow", shared=False)
+
+    assert (task.name, task.queue) == ("water", "slow")
+    former_name = f"{__name__}.pour"
+    assert app.tasks[former_name] is app.tasks.find(former_name) is task
+    assert former_name not in app.tasks.names()

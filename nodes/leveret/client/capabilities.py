@@ -29,7 +29,7 @@ class Capabilities:
 
 
 def read_capabilities(server_properties: Mapping[str, object]) -> Capabilities:
-    """Read connection.start. What depends on the cluster's format is a property of its own."""
+    """Read connection.start. Capabilities that depend on the format are separate properties."""
     table = server_properties.get("capabilities")
     announced = {**server_properties, **(table if isinstance(table, dict) else {})}
     return Capabilities(*(announced.get(one.name) is True for one in fields(Capabilities)))

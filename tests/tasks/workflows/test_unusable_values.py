@@ -40,7 +40,7 @@ async def test_an_unusable_value_pauses_the_run(app, leveret_worker, caplog, kin
         done.append("shipped")
         return UNUSABLE[reason]
 
-    task = app.task(ship, autoretry_for=(Exception,), default_retry_delay=1)
+    task = app.task(autoretry_for=(Exception,), default_retry_delay=1)(ship)
 
     @app.workflow
     async def child(flow) -> Login:

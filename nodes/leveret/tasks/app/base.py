@@ -106,12 +106,17 @@ class TaskRegistry(dict[str, Task[..., Any, Any]]):
 
     NotRegistered = NotRegistered
 
+    former_names: Mapping[str, str] = {}
+    """Maps the names under which 1.1.0 sent calls to the names that their tasks have now."""
+
     def __missing__(self, name: str) -> Task[..., Any, Any]:
-        raise NotRegistered(name)
+        if (task := self.find(name)) is None:
+            raise NotRegistered(name)
+        return task
 
     def find(self, name: str) -> Task[..., Any, Any] | None:
         """Return the task of that name, or None."""
-        return self.get(name)
+        return self[name] if name in self else self.get(self.former_names.get(name, name))
 
     def names(self) -> list[str]:
         """Return the sorted task names."""
@@ -543,8 +548,13 @@ class App(Producer):
         """
         if function is None:
             return partial(self._add_task, options=options)
-        warn_about_dropped_options(function.__name__, options)
-        return self._add_task(function, options={})
+        if not runs_as_celery():
+            warn_about_dropped_options(function.__name__, options)
+            return self._add_task(function, options={})
+        if "name" in options:
+            former = self.gen_task_name(function.__name__, function.__module__)
+            self.tasks.former_names = {former: options["name"], **self.tasks.former_names}
+        return self._add_task(function, options=options)
 
     if TYPE_CHECKING:
 

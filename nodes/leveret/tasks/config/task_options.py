@@ -161,7 +161,7 @@ def warn_about_options(task_name: str, options: Mapping[str, object], base: type
 def warn_about_dropped_options(task_name: str, options: Iterable[str]) -> None:
     """Log the options of `app.task(function, ...)`.
 
-    They have never applied. Applying them could rename or reroute a task whose calls are waiting.
+    They apply only under Celery's name. Elsewhere, they could rename the steps of open runs.
     """
     for name in options:
         problem = f"has no effect next to the function. Write app.task({name}=...)({task_name})"
