@@ -25,6 +25,7 @@ from leveret.protocols.amqp091.connection import AMQP
 from leveret.protocols.amqp10.listener import PROTOCOL_PREFIXES, make_amqp10_handler
 from leveret.protocols.mqtt.listener import make_mqtt_handler
 from leveret.protocols.mqtt.retained import RetainedStore
+from leveret.protocols.mqtt.settings import MqttSettings
 from leveret.protocols.mqtt.will_publisher import WillPublisher
 from leveret.protocols.mqtt.wills import WillRegistry
 from leveret.protocols.stomp.connection import make_stomp_handler
@@ -112,7 +113,13 @@ class ClientListeners:
                 self._wills,
                 keeps_dots=config.mqtt.keeps_dots,
                 exchange=config.mqtt.exchange,
-                session_expiry_max_s=config.mqtt.session_expiry_max_s,
+                settings=MqttSettings(
+                    session_expiry_max_s=config.mqtt.session_expiry_max_s,
+                    keep_alive_max_s=config.mqtt.keep_alive_max_s,
+                    receive_max=config.mqtt.receive_max,
+                    sent_aliases_max=config.mqtt.sent_aliases_max,
+                    keeps_empty_sessions=config.mqtt.keeps_empty_sessions,
+                ),
             )
         self.listener = Listener(
             services,

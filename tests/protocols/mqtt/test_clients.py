@@ -190,20 +190,22 @@ def test_the_program_of_the_guide_prints_what_it_says(port: int, tmp_path: Path)
 
 
 def test_a_browser_speaks_by_websocket(tmp_path: Path, topic: str) -> None:
-    port = nodes.free_port()
+    port, own_port = nodes.free_port(), nodes.free_port()
     settings = [f"management.listen=127.0.0.1:{port}", "mqtt.websocket=true"]
+    settings.append(f"mqtt.websocket_listen=127.0.0.1:{own_port}")
     node = nodes.node(tmp_path, settings=settings)
     node.environment = dict(os.environ)
     node.start()
     try:
-        client = Paho(port, "browser", protocol=MQTTv5, clean=True, transport="websockets")
-        client.client.ws_set_options(path="/ws")
-        client.connect()
-        client.subscribe(topic, 1)
-        client.publish(topic, bytes(100_000), 1)
+        for at, path in (port, "/ws"), (own_port, "/ws"), (own_port, "/"):
+            client = Paho(at, "", protocol=MQTTv5, clean=True, transport="websockets")
+            client.client.ws_set_options(path=path)
+            client.connect()
+            client.subscribe(topic, 1)
+            client.publish(topic, bytes(100_000), 1)
 
-        assert (topic, bytes(100_000), 1, False) == client.hear()
-        client.leave()
+            assert (topic, bytes(100_000), 1, False) == client.hear()
+            client.leave()
     finally:
         assert 0 == node.stop()
 

@@ -137,7 +137,9 @@ def _websocket_routes(context: NodeContext, section: str) -> list[routing.BaseRo
     if not (protocols := context.config.websocket_protocols(section)):
         return []
     endpoint = websockets.websocket_endpoint(context, protocols)
-    return [routing.WebSocketRoute(websockets.WEBSOCKET_PATH, endpoint)]
+    # Client libraries differ in their default path, such as `/mqtt` or `/`.
+    path = websockets.WEBSOCKET_PATH if section == "management" else "/{path:path}"
+    return [routing.WebSocketRoute(path, endpoint)]
 
 
 def make_metrics_app(context: NodeContext, operations: OperationTable) -> ASGIApp:

@@ -394,7 +394,7 @@ class WebProtocolSection:
 
     websocket_listen: tuple[Address, ...] = ADDRESSES(
         (),
-        "Here, the node serves only this protocol, over WebSocket at `/ws`. RabbitMQ uses port"
+        "Here, the node serves only this protocol, over WebSocket at any path. RabbitMQ uses port"
         " 15675 for MQTT, and 15674 for STOMP.",
     )
     websocket_tls_listen: tuple[Address, ...] = ADDRESSES(
@@ -463,6 +463,31 @@ class MqttSection(WebProtocolSection):
         " nodes.",
         bounds=(1, 31_536_000),
         at_limit="When the time is up, the session is deleted with its messages and subscriptions.",
+    )
+    keeps_empty_sessions: bool = BOOLEAN(
+        False,
+        "If true, a persistent session without subscriptions is kept too, and CONNACK reports it as"
+        " present. Each such session needs a queue, and the permissions for it.",
+    )
+    keep_alive_max_s: int = WHOLE_SECONDS(
+        0,
+        "If this isn't 0, MQTT 5 clients that ask for a longer keep-alive interval, or for none,"
+        " must use this one.",
+        bounds=(0, 65_535),
+        at_limit="After 1.5 silent intervals, the node closes the connection and sends its will.",
+    )
+    receive_max: int = INTEGER(
+        65_535,
+        "The node tells MQTT 5 clients to publish at most this many unacknowledged messages.",
+        bounds=(1, 65_535),
+        at_limit="A client with more unfinished QoS 2 messages is disconnected with code 0x93.",
+    )
+    sent_aliases_max: int = INTEGER(
+        0,
+        "The node replaces this many topics with aliases when it sends to an MQTT 5 client, as far"
+        " as the client allows.",
+        bounds=(0, 65_535),
+        at_limit="Further topics are sent in full.",
     )
 
 

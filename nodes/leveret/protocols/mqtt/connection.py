@@ -27,7 +27,7 @@ from leveret.catalog.model import RETAINED_STREAM
 from leveret.catalog.wills import ConnectionId
 
 from .codec import PINGRESP, DecodeFailed, Encoder
-from .deliveries import BACKLOG_END, DeliveryState
+from .deliveries import BACKLOG_END, PACKET_ID_MAX, DeliveryState
 from .fields import Property
 from .messages import encode_content_header, encode_retained_copy
 from .packets import (
@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from .fields import Properties
     from .login import MqttCodec
     from .retained import RetainedStore
+    from .settings import MqttSettings
     from .wills import WillRegistry
 
 
@@ -92,13 +93,12 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         wills: WillRegistry,
         retained: RetainedStore,
         exchange: str,
-        expiry_max_s: int,
+        settings: MqttSettings,
         keeps_dots: bool,
     ) -> None:
         """Create the actor.
 
         clients, wills, retained: this node's shared MQTT state.
-        expiry_max_s: the maximum time for which a session is kept after its connection closes.
         """
         super().__init__(context)
         self._mqtt_session = MqttSession(
@@ -118,7 +118,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         """The retained messages that wait for room, as (queue, record) pairs."""
         self._will_check_room = False
         self._exchange = exchange
-        self._expiry_max_s = expiry_max_s
+        self._settings = settings
         self._clients = clients
         self._wills = wills
         self._codec = context.protocol
@@ -134,6 +134,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
 
     def start(self) -> None:
         """Start watching for a client that is silent for 1.5 keep-alive intervals."""
+        if self._encoder.is_v5 and (longest_s := self._settings.keep_alive_max_s):
+            self.session.heartbeat_s = min(self.session.heartbeat_s or longest_s, longest_s)
         if self.session.heartbeat_s:
             self._monitor_heartbeats(self.session.heartbeat_s / CHECKS_PER_KEEP_ALIVE)
 
@@ -222,11 +224,13 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         if packet.level >= V5:
             expiry = props.get(Property.SESSION_EXPIRY, 0)
         else:
-            expiry = 0 if packet.clean else self._expiry_max_s
+            expiry = 0 if packet.clean else self._settings.session_expiry_max_s
         assert isinstance(expiry, int)
-        self._mqtt_session.expiry_s = min(expiry, self._expiry_max_s)
+        self._mqtt_session.expiry_s = min(expiry, self._settings.session_expiry_max_s)
         size_max = props.get(Property.MAXIMUM_PACKET_SIZE, 1 << 30)
         assert isinstance(size_max, int)
+        aliases_max = props.get(Property.TOPIC_ALIAS_MAXIMUM, 0)
+        assert isinstance(aliases_max, int)
         if not self._mqtt_session.client_id:
             self._mqtt_session.client_id = (
                 f"auto-{names.encode_name_suffix(self.services.random_bytes(12))}"
@@ -238,6 +242,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             size_max=size_max,
             now_ms=self.services.now_ms,
             publisher=self._mqtt_session.client_id,
+            aliases_max=min(aliases_max, self._settings.sent_aliases_max),
         )
         if self._open_only_channel():
             connection = ConnectionId(self.services.node, self.services.boot, self.session.number)
@@ -254,6 +259,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         is_session_present = await self._mqtt_session.open(
             packet, partial(self._register_client, is_clean=packet.clean)
         )
+        if self._settings.keeps_empty_sessions and self._mqtt_session.is_persistent:
+            await self._mqtt_session.store()
         will = packet.will
         if will is not None and not await self._mqtt_session.prepare_will(will):
             will = None
@@ -283,6 +290,10 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
                 props[Property.SESSION_EXPIRY] = self._mqtt_session.expiry_s
             if not packet.client_id:
                 props[Property.ASSIGNED_CLIENT_IDENTIFIER] = self._mqtt_session.client_id
+            if self.session.heartbeat_s != packet.keep_alive_s:
+                props[Property.SERVER_KEEP_ALIVE] = self.session.heartbeat_s
+            if self._settings.receive_max < PACKET_ID_MAX:
+                props[Property.RECEIVE_MAXIMUM] = self._settings.receive_max
             props[Property.TOPIC_ALIAS_MAXIMUM] = TOPIC_ALIASES_MAX
             props[Property.MAXIMUM_PACKET_SIZE] = self._codec.message_size_max
         self.out.append(
@@ -354,7 +365,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
                     "only if the client also set an interval above 0 in CONNECT",
                 )
             if expiry:
-                self._mqtt_session.set_expiry(min(expiry, self._expiry_max_s))
+                self._mqtt_session.set_expiry(min(expiry, self._settings.session_expiry_max_s))
             else:
                 self._mqtt_session.delete()
         if packet.reason != ReasonCode.DISCONNECT_WITH_WILL and self._will is not None:
@@ -380,6 +391,12 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
                 self._receipts.add(PubRec(packet_id), ())
                 self._write_receipts()
                 return
+            is_full = len(self._unreleased_packet_ids) >= self._settings.receive_max
+            if is_full and self._encoder.is_v5:
+                raise MqttError(
+                    ReasonCode.RECEIVE_MAXIMUM_EXCEEDED,
+                    "the client has more unfinished QoS 2 messages than mqtt.receive_max allows",
+                )
             self._unreleased_packet_ids.add(packet_id)
         try:
             retain_tags = self._retain(key, packet) if packet.retain else []

@@ -9,7 +9,7 @@ from leveret.amqp.delivery import Record, encode_route, record_offsets
 from leveret.amqp.events import split_route
 from leveret.amqp.properties import Properties
 
-from .fields import Property, encode_properties, encode_varint
+from .fields import FieldReader, Property, encode_binary, encode_properties, encode_varint
 from .messages import (
     EXPIRY_S_MAX,
     PUBLISHER_HEADER,
@@ -112,6 +112,7 @@ class DeliveryState:
         size_max: int,
         now_ms: Callable[[], int],
         publisher: str,
+        aliases_max: int = 0,
     ) -> None:
         """Track the messages that are delivered to one MQTT client.
 
@@ -119,6 +120,7 @@ class DeliveryState:
         size_max: the size of the largest packet that the client accepts, in bytes.
         publisher: the ID on messages that this client published. Subscriptions with MQTT's No Local
             option skip these messages.
+        aliases_max: the number of topics that may get an alias.
         """
         self.subscriptions = subscriptions
         self.is_v5 = level >= V5
@@ -132,6 +134,26 @@ class DeliveryState:
         self.to_settle: list[tuple[int, Literal["auto ack", "reject"]]] = []
         """The delivery tags that the broker must settle itself, because the client won't."""
         self._last_packet_id = 0
+        self.aliases_max = aliases_max
+        self._aliases: dict[bytes, int] = {}
+
+    def apply_alias(self, topic: bytes, props: bytes, size: int) -> tuple[bytes, bytes, bytes]:
+        """Return a packet's encoded topic, properties and size, with a topic alias if possible.
+
+        The packet must then be sent, because it may define the alias.
+        """
+        alias = self._aliases.get(topic, len(self._aliases) + 1)
+        if alias <= self.aliases_max:
+            reader = FieldReader(props, 0, len(props))
+            content = reader.read_bytes(reader.read_varint())
+            content += bytes((Property.TOPIC_ALIAS,)) + alias.to_bytes(2, "big")
+            new_props = encode_varint(len(content)) + content
+            new_topic = encode_binary(b"") if topic in self._aliases else topic
+            new_size = size + len(new_topic) - len(topic) + len(new_props) - len(props)
+            if 1 + len(encoded_size := encode_varint(new_size)) + new_size <= self.packet_size_max:
+                self._aliases[topic] = alias
+                return new_topic, new_props, encoded_size
+        return topic, props, encode_varint(size)
 
     def allocate_packet_id(self, tag: int, qos: int) -> int:
         """Return a free packet identifier for a delivery.
@@ -225,12 +247,17 @@ class PublishEncoder:
             if not self._auto_ack:
                 deliveries.to_settle.append((delivery_tag, "auto ack" if is_unwanted else "reject"))
             return
+        topic = options.topic
+        if deliveries.aliases_max:
+            topic, encoded_properties, encoded_size = deliveries.apply_alias(
+                topic, encoded_properties, size
+            )
         if not qos:
             if not self._auto_ack:
                 deliveries.to_settle.append((delivery_tag, "auto ack"))
             out += (
                 bytes((first_byte,)) + encoded_size,
-                options.topic,
+                topic,
                 encoded_properties,
                 record[body_at:],
             )
@@ -240,7 +267,7 @@ class PublishEncoder:
         packet_id = deliveries.allocate_packet_id(delivery_tag, qos)
         out += (
             bytes((first_byte,)) + encoded_size,
-            options.topic,
+            topic,
             packet_id.to_bytes(2, "big"),
             encoded_properties,
             record[body_at:],

@@ -13,6 +13,7 @@ from .codec import CONNECT_BYTES_MAX
 from .connection import MqttConnection
 from .login import MqttCodec, MqttLogin
 from .retained import RetainedStore
+from .settings import MqttSettings
 from .wills import WillRegistry
 
 if TYPE_CHECKING:
@@ -26,7 +27,7 @@ def make_mqtt_handler(
     *,
     keeps_dots: bool,
     exchange: str,
-    session_expiry_max_s: int,
+    settings: MqttSettings,
 ) -> ProtocolHandler:
     """Return the protocol handler for MQTT. Call this once per node.
 
@@ -43,7 +44,7 @@ def make_mqtt_handler(
             retained=retained,
             keeps_dots=keeps_dots,
             exchange=exchange,
-            expiry_max_s=session_expiry_max_s,
+            settings=settings,
         ),
         login_bytes_max=CONNECT_BYTES_MAX,
         lifecycle_pattern=re.compile(rb"[\x82\xa2\xe0]"),  # SUBSCRIBE, UNSUBSCRIBE, DISCONNECT

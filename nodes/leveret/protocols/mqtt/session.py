@@ -185,6 +185,10 @@ class MqttSession:
                         await self._set_up_subscription(topic_filter, subscription)
         return is_session_present
 
+    async def store(self) -> None:
+        """Create and consume the persistent session's queue, unless that is done."""
+        await self._ensure_consumer(session_queue_name(self.client_id), QOS1_TAG)
+
     async def prepare_will(self, will: Will) -> bool:
         """Return whether the client may publish its will, and prepare the retained stream.
 
@@ -486,8 +490,8 @@ class MqttSession:
 
     async def _record_group_membership(self, topic_filter: str, subscription: Subscription) -> None:
         """Record a shared subscription in the session, as a binding that routes nothing."""
-        channel, name = self._get_channel(), session_queue_name(self.client_id)
-        await self._ensure_consumer(name, QOS1_TAG)
+        channel = self._get_channel()
+        await self.store()
         await requests.change_catalog(
             channel, self._membership_command(Bind, topic_filter, subscription)
         )
