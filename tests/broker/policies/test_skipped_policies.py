@@ -49,10 +49,33 @@ async def test_a_system_queue_reports_only_a_skipped_bound():
     async with managed() as here:
         await put(here.api, "queues/%2F/q", arguments={"x-leveret-system": "lock"})
         for key in "trace", "system-max-length":
-            definition = {"delivery-limit": 3, key: 5}
+            definition = {"target-group-size": 3, key: 5}
             await put(here.api, f"policies/%2F/{key}", pattern="^q", definition=definition)
 
         assert ["system-max-length"] == list(await problems(here.api))
+
+
+async def test_a_bound_next_to_a_length_limit_applies_to_system_streams_once_saved(monkeypatch):
+    async def save():
+        definition = {"max-length": 3, "system-max-length": 5}
+        await put(here.api, "operator-policies/%2F/p", pattern=".*", definition=definition)
+
+    async def state():
+        listed = [one["kind"] for one in (await problems(here.api)).values()]
+        return listed, (await here.api.get("/api/queues/%2F/s"))["effective_policy_definition"]
+
+    monkeypatch.setattr(upgrades, "node_version_of", lambda one: NodeVersion(one.node, "old", 8))
+    async with managed() as here:
+        arguments = {"x-leveret-system": "results", "x-queue-type": "stream"}
+        await put(here.api, "queues/%2F/s", durable=True, arguments=arguments)
+        await save()
+        monkeypatch.undo()
+        await here.cluster.kill(1)
+        await here.cluster.restart(1)
+        assert (["policy_outdated"], {}) == await state()
+
+        await save()
+        assert ([], {"system-max-length": 5}) == await state()
 
 
 async def test_a_stored_policy_keeps_its_effect_until_it_is_saved_again(monkeypatch, tmp_path):

@@ -8,7 +8,7 @@ A system queue ignores the settings that could destroy its contents.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple
 
 import msgspec
@@ -87,23 +87,31 @@ class _CompiledPolicy:
         except ValueError:
             # A newer node wrote a pattern that this node can't compile, so it matches nothing here.
             self.pattern = None
-        kinds = _KINDS_BY_APPLY_TO[policy.apply_to]
-        types_by_key = _TYPES_BY_KEY if isinstance(policy, PolicyV2) else _V1_TYPES_BY_KEY
-        self.conflicts: dict[str, TypeConflict] = {}
-        for kind in kinds & QUEUE_TYPES:
-            keys = self._unsupported_keys(kind, types_by_key)
-            keys_once_saved = self._unsupported_keys(kind, _TYPES_BY_KEY)
-            if keys or keys_once_saved:
-                self.conflicts[kind] = TypeConflict(policy, kind, keys, keys_once_saved)
-        self.kinds = kinds - {kind for kind, one in self.conflicts.items() if one.keys}
+        self.kinds = _KINDS_BY_APPLY_TO[policy.apply_to]
+        self._has_bound = not self.definition.keys().isdisjoint(BOUND_SETTINGS)
+        self.conflicts = self._find_conflicts(self.definition)
+        self._bound_conflicts = self._find_conflicts(self._harmless_definition)
 
-    def _unsupported_keys(self, kind: str, types: Mapping[str, frozenset[str]]) -> tuple[str, ...]:
-        return tuple(key for key in self.definition if kind not in types.get(key, QUEUE_TYPES))
+    def _find_conflicts(self, checked: Iterable[str]) -> dict[str, TypeConflict]:
+        """Return the conflicts by queue type. Before format 9, all keys were checked."""
+        found = {}
+        for kind in self.kinds & QUEUE_TYPES:
+            keys = keys_once_saved = _unsupported_keys(checked, kind, _TYPES_BY_KEY)
+            if not isinstance(self.policy, PolicyV2):
+                keys = _unsupported_keys(self.definition, kind, _V1_TYPES_BY_KEY)
+            if keys or keys_once_saved:
+                found[kind] = TypeConflict(self.policy, kind, keys, keys_once_saved)
+        return found
+
+    def conflict(self, queue: Queue, kind: str, *, is_system: bool) -> TypeConflict | None:
+        """Return the conflict with a queue. A setting that it ignores can't cost it its bound."""
+        if is_system and self._has_bound and not is_retention_policy(self.policy.pattern, queue):
+            return self._bound_conflicts.get(kind)
+        return self.conflicts.get(kind)
 
     def limits_system_queue(self, queue: Queue) -> bool:
         """Return whether the policy is meant for a system queue that it matches."""
-        has_bound = not self.definition.keys().isdisjoint(BOUND_SETTINGS)
-        return has_bound or is_retention_policy(self.policy.pattern, queue)
+        return self._has_bound or is_retention_policy(self.policy.pattern, queue)
 
     def for_system_queue(self, queue: Queue) -> Mapping[str, object]:
         """Return the settings that apply to a system queue."""
@@ -178,11 +186,11 @@ class PolicyResolver:
             in_force = self._first_match_for_queue(rules, queue)
             for rule in rules:
                 if (
-                    kind in rule.conflicts
+                    (conflict := rule.conflict(queue, kind, is_system=is_system))
                     and (not is_system or rule.limits_system_queue(queue))
                     and rule.matches(queue.name)
                 ):
-                    yield rule.conflicts[kind]
+                    yield conflict
                 if rule.policy is in_force:
                     break
 
@@ -241,9 +249,10 @@ class PolicyResolver:
                 continue
             if rule.kinds.isdisjoint(QUEUE_TYPES) or not rule.matches(queue.name):
                 continue
-            if not rule.kinds >= QUEUE_TYPES:
+            if rule.conflicts or not rule.kinds >= QUEUE_TYPES:
                 kind = kind or _queue_type(queue)
-                if kind not in rule.kinds:
+                conflict = rule.conflict(queue, kind, is_system=is_system)
+                if kind not in rule.kinds or (conflict and conflict.keys):
                     continue
             return rule.policy
         return None
@@ -278,6 +287,12 @@ class PolicyResolver:
             }
             self._by_vhost.clear()
             self._merged_definitions.clear()
+
+
+def _unsupported_keys(
+    keys: Iterable[str], kind: str, types: Mapping[str, frozenset[str]]
+) -> tuple[str, ...]:
+    return tuple(key for key in keys if kind not in types.get(key, QUEUE_TYPES))
 
 
 def _queue_type(queue: Queue) -> str:
