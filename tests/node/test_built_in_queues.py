@@ -10,10 +10,12 @@ import trio
 from leveret.catalog.commands import Bind
 from leveret.catalog.model import EMPTY_TABLE, RETAINED_STREAM
 from leveret.client import AccessRefused, PreconditionFailed, Properties, connect
+from leveret.management.operations.table import OperationError
 from leveret.protocols.mqtt.packets import Publish, SubscriptionRequest
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE, Answer
 from tests.protocols.mqtt.talk import join
 from tests.support.http_api import managed
+from tests.support.management.requests import ctl
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 DELAYED, PLAN = "amq.delayed.later", "processor.join.plan"
@@ -139,6 +141,50 @@ async def test_a_built_in_queue_with_messages_is_neither_empty_nor_unused() -> N
                         await other.delete_queue(name, **{f"if_{condition}": True})
 
 
+@pytest.mark.parametrize("header", ["CC", "BCC"])
+async def test_a_copy_does_not_reach_the_retained_stream(header) -> None:
+    async with filled() as (here, _, channel):
+        copied = Properties(correlation_id="a", headers={header: [RETAINED_STREAM]})
+        await channel.publish(b"forged", "q", properties=copied)
+        assert (1, 1) == (await arrived(here, "q"), await arrived(here, RETAINED_STREAM))
+
+
+async def test_a_search_moves_nothing_into_or_out_of_a_built_in_queue() -> None:
+    async with filled() as (here, _, channel):
+        ada, statuses = await add_user(here), []
+        await channel.publish(b"", "q")
+        for source, target in (DELAYED, "parts"), ("q", DELAYED):
+            search = {"smaller_than": 9, "destination": target}
+            statuses.append((await ada.call("POST", f"{QUEUES}/{source}/search", search)).status)
+
+        assert [401, 400] == statuses
+        assert (1, 1) == (await count(here, DELAYED), await count(here, "q"))
+
+
+async def test_a_system_queue_with_only_delayed_messages_is_neither_empty_nor_unused() -> None:
+    async with filled() as (here, connection, channel):
+        for kind in "timers", "permits", "control":
+            await channel.declare_queue(kind, arguments={"x-leveret-system": kind})
+            await channel.publish(b"", kind, properties=Properties(headers={"x-delay": 60_000}))
+        await trio.sleep(15)
+
+        for name in "timers", "permits":
+            shown = await here.api.get(f"{QUEUES}/{name}")
+            assert (1, 0, False) == (
+                shown["messages"],
+                shown["messages_ready"],
+                "idle_since" in shown,
+            )
+            answer = await here.api.call("DELETE", f"{QUEUES}/{name}", **{"if-unused": "true"})
+            assert 400 == answer.status
+            with pytest.raises(OperationError, match="is in use"):
+                await ctl(here, "delete_queue", vhost="/", queue=name, if_unused=True)
+            with pytest.raises(PreconditionFailed, match="in use"):
+                async with connection.channel() as other:
+                    await other.delete_queue(name, if_unused=True)
+        await channel.delete_queue("control", if_unused=True)
+
+
 async def test_an_import_does_not_take_the_name_of_a_built_in_queue() -> None:
     async with managed(1) as here:
         queues = [{"vhost": "/", "name": one, "durable": True} for one in (RETAINED_STREAM, "q")]
@@ -183,6 +229,28 @@ async def test_failed_incomplete_and_parked_messages_do_not_expire() -> None:
 
         for name in "processor.p.failed", "incomplete", "$dead":
             assert 1 == await count(here, name)
+
+
+async def test_a_timeline_shows_only_permitted_topics_and_the_users_own() -> None:
+    async with filled() as (here, _, channel):
+        ada = await add_user(here)
+        await channel.bind_queue("q", "amq.topic", "secret.bound")
+        topics = {"exchange": "amq.topic", "read": "^own", "write": ".*"}
+        for user in "ada", "guest":
+            await here.api.call("PUT", f"/api/topic-permissions/%2F/{user}", topics)
+        traced = {"pattern": ".*", "definition": {"trace": 100}}
+        await here.api.call("PUT", "/api/policies/%2F/trace", traced)
+        keys = ["own", "secret", "secret.bound"]
+        for key in keys:
+            await channel.publish(
+                b"", key, exchange="amq.topic", properties=Properties(message_id="m")
+            )
+        await trio.sleep(1)
+
+        assert keys == [one["route"][1] for one in (await here.api.get("/api/trace/m"))["steps"]]
+        shown = await ada.get("/api/trace/m")
+        assert ["unroutable", "published"] == [one["kind"] for one in shown["steps"]]
+        assert "secret" not in str(shown)
 
 
 async def test_examples_of_drops_show_only_permitted_topics() -> None:

@@ -52,6 +52,8 @@ KINDS_WITHOUT_EXPIRY: Final = frozenset(
     {"history", "timers", "permits", "chord", "plan", "delayed"}
 )
 """The kinds of system queues whose messages never have a time to live of their own."""
+KINDS_WITH_STATE: Final = frozenset(LOSS_BY_KIND) - {"control", "probe"}
+"""The kinds of system queues that are in use while they hold a message, even without consumers."""
 
 BOUND_SETTINGS: Final = ("system-max-length", "system-max-length-bytes")
 """The policy settings at which a system queue refuses messages. Other queues ignore them."""

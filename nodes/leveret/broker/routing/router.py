@@ -328,10 +328,12 @@ class RouterRegistry:
                 # cached result.
                 dependence = "more"
                 named = (self._named_queue(vhost, key) for key in routing_keys)
+                # Permissions are checked for the publisher's own key, and not for CC or BCC.
+                checked = routing_keys[0] if router is start else None
                 queues_by_uid |= {
                     queue.uid: queue
                     for queue in named
-                    if queue is not None and (router is start or not is_built_in(queue))
+                    if queue is not None and (queue.name == checked or not is_built_in(queue))
                 }
                 continue
             if router.is_delaying:

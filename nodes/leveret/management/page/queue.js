@@ -69,7 +69,7 @@ function QueueActions({ queue, apiPath, bindingCount }) {
   };
   const unacked = queue.messages_unacknowledged;
   const purgeText = pluralize(queue.messages == null ? null : queue.messages - unacked, "message");
-  const messagesText = queue.messages == null ? "all its messages" : `${pluralize(queue.messages, "message")} (not counting delayed ones)`;
+  const messagesText = queue.messages == null ? "all its messages" : `${pluralize(queue.messages, "message")}${queue.system ? "" : " (not counting delayed ones)"}`;
   return html`<div class="bar">
     <button type="button" onClick=${togglePause}>${isPaused ? "Resume" : "Pause"}</button>
     ${queue.type !== "stream" && html`<${DialogButton} label="Move messages" title=${withNames`Move messages from ${name}`} submitLabel="Move"

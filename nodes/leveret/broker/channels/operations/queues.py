@@ -19,6 +19,7 @@ from leveret.broker.arguments import (
     decode_arguments,
     with_default_queue_type,
 )
+from leveret.broker.policies.system_queues import KINDS_WITH_STATE
 from leveret.broker.queues.messages import GetCounts, Purge, QueueFailed, QueueGone
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import DeclareQueue, DeclareQueueOnPreferredShards, DeleteQueue
@@ -205,13 +206,16 @@ async def handle_queue_delete(
     count = 0
     if queue is not None:
         check_queue_owner(channel, queue)
+        keeps_state = (
+            if_unused and channel.services.system_queues.get(queue.uid) in KINDS_WITH_STATE
+        )
         try:
-            request = GetCounts(includes_waiting=if_empty)
+            request = GetCounts(includes_waiting=if_empty or keeps_state)
             counts = await request_unless_deleted(channel, queue, request)
         except QueueFailed:  # a quarantined queue can still be deleted
             counts = None
         if counts is not None:
-            if if_unused and counts.consumers:
+            if (if_unused and counts.consumers) or (keeps_state and counts.ready + counts.unacked):
                 raise errors.precondition_failed(f"queue '{name}' in vhost '{vhost}' in use")
             if if_empty and counts.ready:
                 raise errors.precondition_failed(f"queue '{name}' in vhost '{vhost}' not empty")

@@ -26,6 +26,7 @@ from leveret.broker.queues.actions.operator_actions import (
     LeaderBusy,
     SetPaused,
 )
+from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import QueueAccess, check_tag
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import ApiCall, bad_request
@@ -232,6 +233,12 @@ async def discard_local_messages(
         raise queue_busy_error() from None
 
 
+def check_may_move(source: Queue, target: Queue) -> None:
+    """Let only an administrator, who may have to rescue them, take a built-in queue's messages."""
+    if source.uid != target.uid and is_built_in(source):
+        check_tag(current_principal.get(), "administrator")
+
+
 def _check_selection_size(sequences: Sequence[int]) -> None:
     if len(sequences) > MOVE_MESSAGES_MAX:
         raise OperationError(
@@ -297,11 +304,7 @@ async def move_messages(
                 f'queue "{queue.name}" is a stream. Messages cannot be moved from or to a stream',
                 remedy="read the messages with a consumer, and publish them again",
             )
-    if origin_queue.uid != target.uid:
-        if is_built_in(target):
-            raise OperationError("refused", traits_of(target).describe_refusal(target))
-        if is_built_in(origin_queue):  # An operator may have to rescue its messages.
-            check_tag(current_principal.get(), "administrator")
+    check_may_move(origin_queue, target)
     # Send these arguments only when needed, because earlier releases reject them.
     only: dict[str, object] = {}
     if sequences is not None:
@@ -418,6 +421,10 @@ async def move_local_messages(
     sequences: list[int] | None = None,
 ) -> MoveResult:
     """Move messages of a queue that this node leads."""
+    # A move within one log sends no batch that the target could refuse.
+    target = context.catalog.model.queue_by_uid(destination)
+    if target is not None and destination != uid and is_built_in(target):
+        raise OperationError("refused", traits_of(target).describe_refusal(target))
     try:
         choice = MoveSelection(sequences, origin, after)
         action = MoveMessages(destination, count, choice, random_bytes=context.random_bytes)

@@ -14,7 +14,7 @@ import click
 import msgspec
 
 from leveret.amqp.system_queues import SystemKind
-from leveret.broker.policies.system_queues import LOSS_BY_KIND
+from leveret.broker.policies.system_queues import KINDS_WITH_STATE, LOSS_BY_KIND
 from leveret.broker.queues.features import resolve_delivery_limit
 from leveret.broker.queues.messages import GetCounts, Purge
 from leveret.broker.queues.replicated.balance import Balance
@@ -365,12 +365,15 @@ def with_counts(info: QueueInfo, queue_counts: QueueCountsReport | None) -> Queu
     """Return a queue's info with its message counts added."""
     if queue_counts is None:
         return info
+    messages, balance = queue_counts.messages, queue_counts.balance
+    if info.system and balance and "delayed" in balance.present_by_state:
+        messages = balance.present  # Otherwise a clean-up would take the queue for empty.
     return msgspec.structs.replace(
         info,
-        balance=queue_counts.balance,
+        balance=balance,
         head_message_timestamp=queue_counts.head_timestamp,
         ready_since_ms=queue_counts.ready_since_ms,
-        messages=queue_counts.messages,
+        messages=messages,
         messages_ready=queue_counts.ready,
         messages_unacknowledged=queue_counts.unacknowledged,
         consumers=queue_counts.consumers,
@@ -571,6 +574,13 @@ async def delete_queue(
                 f'queue "{found.name}" has {Count(counts.consumers, "consumers")}',
                 remedy="see `leveret ctl list_consumers`, or leave out --if-unused",
             )
+        kind = context.services.system_queues.get(found.uid)
+        if if_unused and kind in KINDS_WITH_STATE and counts.ready + counts.unacked:
+            raise OperationError(
+                "refused",
+                f'system queue "{found.name}" is in use, because it holds messages',
+                remedy="to delete them too, leave out --if-unused",
+            )
     done = await change_catalog(context, DeleteQueue(found.vhost, found.name, found.uid))
     if done.outcome == "absent":
         raise queue_not_found(found.vhost, found.name)
@@ -594,7 +604,7 @@ async def remove_queue(call: ApiCall, vhost: str, queue: str) -> None:
     info = await get_queue_info(call, vhost, queue)
     is_empty, is_unused = (call.query.get(name) == "true" for name in ("if-empty", "if-unused"))
     # As in AMQP, unacknowledged messages don't count.
-    if is_unused and info.consumers:
+    if is_unused and (info.consumers or (info.system in KINDS_WITH_STATE and info.messages)):
         raise bad_request(f"queue '{queue}' in vhost '{vhost}' in use")
     if is_empty:
         found = await find_queue(call.context, vhost, queue)
@@ -745,7 +755,7 @@ def _counts_json(queue: QueueInfo, traffic: QueueTraffic | None) -> JsonObject:
     if traffic is not None:
         rates, idle_fraction = QueueSample._make(traffic.rates), traffic.idle_fraction
         deliveries = stats_json(DELIVERY_STATS, [(traffic.counts, rates)])
-        if traffic.last_changed_slot and not (queue.system and queue.messages and queue.consumers):
+        if traffic.last_changed_slot and not (queue.system in KINDS_WITH_STATE and queue.messages):
             since = datetime.fromtimestamp(
                 traffic.last_changed_slot * HISTORY_INTERVAL_MS // 1000, UTC
             )

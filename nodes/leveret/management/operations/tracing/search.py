@@ -16,7 +16,11 @@ from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.number_validation import parse_quantity
 from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
-from leveret.management.operations.queues.actions import discard_local_messages, move_local_messages
+from leveret.management.operations.queues.actions import (
+    check_may_move,
+    discard_local_messages,
+    move_local_messages,
+)
 from leveret.management.operations.queues.leaders import (
     call_queue_leader,
     find_queue,
@@ -127,6 +131,8 @@ async def search_messages(
         )
     source = await find_queue(context, vhost, queue)
     target = None if destination is None else await find_queue(context, vhost, destination)
+    if target is not None:
+        check_may_move(source, target)
     return await call_queue_leader(
         context,
         source,

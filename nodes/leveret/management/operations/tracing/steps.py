@@ -39,6 +39,7 @@ _STATE_TEXTS: Final = {
 }
 _FINAL_STATES: Final = frozenset({"SUCCESS", "FAILURE", "REVOKED", records.CANCELLED})
 STARTED_TEXT: Final = "was started"
+_ROUTE_PREFIX: Final = " with the key "
 _WORKFLOW_TEXTS: Final = {
     records.START: STARTED_TEXT,
     records.SIGNAL: "got a signal",
@@ -78,6 +79,8 @@ class TimelineStep(msgspec.Struct, frozen=True, kw_only=True):
     queue: str
     exchange: str = ""
     """The exchange; set only if the message reached no queue."""
+    route: tuple[str, str] | None = None
+    """The exchange and routing key, if the text names them."""
     node: str
     user: str
     client: str
@@ -164,13 +167,15 @@ def to_timeline_step(
         kind, text = "called", f"Called the task {task}"
     else:
         text = _event_text(group, fingerprint)
+    exchange, key = (*group.details, "", "")[:2]
     return TimelineStep(
         at_ms=group.at_ms,
         kind=kind,
         text=text,
         vhost=group.vhost,
         queue=group.queue,
-        exchange=group.details[0] if kind == "unroutable" else "",
+        exchange=exchange if kind == "unroutable" else "",
+        route=(exchange, key) if exchange and kind in {"published", "unroutable"} else None,
         node=node,
         user=group.user,
         client=group.client,
@@ -180,6 +185,11 @@ def to_timeline_step(
         parent_id=parent_id_of(fingerprint),
         is_child=is_child,
     )
+
+
+def without_route(step: TimelineStep) -> TimelineStep:
+    """Return the step of a publish without its routing key and the bindings that matched."""
+    return msgspec.structs.replace(step, route=None, text=step.text.partition(_ROUTE_PREFIX)[0])
 
 
 def stored_state_step(vhost: str, offset: int, record: Record) -> TimelineStep | None:
@@ -244,7 +254,7 @@ def _event_text(group: EventGroup, fingerprint: ParsedFingerprint) -> str:
             elif _retry_count(fingerprint):
                 text = f"Published to {queue} for retry {_retry_count(fingerprint)}"
             if first:
-                text += f' with the key "{second}", through {third or f"the exchange {first!r}"}'
+                text += f'{_ROUTE_PREFIX}"{second}", through {third or f"the exchange {first!r}"}'
             return text + _delay_text(fingerprint.headers.get("x-delay"))
         case "refused":
             return f"Refused by {queue}, because the queue was full or its node was down"

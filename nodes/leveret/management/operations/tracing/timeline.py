@@ -22,7 +22,12 @@ from leveret.broker.outside_users import Subject, settle
 from leveret.broker.stream_keys import KEY_ARGUMENT
 from leveret.broker.tracing.archive import TracePageKey, unpack_event_groups
 from leveret.broker.tracing.fingerprints import parse_fingerprint
-from leveret.management.operations.access_rules import VhostAccess, has_tag, is_own_name
+from leveret.management.operations.access_rules import (
+    VhostAccess,
+    has_tag,
+    is_own_name,
+    may_read_topic,
+)
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.direct_channel import direct_channel
@@ -51,6 +56,7 @@ from .steps import (
     stored_state_step,
     summarize_timeline,
     to_timeline_step,
+    without_route,
 )
 from .stored import Errors, find_runs, read_run, result_error, waiting_task_steps, with_errors
 
@@ -123,8 +129,18 @@ class _SearchScope(NamedTuple):
         return self.user if isinstance(self.user, str) else None
 
     async def readable(self, steps: Sequence[TimelineStep]) -> list[TimelineStep]:
-        """Like `filter_readable`, but waits for the answers of the user's back end."""
-        return await settle(self.user or "", lambda: self.filter_readable(steps))
+        """Like `filter_readable`, but waits for the user's back end, and checks topics too."""
+        visible = []
+        async for step in paced(await settle(self.user or "", lambda: self.filter_readable(steps))):
+            if (
+                step.route is None
+                or is_own_name(self.context, current_principal.get(), step.user)
+                or await may_read_topic(self.context, step.vhost, *step.route)
+            ):
+                visible.append(step)
+            elif step.queue:
+                visible.append(without_route(step))
+        return visible
 
     def can_see_vhost(self, vhost: str) -> bool:
         is_permitted = self.user is None or self.context.access.may_open(self.user, vhost)
