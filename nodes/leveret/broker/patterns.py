@@ -37,6 +37,8 @@ _ESCAPE: Final = re.compile(
     re.DOTALL,
 )
 _UNICODE_FLAG: Final = re.compile(r"\A\(\?([aimsx]*)u([aimsx]*)\)")
+_LITERAL_PREFIX: Final = re.compile(r"\^((?:[\w-]|\\\.)+)(?=[\w$.\[-]|\\\.|\Z)", re.ASCII)
+"""Plain characters after a `^`, as far as no quantifier can follow them."""
 _SURROGATE: Final = re.compile("[\ud800-\udfff]")
 
 
@@ -64,6 +66,8 @@ class Pattern:
         except pcre2.PatternError:
             raise ValueError(*_compile_error(text)) from None
         self._matches_all = text == ".*"  # the usual permission, and PCRE2 is slow to call
+        prefix = None if "|" in text else _LITERAL_PREFIX.match(text)
+        self._prefix = prefix[1].replace("\\", "") if prefix else ""
         self._over_limit_names: set[str] = set()
         self._over_limit_characters = 0
 
@@ -74,7 +78,7 @@ class Pattern:
         """
         if self._matches_all:
             return True
-        if name in self._over_limit_names:
+        if not name.startswith(self._prefix) or name in self._over_limit_names:
             return False
         subject = name if name.isascii() else _SURROGATE.sub("\ufffd", name)
         try:

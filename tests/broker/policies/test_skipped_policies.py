@@ -5,6 +5,7 @@ import json
 import pytest
 import trio
 
+from leveret.broker.patterns import Pattern
 from leveret.catalog.model import NodeVersion
 from leveret.node.members import upgrades
 from tests.support.http_api import managed
@@ -43,6 +44,23 @@ async def test_a_skipped_policy_is_a_problem_unless_a_higher_priority_wins(is_op
 
         await set_policy("higher", {"max-length": 3}, 2)
         assert {} == await problems(here.api)
+
+
+async def test_a_repeated_search_for_skipped_policies_matches_no_queue_name(monkeypatch):
+    async with managed() as here:
+        await put(here.api, "queues/%2F/q")
+        await put(here.api, "policies/%2F/p", pattern="q", definition={"delivery-limit": 3})
+        await problems(here.api)
+        resolver = here.parts[1].services.policies
+        queue = here.parts[1].services.catalog.model.queue("/", "q")
+        with monkeypatch.context() as patch:
+            patch.delattr(Pattern, "matches")
+            assert ["p"] == [one.policy.name for one in resolver.conflicts(queue)]
+
+
+@pytest.mark.parametrize("rest", ["b?", "b*", "b{0}", r"\.?", "b|a", "b(?#c)?", r"b\E?", "$", ""])
+def test_a_pattern_does_not_require_the_optional_end_of_its_prefix(rest):
+    assert Pattern(f"^a{rest}").matches("a")
 
 
 async def test_a_system_queue_reports_only_a_skipped_bound():

@@ -131,6 +131,8 @@ class _VhostPolicies:
         self.user_policies = [rule for rule in rules if not rule.policy.is_operator]
         self.operator_policies = [rule for rule in rules if rule.policy.is_operator]
         self.has_conflicts = any(rule.conflicts for rule in rules)
+        self.cached_conflicts: dict[tuple[int, bool], tuple[TypeConflict, ...]] = {}
+        """By a queue's uid, and whether it is a system queue."""
 
 
 class PolicyResolver:
@@ -176,23 +178,32 @@ class PolicyResolver:
         """Return whether `conflicts` can find anything in a virtual host."""
         return self._vhost_policies(vhost).has_conflicts
 
-    def conflicts(self, queue: Queue) -> Iterator[TypeConflict]:
-        """Yield the conflicts of the matching policies, unless a higher priority wins anyway."""
+    def conflicts(self, queue: Queue) -> tuple[TypeConflict, ...]:
+        """Return the conflicts of the matching policies, unless a higher priority wins anyway."""
+        cache = self._vhost_policies(queue.vhost).cached_conflicts
+        key = queue.uid, queue.uid in self.system_queues.kinds
+        if key not in cache:
+            if len(cache) > 2 * len(self._model.queues(queue.vhost)):  # Most are deleted queues.
+                cache.clear()
+            cache[key] = tuple(self._find_conflicts(queue))
+        return cache[key]
+
+    def _find_conflicts(self, queue: Queue) -> Iterator[TypeConflict]:
         known, kind = self._vhost_policies(queue.vhost), _queue_type(queue)
         is_system = queue.uid in self.system_queues.kinds
         for rules in (known.user_policies, known.operator_policies):
-            if not any(kind in rule.conflicts for rule in rules):
-                continue
-            in_force = self._first_match_for_queue(rules, queue)
-            for rule in rules:
+            checked = 0
+            for index, rule in enumerate(rules):
                 if (
-                    (conflict := rule.conflict(queue, kind, is_system=is_system))
+                    kind in rule.conflicts
                     and (not is_system or rule.limits_system_queue(queue))
                     and rule.matches(queue.name)
+                    and (conflict := rule.conflict(queue, kind, is_system=is_system))
                 ):
+                    if self._first_match_for_queue(rules[checked:index], queue):
+                        break
+                    checked = index
                     yield conflict
-                if rule.policy is in_force:
-                    break
 
     def for_exchange(self, exchange: Exchange) -> Policy | None:
         """Return the policy that is in force for `exchange`."""
