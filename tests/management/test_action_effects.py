@@ -130,6 +130,26 @@ async def test_deliver_now_keeps_a_consumers_retry_ahead_of_its_ordered_group(no
     assert [b"1", b"1", b"2"] == seen
 
 
+@pytest.mark.parametrize(
+    ("groups", "expected"), [({}, b"121"), ({"x-group-by": "key", "x-group-limit": 1}, b"112")]
+)
+async def test_a_message_that_waits_after_a_nack_is_delivered_as_a_retry(groups, expected) -> None:
+    retry = {"x-queue-type": "quorum", "x-delayed-retry-type": "all", "x-delayed-retry-min": 10**6}
+    seen = b""
+    async with managed() as here, connect(here.cluster.url) as c, c.channel() as channel:
+        await channel.declare_queue("q", arguments=retry | groups)
+        for body in b"1", b"2":
+            await channel.publish(body, "q", properties=Properties(headers={"key": "a"}))
+        for is_first in True, False, False:
+            message = await channel.get("q")
+            seen += bytes(message.body)
+            await (message.nack() if is_first else message.ack())
+            await trio.sleep(1)
+            await change_all(here.api, "/api/queues/%2F/q/retries/deliver")
+
+    assert expected == seen
+
+
 async def test_deliver_now_runs_a_task_that_waits_in_a_delayed_exchange() -> None:
     async with mailing() as (mailer, here), connect(here.cluster.url) as c, c.channel() as channel:
         kind = {"x-delayed-type": "fanout"}

@@ -36,7 +36,7 @@ function DeliverNow({ message }) {
 
 /** One button for each queue that has a retry among these messages. */
 function DeliverRetries({ messages }) {
-  const retries = messages.filter(({ headers }) => headers.retries > 0 || headers["x-leveret-attempts"] > 0);
+  const retries = messages.filter(({ headers, delivery_count }) => delivery_count > 0 || headers.retries > 0 || headers["x-leveret-attempts"] > 0);
   const queues = new Map(retries.map(({ vhost, queue }) => [`/queues${encodePath(vhost, queue)}/retries`, queue]));
   return queues.size > 0 && html`<div class="bar">${[...queues].map(([apiPath, queue]) => html`<${BulkButton} key=${apiPath} apiPaths=${[apiPath]} filters=${{}}
     label=${withNames`Deliver the retries of ${queue} now`} action="deliver" noun="message" verb="delivered"

@@ -185,7 +185,9 @@ class _MoveTask:
         leader, destination = self._leader, self._destination
         self._delayed = withdraw_messages(leader, self._sequences)
         changes_messages = _restores_routes(leader, destination) or any(
-            sequence in leader.state.retries or _cancels_eta(leader, destination, sequence)
+            sequence in leader.state.retries
+            or _keeps_turn(leader, destination, sequence)
+            or _cancels_eta(leader, destination, sequence)
             for sequence in self._sequences
         )
         if destination.is_in_same_log and not changes_messages:
@@ -327,6 +329,15 @@ def _restores_routes(leader: QueueLeader, destination: MoveDestination) -> bool:
     return leader.messages.features.traits.keeps_failures_of == destination.features.name
 
 
+def _keeps_turn(leader: QueueLeader, destination: MoveDestination, sequence: int) -> bool:
+    """Return whether a retry is delivered now, which the rest of its group must not overtake."""
+    state = leader.state
+    has_groups = state.paused_groups is not None or destination.features.groups
+    if destination.uid != leader.uid or not has_groups or sequence not in state.requeue_counts:
+        return False
+    return sequence in state.retries or bool(state.attribute("due", sequence))
+
+
 def _cancels_eta(leader: QueueLeader, destination: MoveDestination, sequence: int) -> bool:
     """Return whether a delayed task is delivered now. With its ETA, the worker would still wait."""
     if destination.uid != leader.uid or not leader.state.attribute("due", sequence):
@@ -443,18 +454,18 @@ def _read_for_move(
     stored: bytes | memoryview = leader.read_record(location)
     is_retry = sequence in leader.state.retries
     cancels_eta = _cancels_eta(leader, destination, sequence)
+    keeps_turn = _keeps_turn(leader, destination, sequence)
     if is_retry:
         stored = leader.settler.annotations.merge_into(leader.state, sequence, stored)
-    if is_retry or cancels_eta:
+    if is_retry or cancels_eta or keeps_turn:
         with suppress(AmqpError):
             editor = HeaderEditor((record := Record(stored)).header)
             if cancels_eta:
                 editor["eta"] = None
             if is_retry:
                 editor.discard_property("expiration")
-                has_groups = leader.state.paused_groups is not None or destination.features.groups
-                if has_groups and destination.uid == leader.uid:
-                    editor[FIRST_HEADER] = True  # the rest of its group must not overtake it
+            if keeps_turn:
+                editor[FIRST_HEADER] = True
             if len(header := editor.encode()) <= max(HEADER_BYTES_MAX, len(record.header)):
                 stored = record.with_other(header)
     return mark_delay_elapsed(stored)

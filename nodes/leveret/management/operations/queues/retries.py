@@ -64,7 +64,8 @@ class _FindRetries(LeaderAction[tuple[list[int], Cursor]]):
                 self.reply((found, Cursor(sequence - 1, until, 0)))
                 return
             if leader.messages.is_delayed(sequence) and (
-                sequence in state.retries or _has_attempts(Record(leader.read_record(location)))
+                sequence in state.requeue_counts
+                or _has_attempts(Record(leader.read_record(location)))
             ):
                 found.append(sequence)
         self.reply((found, Cursor(until, until, 0)))
