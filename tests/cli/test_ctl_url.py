@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import io
 import json
 import subprocess
 import sys
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -38,6 +40,7 @@ async def test_commands_run_as_the_user_over_verified_tls(tmp_path) -> None:
 
     def operate(url: str) -> None:
         assert "isn't trusted" in run(f"ping --url {url}").stderr
+        assert "isn't trusted" in run(f"await_startup -t 0 --url {url}").stderr
         for line in "add_user ada pw", "set_user_tags ada management", "set_permissions ada . . .":
             assert 0 == run(f"--url {url} {line} --ca-file {ca}").exit_code
         assert "node-1" in run("cluster status", url=url, ca_file=ca).stdout
@@ -60,9 +63,11 @@ async def test_commands_run_as_the_user_over_verified_tls(tmp_path) -> None:
             ]
         )
         assert 6 == run("await_startup", **ada | {"password": "wrong"}).exit_code
+        run("set_user_tags ada monitoring", url=url, ca_file=ca)
+        assert "Not administrator" in run("close_all_user_connections guest bye", **ada).stderr
 
-    async with broker(settings=settings) as here:
-        async with connect(here.url) as connection, connection.channel() as channel:
+    async with broker(settings=settings) as here, connect(here.url) as connection:
+        async with connection.channel() as channel:
             await channel.declare_queue("orders")
         await trio.to_thread.run_sync(operate, *here.management_urls)
 
@@ -79,6 +84,26 @@ def test_a_wrong_url_is_refused_without_showing_its_password(url) -> None:
     result = run(f"ping --url={url}")
 
     assert (2, False) == (result.exit_code, "s3cret" in result.output)
+
+
+def test_an_argument_that_is_not_utf_8_is_refused() -> None:
+    assert "isn't valid UTF-8" in run("purge_queue \udcff", url=UNUSED_URL).stderr
+
+
+def test_a_bulk_action_says_how_far_it_got_when_the_node_dies_in_a_reply(monkeypatch) -> None:
+    def reply(**batch: object) -> bytes:
+        body = json.dumps({"ok": batch}).encode()
+        head = b"HTTP/1.1 200 OK\r\nContent-Type: application/json\r\nContent-Length: %d\r\n\r\n"
+        return head % len(body) + body
+
+    replies = reply(matched=5), reply(changed=2, next="2.5.0"), reply(changed=3)[:-5]
+    socket = Mock(makefile=Mock(side_effect=map(io.BytesIO, replies)))
+    monkeypatch.setattr("socket.create_connection", lambda *_: socket)
+
+    result = run("retry_runs", url="http://node.invalid")
+
+    assert 5 == result.exit_code
+    assert "at least 2 of 5 runs were retried; repeat the command" in result.stderr
 
 
 def test_a_folder_overrides_the_variable_but_not_the_flag(tmp_path) -> None:

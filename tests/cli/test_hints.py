@@ -69,3 +69,7 @@ def test_no_text_for_operators_puts_a_bare_number_before_a_plural() -> None:
     assert [] == [
         (one.name, found[0]) for one in files for found in bare.finditer(one.read_text("utf-8"))
     ]
+
+
+def test_a_misspelt_ctl_command_names_the_right_one() -> None:
+    assert "Did you mean 'list_queues'?" in CliRunner().invoke(cli, ["ctl", "list-queues"]).stderr

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from difflib import get_close_matches
 from typing import Final
 
 import click
@@ -73,6 +74,17 @@ class _CtlGroup(click.Group):
         if cmd_name == ping.name:
             return ping
         return next((one for _, one in _all_commands() if one.name == cmd_name), None)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name = args[0]
+        try:
+            return super().resolve_command(ctx, args)
+        except click.UsageError as error:
+            if close := get_close_matches(name, self.list_commands(ctx), 1):
+                ctx.fail(f"{error.message} Did you mean {close[0]!r}?")
+            raise
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for title, commands in commands_by_subject().items():

@@ -46,12 +46,13 @@ def await_startup(target: CtlTarget, timeout: float) -> None:
             reply = target.invoke(ping) if target.remote else target.invoke(status)
             if reply.phase == "serving":
                 break
+            advice = "look at its log"
         except UserRefused:
             raise
-        except (NodeUnreachable, OperationFailed):
-            pass
+        except (NodeUnreachable, OperationFailed) as error:
+            advice = error.message if target.remote else "look at its log"
         if time.monotonic() >= deadline:
-            raise NodeUnreachable(f"no node serves clients after {timeout:g} s; look at its log")
+            raise NodeUnreachable(f"no node serves clients after {timeout:g} s; {advice}")
         time.sleep(POLL_INTERVAL_S)
     target.print_result({"phase": "serving"}, "the node serves clients")
 

@@ -71,6 +71,8 @@ class RemoteNode:
                 connection.request(method, f"{self._prefix}/api/{path}", body, headers)
                 with connection.getresponse() as response:
                     data = response.read(REPLY_BYTES_MAX)
+                    if response.length:
+                        raise ConnectionResetError("the reply is incomplete")
         except ssl.SSLCertVerificationError as error:
             raise NodeUnreachable(
                 f"the certificate of {self._address} isn't trusted ({error.verify_message}). Use "
@@ -79,7 +81,7 @@ class RemoteNode:
         except (OSError, ValueError, http.client.HTTPException) as error:
             raise NodeUnreachable(
                 f"{self._address} did not answer ({str(error)[:200]}). Check that the node is "
-                "running, and that this is the address of its management page"
+                f"running, and that its management page uses {self._url.scheme} at this address"
             ) from None
         if response.status != 200 or response.headers.get_content_type() != "application/json":
             raise self._error(response.status, data)
@@ -104,7 +106,8 @@ class RemoteNode:
             return os.environ[PASSWORD_VARIABLE]
         if not self._url.username:
             return "guest"
-        if not sys.stdin.isatty():
+        # The prompt reads from the terminal, so the standard input may be a message or a file.
+        if not (sys.stdin.isatty() or sys.stderr.isatty()):
             raise BadConfiguration(f'set {PASSWORD_VARIABLE} to the password of "{self._user}"')
         return str(click.prompt(f"Password of {self._user}", hide_input=True, err=True))
 

@@ -19,7 +19,7 @@ from leveret.cli.ctl.options import (
     require_local,
 )
 from leveret.cli.ctl.tables import new_console, new_table
-from leveret.cli.exits import OperationFailed
+from leveret.cli.exits import BadConfiguration, OperationFailed
 from leveret.cli.node_discovery import find_node
 from leveret.cli.node_requests import command_error
 from leveret.cli.output import echo_escaped
@@ -77,8 +77,12 @@ class CtlTarget:
         Raises:
             CommandError: the node isn't running, or the operation failed.
         """
+        try:
+            encoded = msgspec.json.encode(arguments)
+        except UnicodeEncodeError:
+            raise BadConfiguration("an argument isn't valid UTF-8; check its encoding") from None
         if self.remote is not None and operation.is_remote:
-            answer = self.remote.run(operation.name, msgspec.json.encode(arguments))
+            answer = self.remote.run(operation.name, encoded)
             try:
                 return decode_reply(answer, operation.reply)
             except OperationError as error:

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import Final
 
 import click
 
+from leveret.cli.ctl.remote import UserRefused
 from leveret.cli.ctl.target import CtlTarget, custom_command
 from leveret.cli.exits import OperationFailed
 from leveret.management.operations.accounts.users import set_permissions
@@ -38,14 +38,19 @@ def close_all_user_connections(target: CtlTarget, user: str, reason: str) -> Non
     """
     listed, count = target.invoke(list_clients), 0
     for pid in [one.connection.pid for one in listed.rows if one.connection.user == user]:
-        with suppress(OperationFailed):  # The client may have disconnected meanwhile.
+        try:
             count += target.invoke(close_connection, pid=pid, reason=reason, user=user).connections
+        except UserRefused:
+            raise
+        except OperationFailed:
+            continue  # The client may have disconnected meanwhile.
     target.print_result(
         ClosedCount(connections=count),
         f"{Count(count, 'connections')} {agree(count, 'is', 'are')} closing",
     )
     if not count:
-        target.warn(f'warning: user "{user}" has no connections; check the name')
+        visible = " that you may see" if target.remote else ""
+        target.warn(f'warning: user "{user}" has no connections{visible}; check the name')
     target.warn_unresponsive(listed.silent, "some connections stay open")
 
 

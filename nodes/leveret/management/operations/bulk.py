@@ -94,8 +94,14 @@ def confirm_and_apply(
         target.fail(f"no {noun} match, so nothing was {verb}; check the filters and --vhost")
     target.confirm(f"{Count(selection.count, noun)} will be {verb}")
     bar: Any = click.progressbar(length=selection.count, show_pos=True, file=sys.stderr)
-    with bar:
-        done = selection.apply(action, rate, bar.update)
+    try:
+        with bar:
+            done = selection.apply(action, rate, bar.update)
+    except (click.ClickException, KeyboardInterrupt):
+        if bar.pos:
+            progress = f"at least {bar.pos} of {Count(selection.count, noun)} {were(bar.pos)}"
+            target.warn(f"{progress} {verb}; repeat the command for the others")
+        raise
     text = f"{done} of {Count(selection.count, noun)} {were(done)} {verb}"
     if selection.warning:
         target.warn(f"warning: {selection.warning}")
