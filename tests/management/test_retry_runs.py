@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from leveret.tasks import App
+from leveret.tasks.workflows import Cancelled
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
 from tests.support.management.failed_calls import add_user
@@ -45,6 +46,14 @@ class Outage:
                 await flow.call(note, "refund")
                 raise
 
+        async def refund_if_cancelled(flow):
+            try:
+                await flow.sleep(2)
+            except Cancelled:
+                await flow.shield(flow.call(note, "refund"))
+                raise
+            await flow.call(save, "a")
+
         async def bug(flow):
             with suppress(ConnectionError):
                 await flow.call(save, "a")
@@ -68,6 +77,12 @@ class Outage:
             ),
             "refund": refund,
             "bug": bug,
+            "slow": refund_if_cancelled,
+            "slow-child": lambda flow: flow.call(order, "slow"),
+            "cancels-child": lambda flow: flow.gather(save_later(flow), flow.call(order, "slow")),
+            "cancels-grandchild": lambda flow: flow.gather(
+                save_later(flow), flow.call(order, "slow-child")
+            ),
         }
 
         @app.workflow(name="order")
@@ -161,6 +176,17 @@ async def test_a_run_that_has_cleaned_up_is_retried_only_on_request():
         assert ["$", "refund"] == outage.done
         await outage.post(f"{BATCHES}/retry", after_clean_up=True)
         assert [] == await outage.unfinished()
+
+
+@pytest.mark.parametrize(("shape", "runs"), [("cancels-child", 2), ("cancels-grandchild", 3)])
+async def test_the_clean_up_of_a_cancelled_child_counts_for_its_parent(shape, runs):
+    async with outage_of(shape) as outage:
+        outage.is_down = False
+        assert "--after-clean-up" in (await outage.post(f"{BATCHES}/retry"))["skipped"]
+        await outage.post(f"{BATCHES}/retry", after_clean_up=True)
+        assert [] == await outage.unfinished()
+
+    assert [*"$" * runs, "a", "b", "refund"] == sorted(outage.done)
 
 
 @pytest.mark.parametrize(("shape", "is_warned"), [("function", True), ("bug", False)])

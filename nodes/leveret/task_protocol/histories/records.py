@@ -217,6 +217,11 @@ def listing_exchange_name(workflow: str, state: str) -> str:
     return f"{QUEUE_PREFIX}{workflow}/{state.lower()}"
 
 
+def child_cancel_id(key: str, name: str = "") -> str:
+    """Return the ID of the record by which a parent cancels the child that has this key."""
+    return f"{key}/{name or 'cancel'}"
+
+
 def history_queue_name(workflow: str, run_id: str) -> str:
     """Return the name of the queue that stores a run's history."""
     return f"{QUEUE_PREFIX}{workflow}/{run_id}"

@@ -37,7 +37,7 @@ from .reader import HistoryReader
 from .replay import Replay
 from .scheduler import Step
 from .workflow import Run, Workflow
-from .writer import UNSTORABLE_ERRORS, RunWriter, child_cancel_id, failure_meta
+from .writer import UNSTORABLE_ERRORS, RunWriter, failure_meta
 
 StepAction = Callable[[Step], Awaitable[None]]
 RUNNING_ACTIONS_MAX: Final = 100
@@ -461,7 +461,8 @@ class StepExecutor:
     async def _reopen_child(self, child: Run[Any], key: str) -> None:
         """Continue a child. If it has expired, fail, because a new one would repeat its steps."""
         id_ = f"{key}/{records.REOPEN}/{self._history.reopen_count}"
-        await self._send_record(child, Record(records.REOPEN, id_, request=child_cancel_id(key)))
+        reopen = Record(records.REOPEN, id_, request=records.child_cancel_id(key))
+        await self._send_record(child, reopen)
 
     def _task_message(self, step: Step) -> OutgoingMessage:
         assert step.call is not None

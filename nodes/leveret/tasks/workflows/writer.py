@@ -51,11 +51,6 @@ def failure_meta(error: BaseException) -> TaskMeta:
     return TaskMeta("", states.FAILURE, step_error_to_dict(error), stack)
 
 
-def child_cancel_id(key: str, name: str = "") -> str:
-    """Return the ID of the record by which a parent cancels the child that has this key."""
-    return f"{key}/{name or 'cancel'}"
-
-
 async def publish_confirmed(
     transport: AsyncTransport, *outgoing: OutgoingMessage, owner: Ownership | None = None
 ) -> None:
@@ -156,7 +151,7 @@ class RunWriter:
             await self.send(*outgoing)
         elif step.step == "workflow":
             name = records.FORCED_CANCEL if is_forced else ""
-            cancel = Record(records.CANCEL, child_cancel_id(key, name), name=name)
+            cancel = Record(records.CANCEL, records.child_cancel_id(key, name), name=name)
             child = records.history_queue_name(step.name, step.child or key)
             await self.send(messages.history_and_wakeup_message(cancel, child))
 

@@ -44,7 +44,7 @@ from leveret.task_protocol.histories.timeline import failure_reason
 from .control import cancel_run, resume_run, send_to_run
 from .history import load_history
 from .runs import history_queues, listed_run_state
-from .step_failure import find_step_failure, plan_retries
+from .step_failure import find_interruption, find_step_failure, plan_retries
 
 SUBJECT: Final = "Workflows"
 ENDPOINT: Final = "/api/workflow-batches/{vhost}"
@@ -185,18 +185,23 @@ async def _retry(
 ) -> str:
     """Repeat a run's failed steps, also within its children. Return why not, or else ""."""
     planned: list[tuple[Queue, list[Record]]] = []
-    runs, seen = [(queue, history)], {queue.uid}
+    runs, seen = [(queue, history, "")], {queue.uid}
     while runs:
-        queue, history = runs.pop()
-        if (failure := find_step_failure(history)) is None:
+        queue, history, cancel_id = runs.pop()
+        interruption = find_interruption(history, cancel_id)
+        if (failure := interruption or find_step_failure(history)) is None:
             continue  # a child that needs only to be resumed, which its parent does
         if failure.has_cleaned_up and not after_clean_up:
             return HAS_CLEANED_UP
         sent = []
-        if not failure.has_cleaned_up:  # a new child would repeat the completed steps
+        if interruption:
+            sent.append(Record(records.REOPEN, request=cancel_id))
+            history.add(sent[0])
+        elif not failure.has_cleaned_up:  # a new child would repeat the completed steps
             sent.append(Record(records.REOPEN, epoch=history.epoch))
             history.add(sent[0])
-        planned.append((queue, sent + await plan_retries(history, failure.steps)))
+        if failure.has_cleaned_up or not interruption:  # otherwise, the parent's resume is enough
+            planned.append((queue, sent + await plan_retries(history, failure.steps)))
         for step in failure.steps:
             if step.step in history.reopened_children:
                 name = records.history_queue_name(step.name, step.child)
@@ -205,7 +210,8 @@ async def _retry(
                     return LACKS_CHILD
                 if child.uid not in seen:
                     seen.add(child.uid)
-                    runs.append((child, await _load(context, child)))
+                    cancel_id = records.child_cancel_id(history.step_key(step.step))
+                    runs.append((child, await _load(context, child), cancel_id))
     for run, sent in reversed(planned):  # a parent must not get its child's old error again
         await repeat_through_failover(partial(send_to_run, context, run, *sent))
     return ""
@@ -227,7 +233,8 @@ def _state_option(*states: str) -> click.Option:
     click.Option(
         ["--after-clean-up"],
         is_flag=True,
-        help="Also retry runs that did further steps after the failure, such as a refund.",
+        help="Also retry runs that did further steps after the failure, such as a refund. "
+        "Their failed children start from the beginning.",
     ),
     *BULK_OPTIONS,
 )
@@ -242,7 +249,10 @@ def retry_runs(target: CommandTarget, rate: int, **filters: Any) -> None:  # noq
     """
     selection = _select(target, failed_in_step=True, **filters)
     if not selection.count:
-        target.warn("if runs failed in the workflow's own code, use `resume_runs --state failure`")
+        target.warn(
+            "`list_runs --state failure` shows the names and errors. If runs failed in their own "
+            "code, use `resume_runs --state failure`. To retry child runs, name their workflow"
+        )
     confirm_and_apply(target, selection, "retry", rate, "runs", "retried")
 
 

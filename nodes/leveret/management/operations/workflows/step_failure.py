@@ -52,6 +52,28 @@ def find_step_failure(history: History) -> StepFailure | None:
     return StepFailure(cause, steps, has_cleaned_up)
 
 
+def find_interruption(history: History, cancel_id: str) -> StepFailure | None:
+    """Return where its parent's cancel has stopped a child, or None if that didn't end it."""
+    cancels = [one for one in history.events if one.kind == records.CANCEL]
+    if history.state != records.CANCELLED or [one.id for one in cancels] != [cancel_id]:
+        return None
+    position = cancels[0].position
+    stopped = {
+        one.place
+        for one in history.events
+        if one.position > position and records.CANCEL in {one.reason, one.step}
+    }
+    failed = {
+        one.place
+        for one in history.outcomes.values()
+        if one.position > position and one.kind == records.STEP_FAILED
+    }
+    later = {step_id for step_id, one in history.steps.items() if one.after >= position}
+    affected = stopped | failed | later
+    steps = [event for event in timeline(history) if event.step in affected]
+    return StepFailure(steps[0], steps, bool(later - stopped)) if steps else None
+
+
 async def plan_retries(history: History, steps: list[Event]) -> list[Record]:
     """Return the records that repeat these steps, and apply them to `history`.
 
@@ -59,7 +81,8 @@ async def plan_retries(history: History, steps: list[Event]) -> list[Record]:
     """
     planned: list[Record] = []
     async for event in paced(steps):
-        if event.step in history.outcomes and len(planned) < RETRIED_STEPS_MAX:
+        is_over = event.step in history.steps and event.step not in history.reopened_children
+        if (is_over or event.step in history.outcomes) and len(planned) < RETRIED_STEPS_MAX:
             planned.append(Record(records.RETRY, place=event.step, epoch=history.epoch))
             history.add(planned[-1])
     return planned
