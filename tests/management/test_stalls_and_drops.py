@@ -382,3 +382,39 @@ async def test_a_growing_backlog_of_slow_work_is_listed(autojump_clock) -> None:
         site.consume("q", 35)
 
         assert "more messages than it finishes" in (await site.problems(200))["backlog", "q"]
+
+
+async def test_a_hanging_consumer_stays_listed_while_others_work(autojump_clock) -> None:
+    async with running() as site:
+        await site.queue("q", filled=12, every_s=7)
+        site.consume("q", 3_600, prefetch=12)
+        await trio.sleep(1)
+        site.consume("q")
+        await site.problems(120)
+
+        for _ in range(6):
+            assert [("backlog", "q")] == list(await site.problems(5))
+
+
+async def test_prefetched_tasks_that_drain_slowly_are_not_listed(autojump_clock) -> None:
+    async with running() as site:
+        await site.queue("q", filled=70, headers={"task": "mail"})
+        site.consume("q", 10, prefetch=0)
+        await trio.sleep(580)
+
+        assert {} == await site.problems(60)
+
+
+async def test_idle_queues_do_not_hide_newer_stalls(autojump_clock) -> None:
+    async with running() as site:
+        for number in range(25):
+            await site.queue(f"idle{number}", filled=1)
+        await trio.sleep(20)
+        await site.queue("stuck", filled=1)
+        site.consume("stuck", 3_600)
+        paused = records.listing_exchange_name("trip", records.STATE_PAUSED)
+        await site.channel.declare_exchange(paused, "fanout", internal=True)
+        await site.queue(records.wakeup_queue_name("trip"), {"x-queue-type": "classic"}, filled=1)
+        await trio.sleep(70)
+
+        assert [("backlog", "stuck"), ("waiting_runs", "trip")] == list(await site.problems(5))[:2]

@@ -11,6 +11,7 @@ from trio.testing import MockClock
 
 from leveret.cli.local import nodes as local
 from leveret.client import Misuse, SuperStream, connect
+from leveret.management.operations.problems.listing import watch_problems
 from leveret.node.configuration.sections import StreamSection
 from leveret.protocols.stream import frames
 from leveret.protocols.stream.frames import ResponseCode
@@ -213,3 +214,22 @@ async def test_a_subscription_that_misses_messages_is_a_problem(autojump_clock: 
         assert 6 == (await client.hear(Delivered)).offset
         (problem,) = await nodes.api.get("/api/problems")
         assert "dropped 6 messages" in problem["text"]
+
+
+async def test_a_subscription_is_a_problem_while_it_grants_no_credit(
+    autojump_clock: MockClock,
+) -> None:
+    async with managed(**SETTINGS) as nodes, trio.open_nursery() as nursery:
+        nursery.start_soon(watch_problems, nodes.parts[1])
+        client = await with_stream(nodes.cluster)
+        await client.subscribe(0, "s", credit=0)
+        for _ in range(5):
+            await send(client, b"a")
+            await trio.sleep(20)
+        assert ["stalled_reader"] == [one["kind"] for one in await nodes.api.get("/api/problems")]
+
+        for _ in range(3):
+            await client.say(frames.Credit, 0, 1)
+            await trio.sleep(30)
+            assert [] == await nodes.api.get("/api/problems")
+        nursery.cancel_scope.cancel()

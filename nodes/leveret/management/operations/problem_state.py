@@ -90,6 +90,8 @@ class Progress:
     """When a message was last finished, or a client polled."""
     pause_ms: int = 0
     """The longest recent time for which messages waited between two such events."""
+    held_sample: FlowSample | None = None
+    """A sample from when the oldest unacknowledged message had already been delivered."""
     blocked_readers: Mapping[tuple[object, int], int] | None = None
     """Since when each reader of a stream has had no credit, by its key and position."""
 
@@ -121,8 +123,8 @@ class ProblemState:
         """When each current report of a worker was first seen, by vhost and report."""
         self.working_queues: set[tuple[str, str]] = set()
         """The vhost and name of each queue whose long tasks or steps make progress."""
-        self.lost_tasks: dict[int, Problem] = {}
-        """The problems of locks and chords, by the uid of their queue."""
+        self.background: dict[int, Problem] = {}
+        """The problems that take too long to find during a request, by the uid of their queue."""
         self.free_disk: deque[tuple[float, int]] = deque()
         """Recent pairs of trio's time and the free bytes."""
         self.counted_until: dict[int, int] = {}

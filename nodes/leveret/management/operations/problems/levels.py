@@ -23,7 +23,7 @@ _QUEUE_KINDS: Final = (
 )
 """The kinds whose subject is a queue. Each may be the cause of the later ones."""
 _WORKFLOW_KINDS: Final = ("hanging_step", "waiting_runs")
-_CAUSES_FIRST: Final = ("no_majority", "node_down", *_QUEUE_KINDS, *_WORKFLOW_KINDS)
+_CAUSES_FIRST: Final = ("no_majority", "node_down", "hanging_step", *_QUEUE_KINDS)
 
 
 def rank_and_group(problems: Iterable[Problem]) -> list[Problem]:
@@ -51,4 +51,6 @@ def _level_order(one: Problem) -> tuple[int, str, str, str]:
 
 
 def _cause_order(one: Problem) -> tuple[int, tuple[int, str, str, str]]:
-    return (*_CAUSES_FIRST, one.kind).index(one.kind), _level_order(one)
+    # Waiting runs are a backlog too, so an idle queue must not come before them.
+    kind = "backlog" if one.kind == "waiting_runs" else one.kind
+    return (*_CAUSES_FIRST, kind).index(kind), _level_order(one)

@@ -31,6 +31,7 @@ from .nodes import (
 )
 from .policies import policy_problems
 from .queues import queue_problems
+from .readers import StalledSubscriptionFinder
 from .work import link_problems, processor_problems, run_problems
 
 log = logging.getLogger(__name__)
@@ -130,10 +131,10 @@ async def local_problems(context: NodeContext) -> list[Problem]:
 
 
 async def _vhost_problems(context: NodeContext) -> list[Problem]:
-    """Return the oldest few problems of each kind in each virtual host."""
+    """Return the worst and oldest few problems of each kind in each virtual host."""
     found = await long_work_problems(context)
     exists = context.catalog.model.queue_by_uid
-    found += (one for uid, one in context.problems.lost_tasks.items() if exists(uid))
+    found += (one for uid, one in context.problems.background.items() if exists(uid))
     for check in (
         queue_problems,
         link_problems,
@@ -145,7 +146,7 @@ async def _vhost_problems(context: NodeContext) -> list[Problem]:
     async for vhost in paced(list(context.catalog.model.vhosts())):
         found += run_problems(context, vhost.name)
     counts, shown = Counter[tuple[str, str]](), []
-    for one in sorted(found, key=lambda one: one.since_ms):
+    for one in sorted(found, key=lambda one: (one.level == "low", one.since_ms)):
         counts[one.kind, one.vhost] += 1
         if counts[one.kind, one.vhost] <= PER_KIND_MAX:
             shown.append(one)
@@ -159,11 +160,11 @@ async def _vhost_problems(context: NodeContext) -> list[Problem]:
 
 async def watch_problems(context: NodeContext) -> None:
     """Search regularly, so that a problem's start is known even if nobody is looking."""
-    lost_tasks = LostTaskFinder(context)
+    lost_tasks, subscriptions = LostTaskFinder(context), StalledSubscriptionFinder(context)
     while True:
         try:
             await local_problems(context)
-            context.problems.lost_tasks = await lost_tasks.search()
+            context.problems.background = await lost_tasks.search() | await subscriptions.search()
         except Exception:  # a failed search must not stop the node
             log.exception(
                 "an error in Leveret interrupted the search for problems; please report it"

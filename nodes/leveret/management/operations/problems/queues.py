@@ -27,10 +27,10 @@ from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 
 from .drops import note_queue_drops
 from .failure_records import header_text
+from .readers import reader_problems
 from .stalls import (
     ABSENCE_MAX_MS,
     AGE_MAX_MS,
-    reader_problems,
     scheduler_problems,
     stall_problems,
     track_progress,

@@ -8,7 +8,6 @@ from typing import Final
 
 from leveret.broker.queues.actions.observe import QueueObservation
 from leveret.broker.queues.leader.retry_streaks import RetryStreak
-from leveret.broker.queues.leader.stream_leader import StreamLeader
 from leveret.broker.queues.parking import PARKING_QUEUE
 from leveret.broker.queues.replicated.balance import DROP_REASONS, Balance
 from leveret.catalog.model import EMPTY_TABLE, Queue
@@ -91,6 +90,8 @@ def track_progress(
         known.active_ms = active_ms
     if now_ms - known.samples[-1].at_ms >= SAMPLE_INTERVAL_MS:
         known.samples = (*known.samples, now)[-SAMPLES_MAX:]
+    if not (known.held_sample and 0 < seen.oldest_ms <= known.held_sample.at_ms):
+        known.held_sample = now if seen.oldest_ms else None
     known.latest = now
     return known
 
@@ -155,6 +156,10 @@ def stall_problems(
     )
     if cause := next(consumer_bottlenecks([seen], *rates, now.at_ms), None):
         why, remedy = cause.text, cause.remedy
+    if cause and _is_overtaken(seen, progress):
+        remedy = f"Check whether one consumer hangs. {remedy}"
+    if not seen.consumers and name.startswith(SUBSCRIPTION_PREFIXES):
+        remedy = "Its subscriber is offline. If it will never return, delete the queue."
     text = f'Queue "{name}" {symptom}. {why}'
     level = "" if is_work or seen.has_lost_consumer or progress.active_ms else "low"
     yield Problem("backlog", name, text, remedy, vhost, since_ms=since_ms, level=level, group=group)
@@ -212,40 +217,35 @@ def _symptom(seen: QueueObservation, progress: Progress, since_ms: int, patience
         return f"has had {messages:,} rejected, and none acknowledged"
     idle_ms = now.at_ms - max(since_ms, progress.active_ms)
     if idle_ms > patience_ms:
-        return f"has finished no message for {_duration(idle_ms)}"
-    steps = list(pairwise(samples))
-    if len(samples) < SAMPLES_MAX or any(a.finished == b.finished for a, b in steps):
+        return f"has finished no message for {format_duration(idle_ms)}"
+    steps, age_ms = list(pairwise(samples)), now.at_ms - since_ms
+    is_steady = len(samples) == SAMPLES_MAX and all(a.finished != b.finished for a, b in steps)
+    too_old = f"has a message that has waited for {format_duration(age_ms)}"
+    if _is_overtaken(seen, progress) and age_ms > (patience_ms if is_steady else AGE_MAX_MS):
+        return too_old
+    if not is_steady:
         # Work that is finished only now and then needs longer to show a trend.
-        is_far_behind = seen.ready >= GROWTH_MIN and now.at_ms - since_ms > 2 * patience_ms
+        is_far_behind = seen.ready >= GROWTH_MIN and age_ms > 2 * patience_ms
         is_rising = len(samples) == SAMPLES_MAX and all(a.pending < b.pending for a, b in steps)
         return _GROWING if is_far_behind and is_rising else ""
-    growth, age_ms = now.pending - samples[0].pending, now.at_ms - since_ms
+    growth, arrived = now.pending - samples[0].pending, now.arrived - samples[0].arrived
     is_growing = all(a.pending < b.pending for a, b in steps) and now.pending > samples[-2].pending
     if now.pending <= samples[-1].finished - samples[-3].finished:
         is_growing = False  # So little may be a burst or a batch, which the samples happen to hit.
     # A busy queue always has a few seconds of messages in passing.
-    if is_growing and growth >= max(GROWTH_MIN, (now.arrived - samples[0].arrived) // 20):
+    if is_growing and growth >= max(GROWTH_MIN, arrived // 20):
         return _GROWING
-    is_overtaken = not seen.ready and now.finished - samples[0].finished > seen.held
-    if growth >= 0 and age_ms > (patience_ms if is_overtaken else AGE_MAX_MS):
-        return f"has a message that has waited for {_duration(age_ms)}"
-    return ""
+    # `pending` also rises without new work, when tasks have been held for long enough to count.
+    is_shrinking = growth < 0 or now.finished - samples[0].finished > arrived
+    return too_old if age_ms > AGE_MAX_MS and not is_shrinking else ""
 
 
-def reader_problems(context: NodeContext, queue: Queue, progress: Progress) -> Iterator[Problem]:
-    """Yield a problem if a stream's reader is behind, and has stopped taking messages."""
-    leader, now_ms = context.directory.running_leader(queue.uid), progress.latest.at_ms
-    blocked = leader.blocked_readers() if isinstance(leader, StreamLeader) else []
-    known = progress.blocked_readers or {}
-    progress.blocked_readers = {one: known.get(one, now_ms) for one in blocked}
-    since_ms = min(progress.blocked_readers.values(), default=now_ms)
-    if now_ms - since_ms > STALL_MAX_MS:
-        text = (
-            f'A reader of stream "{queue.name}" is behind, and has taken no message for '
-            f"{_duration(now_ms - since_ms)}."
-        )
-        remedy = "Check that your readers acknowledge their messages, and don't hang."
-        yield Problem("stalled_reader", queue.name, text, remedy, queue.vhost, since_ms=since_ms)
+def _is_overtaken(seen: QueueObservation, progress: Progress) -> bool:
+    """Return whether a consumer holds a message, while later ones arrive and are finished."""
+    then, now = progress.held_sample, progress.latest
+    if seen.ready or then is None:
+        return False
+    return min(now.arrived - then.arrived, now.finished - then.finished) > seen.held
 
 
 def scheduler_problems(queue: Queue, progress: Progress) -> Iterator[Problem]:
@@ -262,6 +262,7 @@ def scheduler_problems(queue: Queue, progress: Progress) -> Iterator[Problem]:
         yield Problem("no_scheduler", app, text, remedy, queue.vhost, since_ms=since_ms)
 
 
-def _duration(time_ms: int) -> str:
+def format_duration(time_ms: int) -> str:
+    """Return a time in whole minutes, or in seconds if it is short."""
     minutes = time_ms // 60_000
     return f"{minutes:,} minutes" if minutes > 1 else f"{time_ms // 1000} s"
