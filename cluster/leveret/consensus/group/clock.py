@@ -65,7 +65,7 @@ class GroupClock:
         """Update `dates`, because the cluster's time has stepped."""
         timestamp_ms = self._log_base_ms + int(self._now_s() * _SLOWEST_MS_PER_S)
         date_ms = self._clock_ms()
-        self.dates.forget_false_lead(timestamp_ms, date_ms)
+        self.dates.drop_slews_if_caught_up(timestamp_ms, date_ms)
         self.dates.compare(timestamp_ms, date_ms, self._logged_ms)
 
     def reset_to_log(self) -> None:
@@ -104,7 +104,7 @@ class LogDates:
             found_ms = timestamp_ms if timestamp_ms > after_ms else min(found_ms, after_ms + 1)
         return found_ms
 
-    def forget_false_lead(self, timestamp_ms: int, date_ms: int) -> None:
+    def drop_slews_if_caught_up(self, timestamp_ms: int, date_ms: int) -> None:
         """If the date has stepped up to the log's time, the log was right and the date wrong."""
         if timestamp_ms <= date_ms + CLOCK_TOLERANCE_MS:
             while self.date_of(timestamp_ms) < timestamp_ms:
