@@ -1,6 +1,6 @@
-"""Stops the actors of idle queues that hold the histories of workflow runs.
+"""Stops the actors of idle queues that have the trait `stops_when_idle`.
 
-There may be 100,000 histories that nobody touches for months, and an actor takes about 20 KB. The
+There may be 100,000 of them that nobody touches for months, and an actor takes about 20 KB. The
 directory starts a new actor when the queue is needed again.
 """
 

@@ -20,6 +20,7 @@ from leveret.amqp.delivery import Record
 from leveret.amqp.editing import HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties
+from leveret.broker.consumer_delays import clear_consumer_delay, is_delayed_by_consumer
 from leveret.broker.queues.group_headers import FIRST_HEADER, turns_groups_on
 from leveret.broker.queues.messages import QueueGone
 from leveret.broker.queues.move_batch import MoveBatch
@@ -339,13 +340,13 @@ def _keeps_turn(leader: QueueLeader, destination: MoveDestination, sequence: int
 
 
 def _cancels_eta(leader: QueueLeader, destination: MoveDestination, sequence: int) -> bool:
-    """Return whether a delayed task is delivered now. With its ETA, the worker would still wait."""
+    """Return whether a delayed message is delivered now, but its consumer would still wait."""
     if destination.uid != leader.uid or not leader.state.attribute("due", sequence):
         return False
     with suppress(AmqpError):
         if location := leader.state.locate(sequence):
             headers = HeaderEditor(Record(leader.read_record(location)).header)
-            return "task" in headers and (sequence in leader.state.retries or "eta" in headers)
+            return is_delayed_by_consumer(headers, is_retry=sequence in leader.state.retries)
     return False
 
 
@@ -461,7 +462,7 @@ def _read_for_move(
         with suppress(AmqpError):
             editor = HeaderEditor((record := Record(stored)).header)
             if cancels_eta:
-                editor["eta"] = None
+                clear_consumer_delay(editor)
             if is_retry:
                 editor.discard_property("expiration")
             if keeps_turn:
