@@ -199,6 +199,21 @@ def test_only_the_broker_builds_batches_and_attaches_consumers() -> None:
     assert guilty == []
 
 
+QUEUES = [path for path in PRODUCT if module(path).startswith("leveret.broker.queues.")]
+
+
+def test_queues_compare_the_clusters_format_in_one_module() -> None:
+    versions = re.compile(r"leveret\.transport\.(Format|NEWEST_FORMAT|formats)")
+    found = {path.name for path in QUEUES if any(map(versions.match, imports(path)))}
+    # `last_messages` asks what the release of one peer knows, and not what the cluster has agreed.
+    assert found == {"queue_format.py", "last_messages.py"}
+
+
+def test_queues_name_no_header_or_queue_of_tasks_workflows_or_mqtt() -> None:
+    literal = re.compile(r'"(?:task|eta|[\w.$-]*(?:celery|workflow|mqtt)[\w.-]*)"')
+    assert [] == [name(path) for path in QUEUES if literal.search(path.read_text(encoding="utf-8"))]
+
+
 def test_the_only_upward_imports_by_name_are_those_that_the_architecture_lists() -> None:
     rules = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
     layers = rules["tool"]["importlinter"]["contracts"]

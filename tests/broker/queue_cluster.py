@@ -45,6 +45,7 @@ from leveret.broker.queues.messages import (
 )
 from leveret.broker.queues.protocol import AdjustPrefetch, DeliveriesWritten, Requeue
 from leveret.broker.queues.queue import QueueActor, QueueMessage
+from leveret.broker.queues.queue_format import QueueFormat
 from leveret.broker.queues.replicated.machine import Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.consensus import NEWEST_FORMAT, ClockCorrections, LogDates
@@ -144,8 +145,9 @@ class Node:
     def may_be_outdated(self, uid: int, features: QueueFeatures) -> bool:
         return False
 
-    def cluster_format(self) -> int:
-        return NEWEST_FORMAT
+    @property
+    def format(self) -> QueueFormat:
+        return QueueFormat(lambda: NEWEST_FORMAT)
 
     def is_congested(self, node: int) -> bool:
         return False

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
+from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors import tell
@@ -17,6 +18,7 @@ from .queues.messages import (
 )
 from .queues.parking import DeadLetterParking
 from .queues.peer_dispatch import PEER_CHANNEL
+from .queues.queue_format import QueueFormat
 from .routing.message_views import headers_of
 
 if TYPE_CHECKING:
@@ -62,7 +64,8 @@ class NodeQueueContext:
         self.clock_corrections = services.clock_corrections
         self.now_ms = services.now_ms
         self.random_bytes = services.random_bytes
-        self.cluster_format = services.cluster_format
+        # Unlike a lambda, this adds no Python call to each check.
+        self.format = QueueFormat(partial(attrgetter("model.format"), services.catalog))
         self.after = services.timers.send_after
         self.exchange = services.directory.exchange
         self.revoke_leases = services.links.delivery_leases.revoke

@@ -129,7 +129,7 @@ def test_a_new_leader_does_not_flag_the_backlog_that_other_groups_have_passed(li
 
 def test_no_message_is_cleared_while_a_node_has_an_older_format():
     lab = GroupLab(1)
-    lab.format -= 1
+    lab.format_version -= 1
     lab.reset_watermark()
     lab.put("a" * 100 + "b")
 

@@ -16,6 +16,7 @@ from leveret.amqp.properties import Properties
 from leveret.broker.queues.actions import move
 from leveret.broker.queues.actions.action import LeaderAction
 from leveret.broker.queues.actions.move import MoveMessages, MoveResult, MoveSelection
+from leveret.broker.queues.queue_format import QueueFormat
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.message_attributes import (
@@ -96,7 +97,7 @@ async def test_what_a_crash_leaves_on_its_way_arrives_once(
     lost: bool, is_labelled: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with lab() as node:
-        node.services.queue_context.cluster_format = lambda: Format.LABELS - (not is_labelled)
+        node.services.queue_context.format = QueueFormat(lambda: Format.LABELS - (not is_labelled))
         await with_messages(node, 3)
         stop_after(node, machine.FENCE, monkeypatch)
         begin(node, "elsewhere")

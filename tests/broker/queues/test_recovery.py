@@ -8,6 +8,7 @@ import pytest
 
 from leveret.broker.queues import recovery
 from leveret.broker.queues.messages import ConfirmedSettle
+from leveret.broker.queues.queue_format import QueueFormat
 from leveret.transport import Format
 from tests.broker.queue_cluster import Client, Cluster, Node
 from tests.support.broker.queue_chaos import Chaos, check
@@ -142,7 +143,7 @@ def test_of_two_consumers_that_hold_a_message_only_one_has_its_ack_confirmed() -
 def test_older_nodes_that_never_report_get_a_moment(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, client = busy_cluster(prefetch=5)
     began_ms = cluster.now_ms
-    monkeypatch.setattr(Node, "cluster_format", lambda _: Format.RECOVERY_REPORTS - 1)
+    monkeypatch.setattr(Node, "format", QueueFormat(lambda: Format.RECOVERY_REPORTS - 1))
     monkeypatch.setattr(cluster.nodes[3].actor._recovery_reporter, "on_request", lambda *_: None)
 
     fail_over(cluster)

@@ -16,6 +16,7 @@ from leveret.broker.queues.features import GroupSettings, QueueFeatures
 from leveret.broker.queues.interfaces import TimerHandle
 from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.queue import QueueMessage
+from leveret.broker.queues.queue_format import QueueFormat
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import read_attributes
@@ -31,7 +32,7 @@ FAR_MARK = 1 << 30
 class Lab(Alone):
     """A lead with its log, its clock and one consumer, which no other node can disturb."""
 
-    format = Format.MESSAGE_GROUPS
+    format_version = Format.MESSAGE_GROUPS
 
     @property
     def checks_invariants(self) -> bool:
@@ -93,8 +94,9 @@ class Lab(Alone):
     def may_be_outdated(self, uid: int, features: object) -> bool:
         return False
 
-    def cluster_format(self) -> int:
-        return self.format
+    @property
+    def format(self) -> QueueFormat:
+        return QueueFormat(lambda: self.format_version)
 
     def submit(self, command: bytes, done: Callable[[object], None], *_: object) -> None:
         self.pending.append((command, done))

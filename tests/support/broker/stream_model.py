@@ -12,6 +12,7 @@ from leveret.broker.queues.interfaces import TimerHandle
 from leveret.broker.queues.leader.stream_leader import StreamLeader
 from leveret.broker.queues.messages import StartPosition
 from leveret.broker.queues.queue import QueueMessage
+from leveret.broker.queues.queue_format import QueueFormat
 from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.consensus import NEWEST_FORMAT
@@ -48,8 +49,9 @@ class Lab(Alone):
 
     # Of the log and the node
 
-    def cluster_format(self) -> int:
-        return NEWEST_FORMAT
+    @property
+    def format(self) -> QueueFormat:
+        return QueueFormat(lambda: NEWEST_FORMAT)
 
     def may_be_outdated(self, uid: int, features: object) -> bool:
         return False

@@ -16,7 +16,6 @@ from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp.delivery import Record
 from leveret.amqp.properties import is_persistent
 from leveret.consensus import Durability, UnknownReply
-from leveret.transport import Format
 
 from .dead_letters import DeadLetterCopy
 from .forwarding import ForwardingGate, keep_order
@@ -151,7 +150,7 @@ class EnqueueBatcher:
             and not self.features.bound
             and not any(batch.has_attributes for batch in batches)  # They need the same deadline.
             and not any(batch.claim for batch in batches)
-            and self._context.cluster_format() >= Format.PROVISIONAL_DEADLINES
+            and self._context.format.has_provisional_deadlines
         )
         return ttl_ms if is_allowed else 0
 
@@ -177,7 +176,7 @@ class EnqueueBatcher:
         return (
             self.features.dead_letter_exchange is not None
             and not self._log.is_leader
-            and self._context.cluster_format() >= Format.INTAKE
+            and self._context.format.has_intake
         )
 
     def _needs_no_room(self, batch: PublishBatch) -> bool:
@@ -247,7 +246,7 @@ class EnqueueBatcher:
             own = read_attributes(records, features, margin_ms) if has_attributes else None
             admission = limit and (limit, self._read_kinds(records, batches[0]))
             command = machine.enqueue_transient(self._uid, records, self._log.term, own, admission)
-        elif features.bound and limit and self._context.cluster_format() >= Format.SYSTEM_QUEUES:
+        elif features.bound and limit and self._context.format.can_enqueue_bounded:
             own = None if features.stream else read_attributes(records, features, margin_ms)
             command = machine.enqueue_bounded(
                 self._uid, records, publisher_ranges(batches), own, limit
@@ -259,7 +258,7 @@ class EnqueueBatcher:
             fields = self._uid, records, publisher_ranges(batches), attributes
             if limit is None and provisional:
                 command = machine.admit(*fields, None, None, 0, provisional)
-            elif limit is None or not self._can_admit_singly():
+            elif limit is None or not self._context.format.has_admission:
                 command = machine.enqueue_with_attributes(*fields, limit)
             else:
                 kinds = self._read_kinds(records, batches[0])
@@ -300,7 +299,7 @@ class EnqueueBatcher:
 
     def _submit_as_owner(self, batch: PublishBatch, fence: Fence) -> None:
         context, features = self._context, self.features
-        if fence.queue_id != self._uid or context.cluster_format() < Format.OWNERS:
+        if fence.queue_id != self._uid or not context.format.has_owners:
             batch.on_owner_refused()
             return
         if batch.is_always_traced or self._uid not in context.recorder.untraced_queues:
@@ -333,7 +332,7 @@ class EnqueueBatcher:
             or state.next_sequence >= state.delivery_watermark  # no consumer is near them
             or any(batch.is_awaited for batch in batches)
             or any(is_persistent(Record(record).header) for record in records)
-            or self._context.cluster_format() < Format.TRANSIENT_MESSAGES
+            or not self._context.format.can_enqueue_transient
         ):
             return None
         # Every later leader must know that messages may be lost, so the first one is committed.
@@ -379,9 +378,6 @@ class EnqueueBatcher:
             return read_kinds(records, self.features)
         return [MessageKind.ORDINARY] * len(records)  # Dead letters keep their group headers.
 
-    def _can_admit_singly(self) -> bool:
-        return self._context.cluster_format() >= Format.ADMISSION
-
     def _prepare_groups(self, records: list[bytes]) -> None:
         """Turn message groups on before the first message with the group header is stored."""
         if self._has_turned_groups_on or self.features.stream is not None:
@@ -390,7 +386,7 @@ class EnqueueBatcher:
             return
         for record in records:
             if GROUP_HEADER_ENCODED in record and turns_groups_on(record):
-                if self._context.cluster_format() < Format.MESSAGE_GROUPS:
+                if not self._context.format.has_message_groups:
                     self._warn_about_format()
                 else:
                     self._has_turned_groups_on = True
@@ -491,7 +487,7 @@ class EnqueueBatcher:
 
         Call it along with another command, so that they share a log entry.
         """
-        self.is_counting = self._context.cluster_format() >= Format.BALANCES
+        self.is_counting = self._context.format.has_balances
         state = self._log.queue_state(self._uid)
         if self.is_counting and self._log.is_durable and not (state and state.vhost):
             command = machine.set_vhost(self._uid, self.features.vhost)
@@ -561,13 +557,8 @@ class EnqueueBatcher:
                 case _:
                     settle.on_removed(())
 
-        version, ranges = self._context.cluster_format(), to_ranges(sequences)
-        if version >= Format.SETTLE_AND_REPORT:
-            outcome = AUTO_ACKNOWLEDGED if settle.is_automatic else ACKNOWLEDGED
-            outcome = outcome if version >= Format.BALANCES else 0
-            command = machine.settle_and_report(self._uid, ranges, outcome)
-        else:
-            command = machine.settle(self._uid, ranges)
+        outcome = AUTO_ACKNOWLEDGED if settle.is_automatic else ACKNOWLEDGED
+        command = self._context.format.confirmed_settle(self._uid, to_ranges(sequences), outcome)
         # Nobody waits for the removal after a basic.get without an acknowledgement.
         needs_sync = (
             not settle.is_automatic

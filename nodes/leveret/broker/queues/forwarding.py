@@ -15,7 +15,6 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, Literal
 
 from leveret.amqp.delivery import Record
-from leveret.transport import Format
 
 from .dead_letters import DeadLetterCopy
 from .protocol import AskForRoom
@@ -190,7 +189,7 @@ class ForwardingGate:
                 not self.was_full
                 or self._log.is_leader
                 or MessageKind.RETRY in (kinds := kinds_of(batch))
-                or self._context.cluster_format() < Format.INTAKE
+                or not self._context.format.has_intake
             ):
                 return False
             if self._log.leader is not None and self._log.leader in self._context.peers():

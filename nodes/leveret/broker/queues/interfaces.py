@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from .leases import DeliveryLease, LapseBarrier
     from .messages import LocalConsumer
     from .protocol import LeaderOutcome, LinkMessage
+    from .queue_format import QueueFormat
     from .replicated.chunks import AllowedUserId
     from .replicated.state import Location, QueueState
 
@@ -252,8 +253,9 @@ class QueueContext(Protocol):
         Return None if either queue doesn't exist.
         """
 
-    def cluster_format(self) -> int:
-        """Return the data format version that the cluster has agreed on."""
+    @property
+    def format(self) -> QueueFormat:
+        """The commands and messages of the format that the cluster has agreed on."""
 
     def compile_selector(self, source: bytes) -> Selector:
         """Compile a consumer's message filter. Its syntax depends on the consumer's protocol."""

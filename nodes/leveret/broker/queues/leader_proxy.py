@@ -14,7 +14,6 @@ from typing import Final
 from leveret.actors import Ref, tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX, STEP_WORK_MAX
 from leveret.storage import ALL_RECORDS
-from leveret.transport import Format
 
 from . import protocol
 from .interfaces import QueueActorState, QueueContext, QueueLog
@@ -137,7 +136,7 @@ class LeaderProxy:
                 self._request_by_consumer[consumer.number] = number
             self._consumers[consumer.number] = consumer
         elif isinstance(request, Purge):
-            if not request.id and self._context.cluster_format() >= Format.PURGE:
+            if not request.id and self._context.format.has_purge_ids:
                 # The time keeps IDs unique across restarts, which reset the numbers.
                 request.id = f"{self._node}.{number}.{self._context.now_ms()}"
         elif request.is_use and (own := self._actor_state.unconfirmed) and own.counts:
@@ -145,9 +144,9 @@ class LeaderProxy:
             self._send_to_leader(protocol.CountSubmitted(number, own.boot, counts))
             return
         elif self._log.leader != self._node:  # an older leader knows fewer kinds of request
-            version = self._context.cluster_format()
-            request.includes_waiting &= version >= Format.COUNT_WAITING
-            request.is_use |= version < Format.PEEK_COUNTS
+            request.includes_waiting, request.is_use = self._context.format.count_options(
+                includes_waiting=request.includes_waiting, is_use=request.is_use
+            )
         if isinstance(request, Cancel):
             request.consumer.is_subscribed = False
         for leader_message in _encode_request(request, number):
@@ -412,11 +411,10 @@ class LeaderProxy:
     def requeue(self, consumer_number: int, sequences: Sequence[int], *, delivered: bool) -> None:
         """Give a consumer's messages back to the leader."""
         buffer, kind = self.read_ahead_buffers.get(consumer_number), protocol.Requeue
-        if delivered and buffer and self._context.cluster_format() >= Format.REQUEUE_RECEIPTS:
-            kind = protocol.RequeueWithReceipt
-        elif delivered and buffer and self._context.cluster_format() >= Format.REQUEUE_IN_ORDER:
-            buffer.requeued += sequences
-            kind = protocol.RequeueInOrder
+        if delivered and buffer:
+            kind = self._context.format.requeue_type()
+            if kind is protocol.RequeueInOrder:
+                buffer.requeued += sequences
         for part in split_for_peer_message(sequences):
             self._send_to_leader(kind(consumer_number, part, delivered))
         if kind is protocol.Requeue:
@@ -424,8 +422,7 @@ class LeaderProxy:
 
     def release(self, message: protocol.Release, *, is_leader: bool) -> None:
         """Give back messages that a client hasn't started, and those that would overtake them."""
-        is_known = is_leader or self._context.cluster_format() >= Format.RELEASED_MESSAGES
-        kind = protocol.Release if is_known else protocol.Requeue
+        kind = protocol.Release if is_leader else self._context.format.release_type()
         self._send_to_leader(kind(message.consumer, message.sequences, message.delivered))
         self.return_buffered(message.consumer)
         self.deliver_buffered(message.consumer, message.sequences)

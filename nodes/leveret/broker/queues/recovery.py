@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from leveret.actors import tell
-from leveret.transport import Format
 from leveret.transport.timing import SILENT_REPORT_TIMEOUT_S
 
 from . import protocol
@@ -132,9 +131,7 @@ class LeaderRecovery:
         context = self._context
         self._waited_ms += TICK_MS
         if self._waited_ms >= (
-            NODE_TIMEOUT_MS
-            if context.cluster_format() >= Format.RECOVERY_REPORTS
-            else OLDER_NODE_TIMEOUT_MS
+            NODE_TIMEOUT_MS if context.format.has_recovery_reports else OLDER_NODE_TIMEOUT_MS
         ):
             self.awaited_nodes.clear()
         elif self._waited_ms >= SILENT_NODE_TIMEOUT_MS:

@@ -9,8 +9,6 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from leveret.transport import Format
-
 from .interfaces import UnconfirmedCounts
 from .logs.shard import Shard
 from .replicated.message_attributes import read_attributes
@@ -111,7 +109,7 @@ class UnconfirmedPublishes:
             or features.bound
             or features.max_length_bytes is not None
             or (ttl_ms is not None and ttl_ms < COUNTED_TTL_MIN_MS)
-            or self._context.cluster_format() < Format.COUNT_SUBMITTED
+            or not self._context.format.can_count_submitted
         ):
             return 0
         if features.max_length is not None:

@@ -21,8 +21,8 @@ from typing import Final
 import msgpack
 import trio
 
+from leveret.broker.queues.queue_format import QueueFormat
 from leveret.broker.queues.replicated import machine as shard
-from leveret.broker.queues.replicated.balance import outcome_of
 from leveret.broker.queues.replicated.live_parts import rescue_parts
 from leveret.broker.queues.replicated.stream_commands import APPEND
 from leveret.catalog import CatalogMachine
@@ -290,7 +290,8 @@ class Salvage:
         losses.entries.extend((replay.log.group_id, index) for index in sorted(lost))
         for one in list(find_lost_messages(machine, model, lost, replay.read_entry)):
             losses.messages.append(one)
-            machine.queues[one.uid].settle(one.ranges, outcome_of("damaged", version=model.format))
+            damaged = QueueFormat(lambda: model.format).outcome("damaged")
+            machine.queues[one.uid].settle(one.ranges, damaged)
         orphans = [uid for uid in machine.queues if uid >= model.next_queue_uid]
         if count := sum(machine.queues[uid].live_count for uid in orphans):
             losses.notes.append(f"{count} messages are lost, because their queues are unknown.")

@@ -14,7 +14,6 @@ from leveret.amqp.editing import ATTEMPTS_HEADER, HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long, decode_value, join_table, split_table
 from leveret.broker.queues.replicated import machine
-from leveret.transport import Format
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -68,7 +67,7 @@ class MessageAnnotations:
                 + joined
             )
         self.recent_notes |= notes
-        if notes and self._context.cluster_format() >= Format.ANNOTATIONS:
+        if notes and self._context.format.has_annotations:
             self._log.submit(machine.annotate(state.uid, notes), lambda _: None)
 
     def on_settled(self, ranges: Iterable[Range]) -> None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from leveret.actors import tell
 from leveret.broker.queues.logs.shard import Shard
 from leveret.broker.queues.messages import ResumeWork
-from leveret.broker.queues.replicated.balance import Fate, Reason, outcome_of
+from leveret.broker.queues.replicated.balance import Fate, Reason
 
 from .delivery_sender import DeliverySender
 from .incremental import WakeTimer
@@ -120,7 +120,7 @@ class Leader(ABC):
 
     def outcome(self, reason: Reason, fate: Fate = "ended") -> int:
         """Return the outcome for a command that removes messages."""
-        return outcome_of(reason, fate, version=self._context.cluster_format())
+        return self._context.format.outcome(reason, fate)
 
     def schedule_flush(self) -> None:
         """Schedule another flush of this leader."""

@@ -34,7 +34,6 @@ from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.queues.waiting_lines import NO_QUEUE, WaitingLines
 from leveret.storage import DamagedEntry
-from leveret.transport import Format
 
 from .annotations import MessageAnnotations
 
@@ -140,7 +139,7 @@ class DeadLetterer:
         if (
             self._state.intake not in (intake, Intake.SEALED)
             and not self._is_setting_intake
-            and self._context.cluster_format() >= Format.INTAKE
+            and self._context.format.has_intake
         ):
             self._is_setting_intake = True
             self._log.submit(machine.set_intake(self._state.uid, intake), self._on_intake_set)
@@ -205,7 +204,7 @@ class DeadLetterer:
             or not letter.refused_by
             or letter.has_waited
             or self._state.attribute("deadline", sequence) in REASON_BY_DEADLINE
-            or self._context.cluster_format() < Format.BALANCES
+            or not self._context.format.has_balances
         ):
             return False
         body_bytes = self._waiting_bytes + self._state.attribute("body", sequence)
@@ -315,7 +314,7 @@ class DeadLetterer:
         if (
             reason != "expired"
             and self._state.attribute("deadline", sequence) not in REASON_BY_DEADLINE
-            and self._context.cluster_format() >= Format.SET_DEADLINE
+            and self._context.format.can_set_deadline
         ):
             self._unmarked[sequence], self.deadline_ms = reason, 0
         if is_refused and (

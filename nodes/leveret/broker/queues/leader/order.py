@@ -12,13 +12,14 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX
-from leveret.transport import Format
 
 from .consumer import Delivery, new_delivery
 from .heaps import SEQUENCE_MASK, in_order
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator
+
+    from leveret.broker.queues.queue_format import QueueFormat
 
     from .groups import GroupScheduler
     from .ready import ReadyMessages
@@ -161,14 +162,14 @@ class PriorityOrder(ArrivalOrder):
     With a backlog, the watermark stays at the oldest message, and single messages are cleared.
     """
 
-    __slots__ = ("_cluster_format", "_delayed")
+    __slots__ = ("_delayed", "_format")
 
     def __init__(
-        self, ready: ReadyMessages, delayed: Collection[int], cluster_format: Callable[[], int]
+        self, ready: ReadyMessages, delayed: Collection[int], queue_format: QueueFormat
     ) -> None:
         super().__init__(ready)
         self._delayed = delayed
-        self._cluster_format = cluster_format
+        self._format = queue_format
 
     def should_advance_watermark(self, *, soon: bool = False) -> bool:
         """Return whether deliveries are about to reach the watermark or an uncleared message."""
@@ -188,7 +189,7 @@ class PriorityOrder(ArrivalOrder):
         if ready.selections or ready.state.live_count <= backlog_max:
             return False
         backlog = ready.count + (0 if ready.state.due_watermark_ms else len(self._delayed))
-        return backlog > backlog_max and self._cluster_format() >= Format.MESSAGE_GROUPS
+        return backlog > backlog_max and self._format.has_message_groups
 
     def _clear(self, upcoming: Iterable[int]) -> tuple[int, list[int]]:
         state = self._ready.state
@@ -206,10 +207,10 @@ class GroupOrder(PriorityOrder):
         self,
         ready: ReadyMessages,
         delayed: Collection[int],
-        cluster_format: Callable[[], int],
+        queue_format: QueueFormat,
         groups: GroupScheduler,
     ) -> None:
-        super().__init__(ready, delayed, cluster_format)
+        super().__init__(ready, delayed, queue_format)
         self._groups = groups
 
     def iter_deliverable(self) -> Iterator[Delivery]:

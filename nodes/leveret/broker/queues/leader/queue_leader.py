@@ -30,7 +30,6 @@ from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED
 from leveret.broker.queues.replicated.labels import LabelMaker
 from leveret.broker.queues.replicated.ranges import split_for_peer_message, to_ranges
 from leveret.broker.queues.replicated.state import QueueState, RetryState
-from leveret.transport import Format
 
 from .auto_delete import GRACE_PERIOD_MS, AutoDeleter
 from .base import Leader
@@ -118,7 +117,7 @@ class QueueLeader(Leader):
         ref, state = self._ref, log.queue_state(uid)
         self._has_replicated_state = state is not None
         self._state = QueueState(uid) if state is None else state
-        self.messages = MessageTracker(self._state, features, log, context.cluster_format)
+        self.messages = MessageTracker(self._state, features, log, context.format)
         self.dispatcher = Dispatcher(self.messages)
         self._overflow = Overflow(self.messages)
         self.messages.scan_new_messages(log.now_ms())
@@ -645,7 +644,7 @@ class QueueLeader(Leader):
 
     def move_label(self, random_bytes: Callable[[int], bytes]) -> str:
         """Return the label for the numbers of a new move, or "" if the cluster can't store it."""
-        if self._context.cluster_format() < Format.LABELS:
+        if not self._context.format.has_labels:
             return ""
         return self._move_labels.current(self._context.now_ms(), random_bytes)
 

@@ -16,7 +16,6 @@ from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED, DROP_OUTCOMES, outcome_of
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.storage import DamagedEntry
-from leveret.transport import Format
 
 from .annotations import MessageAnnotations
 from .dead_letterer import DeadLetterer
@@ -144,7 +143,7 @@ class Settler:
         """Remove messages through the log. The default durability is the queue's."""
         if outcome in DROP_OUTCOMES:
             self.report_drop(outcome, sequences[0], len(sequences))
-        self._is_counting = self._is_counting or self._context.cluster_format() >= Format.BALANCES
+        self._is_counting = self._is_counting or self._context.format.has_balances
         ranges, features = to_ranges(sequences), self._messages.features
         command = machine.settle(self._uid, ranges, purge_id, outcome if self._is_counting else 0)
         done = self._messages.mark_removing(ranges) if outcome == AUTO_ACKNOWLEDGED else _ignore
@@ -171,7 +170,7 @@ class Settler:
             sequences = (one for low, high in ranges for one in range(low, high + 1))
             self.prepare_removal_trace(sequences).report("purged")
             durability = self._messages.features.durability
-            outcome = outcome_of("purged", version=self._context.cluster_format())
+            outcome = self._context.format.outcome("purged")
             command = machine.settle(self._uid, ranges, purge_id, outcome)
             self._log.submit(command, self._messages.mark_removing(ranges), durability)
         return count
@@ -216,7 +215,7 @@ class Settler:
             body_bytes = messages.unready_bytes(without=being_removed) - kept_bytes
             body_bytes += sum(state.attribute("body", one) for one in retries)
         count = state.live_count - messages.ready_count + len(retries) - kept - len(being_removed)
-        has_credit = self._context.cluster_format() >= Format.ADMISSION
+        has_credit = self._context.format.has_admission
         self.limit_exemption.update(state, count, body_bytes, credit if has_credit else None)
 
     def purge(

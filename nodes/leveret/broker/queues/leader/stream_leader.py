@@ -29,7 +29,6 @@ from leveret.broker.queues.replicated import machine
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.stream_arguments import UNREACHABLE_SEQUENCE
 from leveret.consensus import Durability
-from leveret.transport import Format
 
 from .base import Leader
 from .chunk_unpacker import UNPACK_STEP_BYTES, ChunkCursor, ChunkUnpacker
@@ -423,10 +422,10 @@ class StreamLeader(Leader):
         if self._indexer is None and state.keys is None:
             if not self._retention.compacts:
                 return
-            if self._context.cluster_format() < Format.STREAM_KEYS:
+            if not self._context.format.has_stream_keys:
                 return
         indexer = self.indexer
-        keeps_tombstones = self._context.cluster_format() >= Format.TOMBSTONES
+        keeps_tombstones = self._context.format.keeps_tombstones
         indexer.configure(
             compacts=self._retention.compacts,
             tombstone_ms=self._retention.tombstone_ms if keeps_tombstones else None,

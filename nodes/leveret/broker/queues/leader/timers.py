@@ -12,14 +12,13 @@ from heapq import heappop, heappush
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Final
 
-from leveret.transport import Format
-
 from .heaps import RANK_SHIFT, SEQUENCE_MASK, in_order, prune
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Collection, Iterable, Iterator
+    from collections.abc import Collection, Iterable, Iterator
     from collections.abc import Set as AbstractSet
 
+    from leveret.broker.queues.queue_format import QueueFormat
     from leveret.broker.queues.replicated.state import QueueState
 
 DUE_SOON_MS: Final = 1_000
@@ -33,11 +32,11 @@ class MessageTimers:
     """The delayed messages of a queue, and the timers for delays and expiry."""
 
     __slots__ = (
-        "_cluster_format",
         "_delayed",
         "_delays",
         "_due_retries",
         "_expiries",
+        "_format",
         "_new_expiries",
         "_new_since_ms",
         "_reserved",
@@ -48,9 +47,9 @@ class MessageTimers:
         "state",
     )
 
-    def __init__(self, state: QueueState, cluster_format: Callable[[], int]) -> None:
+    def __init__(self, state: QueueState, queue_format: QueueFormat) -> None:
         self.state = state
-        self._cluster_format = cluster_format
+        self._format = queue_format
         self._delayed: set[int] = set()
         self.delayed: Final[AbstractSet[int]] = self._delayed
         """The messages that aren't due yet, and `due_retries`."""
@@ -198,7 +197,7 @@ class MessageTimers:
             due_ms >= watermark_ms
             and sequence not in self.state.requeue_counts
             and sequence not in self.state.cleared
-            and (watermark_ms > 0 or self._cluster_format() >= Format.DUE_WATERMARK)
+            and (watermark_ms > 0 or self._format.has_due_watermark)
         )
 
     @property
@@ -207,5 +206,5 @@ class MessageTimers:
         return (
             bool(self._delayed)
             and not self.state.due_watermark_ms
-            and self._cluster_format() >= Format.DUE_WATERMARK
+            and self._format.has_due_watermark
         )

@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.broker.queues.features import DEFAULT_FEATURES, GroupSettings
+from leveret.broker.queues.queue_format import FIRST_FORMAT, QueueFormat
 
 from .groups import GroupScheduler
 from .limits import BodySizes
@@ -80,21 +81,20 @@ class MessageTracker:
         state: QueueState,
         features: QueueFeatures = DEFAULT_FEATURES,
         log: QueueLog | None = None,
-        cluster_format: Callable[[], int] = lambda: 1,
+        queue_format: QueueFormat = FIRST_FORMAT,
     ) -> None:
         """Start with all messages ready.
 
         log: needed only for message groups, whose names are read from it.
-        cluster_format: returns the format version, which says what commands all nodes know.
         """
         self.state = state
         self.features = features
         self._log = log
-        self._cluster_format = cluster_format
+        self._format = queue_format
         self.ready = ReadyMessages(state, has_priorities=features.max_priority > 0)
         self.selections = self.ready.selections
         self.is_ready: Callable[[int], bool] = self.ready.is_ready
-        self.timers = MessageTimers(state, cluster_format)
+        self.timers = MessageTimers(state, queue_format)
         self.groups: GroupScheduler | None = None
         self.order = self._choose_order()
         self._scanned_until = 1
@@ -134,9 +134,9 @@ class MessageTracker:
 
     def _choose_order(self) -> ArrivalOrder:
         if self.groups is not None:
-            return GroupOrder(self.ready, self.timers.delayed, self._cluster_format, self.groups)
+            return GroupOrder(self.ready, self.timers.delayed, self._format, self.groups)
         if self.features.max_priority:
-            return PriorityOrder(self.ready, self.timers.delayed, self._cluster_format)
+            return PriorityOrder(self.ready, self.timers.delayed, self._format)
         return ArrivalOrder(self.ready)
 
     def set_state(self, state: QueueState) -> None:

@@ -12,8 +12,6 @@ from typing import Final, Literal, NamedTuple, get_args
 
 import msgspec
 
-from leveret.transport import Format
-
 Reason = Literal[
     "unrecorded",
     "acknowledged",
@@ -45,10 +43,8 @@ DROP_REASONS: Final = frozenset(_REASONS[_REASONS.index("expired") : _REASONS.in
 """The reasons that destroy an unfinished message, unless another queue takes it."""
 
 
-def outcome_of(reason: Reason, fate: Fate = "ended", *, version: int = Format.BALANCES) -> int:
-    """Return the outcome for a command, or 0 if the cluster's format `version` has none."""
-    if version < Format.BALANCES:
-        return 0
+def outcome_of(reason: Reason, fate: Fate = "ended") -> int:
+    """Return the outcome with this reason and fate."""
     return _REASONS.index(reason) * _FATES_MAX + _FATES.index(fate)
 
 

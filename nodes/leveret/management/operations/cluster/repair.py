@@ -10,8 +10,8 @@ from typing import Final
 import msgspec
 import trio
 
+from leveret.broker.queues.queue_format import QueueFormat
 from leveret.broker.queues.replicated import machine
-from leveret.broker.queues.replicated.balance import outcome_of
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
@@ -145,7 +145,7 @@ async def repair_local_node(
         found = list(find_lost_messages(shard, context.catalog.model, lost, remains.__getitem__))
         losses.messages.extend(found)
         if is_agreed:
-            damaged = outcome_of("damaged", version=context.catalog.model.format)
+            damaged = QueueFormat(lambda: context.catalog.model.format).outcome("damaged")
             for one in found:
                 group.submit(machine.settle(one.uid, one.ranges, outcome=damaged), lambda _: None)
             applied = trio.Event()
