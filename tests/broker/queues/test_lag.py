@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from leveret.broker.clients.flow_control import LAG_PAUSE_S, MESSAGES_PER_LAG_PAUSE, FlowControl
-from leveret.broker.publishing.batch import PublishBatch
+from leveret.broker.publishing.batch import ChannelIdentity, PublishBatch
 from leveret.broker.publishing.lag import BACKLOG_MAX, SAMPLE_MESSAGES, ConsumerLag
 from leveret.broker.queues.enqueue_batcher import EnqueueBatcher
 from leveret.broker.queues.features import DEFAULT_FEATURES
@@ -43,6 +43,7 @@ def run(lag: ConsumerLag | None, count: int = MESSAGES_PER_LAG_PAUSE) -> Publish
         first_confirm=0,
     )
     published.records = [b""] * count
+    published.sender = ChannelIdentity("/", "client", 1, "guest")
     published.queue_count = 1
     published.lag = lag
     return published
