@@ -14,6 +14,7 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import STATE_HEADER
 from leveret.tasks import App, chord
 from leveret.testing.tasks import worker
+from tests.support.virtual_time import takes, until
 
 TAKEOVER_S = 15
 RECONNECT_S = 15
@@ -251,3 +252,29 @@ async def test_a_returning_dead_letter_is_not_refused_for_an_earlier_takeover(sh
         await shop.end("first", "fails")
 
         assert ["FAILURE"] == await shop.stored_states(result.id)
+
+
+async def test_a_long_task_starts_elsewhere_ten_seconds_after_its_worker_is_lost(shop):
+    async with shop.running(shop.ship.s()):
+        await trio.sleep(12)  # until it counts as long
+        shop.networks["first"].cut()
+
+        try:
+            with takes(10, 16):  # The second worker asks every 5 s.
+                await until(lambda: "second" in shop.runs)
+        finally:
+            await shop.mend("first")
+            await shop.end("first")
+            await shop.end("second")
+
+
+@pytest.mark.parametrize(("runtime_s", "is_refused"), [(1.7, False), (2, True)])
+async def test_a_former_owners_success_is_refused_after_two_seconds(shop, runtime_s, is_refused):
+    async with shop.running(shop.ship.s()) as result:
+        async with connect(shop.url) as connection, connection.channel() as channel:
+            await channel.claim(Claim("celery", f"{result.id}.0", "another worker"))
+        await trio.sleep(runtime_s)
+        await shop.end("first")
+
+        assert ([] if is_refused else ["SUCCESS"]) == await shop.stored_states(result.id)
+        await shop.end("second")
