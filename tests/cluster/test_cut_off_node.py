@@ -21,8 +21,6 @@ CUT_OFF_S = 3.0
 """Some quorum timeouts and elections: the node has noticed by then."""
 FAR = 1_000_000
 """A second publisher's first number."""
-BLOCKED_WITHIN_S = 10.0
-"""A link that is silent is given up after 4 s, and a lost majority is told 2 s later."""
 PASSIVE = 0b00001
 
 
@@ -84,7 +82,7 @@ def test_a_cut_off_node_blocks_its_publishers_and_confirms_all_once_when_it_is_b
     publisher = publish(cluster.url(place), name)
     publisher.wait_confirmed(300)
     with cut_off(cluster, place):
-        publisher.wait_until("block", lambda: publisher.is_blocked, within_s=BLOCKED_WITHIN_S)
+        publisher.wait_until("block", lambda: publisher.is_blocked, within_s=WITHIN_S)
         confirmed = len(publisher.confirmed)
         late = publish(cluster.url(place), name, first=FAR, count=50)
         late.wait_until("block", lambda: late.is_blocked, within_s=WITHIN_S)

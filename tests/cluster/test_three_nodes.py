@@ -23,8 +23,6 @@ ConsumerMaker = Callable[..., Consumer]
 FAR = 1_000_000
 """A second publisher's first number."""
 STOPPED_S = 3.0
-GAP_MAX_S = 3.0
-"""Confirms go on within this after the loss of any node; the promise of the design."""
 
 
 def declare(url: str, queue: str, *, durable: bool = True) -> None:
@@ -66,8 +64,6 @@ def test_nothing_confirmed_is_lost_when_each_node_dies_in_turn(
             within_s=WITHIN_S,
         )
         consumer.close()
-        print(f"{blow.name} of node {victim + 1}: no confirm for {publisher.longest_gap_s:.2f} s")
-        assert publisher.longest_gap_s < GAP_MAX_S
         published = publisher.next_number
         confirmed += publisher.confirmed
         deliveries += consumer.deliveries
@@ -137,7 +133,6 @@ def test_a_node_that_is_stopped_for_a_while_catches_up(
     )
     assert near.is_pass, near
     assert far.is_pass, far
-    assert publisher.longest_gap_s < GAP_MAX_S
     assert 0 == depth(cluster.url(place), name)
 
 

@@ -153,7 +153,7 @@ def test_confirms_resume_within_five_seconds_after_four_elections() -> None:
     play_with_defaults(main)
 
 
-@pytest.mark.parametrize(("round_trip_s", "within_s"), [(0.3, 6), (6, 8)])
+@pytest.mark.parametrize(("round_trip_s", "within_s"), [(0.3, 4.5), (6, 6.5)])
 def test_a_node_with_a_slow_network_hands_over_within_ten_seconds(round_trip_s, within_s) -> None:
     async def main(world: SimulatedCluster) -> None:
         slow, *others = await start(world)

@@ -81,7 +81,7 @@ def test_a_silent_client_is_disconnected_within_three_heartbeat_timeouts() -> No
         world.client_heartbeat_s = 1
         client = await connected(world, *await start(world))
 
-        with takes(2 - AT_ONCE_S, 3 + AT_ONCE_S):
+        with takes(2 - AT_ONCE_S, 3.1):
             await wait_closed(client._socket)
 
     play_with_defaults(main, nodes=1)
