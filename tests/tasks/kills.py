@@ -11,9 +11,11 @@ with its seed, which shows it again.
 from __future__ import annotations
 
 import logging
+import multiprocessing
 import sys
 import time
 from collections import Counter
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
@@ -56,6 +58,12 @@ def repeatable():
         patch("leveret.testing.environment.time", date),
     ):
         yield
+
+
+def in_new_process(function, *args):
+    """Call a function where nothing that earlier tests have left can draw trio's random numbers."""
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        return pool.submit(function, *args).result()
 
 
 class Book:

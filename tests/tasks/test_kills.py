@@ -3,7 +3,7 @@
 import pytest
 
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
-from tests.tasks.kills import run, run_absence
+from tests.tasks.kills import in_new_process, run, run_absence
 
 
 @pytest.mark.parametrize(("seed", "victim"), [(4, "worker"), (1, "node"), (6, "node")])
@@ -18,12 +18,17 @@ def test_a_former_owner_of_generated_tasks_has_no_effect(seeds):
     assert {} == {seed: wrong for seed in seeds if (wrong := run(seed, "away"))}
 
 
+def take_over_twice(seed):
+    first, second = run_absence(seed), run_absence(seed)
+    assert first.taken_over.is_set()
+    return first.begun, second.begun
+
+
 @pytest.mark.parametrize("seed", [0, 1])
 def test_a_takeover_repeats_exactly(seed):
-    first, second = run_absence(seed), run_absence(seed)
+    first, second = in_new_process(take_over_twice, seed)
 
-    assert first.taken_over.is_set()
-    assert first.begun == second.begun
+    assert first == second
 
 
 def test_generated_tasks_find_a_missing_fence():

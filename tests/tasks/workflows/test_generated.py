@@ -3,6 +3,7 @@
 import pytest
 
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
+from tests.tasks.kills import in_new_process
 from tests.tasks.workflows.disturbances import THEMES, Case, failures, play, shrink
 from tests.tasks.workflows.lives import ABSENCES
 from tests.tasks.workflows.programs import Node, walk
@@ -111,15 +112,21 @@ def test_the_generator_finds_a_missing_fence():
         assert any(found.startswith("former owner") for found in problems)
 
 
-@pytest.mark.parametrize("absence", ABSENCES)
-def test_a_takeover_repeats_exactly(absence):
+def take_over_twice(absence):
     program = (Node("gather", 1, (Node("call", 2), Node("task", 3), Node("child", 4))),)
     point = list(play(Case(program)).points).index("in call2 1")
 
     first, second = (play(Case(program, disturbances=((point, absence),))) for _ in range(2))
 
     assert first.world.superseded
-    assert (first.world.calls, list(first.points)) == (second.world.calls, list(second.points))
+    return [(one.world.calls, list(one.points)) for one in (first, second)]
+
+
+@pytest.mark.parametrize("absence", ABSENCES)
+def test_a_takeover_repeats_exactly(absence):
+    first, second = in_new_process(take_over_twice, absence)
+
+    assert first == second
 
 
 def test_a_failure_shrinks_to_the_step_that_shows_it():
