@@ -158,7 +158,7 @@ def test_the_pages_name_only_source_files_and_folders_that_exist() -> None:
     assert {"syncobj.py"} == missing, "only PySyncObj's own file is not ours"
 
 
-def test_the_stops_of_a_message_are_methods_that_exist() -> None:
+def test_the_page_on_a_messages_path_names_only_methods_that_exist() -> None:
     page = (ROOT / "docs/explanation/how-a-message-travels.md").read_text(encoding="utf-8")
     files = [*ROOT.glob("cluster/**/*.py"), *ROOT.glob("nodes/leveret/broker/**/*.py")]
     classes = "".join(file.read_text(encoding="utf-8") for file in files).split("\nclass ")

@@ -24,14 +24,14 @@ def nested(depth: int) -> bytes:
 
 
 @given(properties)
-def test_what_nobody_changes_comes_back_octet_for_octet(given: Properties) -> None:
+def test_an_unedited_header_encodes_to_the_same_bytes(given: Properties) -> None:
     header = given.encode(7)
 
     assert HeaderEditor(header).encode() == header
 
 
 @given(properties)
-def test_a_header_is_set_and_taken_away_beside_the_others(given: Properties) -> None:
+def test_setting_and_removing_a_header_keeps_the_others(given: Properties) -> None:
     edited = HeaderEditor(given.encode(7))
     edited["x-own"] = 5
     assert "x-own" in edited
@@ -46,7 +46,7 @@ def test_a_header_is_set_and_taken_away_beside_the_others(given: Properties) -> 
     assert edited.encode() == wanted.encode(7)
 
 
-def test_the_expiration_is_taken_away() -> None:
+def test_pop_expiration_removes_only_the_expiration() -> None:
     edited = HeaderEditor(Properties(priority=1, expiration="60", app_id="a").encode(0))
 
     assert edited.pop_expiration() == "60"

@@ -42,7 +42,7 @@ def test_one_odd_node_does_not_slow_down_the_others(kind: str) -> None:
     assert run_job(SeedJob(1, (kind,))).problems == ()
 
 
-def test_another_seed_is_another_run() -> None:
+def test_different_seeds_give_different_traces() -> None:
     assert run_job(SeedJob(13)).trace_hash != run_job(SeedJob(15)).trace_hash
 
 
@@ -73,7 +73,7 @@ def test_a_seed_takes_the_paths_of_a_busy_node() -> None:
     assert all(spy.call_count for spy in spies)
 
 
-def test_a_drain_waits_for_what_was_delivered_to_a_client_that_was_switched_off() -> None:
+def test_a_drain_waits_for_the_redelivery_from_an_unreachable_client() -> None:
     """Its node holds that until it misses the client's heartbeats, and delivers it again then."""
     history = History()
 

@@ -88,7 +88,7 @@ def test_json_has_everything_and_nothing_else(tmp_path: Path) -> None:
     assert totals.items() <= status["totals"].items()
 
 
-def test_the_cluster_is_shown_with_who_is_down_who_is_behind_and_who_leads(
+def test_cluster_status_shows_node_states_leaders_and_replica_lag(
     tmp_path: Path,
 ) -> None:
     with canned_node(tmp_path / ".leveret/node-1", {"cluster status": cluster_status()}):
@@ -125,7 +125,7 @@ def test_without_a_running_node_it_says_how_to_start_one() -> None:
     assert "Start one with `leveret node`" in result.output
 
 
-def test_a_folder_in_which_no_node_runs_is_told(tmp_path: Path) -> None:
+def test_a_folder_without_a_running_node_gets_the_command_to_start_one(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     result = run("status", "--data-dir", "data")
 
@@ -197,7 +197,7 @@ def group(number: int, *members: int) -> GroupInfo:
     )
 
 
-def test_cluster_status_says_what_an_upgrade_waits_for_and_what_was_put_aside(
+def test_cluster_status_shows_nodes_to_upgrade_and_skipped_commands(
     tmp_path: Path,
 ) -> None:
     status = cluster_status()
@@ -227,7 +227,7 @@ def groups(*seen: GroupInfo) -> ClusterStatus:
     return ClusterStatus(cluster="hares", asked=1, nodes=[], groups=list(seen))
 
 
-def test_the_status_of_a_cluster_that_has_not_begun_is_a_table_without_nodes(
+def test_cluster_status_works_before_the_cluster_has_formed(
     tmp_path: Path,
 ) -> None:
     with canned_node(tmp_path / ".leveret/node-1", {"cluster status": groups()}):
@@ -240,7 +240,7 @@ def leaving(*groups: int, waits_for: str = "") -> LeavingNode:
     return LeavingNode(node=3, name="node-3", groups=list(groups), waits_for=waits_for)
 
 
-def test_a_removal_is_followed_until_no_group_has_the_node(tmp_path: Path) -> None:
+def test_a_removal_shows_progress_until_the_node_has_left_all_groups(tmp_path: Path) -> None:
     counting = [
         leaving(0, 1),
         leaving(1, waits_for="node-4 must first receive all data"),
@@ -332,7 +332,7 @@ def test_each_verbs_help_has_examples(verb: tuple[str, ...]) -> None:
     assert f"leveret ctl {' '.join(verb)}".rstrip() in result.output.partition("Examples:")[2]
 
 
-def test_figures_are_for_people() -> None:
+def test_sizes_durations_and_rates_are_formatted_readably() -> None:
     assert ["0 B", "999 B", "1.0 kB", "83.7 GB"] == [
         format_bytes(size) for size in (0, 999, 1000, 83_700_000_000)
     ]
@@ -344,7 +344,7 @@ def test_figures_are_for_people() -> None:
     ]
 
 
-def test_the_command_for_another_machine_leaves_open_its_own_address_only(tmp_path: Path) -> None:
+def test_cluster_add_prints_a_join_command_with_a_placeholder_for_the_host(tmp_path: Path) -> None:
     guide = JoinInfo(cluster="hares", address="192.0.2.1:25672", token="ab" * 32, is_local=False)
     with canned_node(tmp_path / ".leveret/node-1", {"cluster add": guide}):
         text = run("cluster", "add").output

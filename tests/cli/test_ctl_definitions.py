@@ -69,7 +69,7 @@ def test_an_import_comes_from_a_file_or_the_standard_input(folder: Path) -> None
     assert ["shop", "shop"] == [one["definitions"]["vhosts"][0]["name"] for one in asked]
 
 
-def test_an_import_is_cut_into_requests_in_the_order_of_need(
+def test_an_import_is_sent_in_batches_in_dependency_order(
     folder: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(definition_files, "BATCH_MAX", 50)
@@ -116,7 +116,7 @@ def test_a_file_with_a_mistake_changes_nothing(folder: Path) -> None:
     assert [] == asked
 
 
-def test_what_is_left_out_and_what_is_refused_are_named(folder: Path) -> None:
+def test_an_import_reports_unsupported_and_refused_definitions(folder: Path) -> None:
     content = {"vhosts": [{"name": "shop"}], "runtime": [{}, {}]}
     told = ImportResult(
         created=0, changed=0, exists=0, refused=["binding of 'q' to 'x' in '/': no"]

@@ -248,7 +248,7 @@ finally:
 """
 
 
-def test_a_program_with_its_own_processes_goes_on_once_after_its_worker(mill):
+def test_forked_children_do_not_run_the_code_after_an_embedded_worker(mill):
     output = subprocess.check_output(
         [sys.executable, "-c", STARTS_A_PROCESS],
         env={**os.environ, "CELERY_BROKER_URL": mill.url},

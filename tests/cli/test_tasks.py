@@ -48,7 +48,7 @@ def farm(leveret_blocking_broker, tmp_path, monkeypatch):
         module.app.close()
 
 
-def test_a_worker_is_started_asked_told_and_stopped(farm):
+def test_commands_start_inspect_control_and_stop_a_worker(farm):
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the worker must stop for it all the same
     started = run("multi", "start", "w1", "-A", "farm", "-c", 2)
     try:
@@ -103,7 +103,7 @@ def test_a_worker_that_does_not_start_says_why(farm):
     assert "nothing_of_that_name" in started.output
 
 
-def test_nobody_answers_where_no_worker_is(farm):
+def test_status_fails_with_a_hint_if_no_worker_runs(farm):
     found = run("status", "-A", "farm", "-t", 0.1)
 
     assert 69 == found.exit_code
@@ -141,7 +141,7 @@ def test_nobody_answers_where_no_worker_is(farm):
         (["worker", "-A", "farm", "--uid", "nobody-here"], "name not found"),
     ],
 )
-def test_what_is_wrong_is_said_with_what_to_do(farm, words, said):
+def test_an_invalid_command_fails_with_an_explanation(farm, words, said):
     found = run(*words)
 
     assert found.exit_code
@@ -189,7 +189,7 @@ def test_commands_of_remote_control_are_listed_as_by_celery():
     assert "time_limit TASK_NAME SOFT HARD" in run("control", "--list").output
 
 
-def test_options_may_be_for_some_workers_alone():
+def test_multi_applies_options_to_selected_workers():
     words = ["-A", "farm", "-c:1-2", "10", "--queues:w3,w1=feeds", "-B:w3", "-l", "info"]
 
     lines = run("multi", "show", "w1", "w2", "w3", *words).output.splitlines()
@@ -276,7 +276,7 @@ def test_beat_names_settings_without_effect_and_a_handler_may_end_its_start(farm
 @pytest.mark.parametrize(
     "name", ["worker", "beat", "inspect", "control", "status", "call", "result", "purge", "report"]
 )
-def test_commands_take_the_options_of_celerys(name):
+def test_commands_accept_all_of_celerys_options(name):
     celery = pytest.importorskip("celery.bin.celery", reason="Celery is not installed").celery
     theirs, ours = (
         {option for one in root.get_command(None, name).params for option in one.opts}

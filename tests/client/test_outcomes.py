@@ -157,7 +157,7 @@ def any_service(target, name):
 
 
 @table
-def test_done(service, runner, kind):
+def test_a_successful_message_is_handled_once_and_removed(service, runner, kind):
     with service.running(runner, kind):
         service.send("abc")
         wait_until(lambda: len(service.done) == 3)
@@ -167,7 +167,7 @@ def test_done(service, runner, kind):
 
 
 @table
-def test_released(service, runner, kind):
+def test_a_stop_finishes_the_current_message_and_releases_the_rest(service, runner, kind):
     service.may_finish.clear()
     with service.running(runner, kind):
         service.send("abc")
@@ -190,7 +190,7 @@ def test_released(service, runner, kind):
 
 
 @table
-def test_try_again_later(service, runner, kind):
+def test_a_failing_message_is_retried_until_it_succeeds(service, runner, kind):
     service.failures = 2
     with service.running(runner, kind):
         service.send("abc")
@@ -201,7 +201,7 @@ def test_try_again_later(service, runner, kind):
 
 
 @table
-def test_failed_for_good(node, service, runner, kind):
+def test_a_message_is_kept_as_failed_after_its_last_attempt(node, service, runner, kind):
     def failed():
         return FailedCalls(node.http_url, queue=service.queue, error="ConnectionError")
 
@@ -232,7 +232,9 @@ def test_failed_for_good(node, service, runner, kind):
         ("drop", 0, 0),
     ],
 )
-def test_where_a_failed_message_goes(target, name, runner, set_up, dead, kept, leveret_drops):
+def test_a_failed_message_is_kept_dead_lettered_or_dropped_as_configured(
+    target, name, runner, set_up, dead, kept, leveret_drops
+):
     if set_up in {"drop", "broken exchange"}:
         leveret_drops.expect("rejected", name)
     if (target.kind, set_up) == ("rabbitmq", "exchange"):

@@ -403,7 +403,7 @@ async def test_a_client_stays_with_a_healthy_node(
         assert connection.recoveries == 0
 
 
-async def test_a_heartbeat_that_the_program_has_set_decides(
+async def test_an_explicit_heartbeat_sets_when_the_client_reconnects(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with scene(monkeypatch, 1) as here, connect(f"{here.url}?heartbeat=4") as connection:
@@ -455,7 +455,7 @@ async def test_a_client_is_back_within_five_seconds_after_a_long_outage(
         assert all(connection.is_connected for connection in connections)
 
 
-async def test_a_network_that_is_slow_to_answer_gets_its_time(
+async def test_a_client_connects_over_a_very_slow_network(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with scene(monkeypatch, 1) as here:

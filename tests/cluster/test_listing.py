@@ -94,7 +94,7 @@ def clients(member: LeveretProcess) -> dict[str, ClientInfo]:
     }
 
 
-def test_every_node_tells_how_full_all_queues_are(shelf: Cluster) -> None:
+def test_every_node_lists_the_counts_of_all_queues(shelf: Cluster) -> None:
     with client(shelf[1]) as channel:
         channel.confirm_delivery()
         for number in range(4):
@@ -319,7 +319,7 @@ def test_a_node_that_is_down_is_named_and_its_own_queues_are_gone_or_down(
 
 
 @pytest.mark.parametrize("verb", ["list_queues", "list_exchanges", "list_bindings"])
-def test_a_list_of_no_virtual_host_says_so(verb: str, cluster: Cluster) -> None:
+def test_listing_an_unknown_virtual_host_is_an_error(verb: str, cluster: Cluster) -> None:
     with pytest.raises(OperationFailed, match='virtual host "nowhere" does not exist'):
         call_node_blocking(data_of(cluster[0]), verb, object, vhost="nowhere")
 
@@ -333,7 +333,7 @@ def test_a_list_of_no_virtual_host_says_so(verb: str, cluster: Cluster) -> None:
         ("node-1.999999", "no connection node-1.999999"),
     ],
 )
-def test_a_connection_that_is_none_is_refused(pid: str, text: str, cluster: Cluster) -> None:
+def test_closing_an_unknown_connection_is_an_error(pid: str, text: str, cluster: Cluster) -> None:
     with pytest.raises(OperationFailed, match=text):
         call_node_blocking(
             data_of(cluster[1]), "close_connection", ClosedCount, pid=pid, reason="x"

@@ -116,7 +116,7 @@ def test_a_group_is_led_by_the_node_that_was_asked_to_until_a_rebalance(
     publisher.finish()
 
 
-def test_what_a_dead_node_led_is_shared_out_by_a_rebalance(cluster: Cluster) -> None:
+def test_a_rebalance_spreads_the_groups_that_a_dead_node_led(cluster: Cluster) -> None:
     wait_for_spread_leaders(cluster)
     cluster[0].kill()
     folder = data_of(cluster[1])
@@ -143,7 +143,7 @@ def test_what_a_dead_node_led_is_shared_out_by_a_rebalance(cluster: Cluster) -> 
         (("remove", "node-1", "--yes"), "node-1 cannot remove itself"),
     ],
 )
-def test_what_cannot_be_done_is_said_with_a_remedy(
+def test_an_impossible_cluster_command_fails_with_an_explanation(
     arguments: tuple[str, ...], text: str, cluster: Cluster
 ) -> None:
     done = ctl("cluster", *arguments, "--data-dir", str(data_of(cluster[0])))
@@ -223,7 +223,7 @@ def test_a_node_alone_grows_to_two_by_the_command_that_it_gives(tmp_path: Path) 
         second.kill()
 
 
-def test_counts_are_those_of_what_clients_did(single: LeveretProcess) -> None:
+def test_the_counts_in_the_status_match_the_traffic(single: LeveretProcess) -> None:
     connection = pika.BlockingConnection(pika.URLParameters(single.urls[0]))
     channel = connection.channel()
     channel.confirm_delivery()

@@ -164,7 +164,7 @@ def test_a_minority_confirms_nothing_and_everything_once_it_is_a_majority_again(
     assert len(consumer.distinct_numbers) == len(consumer.deliveries)
 
 
-def test_what_was_acked_over_any_node_never_comes_again(
+def test_messages_acked_through_any_node_are_not_redelivered(
     cluster: Cluster, name: str, publish: PublisherMaker, connect: Opener
 ) -> None:
     declare(cluster.url(0), name)
@@ -185,7 +185,7 @@ def test_what_was_acked_over_any_node_never_comes_again(
     assert [0] * 3 == [depth(cluster.url(place), name) for place in range(3)]
 
 
-def test_prefetch_holds_over_nodes(
+def test_the_prefetch_limit_applies_through_every_node(
     cluster: Cluster, name: str, publish: PublisherMaker, connect: Opener
 ) -> None:
     declare(cluster.url(0), name)

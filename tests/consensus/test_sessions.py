@@ -163,7 +163,7 @@ def test_the_table_survives_a_snapshot() -> None:
         SessionTable.decode(table.encode()[:-1], 0)
 
 
-def test_an_intake_tells_a_gap_from_a_repeat() -> None:
+def test_the_proposal_queue_distinguishes_gaps_from_duplicates() -> None:
     intake, table = ProposalQueue(), SessionTable()
 
     seen = [intake.offer(batch(sequence), table) for sequence in (2, 1, 1, 2)]
@@ -221,7 +221,7 @@ def test_only_written_commands_are_applied_before_their_commit(
     assert [is_early] * 3 == [batch.apply_before_commit for batch in outbox.take_batches_to_send(0)]
 
 
-def test_a_command_that_is_not_urgent_waits_for_company() -> None:
+def test_a_deferred_command_waits_for_an_urgent_one_or_a_tick() -> None:
     outbox = CommandOutbox(ONE, 1)
     outbox.add(b"lazy", lambda _: None, Durability.SYNCED_DEFERRED)
     assert [] == outbox.take_batches_to_send(0.0)
@@ -247,7 +247,7 @@ def test_a_large_command_is_not_sent_again_while_it_may_be_under_way() -> None:
     assert len(outbox.take_batches_to_send(17.1)) == 1
 
 
-def test_what_is_in_flight_is_bounded() -> None:
+def test_the_number_of_batches_in_flight_is_limited() -> None:
     outbox = CommandOutbox(ONE, 1)
     for _ in range(100):
         outbox.add(bytes(BATCH_BYTES_MAX // 2), lambda _: None)
@@ -257,7 +257,7 @@ def test_what_is_in_flight_is_bounded() -> None:
 
 
 @given(st.lists(st.lists(st.binary(max_size=40), max_size=5), max_size=5))
-def test_an_entry_gives_back_commands_and_where_they_lie(groups: list[list[bytes]]) -> None:
+def test_an_entry_decodes_to_its_commands_and_their_offsets(groups: list[list[bytes]]) -> None:
     batches = [
         Batch(NodeId(node), 2**40, 7, len(commands), encode_commands(commands))
         for node, commands in enumerate(groups)

@@ -13,7 +13,7 @@ class Clock:
         return self.now_ms
 
 
-def test_a_new_leader_goes_on_from_the_last_stamp() -> None:
+def test_a_new_leader_continues_from_the_last_timestamp() -> None:
     clock = Clock(1_000_000)
     stamps = GroupClock(clock, lambda: clock.now_ms / 1000)
     stamps.advance_to(1_120_000)
@@ -23,7 +23,7 @@ def test_a_new_leader_goes_on_from_the_last_stamp() -> None:
     assert stamps.now_ms() == 1_120_950
 
 
-def test_it_comes_back_to_the_nodes_clock_and_never_goes_back() -> None:
+def test_the_group_clock_converges_to_the_node_clock_monotonically() -> None:
     clock = Clock(0)
     stamps = GroupClock(clock, lambda: clock.now_ms / 1000)
     stamps.advance_to(1_000)
@@ -37,7 +37,7 @@ def test_it_comes_back_to_the_nodes_clock_and_never_goes_back() -> None:
     assert shown[-1] == clock.now_ms
 
 
-def test_a_new_leader_brings_no_time_along_that_the_log_never_had() -> None:
+def test_a_reset_to_the_log_discards_timestamps_that_were_never_logged() -> None:
     clock, monotonic = Clock(9_000_000), Clock(0)
     stamps = GroupClock(clock, monotonic)
     stamps.advance_to(1_000)

@@ -77,7 +77,7 @@ async def test_the_metrics_of_ages_grow_by_the_time_that_has_passed(autojump_clo
     assert ages_s == pytest.approx([40] * 3, abs=1.5)
 
 
-async def test_global_counters_count_what_they_say(autojump_clock) -> None:
+async def test_global_counters_match_the_traffic(autojump_clock) -> None:
     async with managed() as here:
         before = await scraped(here.api)
         async with connect(here.cluster.url) as connection, connection.channel() as channel:
@@ -128,7 +128,7 @@ async def test_global_counters_count_what_they_say(autojump_clock) -> None:
     }
 
 
-async def test_publishers_consumers_and_sizes_are_told_as_dashboards_ask(autojump_clock) -> None:
+async def test_metrics_report_publishers_consumers_and_message_sizes(autojump_clock) -> None:
     async with managed() as here, connect(here.cluster.url) as connection:
         async with connection.channel() as channel:
             await channel.declare_queue("q")
@@ -149,7 +149,7 @@ async def test_publishers_consumers_and_sizes_are_told_as_dashboards_ask(autojum
     assert busy["rabbitmq_process_max_tcp_sockets"] > 0
 
 
-async def test_a_closed_channel_publishes_no_more(autojump_clock) -> None:
+async def test_a_closed_channel_does_not_count_as_a_publisher(autojump_clock) -> None:
     async with managed() as here, connect(here.cluster.url) as connection:
         for _ in range(3):
             async with connection.channel() as channel:
@@ -159,7 +159,7 @@ async def test_a_closed_channel_publishes_no_more(autojump_clock) -> None:
     assert 0 == seen["rabbitmq_global_publishers"]
 
 
-async def test_objects_have_rows_of_their_own_where_they_are_asked_for(autojump_clock) -> None:
+async def test_per_object_and_detailed_metrics_have_a_row_for_each_queue(autojump_clock) -> None:
     async with managed() as here:
         await here.api.call("PUT", "/api/vhosts/shop", {})
         for place in ("%2F/a", "shop/b"):

@@ -31,7 +31,7 @@ async def test_lost_nodes_are_named_without_a_majority(autojump_clock) -> None:
         assert b'kind="no_majority"' in (await here.api.call("GET", "/metrics")).body
 
 
-async def test_work_that_stands_still_is_listed_until_it_is_mended(autojump_clock) -> None:
+async def test_stalled_work_is_listed_until_it_is_resolved(autojump_clock) -> None:
     shovel = {"src-uri": "amqp://", "src-queue": "in", "dest-uri": "amqp:///no", "dest-queue": "x"}
     processor = {"type": "transform", "src-queue": "absent", "dest-queue": "x"}
     async with managed() as here, connect(here.cluster.url) as c, c.channel() as channel:

@@ -25,7 +25,7 @@ from tests.support.management.routes import (
 )
 
 
-async def test_each_route_is_for_whom_it_is_with_rabbitmq(autojump_clock) -> None:
+async def test_each_route_allows_the_same_users_as_in_rabbitmq(autojump_clock) -> None:
     wrong = []
     async with peopled() as (api, url):
         for route, (group, status) in ROWS.items():
@@ -118,7 +118,7 @@ async def test_no_route_fails_on_a_malformed_body(autojump_clock) -> None:
                 assert await call_route(api, route, body) < 500, (route, body)
 
 
-async def test_nothing_but_what_load_balancers_ask_is_open_without_a_login(autojump_clock) -> None:
+async def test_only_the_routes_listed_as_public_work_without_a_login(autojump_clock) -> None:
     async with peopled() as (api, _):
         open_ = [route for route in ROWS if await call_route(api.as_user(""), route) != 401]
 

@@ -289,7 +289,7 @@ async def test_three_clocks_that_all_differ_give_the_middle_time(machines, autoj
 
 @pytest.mark.parametrize("error_ms", [DAY_MS, -DAY_MS])
 @pytest.mark.parametrize("is_wrong_at_start", [False, True])
-async def test_a_single_node_leaves_a_corrected_error_behind(
+async def test_a_single_node_follows_its_corrected_clock_and_keeps_its_messages(
     is_wrong_at_start, error_ms, machines, autojump_clock
 ) -> None:
     machines.ahead_ms[1] = error_ms * is_wrong_at_start

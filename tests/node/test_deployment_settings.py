@@ -157,7 +157,7 @@ async def test_four_of_five_nodes_leave_at_once(autojump_clock):
 
 @pytest.mark.parametrize("exchange", ["", "later"])
 @pytest.mark.parametrize(("negates", "expected"), [(True, -5000), (False, 5000)])
-async def test_a_setting_leaves_the_delay_as_it_was_sent(
+async def test_negate_delay_sets_the_sign_of_the_delivered_header(
     autojump_clock, exchange, negates, expected
 ):
     node = broker(settings={"amqp.negate_delay": negates})

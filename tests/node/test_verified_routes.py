@@ -206,7 +206,7 @@ def test_an_answered_change_holds_for_later_messages(catalogs, change, leads_que
     assert CHANGES[change][2] == run(catalogs, change, leads_queues=leads_queues)
 
 
-def test_a_commit_follows_the_same_rule(catalogs) -> None:
+def test_a_transaction_is_routed_by_a_binding_that_was_just_added(catalogs) -> None:
     assert {"a": BODIES, "b": BODIES} == run(catalogs, "second queue", is_transaction=True)
 
 

@@ -56,7 +56,7 @@ def result(
     )  # fmt: skip
 
 
-def test_intervals_of_workers_add_up_and_what_is_so_at_their_ends_too() -> None:
+def test_merging_concurrent_intervals_adds_counters_and_gauges() -> None:
     whole = interval(count=2, us=10, cpu_s=0.5)
     whole.merge_concurrent(interval(count=3, us=20, cpu_s=0.25))
 
@@ -66,7 +66,7 @@ def test_intervals_of_workers_add_up_and_what_is_so_at_their_ends_too() -> None:
     )  # fmt: skip
 
 
-def test_of_later_intervals_the_last_says_what_is_so_now() -> None:
+def test_merging_later_intervals_adds_counters_and_keeps_the_last_gauge() -> None:
     whole = interval(1, count=2, cpu_s=0.5)
     whole.merge_later(interval(2, count=3, cpu_s=0.25))
 
@@ -75,7 +75,7 @@ def test_of_later_intervals_the_last_says_what_is_so_now() -> None:
     )  # fmt: skip
 
 
-def test_the_rate_of_slices_is_all_messages_by_all_time_beside_the_rate_of_each() -> None:
+def test_a_summary_has_the_overall_rate_and_the_rate_of_each_slice() -> None:
     summary = summarize_runs([result(100, seconds=1), result(100, seconds=3)])
 
     assert 50 == summary.published_per_s
@@ -83,7 +83,7 @@ def test_the_rate_of_slices_is_all_messages_by_all_time_beside_the_rate_of_each(
     assert (200, 1.0) == (summary.confirm_ms.count, summary.confirm_ms.max)
 
 
-def test_the_brokers_processor_time_is_told_for_a_message() -> None:
+def test_the_brokers_cpu_time_is_reported_per_message() -> None:
     assert 100 == pytest.approx(summarize_runs([result(1000, seconds=1, cpu_s=0.1)]).broker_cpu_us)
     assert summarize_runs([result(1000, seconds=1)]).broker_cpu_us is None
 

@@ -50,7 +50,7 @@ async def left(url):
 
 
 @pytest.mark.parametrize("backend", ["rpc://", None])
-async def test_it_goes_on_when_its_node_is_killed(autojump_clock, backend):
+async def test_a_task_runs_once_although_its_node_is_killed(autojump_clock, backend):
     runs = []
     first, second = (Process(name, runs, backend=backend) for name in ("first", "second"))
     async with cluster(3) as group, worker(first.app, group.urls[0]):
@@ -106,7 +106,7 @@ async def test_after_a_shared_fault_only_the_tasks_that_nobody_runs_start(
                     assert ["first", "second"] == runs
 
 
-async def test_it_begins_again_when_its_worker_is_killed(autojump_clock):
+async def test_a_task_restarts_elsewhere_when_its_worker_is_killed(autojump_clock):
     runs = []
     first, second = (Process(name, runs) for name in ("first", "second"))
     async with cluster(3) as group, trio.open_nursery() as nursery:
@@ -130,7 +130,7 @@ async def test_it_begins_again_when_its_worker_is_killed(autojump_clock):
             assert ["first", "second"] == runs
 
 
-async def test_an_end_is_told_that_came_while_claims_began_anew(
+async def test_a_task_that_ends_while_leases_restart_is_reported_as_finished(
     leveret_broker, autojump_clock, monkeypatch
 ):
     app, request, registry = (

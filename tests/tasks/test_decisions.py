@@ -55,7 +55,7 @@ UNFINISHED = {**AGAIN, "has_waited": True, "has_finished": False}
         ({"is_expired": True}, Action.REVOKE),
     ],
 )
-def test_whether_a_delivery_runs(facts, action):
+def test_the_facts_of_a_delivery_decide_whether_it_runs(facts, action):
     assert action is decide_action(DeliveryFacts(**facts))
 
 
@@ -86,5 +86,5 @@ STRICT = {"acks_on_failure": False, "acks_on_timeout": False}
         (REQUEUED, {"is_acknowledged": True}, Settlement.ACK),
     ],
 )
-def test_how_a_delivery_is_settled(outcome, facts, settlement):
+def test_the_outcome_of_a_task_decides_its_settlement(outcome, facts, settlement):
     assert settlement is decide_settlement(outcome, SettlementFacts(**facts))

@@ -156,7 +156,7 @@ def test_priorities_apply_in_a_queue_that_1_1_declares_too(
         assert expected == [priorities[channel.get("default").headers["id"]] for _ in expected]
 
 
-def test_a_project_without_time_zones_means_its_own(monkeypatch):
+def test_a_naive_run_after_uses_the_projects_time_zone(monkeypatch):
     called = {}
     app = task_backends["default"].app
     monkeypatch.setattr(app, "call", lambda _, **options: called.update(options))
@@ -218,7 +218,7 @@ async def test_a_task_of_an_app_is_called_on_commit(app, leveret_worker, databas
     assert [1] == runs
 
 
-def test_a_project_without_an_app_has_one():
+def test_a_project_without_an_app_gets_the_default_app():
     from leveret.tasks.django.app import app  # noqa: PLC0415 - it makes Django ready, by its settings
 
     assert app is task_backends["default"].app

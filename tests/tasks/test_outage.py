@@ -37,7 +37,7 @@ async def lose_majority(group):
         await group.start(node)
 
 
-async def test_workers_that_send_periodic_tasks_outlive_it(autojump_clock):
+async def test_workers_with_beat_survive_a_loss_of_the_majority(autojump_clock):
     first, second = farm(), farm()
     async with (
         cluster(3) as group,
@@ -50,7 +50,7 @@ async def test_workers_that_send_periodic_tasks_outlive_it(autojump_clock):
             assert 5 == await (await first.call_async(first.tasks["add"].s(2, 3)))
 
 
-async def test_a_worker_that_starts_meanwhile_waits_for_its_end(autojump_clock):
+async def test_a_worker_that_starts_during_an_outage_waits_for_the_majority(autojump_clock):
     app = farm()
     async with cluster(3) as group, trio.open_nursery() as nursery:
         nursery.start_soon(lose_majority, group)
@@ -61,7 +61,7 @@ async def test_a_worker_that_starts_meanwhile_waits_for_its_end(autojump_clock):
 
 
 @pytest.mark.parametrize("name", ["celery", "celery.results"])
-def test_a_call_goes_on_when_the_broker_had_no_majority_for_its_queue(
+def test_a_call_retries_a_declaration_that_failed_without_a_majority(
     leveret_blocking_broker, monkeypatch, name
 ):
     ask, asked = publish_planner.declare_queue, []

@@ -13,7 +13,7 @@ from leveret.testing.tasks import worker
 from tests.support.tasks.workers import Farm, all_of, mortal_worker
 
 
-async def test_no_more_run_at_a_time_than_may_in_all_workers(leveret_broker, autojump_clock):
+async def test_at_most_limits_concurrency_across_workers(leveret_broker, autojump_clock):
     farm = Farm(leveret_broker.url, at_most=3)
     app = farm.app()
 
@@ -26,7 +26,7 @@ async def test_no_more_run_at_a_time_than_may_in_all_workers(leveret_broker, aut
     assert 40 <= took < 42
 
 
-async def test_what_waits_holds_up_no_other_task(leveret_broker, autojump_clock):
+async def test_tasks_waiting_for_a_permit_block_no_other_task(leveret_broker, autojump_clock):
     farm = Farm(leveret_broker.url, at_most=1)
     app = farm.app()
 
@@ -40,7 +40,7 @@ async def test_what_waits_holds_up_no_other_task(leveret_broker, autojump_clock)
     assert 1 == farm.most
 
 
-async def test_the_broker_keeps_what_is_too_much_to_wait_in_a_worker(
+async def test_a_worker_limits_its_prefetch_of_tasks_that_wait_for_permits(
     leveret_broker, autojump_clock, monkeypatch
 ):
     monkeypatch.setattr("leveret.tasks.worker.admission.WAITING_TASKS_MAX", 3)
@@ -57,7 +57,7 @@ async def test_the_broker_keeps_what_is_too_much_to_wait_in_a_worker(
     assert (1, 20) == (farm.most, len(farm.begun))
 
 
-async def test_no_permit_is_taken_without_a_place(leveret_broker, autojump_clock):
+async def test_no_permit_is_taken_without_a_free_slot(leveret_broker, autojump_clock):
     farm = Farm(leveret_broker.url, at_most=1)
     app, busy = farm.app(), farm.app()
 
@@ -77,7 +77,9 @@ async def test_no_permit_is_taken_without_a_place(leveret_broker, autojump_clock
             await second
 
 
-async def test_turns_are_not_saved_up_while_all_places_are_taken(leveret_broker, autojump_clock):
+async def test_a_rate_limit_allows_no_burst_after_all_slots_were_busy(
+    leveret_broker, autojump_clock
+):
     farm = Farm(leveret_broker.url, cluster_rate_limit="60/m")
     app = farm.app()
     busy = farm.app()
@@ -109,7 +111,9 @@ async def test_an_expired_call_takes_no_permit(leveret_broker, autojump_clock):
 
 
 @pytest.mark.parametrize("limit", ["rate_limit", "cluster_rate_limit"])
-async def test_what_is_given_again_takes_no_second_turn(leveret_broker, autojump_clock, limit):
+async def test_a_redelivered_task_counts_once_against_the_rate_limit(
+    leveret_broker, autojump_clock, limit
+):
     farm = Farm(leveret_broker.url, **{limit: "10/m"})
     app = farm.app()
 
@@ -193,7 +197,7 @@ async def test_a_fast_rate_is_kept_over_each_second(leveret_broker, autojump_clo
     assert farm.begun[-1] - farm.begun[0] < 5
 
 
-async def test_a_rate_outlives_its_workers(leveret_broker, autojump_clock):
+async def test_a_cluster_rate_limit_survives_the_loss_of_its_worker(leveret_broker, autojump_clock):
     farm = Farm(leveret_broker.url, cluster_rate_limit="20/h")
     app = farm.app()
 
@@ -227,7 +231,7 @@ def test_a_rate_over_all_workers_needs_a_broker_that_delays_messages():
         permits.check_broker_supports_limits(farm.app().tasks.values(), Capabilities())
 
 
-async def test_a_task_fails_if_its_key_cannot_be_told(leveret_broker, autojump_clock):
+async def test_a_task_fails_if_its_limit_by_function_raises(leveret_broker, autojump_clock):
     farm = Farm(leveret_broker.url, at_most=1, limit_by=lambda hare: hare["name"])
     app = farm.app()
 

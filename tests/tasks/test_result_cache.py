@@ -27,7 +27,7 @@ def known(app, ids):
     return [id_ for id_ in ids if app.replies.meta(id_).is_ready]
 
 
-def test_a_result_is_kept_for_who_has_a_handle_to_it(app):
+def test_a_result_stays_cached_while_a_handle_refers_to_it(app):
     first, second = new_id(), new_id()
     handles = [app.AsyncResult(first), app.AsyncResult(first), app.AsyncResult(second)]
     app.replies.record(TaskMeta(first, states.SUCCESS, "hare"))

@@ -11,7 +11,7 @@ from leveret.tasks.result import GroupResult
 from leveret.testing.tasks import worker
 
 
-async def test_what_came_of_a_task_is_found_from_its_result(app, leveret_worker):
+async def test_collect_and_get_leaf_follow_the_children_of_a_result(app, leveret_worker):
     @app.task
     async def add(left, right):
         return left + right
@@ -42,7 +42,7 @@ async def test_a_result_says_how_the_task_was_called_if_wanted(app, leveret_work
         assert ("add", [2, 1], "w1@field", "celery", 0) == told
 
 
-async def test_states_are_told_while_somebody_waits(app, leveret_worker):
+async def test_get_passes_states_to_on_message(app, leveret_worker):
     @app.task(bind=True)
     async def count(self):
         for done in range(3):
@@ -76,7 +76,7 @@ async def test_a_group_that_was_saved_is_found_by_its_id(app, leveret_broker):
         assert GroupResult.restore("nobody", App("other", set_as_current=False)) is None
 
 
-def test_the_current_app_and_task_stand_for_what_is_current_now():
+def test_current_app_and_current_task_are_live_proxies():
     before = current_app()
     app = App("farm", set_as_current=False)
 
@@ -94,7 +94,7 @@ def test_the_current_app_and_task_stand_for_what_is_current_now():
         before.set_current()
 
 
-def test_the_environment_names_the_broker_before_the_program_does(monkeypatch):
+def test_the_broker_variable_overrides_the_constructor_but_not_a_later_setting(monkeypatch):
     monkeypatch.setenv("CELERY_BROKER_URL", "amqp://there//")
 
     app = App("farm", broker="amqp://here//", set_as_current=False)
@@ -133,7 +133,7 @@ async def test_two_messages_of_one_id_both_run(app, leveret_worker, autojump_clo
     assert 3 == len(runs)
 
 
-def test_unknown_attributes_of_a_result_are_told(app):
+def test_an_unknown_attribute_of_a_result_raises_attribute_error(app):
     with pytest.raises(AttributeError, match="colour"):
         _ = AsyncResult("id", app=app).colour
 
@@ -161,7 +161,7 @@ async def test_a_result_message_says_which_task_ran_where_and_how_long(app, leve
     assert told["told-runtime"] >= 0
 
 
-def test_who_waits_for_a_task_hears_at_once_that_it_is_revoked(leveret_blocking_broker):
+def test_get_raises_for_a_revoked_task_without_waiting_for_a_worker(leveret_blocking_broker):
     url = leveret_blocking_broker.url
     caller, other = (App("farm", broker=url, backend="rpc://") for _ in range(2))
     with caller, other:

@@ -16,11 +16,11 @@ def where(app, name, **given):
     return found.exchange, found.routing_key
 
 
-def test_what_is_not_routed_goes_to_the_default_queue(app):
+def test_a_task_without_a_route_goes_to_the_default_queue(app):
     assert ("", "celery") == where(app, "farm.add")
 
 
-def test_names_globs_and_expressions_route(app):
+def test_routes_match_by_name_glob_regex_or_function(app):
     app.conf.task_routes = (
         {"farm.add": "low", "feeds.*": {"queue": "feeds", "routing_key": "feed.import"}},
         (re.compile(r"(video|image)\..*"), {"queue": "media"}),
@@ -71,7 +71,7 @@ def test_missing_queues_are_made_unless_they_must_not(app):
         app.routes.queue("newer")
 
 
-def test_what_is_no_route_is_refused_in_words(app):
+def test_an_invalid_route_is_refused_with_an_explanation(app):
     app.conf.task_routes = [7]
 
     with pytest.raises(ImproperlyConfigured, match=r"a \(task name, options\) pair, not 7"):

@@ -40,7 +40,7 @@ def ticks(found, begin, count):
 
 
 @given(MOMENTS, st.integers(1, 100_000))
-def test_all_who_look_find_the_same_ticks(moment, seconds):
+def test_the_ticks_of_an_interval_do_not_depend_on_the_start_time(moment, seconds):
     every = schedule(seconds)
 
     due = every.next_after(moment)
@@ -89,7 +89,7 @@ def test_a_crontab_lives_through_changes_of_the_clocks():
         ("0 0 * * fri-mon", "2030-01-04T00:00:00+00:00"),
     ],
 )
-def test_lines_of_cron(text, expected):
+def test_a_cron_string_gives_the_next_due_time(text, expected):
     found = crontab.from_string(text).next_after(datetime(2030, 1, 1, tzinfo=UTC))
 
     assert expected == found.isoformat()
@@ -107,7 +107,7 @@ def test_lines_of_cron(text, expected):
         ("day_of_week", "*/7", {0}),
     ],
 )
-def test_a_range_may_go_past_the_end(field, written, numbers):
+def test_a_crontab_range_may_wrap_around(field, written, numbers):
     assert numbers == getattr(crontab(**{field: written}), field)
 
 
@@ -117,7 +117,7 @@ def test_schedules_are_equal_by_value_and_can_be_pickled():
     assert crontab(30) != crontab(31)
 
 
-def test_a_schedulers_own_clock_counts():
+def test_is_due_takes_the_time_from_nowfun():
     now = datetime(2030, 1, 1, 7, tzinfo=UTC)
     hourly = crontab(0, nowfun=lambda: now)
 
@@ -141,12 +141,12 @@ def test_a_schedulers_own_clock_counts():
         lambda: solar("midnight", 0, 0),
     ],
 )
-def test_what_is_no_schedule_is_refused(wrong):
+def test_an_invalid_schedule_is_refused(wrong):
     with pytest.raises(ImproperlyConfigured):
         wrong()
 
 
-def test_the_sun_over_berlin():
+def test_a_solar_schedule_finds_sunrise_and_sunset():
     pytest.importorskip("ephem", reason="ephem is not installed: pip install ephem")
     begin = datetime(2026, 12, 18, 4, tzinfo=UTC)
 
@@ -234,7 +234,7 @@ async def test_periodic_tasks_are_changed_while_a_scheduler_runs_and_stay_change
     assert {"oats"} == set(ran)
 
 
-def test_schedules_travel():
+def test_built_in_schedules_can_be_serialized_but_custom_ones_cannot():
     for one in (
         schedule(2.5),
         crontab("1,2", {3, 4}, "mon-fri", tz=BERLIN),
@@ -249,7 +249,7 @@ def test_schedules_travel():
         to_wire(type("Own", (BaseSchedule,), {})())
 
 
-def test_a_clock_of_the_programs_own_tells_the_zone():
+def test_a_crontab_takes_its_time_zone_from_nowfun():
     def utcnow():  # datetime's own is deprecated, and programs have it still
         return datetime.now(UTC).replace(tzinfo=None)
 
@@ -286,7 +286,7 @@ async def test_an_entry_that_is_wrong_stops_no_other(leveret_broker, autojump_cl
     assert {"never", "refused"} <= {word for one in caplog.messages for word in one.split()}
 
 
-def test_a_zone_without_a_name_does_not_travel():
+def test_an_unnamed_time_zone_cannot_be_serialized():
     with pytest.raises(ImproperlyConfigured, match=r"UTC\+09:00 has no name"):
         to_wire(crontab(tz=timezone(timedelta(hours=9))))
 
@@ -320,7 +320,7 @@ async def test_a_tick_that_was_missed_is_sent_at_the_next_start(leveret_broker, 
     assert (0, 3) == await run_from("2030-01-03T14:00:05+00:00")
 
 
-async def test_a_scheduler_of_the_programs_own_runs(leveret_broker, autojump_clock):
+async def test_a_custom_scheduler_sends_its_entries(leveret_broker, autojump_clock):
     ran, kept, done = [], [], trio.Event()
     app = App("farm", backend="rpc://", set_as_current=False)
 

@@ -51,7 +51,7 @@ def names(heard, id_):
     ]
 
 
-async def test_a_task_is_told_from_its_call_to_its_end(app, leveret_worker, heard):
+async def test_a_successful_task_sends_signals_from_publish_to_postrun(app, leveret_worker, heard):
     @app.task(name="add")
     async def add(left, right):
         return left + right
@@ -78,7 +78,7 @@ async def test_a_task_is_told_from_its_call_to_its_end(app, leveret_worker, hear
     assert ("SUCCESS", 3) == (said["task_postrun"]["state"], said["task_postrun"]["retval"])
 
 
-async def test_a_retry_and_a_failure_are_told(app, leveret_worker, heard, autojump_clock):
+async def test_a_retry_and_a_failure_send_their_signals(app, leveret_worker, heard, autojump_clock):
     @app.task(bind=True, max_retries=1)
     async def fetch(self):
         raise self.retry(exc=ConnectionError("away"), countdown=1)
@@ -94,7 +94,7 @@ async def test_a_retry_and_a_failure_are_told(app, leveret_worker, heard, autoju
     assert "away" == str(dict(heard)["task_failure"]["exception"])
 
 
-async def test_a_limit_of_time_reaches_hooks_and_handlers(
+async def test_an_exceeded_time_limit_triggers_on_failure_and_task_failure(
     app, leveret_worker, heard, autojump_clock
 ):
     hooked = []
@@ -145,7 +145,7 @@ async def test_headers_that_a_handler_adds_travel_along(app, leveret_worker):
     assert signals.before_task_publish.disconnect(stamp)
 
 
-async def test_a_task_has_ended_when_its_hooks_and_handlers_ask(app, leveret_worker):
+async def test_after_return_and_task_postrun_see_the_final_state(app, leveret_worker):
     seen = []
 
     class Noted(Task):
@@ -204,7 +204,7 @@ def test_a_handler_is_forgotten_with_its_last_reference_unless_it_is_to_stay():
     assert ["strong"] == reached
 
 
-def test_a_handler_hears_its_sender_alone_and_is_connected_once():
+def test_a_handler_is_filtered_by_sender_and_connected_only_once():
     moved, reached = Signal("moved"), []
 
     class Field:
@@ -244,7 +244,7 @@ async def test_a_handler_that_exits_ends_no_worker(app, leveret_worker, caplog):
     assert 2 == caplog.text.count("SystemExit: 3")
 
 
-def test_a_handler_of_a_start_may_decide_that_there_is_none(caplog):
+def test_a_celeryd_init_handler_can_abort_the_start(caplog):
     def leave(**_):
         raise SystemExit(3)
 
@@ -258,7 +258,7 @@ def test_a_handler_of_a_start_may_decide_that_there_is_none(caplog):
     assert "the worker or scheduler will not start" in caplog.text
 
 
-async def test_a_worker_with_threads_is_a_process_for_tasks(app, leveret_worker):
+async def test_a_threaded_worker_sends_the_worker_process_signals(app, leveret_worker):
     told = []
     names = ("worker_init", "worker_process_init", "worker_ready", "worker_process_shutdown")
     for name in names:

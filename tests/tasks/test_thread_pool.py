@@ -68,7 +68,7 @@ async def test_a_thread_that_has_nothing_to_do_is_woken_within_few_turns_of_the_
     assert turns.count <= 300
 
 
-async def test_a_thread_that_rests_leaves_its_place_to_others(lanes, places):
+async def test_an_idle_thread_releases_its_slot(lanes, places):
     await run_all(lanes, [lambda: None] * 10)
     with trio.fail_after(WITHIN_S):
         async with places:
@@ -94,7 +94,7 @@ async def test_a_slow_function_holds_up_no_other(lanes):
     assert [True] + [None] * 20 == ended
 
 
-async def test_no_more_run_than_there_are_places(lanes):
+async def test_concurrency_is_limited_to_the_number_of_slots(lanes):
     lock, running, most = threading.Lock(), 0, 0
     is_full = threading.Event()
 
@@ -115,7 +115,7 @@ async def test_no_more_run_than_there_are_places(lanes):
     assert 2 == most
 
 
-async def test_who_is_cancelled_leaves_its_place_to_others(lanes):
+async def test_a_cancelled_call_releases_its_slot(lanes):
     ran, begun, held = [], threading.Semaphore(0), threading.Event()
 
     def hang():
@@ -136,7 +136,7 @@ async def test_who_is_cancelled_leaves_its_place_to_others(lanes):
     assert [] == ran
 
 
-async def test_what_a_function_sets_is_its_own(lanes):
+async def test_context_variables_do_not_leak_between_functions(lanes):
     seen = ContextVar("seen", default=0)
 
     def count():
@@ -153,7 +153,7 @@ async def has_ended(lanes, count):
             await trio.sleep(0.001)
 
 
-async def test_the_loop_hears_of_a_function_that_may_wait_with_the_next_one(lanes, monkeypatch):
+async def test_a_deferred_result_reaches_the_loop_with_the_next_result(lanes, monkeypatch):
     monkeypatch.setattr("leveret.tasks.worker.pools.thread_pool.STORE_DELAY_S", 1000)
     known = []
 

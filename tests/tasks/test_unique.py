@@ -92,7 +92,7 @@ async def test_a_task_says_which_arguments_make_its_key(
         assert same is (await feed.send("bob", 1) == await feed.send("bob", 2))
 
 
-async def test_a_call_brings_its_own_key_and_may_hear_of_the_other(
+async def test_a_call_can_pass_its_own_unique_key_and_raise_for_a_duplicate(
     app, leveret_worker, autojump_clock
 ):
     feed, runs = runs_of(app, unique=False)
@@ -177,7 +177,7 @@ async def test_a_key_is_free_when_its_caller_died_before_it_called(
         assert 1 == await called
 
 
-async def test_a_task_of_which_the_key_was_taken_over_waits_for_its_turn(
+async def test_a_call_whose_key_was_taken_waits_for_the_new_owner(
     app, leveret_worker, autojump_clock
 ):
     feed, _ = runs_of(app)
@@ -237,7 +237,7 @@ async def test_the_owner_of_a_key_is_not_read_from_the_text_of_a_refusal(
     await test_a_stale_marker_is_ignored(app, leveret_worker, autojump_clock)
 
 
-async def test_a_key_is_free_when_its_time_is_over(app, leveret_broker, autojump_clock):
+async def test_a_key_expires_after_unique_for(app, leveret_broker, autojump_clock):
     feed, _ = runs_of(app, unique_for=60)
 
     app.conf.broker_url = leveret_broker.url
@@ -249,7 +249,7 @@ async def test_a_key_is_free_when_its_time_is_over(app, leveret_broker, autojump
         assert first != await feed.send("bob")
 
 
-async def test_a_key_outlives_a_worker_that_is_killed_and_not_its_task(
+async def test_a_killed_workers_key_is_held_until_its_task_finishes_elsewhere(
     app, leveret_broker, autojump_clock
 ):
     caller = App("farm", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
@@ -272,7 +272,7 @@ async def test_a_key_outlives_a_worker_that_is_killed_and_not_its_task(
             assert first != await call.send("bob")
 
 
-async def test_a_key_does_not_outlive_a_worker_that_had_acknowledged_its_task(
+async def test_a_killed_workers_key_expires_if_its_task_was_acknowledged_early(
     app, leveret_broker, autojump_clock
 ):
     caller = App("farm", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
@@ -328,7 +328,9 @@ async def test_a_call_that_is_refused_leaves_no_key(app, leveret_broker, autojum
         await feed.send("bob")
 
 
-async def test_callers_behind_one_that_died_call_one_task(app, leveret_broker, autojump_clock):
+async def test_callers_that_race_for_a_dead_callers_key_send_one_task(
+    app, leveret_broker, autojump_clock
+):
     feed, _ = runs_of(app)
     results = []
 
@@ -383,7 +385,7 @@ print(key_queue_name("", "feed", [{"fox", "hare", "owl"}]))
         key_queue_name("", "feed", object())
 
 
-async def test_no_value_is_a_value_too(app, leveret_worker, autojump_clock):
+async def test_none_is_a_valid_unique_argument(app, leveret_worker, autojump_clock):
     feed, _ = runs_of(app, unique="hare")
 
     async with leveret_worker(app):
@@ -443,7 +445,7 @@ def test_threads_call_unique_tasks_too(app):
         ({"unique_for": 1e9}, "at most 604800"),
     ],
 )
-def test_what_cannot_be_a_key_is_told_before_anything_is_sent(app, options, text):
+def test_invalid_unique_options_raise_in_the_caller(app, options, text):
     feed, _ = runs_of(app, **options)
     app.conf.result_backend = None
 

@@ -129,7 +129,7 @@ async def test_revoked_tasks_do_not_run_in_workers_that_start_later(
             await result
 
 
-async def test_a_failure_names_its_place(app, leveret_worker):
+async def test_a_failure_carries_the_workers_traceback(app, leveret_worker):
     @app.task
     def fail():
         raise LookupError("no hare", 7)
@@ -143,7 +143,7 @@ async def test_a_failure_names_its_place(app, leveret_worker):
     assert 'raise LookupError("no hare", 7)' in caught.value.__notes__[0]
 
 
-async def test_an_unknown_task_is_told_to_its_caller(app, leveret_worker):
+async def test_an_unknown_task_raises_not_registered_in_its_caller(app, leveret_worker):
     app.conf.task_unknown_timeout = 0
     async with leveret_worker(app):
         result = await app.call_async(app.signature("farm.nobody"))
@@ -161,7 +161,7 @@ async def test_arguments_are_checked_where_the_task_is_called(app):
         add.delay(1)
 
 
-async def test_a_value_without_a_form_is_a_failure(app, leveret_worker):
+async def test_an_unserializable_result_fails_the_task(app, leveret_worker):
     @app.task
     def odd():
         return object()
@@ -284,7 +284,7 @@ async def test_a_worker_stops_when_its_tasks_have_ended(app, leveret_worker, aut
         assert "done" == await result
 
 
-async def test_a_worker_has_no_more_messages_than_it_runs_slow_tasks(
+async def test_a_worker_prefetches_no_more_slow_tasks_than_it_has_slots(
     app, leveret_worker, autojump_clock
 ):
     @app.task
@@ -300,7 +300,7 @@ async def test_a_worker_has_no_more_messages_than_it_runs_slow_tasks(
 
 
 @pytest.mark.parametrize("raised", [SystemExit(3), asyncio.CancelledError("gone"), GeneratorExit()])
-async def test_whatever_a_task_raises_ends_it_alone(app, leveret_worker, raised):
+async def test_a_base_exception_fails_the_task_but_not_the_worker(app, leveret_worker, raised):
     @app.task
     def function():
         raise raised
@@ -335,7 +335,7 @@ async def take_over(worker):
 
 @pytest.mark.parametrize("tries", [1, 2])
 @pytest.mark.parametrize("is_several", [False, True])
-async def test_what_replaces_a_task_runs_though_its_first_worker_is_lost(
+async def test_a_replacement_task_runs_although_its_first_worker_is_lost(
     app, leveret_worker, tries, is_several
 ):
     @app.task
@@ -357,7 +357,7 @@ async def test_what_replaces_a_task_runs_though_its_first_worker_is_lost(
             assert "hare" == await result
 
 
-async def test_an_id_of_the_programs_own_may_be_used_again(app, leveret_worker):
+async def test_a_custom_task_id_can_be_reused(app, leveret_worker):
     runs = []
 
     @app.task
@@ -374,7 +374,7 @@ async def test_an_id_of_the_programs_own_may_be_used_again(app, leveret_worker):
     assert 4 == len(runs)
 
 
-async def test_what_is_not_due_waits_in_no_worker(app, leveret_worker, autojump_clock):
+async def test_a_task_with_a_future_eta_waits_in_the_broker(app, leveret_worker, autojump_clock):
     ran = []
 
     @app.task(name="note")
@@ -402,7 +402,7 @@ async def as_celery_calls(worker, sig, **options):
         await channel.publish(outgoing.body, outgoing.routing_key, properties=outgoing.properties)
 
 
-async def test_where_the_broker_keeps_nothing_what_waits_holds_up_no_others(
+async def test_delayed_tasks_block_no_others_on_a_broker_without_delays(
     app, leveret_worker, autojump_clock, monkeypatch
 ):
     ran = []
@@ -426,7 +426,7 @@ async def test_where_the_broker_keeps_nothing_what_waits_holds_up_no_others(
     assert trio.current_time() - begun < 60
 
 
-async def test_a_full_queue_holds_up_what_follows_and_runs_nothing_again(
+async def test_a_chain_waits_for_a_full_queue_without_repeating_a_task(
     leveret_worker, autojump_clock
 ):
     narrow = {"x-max-length": 1, "x-overflow": "reject-publish"}
@@ -498,7 +498,7 @@ async def test_a_task_that_waits_for_its_turn_can_be_revoked(app, leveret_worker
         assert trio.current_time() - begun < 10
 
 
-async def test_an_operator_who_errs_ends_no_worker(app, leveret_worker, autojump_clock):
+async def test_a_worker_survives_a_failed_add_consumer_command(app, leveret_worker, autojump_clock):
     @app.task
     async def fine():
         return "hare"
@@ -535,7 +535,7 @@ async def test_a_worker_knows_all_that_is_revoked_before_it_takes_tasks(
             await result
 
 
-async def test_what_cannot_be_sent_on_runs_no_task_again_and_again(
+async def test_a_failed_publish_of_a_chained_task_causes_no_busy_retry_loop(
     app, leveret_worker, autojump_clock
 ):
     runs = []
@@ -557,7 +557,7 @@ async def test_what_cannot_be_sent_on_runs_no_task_again_and_again(
             assert 3 <= len(runs) <= 4
 
 
-async def test_a_queue_that_somebody_has_for_himself_ends_no_worker(
+async def test_a_worker_survives_adding_a_queue_with_an_exclusive_consumer(
     app, leveret_worker, autojump_clock
 ):
     @app.task
@@ -576,7 +576,7 @@ async def test_a_queue_that_somebody_has_for_himself_ends_no_worker(
         assert "hare" == await (await fine.send())
 
 
-async def test_what_one_task_cannot_send_is_no_failure_of_those_beside_it(app, autojump_clock):
+async def test_an_oversized_message_fails_only_its_own_chain(app, autojump_clock):
     runs = []
 
     @app.task
@@ -603,7 +603,7 @@ async def test_what_one_task_cannot_send_is_no_failure_of_those_beside_it(app, a
     assert sorted(sizes) == sorted(runs)
 
 
-async def test_a_queue_that_somebody_makes_otherwise_ends_no_worker(
+async def test_a_worker_survives_a_queue_redeclared_with_other_arguments(
     app, leveret_worker, autojump_clock
 ):
     @app.task
@@ -626,7 +626,7 @@ async def test_a_queue_that_somebody_makes_otherwise_ends_no_worker(
     ("on_failure", "on_timeout"),
     [("acks_on_failure_or_timeout",) * 2, ("acks_on_failure", "acks_on_timeout")],
 )
-async def test_failures_go_where_the_queue_says_if_they_are_not_acknowledged(
+async def test_unacknowledged_failures_are_dead_lettered_and_timeouts_requeued(
     leveret_broker, autojump_clock, on_failure, on_timeout
 ):
     to = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "failed"}
@@ -665,9 +665,7 @@ async def test_failures_go_where_the_queue_says_if_they_are_not_acknowledged(
     assert 2 == len(runs)
 
 
-async def test_an_early_acknowledgement_has_left_when_the_task_begins(
-    app, leveret_worker, monkeypatch
-):
+async def test_an_early_ack_is_sent_before_the_task_starts(app, leveret_worker, monkeypatch):
     lives, waiting = [], []
     ack = Message.ack
 

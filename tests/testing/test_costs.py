@@ -31,7 +31,7 @@ class Counter(trio.abc.Instrument):
         self.steps += 1
 
 
-async def test_a_start_and_its_end_are_few_syncs_tasks_and_steps() -> None:
+async def test_a_start_and_a_stop_stay_within_their_budgets() -> None:
     counter = Counter()
     trio.lowlevel.add_instrument(counter)
     async with broker() as b:

@@ -287,7 +287,7 @@ async def test_each_way_to_lose_a_task_has_its_step(autojump_clock) -> None:
     }
 
 
-async def test_a_processor_is_a_step(autojump_clock) -> None:
+async def test_a_timeline_shows_the_step_of_a_processor(autojump_clock) -> None:
     definition = {"type": "split", "src-queue": "q", "dest-queue": "parts"}
     async with opened() as (here, channel):
         await channel.declare_queue("parts", durable=True)

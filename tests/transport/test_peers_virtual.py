@@ -26,7 +26,7 @@ async def test_an_idle_link_stays_up(autojump_clock: MockClock, net: Net) -> Non
         nursery.cancel_scope.cancel()
 
 
-async def test_what_is_not_urgent_goes_with_the_next_message_or_ping(
+async def test_a_non_urgent_message_is_sent_with_the_next_message_or_ping(
     autojump_clock: MockClock, net: Net
 ) -> None:
     async with trio.open_nursery() as nursery:
@@ -108,7 +108,7 @@ async def test_a_new_connection_replaces_one_that_is_half_open(
         nursery.cancel_scope.cancel()
 
 
-async def test_down_comes_before_the_next_up_and_ends_what_was_handed_on(
+async def test_up_and_down_alternate_and_messages_arrive_only_while_up(
     autojump_clock: MockClock, net: Net
 ) -> None:
     async with trio.open_nursery() as nursery:
@@ -234,7 +234,7 @@ async def test_half_a_hello_is_closed_at_the_deadline(
     assert ["the other side did not identify itself in time"] == [reason(r) for r in caplog.records]
 
 
-async def test_a_member_finds_a_place_among_strangers_that_fill_the_limit(
+async def test_a_member_connects_although_unauthenticated_peers_fill_the_limit(
     autojump_clock: MockClock, net: Net
 ) -> None:
     config = TransportConfig(handshakes_max=3)
@@ -313,7 +313,7 @@ async def test_a_node_that_was_cut_off_is_linked_soon_after_the_cut_is_mended(
         nursery.cancel_scope.cancel()
 
 
-async def test_nothing_is_said_to_a_peer_off_loopback_without_tls(
+async def test_nothing_is_sent_to_a_remote_peer_without_tls(
     autojump_clock: MockClock, net: Net, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with trio.open_nursery() as nursery:
@@ -331,7 +331,7 @@ async def test_nothing_is_said_to_a_peer_off_loopback_without_tls(
     assert "cannot talk to 10.0.0.9" in said
 
 
-async def test_the_lower_id_dials_only_to_hear_why_nobody_does(
+async def test_the_lower_id_dials_rarely_and_learns_of_its_removal(
     autojump_clock: MockClock, net: Net
 ) -> None:
     async with trio.open_nursery() as nursery:
@@ -370,7 +370,7 @@ async def test_a_removed_node_is_no_longer_dialled(autojump_clock: MockClock, ne
         nursery.cancel_scope.cancel()
 
 
-async def test_another_address_is_dialled_at_once_and_what_goes_wrong_there_is_news(
+async def test_a_new_address_is_dialled_at_once_and_its_failure_is_logged(
     autojump_clock: MockClock, net: Net, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -386,7 +386,7 @@ async def test_another_address_is_dialled_at_once_and_what_goes_wrong_there_is_n
     assert ["127.0.0.1:9", "127.0.0.1:8"] == [r.__dict__["address"] for r in caplog.records]
 
 
-async def test_a_link_stays_when_its_node_moves_and_the_next_is_made_there(
+async def test_a_changed_address_keeps_the_link_and_applies_at_the_next_dial(
     autojump_clock: MockClock, net: Net
 ) -> None:
     async with trio.open_nursery() as nursery:
@@ -403,7 +403,7 @@ async def test_a_link_stays_when_its_node_moves_and_the_next_is_made_there(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_that_is_removed_and_added_again_is_dialled_and_told_of_anew(
+async def test_a_node_that_is_removed_and_added_again_is_dialled_and_logged_again(
     autojump_clock: MockClock, net: Net, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -420,7 +420,7 @@ async def test_a_node_that_is_removed_and_added_again_is_dialled_and_told_of_ane
     assert ["cannot reach another node; trying again"] * 2 == [r.message for r in caplog.records]
 
 
-async def test_messages_for_nobody_are_dropped_and_said_once(
+async def test_messages_of_an_unknown_type_are_dropped_and_logged_once(
     autojump_clock: MockClock, net: Net, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with trio.open_nursery() as nursery:
@@ -468,7 +468,7 @@ async def test_a_payload_of_the_wrong_shape_only_breaks_the_link(
     assert (sizes, lost) == ([3], [2])
 
 
-def test_notices_are_news_once_and_bounded() -> None:
+def test_the_log_filter_suppresses_repeats_with_bounded_memory() -> None:
     notices = RepeatedLogFilter()
 
     assert [True, False, True] == [notices.should_log("a", text) for text in ("x", "x", "y")]

@@ -48,7 +48,7 @@ def naive(
 
 
 @given(tables(NUMBERS, TEXTS), tables(NUMBERS, TEXTS), tables(NUMBERS, []))
-def test_the_smallest_number_counts_and_the_argument_goes_before_policies(
+def test_the_smallest_limit_wins_and_other_arguments_override_policies(
     arguments: dict[str, Any], policy: dict[str, Any], operator: dict[str, Any]
 ) -> None:
     wanted = naive(arguments, policy, operator)
@@ -80,7 +80,7 @@ def test_the_smallest_number_counts_and_the_argument_goes_before_policies(
 
 
 @given(tables(NUMBERS, TEXTS), tables(NUMBERS, []))
-def test_merged_policies_have_each_key_once_and_an_operators_overflow_counts(
+def test_merged_policies_agree_with_the_model_and_have_sorted_keys(
     policy: dict[str, Any], operator: dict[str, Any]
 ) -> None:
     merged = merge_policies(policy, operator)
@@ -89,7 +89,7 @@ def test_merged_policies_have_each_key_once_and_an_operators_overflow_counts(
     assert list(merged) == sorted(policy.keys() | operator.keys())
 
 
-def test_a_delivery_limit_below_zero_is_none() -> None:
+def test_a_negative_delivery_limit_yields_to_the_policy() -> None:
     features = resolve_features(
         {"x-delivery-limit": -1}, {"delivery-limit": 4}, vhost="/", name="q", auto_delete=False
     )
@@ -97,7 +97,7 @@ def test_a_delivery_limit_below_zero_is_none() -> None:
     assert features.delivery_limit == 4
 
 
-def test_a_number_beyond_all_bounds_is_cut_to_what_can_be_kept() -> None:
+def test_huge_limits_are_clamped_to_the_largest_int64() -> None:
     features = resolve_features(
         {}, {"max-length": 10**24, "message-ttl": 10**24}, vhost="/", name="q", auto_delete=False
     )
@@ -127,7 +127,7 @@ def test_of_two_ages_of_a_stream_the_smaller_counts() -> None:
         ("written", "synced", "synced", False),
     ],
 )
-def test_the_nearest_word_on_durability_counts(
+def test_durability_comes_from_the_argument_then_the_policy_then_the_setting(
     argument: str | None, policy: str | None, setting: str, waits: bool
 ) -> None:
     features = resolve_features(

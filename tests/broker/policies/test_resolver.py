@@ -89,7 +89,7 @@ def test_the_policy_with_the_highest_priority_counts_and_then_the_first_by_name(
     assert world.names(queue) == ("low", None)
 
 
-def test_an_operator_policy_counts_beside_the_policy(world: World) -> None:
+def test_an_operator_policy_is_merged_with_the_policy(world: World) -> None:
     queue = world.queue("q")
     world.set("p", "q", '{"max-length":10,"message-ttl":5}')
     world.set("op", "q", '{"max-length":3,"expires":7}', is_operator=True)

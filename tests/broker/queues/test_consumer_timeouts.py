@@ -20,7 +20,7 @@ def consumer(*, own_ms: int | None = None, node_ms: int = 0) -> Consumer:
     )
 
 
-def test_without_a_timeout_nothing_is_looked_at() -> None:
+def test_without_a_timeout_no_delivery_is_overdue() -> None:
     timeouts, holder = ConsumerTimeouts(None, ClockCorrections()), consumer()
     holder.held_messages[1] = 0
     timeouts.add_consumer(holder, 0)
@@ -29,7 +29,7 @@ def test_without_a_timeout_nothing_is_looked_at() -> None:
     assert timeouts.find_overdue([holder], 10**9) == []
 
 
-def test_the_consumers_own_timeout_goes_before_the_queues_and_that_before_the_nodes() -> None:
+def test_the_timeout_comes_from_the_consumer_then_the_queue_then_the_node() -> None:
     for own_ms, queue_ms, node_ms, due_ms in [
         (100, 200, 300, 100),
         (300, 200, 100, 300),
@@ -45,7 +45,7 @@ def test_the_consumers_own_timeout_goes_before_the_queues_and_that_before_the_no
         )
 
 
-def test_what_is_held_for_too_long_is_found_and_the_next_look_is_at_the_next_oldest() -> None:
+def test_an_overdue_delivery_is_found_and_the_next_oldest_sets_the_deadline() -> None:
     timeouts, holder = ConsumerTimeouts(100, ClockCorrections()), consumer()
     timeouts.add_consumer(holder, 0)
     holder.held_messages.update({1: 0, 2: 50, 3: 60})
@@ -55,7 +55,7 @@ def test_what_is_held_for_too_long_is_found_and_the_next_look_is_at_the_next_old
     assert timeouts.deadline_ms == ACK_TIMEOUT_GRACE_MS + 150
 
 
-def test_what_is_handed_out_between_two_looks_is_found_in_time() -> None:
+def test_a_delivery_between_two_checks_times_out_on_time() -> None:
     timeouts, holder = ConsumerTimeouts(100, ClockCorrections()), consumer()
     timeouts.add_consumer(holder, 0)
     due_ms = ACK_TIMEOUT_GRACE_MS + 100
@@ -68,7 +68,7 @@ def test_what_is_handed_out_between_two_looks_is_found_in_time() -> None:
     assert timeouts.find_overdue([holder], 2 * due_ms + 1) == [(holder, [1])]
 
 
-def test_another_timeout_of_the_queue_holds_for_the_consumers_that_are_there() -> None:
+def test_a_changed_queue_timeout_applies_to_existing_consumers() -> None:
     timeouts, holder = ConsumerTimeouts(None, ClockCorrections()), consumer()
     timeouts.add_consumer(holder, 0)
     timeouts.set_queue_timeout(50, 10)

@@ -74,7 +74,7 @@ def test_numbers_agree_with_a_set(steps: list[tuple[int, int]]) -> None:
         assert model == {n for begin, end in ranges for n in range(begin, end)}
 
 
-def test_numbers_in_a_row_are_one_range() -> None:
+def test_consecutive_sequence_numbers_are_stored_as_one_range() -> None:
     numbers = StoredSequenceRanges(0)
     for first in range(1, 10_000, 10):
         numbers.add(first, first + 10)
@@ -82,7 +82,7 @@ def test_numbers_in_a_row_are_one_range() -> None:
     assert [1, 10_001] == numbers.bounds.tolist()
 
 
-def test_beyond_the_bound_the_lowest_gap_counts_as_stored() -> None:
+def test_the_lowest_gap_is_closed_when_there_are_too_many_ranges() -> None:
     numbers = StoredSequenceRanges(0)
     for number in range(1, 2 * RANGES_PER_PUBLISHER_MAX + 1, 2):
         numbers.add(number, number + 1)
@@ -95,7 +95,7 @@ def test_beyond_the_bound_the_lowest_gap_counts_as_stored() -> None:
     assert [(4, 5)] == numbers.add(4, 5)
 
 
-def test_what_was_silent_for_longest_is_forgotten_first() -> None:
+def test_a_full_table_evicts_the_publisher_that_was_idle_longest() -> None:
     publishers = DeduplicationTable()
     for i in range(PUBLISHERS_MAX):
         publishers.add(f"p{i}", 1, 2, i)
@@ -177,7 +177,7 @@ def test_the_machine_stores_each_number_once_whatever_is_repeated(
         assert alive == bodies(machine, log)
 
 
-def test_a_purge_does_not_forget_and_a_deletion_does() -> None:
+def test_deduplication_outlasts_the_messages_but_not_the_queue() -> None:
     machine = ShardMachine()
     machine.apply(1, 0, command(("a", 1, 3)), 0)
     machine.apply(2, 0, settle(UID, [(1, 3)]), 0)
@@ -197,7 +197,7 @@ def test_a_command_whose_counts_do_not_fit_is_refused() -> None:
     assert machine.take_effects() == []
 
 
-def test_a_snapshot_without_publishers_is_one_that_earlier_programs_read() -> None:
+def test_a_snapshot_without_publishers_keeps_version_1() -> None:
     machine = ShardMachine()
     machine.apply(1, 0, enqueue(UID, [b"x"]), 0)
     version, _, [queue] = msgpack.unpackb(machine.snapshot())
@@ -217,7 +217,7 @@ def test_a_snapshot_of_a_later_program_is_refused() -> None:
 # What a client says
 
 
-def test_a_numbering_is_read() -> None:
+def test_a_publisher_sequence_is_parsed() -> None:
     assert PublisherSequence("ab.1", 0) == parse_publisher_sequence("publisher=ab.1 after=0")
     longest = "x" * PUBLISHER_ID_BYTES_MAX
     assert PublisherSequence(longest, START_SEQUENCE_MAX) == parse_publisher_sequence(
@@ -226,7 +226,7 @@ def test_a_numbering_is_read() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "anything", "Publisher=a after=1", " publisher=a after=1"])
-def test_anything_else_is_ignored(text: str) -> None:
+def test_text_without_the_publisher_prefix_is_ignored(text: str) -> None:
     assert parse_publisher_sequence(text) is None
 
 
@@ -245,7 +245,7 @@ def test_anything_else_is_ignored(text: str) -> None:
         f"publisher={'x' * (PUBLISHER_ID_BYTES_MAX + 1)} after=1",
     ],
 )
-def test_what_begins_like_a_numbering_and_is_none_is_an_error(text: str) -> None:
+def test_a_malformed_publisher_sequence_is_a_syntax_error(text: str) -> None:
     with pytest.raises(AmqpError) as caught:
         parse_publisher_sequence(text)
 

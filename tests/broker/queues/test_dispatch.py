@@ -74,7 +74,7 @@ def fresh_dispatcher(messages: int) -> Dispatcher:
     return new_dispatcher(queue_with(messages))
 
 
-def test_the_next_of_many_delayed_messages_are_found_by_a_look_at_few(monkeypatch) -> None:
+def test_finding_the_next_delayed_messages_reads_only_a_few(monkeypatch) -> None:
     state = queue_with(0)
     due = array("Q", [5_000 - number for number in range(1_000)])
     state.append(1, 0, array("I", [10] * 1_000), {"due": due})
@@ -117,7 +117,7 @@ def test_many_delayed_messages_are_skipped_only_once_and_delivered_when_due(monk
     assert [] == walked
 
 
-def test_messages_that_expire_earlier_are_not_gone_through_for_a_delayed_one(monkeypatch) -> None:
+def test_finding_a_delayed_message_does_not_scan_expiring_ones(monkeypatch) -> None:
     state = queue_with(0)
     traits = {
         "due": array("Q", [0] * 1_000 + [9_000]),
@@ -160,7 +160,7 @@ def test_consumers_get_messages_in_turns() -> None:
     assert handed(dispatcher) == {1: [1, 3, 5], 2: [2, 4]}
 
 
-def test_the_turn_goes_on_behind_who_was_served_last() -> None:
+def test_round_robin_resumes_after_the_last_consumer_served() -> None:
     state = queue_with(1)
     dispatcher = new_dispatcher(state)
     for number in (1, 2):
@@ -193,7 +193,7 @@ def test_the_highest_priority_with_credit_comes_first() -> None:
     assert handed(dispatcher) == {2: [1, 2], 1: [3, 4]}
 
 
-def test_returned_messages_come_first_at_their_places_and_are_marked() -> None:
+def test_requeued_messages_come_first_in_order_and_as_redelivered() -> None:
     dispatcher = fresh_dispatcher(4)
     first = consumer(1, prefetch=3)
     dispatcher.add_consumer(first)
@@ -205,7 +205,7 @@ def test_returned_messages_come_first_at_their_places_and_are_marked() -> None:
     assert deliveries == [(1, True), (3, True)]
 
 
-def test_what_the_client_never_saw_returns_unmarked() -> None:
+def test_a_requeued_unsent_message_is_not_marked_redelivered() -> None:
     dispatcher = fresh_dispatcher(2)
     first = consumer(1)
     dispatcher.add_consumer(first)
@@ -217,7 +217,7 @@ def test_what_the_client_never_saw_returns_unmarked() -> None:
     assert (delivery.sequence, delivery.redelivered) == (2, False)
 
 
-def test_what_a_client_never_saw_is_marked_for_one_that_has_a_later_message() -> None:
+def test_an_unsent_message_is_marked_redelivered_if_the_consumer_has_a_later_one() -> None:
     """Unmarked, it would be out of order there."""
     dispatcher = fresh_dispatcher(5)
     first, second = consumer(1, prefetch=3), consumer(2, prefetch=2)
@@ -233,7 +233,7 @@ def test_what_a_client_never_saw_is_marked_for_one_that_has_a_later_message() ->
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(3, True), (5, False)]
 
 
-def test_the_next_consumer_goes_on_behind_what_the_last_one_saw() -> None:
+def test_a_new_consumer_gets_overtaken_messages_as_redelivered() -> None:
     """Else what came back late, of one that was gone for long, would be out of order there."""
     dispatcher = fresh_dispatcher(6)
     gone, last = consumer(1, prefetch=2), consumer(2, prefetch=2)
@@ -256,7 +256,7 @@ def test_the_next_consumer_goes_on_behind_what_the_last_one_saw() -> None:
     ]
 
 
-def test_a_late_departure_does_not_hide_what_an_earlier_consumer_saw() -> None:
+def test_a_message_stays_overtaken_after_both_consumers_have_left() -> None:
     dispatcher = fresh_dispatcher(3)
     gone, last = consumer(1, prefetch=2), consumer(2, prefetch=1)
     dispatcher.add_consumer(gone)
@@ -273,7 +273,7 @@ def test_a_late_departure_does_not_hide_what_an_earlier_consumer_saw() -> None:
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(1, True), (3, False)]
 
 
-def test_what_two_clients_never_saw_returns_unmarked() -> None:
+def test_unsent_messages_of_two_consumers_are_not_marked_redelivered() -> None:
     dispatcher = fresh_dispatcher(4)
     first, second = consumer(1, prefetch=2), consumer(2, prefetch=2)
     dispatcher.add_consumer(first)
@@ -289,7 +289,7 @@ def test_what_two_clients_never_saw_returns_unmarked() -> None:
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(3, False), (4, False)]
 
 
-def test_what_came_back_late_and_unseen_is_marked_for_its_own_client_too() -> None:
+def test_an_overtaken_message_is_marked_redelivered_for_the_same_consumer_too() -> None:
     dispatcher = fresh_dispatcher(3)
     only = consumer(1)
     dispatcher.add_consumer(only)
@@ -301,7 +301,7 @@ def test_what_came_back_late_and_unseen_is_marked_for_its_own_client_too() -> No
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(2, True)]
 
 
-def test_a_message_that_was_overtaken_stays_marked_if_it_comes_back_unseen_again() -> None:
+def test_an_overtaken_message_stays_redelivered_after_a_second_requeue() -> None:
     dispatcher, stuck, other = fresh_dispatcher(2), consumer(1), consumer(2)
     dispatcher.add_consumer(stuck)
     dispatcher.add_consumer(other)
@@ -317,7 +317,7 @@ def test_a_message_that_was_overtaken_stays_marked_if_it_comes_back_unseen_again
     assert [(1, True), (3, False)] == [(one.sequence, one.redelivered) for one in deliveries]
 
 
-def test_below_the_mark_of_an_earlier_leader_messages_count_as_redelivered() -> None:
+def test_messages_below_an_earlier_leaders_watermark_count_as_redelivered() -> None:
     dispatcher = Dispatcher(MessageTracker(queue_with(3, mark=2)))
     dispatcher.add_consumer(consumer(1))
 
@@ -328,7 +328,7 @@ def test_below_the_mark_of_an_earlier_leader_messages_count_as_redelivered() -> 
     assert dispatcher.messages.order.next_watermark()[0] == 2 + WATERMARK_STEP
 
 
-def test_what_is_published_under_the_next_leader_does_not_count_as_redelivered() -> None:
+def test_messages_published_under_a_new_leader_do_not_count_as_redelivered() -> None:
     state = queue_with(1, mark=10_000)
     dispatcher = Dispatcher(MessageTracker(state))
     dispatcher.add_consumer(consumer(1))
@@ -339,7 +339,7 @@ def test_what_is_published_under_the_next_leader_does_not_count_as_redelivered()
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(1, True), (2, False)]
 
 
-def test_what_a_lost_node_released_and_never_settled_is_ready_again() -> None:
+def test_messages_are_requeued_if_a_node_is_lost_before_its_acks_are_committed() -> None:
     state = queue_with(4)
     dispatcher = new_dispatcher(state)
     there = Consumer((2, 1), prefetch=0, no_ack=False, exclusive=False)
@@ -357,7 +357,7 @@ def test_what_a_lost_node_released_and_never_settled_is_ready_again() -> None:
     assert [(d.sequence, d.redelivered) for d in deliveries] == [(2, True), (3, True), (4, True)]
 
 
-def test_a_settlement_that_comes_after_all_takes_the_message_from_where_it_is() -> None:
+def test_a_late_settlement_removes_requeued_and_redelivered_messages() -> None:
     state = queue_with(2)
     dispatcher = new_dispatcher(state)
     there = Consumer((2, 1), prefetch=0, no_ack=False, exclusive=False)
@@ -375,7 +375,7 @@ def test_a_settlement_that_comes_after_all_takes_the_message_from_where_it_is() 
     assert dispatcher.messages.unacked == 0
 
 
-def test_the_mark_is_wanted_when_all_before_it_went_without_this_leader() -> None:
+def test_the_watermark_advances_after_an_earlier_leaders_deliveries_are_settled() -> None:
     state = queue_with(10 * WATERMARK_STEP, mark=WATERMARK_STEP)
     dispatcher = Dispatcher(MessageTracker(state))
     first = consumer(1, prefetch=1)
@@ -580,7 +580,7 @@ TestDispatcher = DispatcherMachine.TestCase
 TestDispatcher.settings = settings(max_examples=80, stateful_step_count=30)
 
 
-def test_a_turn_hands_out_a_round_and_the_next_one_goes_on_behind_it() -> None:
+def test_each_dispatch_is_bounded_and_the_next_one_continues_in_order() -> None:
     dispatcher = fresh_dispatcher(9_000)
     for number in range(1, 6):
         dispatcher.add_consumer(consumer(number))
@@ -618,7 +618,7 @@ def test_a_consumer_that_leaves_passes_its_turn_on() -> None:
     no_ack=st.booleans(),
     others=st.lists(st.tuples(st.sampled_from([0, 1, 7]), st.integers(-1, 0)), max_size=3),
 )
-def test_new_messages_are_handed_out_at_once_as_they_would_be_one_by_one(
+def test_batched_dispatch_equals_dispatch_one_by_one(
     batches, gone, mark, prefetch, no_ack, others
 ) -> None:
     def rounds(*, is_one_by_one: bool) -> list[object]:

@@ -64,7 +64,7 @@ async def waits_s(flow: FlowControl) -> float:
     return trio.current_time() - began_s
 
 
-def test_consumers_that_take_half_of_what_comes_are_worth_a_wait() -> None:
+def test_consumers_count_as_lagging_only_while_they_take_half_of_the_messages() -> None:
     lag = ConsumerLag()
 
     lag.update(SAMPLE_MESSAGES + 1, SAMPLE_MESSAGES // 2 + 1)
@@ -77,7 +77,9 @@ def test_consumers_that_take_half_of_what_comes_are_worth_a_wait() -> None:
     assert not lag.is_behind
 
 
-async def test_a_publisher_waits_a_moment_each_so_many_messages(autojump_clock: MockClock) -> None:
+async def test_a_publisher_pauses_once_per_fixed_number_of_messages(
+    autojump_clock: MockClock,
+) -> None:
     flow, lag = FlowControl(), behind()
 
     flow.on_batch_complete(run(lag, MESSAGES_PER_LAG_PAUSE - 1))
@@ -87,7 +89,9 @@ async def test_a_publisher_waits_a_moment_each_so_many_messages(autojump_clock: 
     assert await waits_s(flow) == 0
 
 
-async def test_it_waits_no_longer_than_its_consumers_are_behind(autojump_clock: MockClock) -> None:
+async def test_a_publishers_pause_ends_when_the_consumers_catch_up(
+    autojump_clock: MockClock,
+) -> None:
     flow, lag = FlowControl(), behind()
     flow.on_batch_complete(run(lag))
 
@@ -112,7 +116,7 @@ async def test_a_publisher_to_several_queues_waits_for_none(autojump_clock: Mock
         assert await waits_s(flow) == 0
 
 
-def test_only_a_publisher_to_one_queue_hears_that_it_is_behind() -> None:
+def test_only_a_batch_for_a_single_queue_carries_its_lag() -> None:
     lag, desk = behind(), QueueActorState()
     alone, spread = run(None), run(None)
     alone.pending_queue_count = spread.pending_queue_count = spread.queue_count = 2
@@ -194,7 +198,7 @@ async def test_slow_and_stuck_consumers_hold_up_no_publisher(autojump_clock: Moc
         assert took_s == pytest.approx(alone_s, rel=0.03)
 
 
-async def test_who_publishes_to_a_queue_that_drops_messages_waits_for_none(
+async def test_a_queue_that_drops_messages_pauses_no_publisher(
     autojump_clock: MockClock,
 ) -> None:
     took_s, _ = await compete(round_s=0.002, prefetch=1, length_max=1_000)

@@ -234,7 +234,7 @@ def test_dead_letters_that_wait_are_dropped_with_the_exchange_that_a_policy_name
     assert state.live_count == 0
 
 
-def test_a_letter_of_an_earlier_lead_says_nothing_to_the_next_one() -> None:
+def test_a_new_leader_ignores_the_completion_of_an_earlier_leaders_dead_letter() -> None:
     lab = Lab(QueueFeatures(name="q", dead_letter_exchange="dead"))
     lab.publish(1, None, None, 0)
     [(sequence, _)] = lab.held

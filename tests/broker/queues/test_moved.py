@@ -71,7 +71,7 @@ def stop_after(node: Lab, operation: int, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.parametrize("destination", ["near", "elsewhere"])
-async def test_messages_go_once_and_the_rest_stays_ready(destination: str) -> None:
+async def test_the_requested_messages_move_once_and_the_rest_stay_ready(destination: str) -> None:
     async with lab() as node:
         await with_messages(node, 5)
         action = begin(node, destination, 3)
@@ -93,7 +93,7 @@ def live(node: Lab, destination: str) -> tuple[int, int]:
 
 @pytest.mark.parametrize("lost", [True, False], ids=["lost", "late"])
 @pytest.mark.parametrize("is_labelled", [True, False])
-async def test_what_a_crash_leaves_on_its_way_arrives_once(
+async def test_a_move_interrupted_by_a_crash_stores_each_message_once(
     lost: bool, is_labelled: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with lab() as node:
@@ -215,7 +215,7 @@ def test_a_move_stops_at_the_limit(limit: tuple[int | None, int | None]) -> None
     assert (2, 3) == (shard.queues[1].live_count, shard.queues[2].live_count)
 
 
-def test_a_move_under_a_hold_that_was_replaced_does_nothing() -> None:
+def test_a_move_with_a_stale_fencing_token_does_nothing() -> None:
     shard = shard_with(2, 1)
     shard.apply(3, 0, machine.acquire_fencing_token(1, None), 0)
     shard.apply(4, 0, machine.acquire_fencing_token(1, None), 0)
@@ -237,7 +237,7 @@ def test_a_move_to_a_queue_that_was_deleted_does_nothing() -> None:
     assert 2 == shard.queues[1].live_count
 
 
-def test_numbers_of_messages_on_their_way_follow_on_each_other_and_are_in_a_snapshot() -> None:
+def test_pending_moves_are_numbered_consecutively_and_survive_a_snapshot() -> None:
     shard, copy = shard_with(5, 1), ShardMachine()
 
     assert ("held", 1, 0) == shard.apply(
@@ -250,7 +250,7 @@ def test_numbers_of_messages_on_their_way_follow_on_each_other_and_are_in_a_snap
     assert shard.snapshot() == copy.snapshot()
 
 
-def test_a_message_that_has_waited_says_so() -> None:
+def test_an_elapsed_delay_is_negated_in_the_header() -> None:
     moved = Record(mark_delay_elapsed(record(b"x", **{"x-delay": 5, "other": 1})))
 
     assert {"x-delay": -5, "other": 1} == Properties.decode(moved.header).headers

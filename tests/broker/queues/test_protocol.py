@@ -103,7 +103,7 @@ def on_link(message: Message) -> LinkMessage:
 
 
 @pytest.mark.parametrize(("message", "released"), RELEASED)
-def test_a_message_is_on_a_link_as_it_was_released(
+def test_a_peer_message_keeps_its_released_wire_format(
     message: Message, released: tuple[object, ...]
 ) -> None:
     assert released == carried(on_link(message))
@@ -134,5 +134,5 @@ def test_each_message_and_answer_has_a_released_form() -> None:
         ("reply", 1, "count", 3),
     ],
 )
-def test_what_is_no_message_of_this_release_is_passed_over(body: tuple[object, ...]) -> None:
+def test_unknown_and_malformed_peer_messages_are_ignored(body: tuple[object, ...]) -> None:
     assert parse_peer_message(body) is None

@@ -89,7 +89,7 @@ def test_a_stuck_connection_keeps_its_messages_and_holds_up_nobody() -> None:
     assert cluster.now_ms - began_ms < recovery.SILENT_NODE_TIMEOUT_MS
 
 
-def test_what_needs_no_acknowledgement_is_not_repeated_after_a_crash(
+def test_no_ack_deliveries_are_not_repeated_after_a_crash(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster, client = busy_cluster(prefetch=0, no_ack=True)
@@ -140,7 +140,9 @@ def test_of_two_consumers_that_hold_a_message_only_one_has_its_ack_confirmed() -
     assert [set(), {1}] == sorted(removed, key=len)
 
 
-def test_older_nodes_that_never_report_get_a_moment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_leader_stops_waiting_for_older_nodes_after_a_timeout(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     cluster, client = busy_cluster(prefetch=5)
     began_ms = cluster.now_ms
     monkeypatch.setattr(Node, "format", QueueFormat(lambda: Format.RECOVERY_REPORTS - 1))

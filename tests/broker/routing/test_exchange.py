@@ -97,7 +97,7 @@ def exchange(found: Router | None, queues: dict[int, Mailbox]) -> ExchangeActor:
     return ExchangeActor(routing_state(found, queues.get))
 
 
-def test_a_run_comes_home_when_the_last_of_its_queues_has_it() -> None:
+def test_a_batch_completes_when_its_last_queue_has_replied() -> None:
     home, queues = Mailbox(), {1: Mailbox(), 2: Mailbox()}
     run = run_for(home)
 
@@ -111,7 +111,7 @@ def test_a_run_comes_home_when_the_last_of_its_queues_has_it() -> None:
     assert run.is_refused
 
 
-def test_mandatory_messages_without_a_queue_are_returned_before_they_come_home() -> None:
+def test_unroutable_mandatory_messages_are_returned_before_the_batch_completes() -> None:
     home = Mailbox()
     run = run_for(home, mandatory=True)
 
@@ -120,7 +120,7 @@ def test_mandatory_messages_without_a_queue_are_returned_before_they_come_home()
     assert [BatchReturned, PublishBatch] == [type(message) for message in home.got]
 
 
-def test_a_queue_that_has_ended_counts_as_one_that_has_answered() -> None:
+def test_a_batch_does_not_wait_for_a_stopped_queue() -> None:
     home, queues = Mailbox(), {1: Mailbox(), 2: Mailbox()}
     queues[2].is_closed = True
     run = run_for(home)
@@ -131,7 +131,7 @@ def test_a_queue_that_has_ended_counts_as_one_that_has_answered() -> None:
     assert home.got == [run]
 
 
-def test_runs_that_are_split_by_headers_cost_what_the_whole_did() -> None:
+def test_a_batch_split_by_headers_keeps_its_confirm_tags_and_total_cost() -> None:
     home = Mailbox()
     run = run_for(home, count=5)
     run.first_confirm_tag = 10
@@ -144,7 +144,7 @@ def test_runs_that_are_split_by_headers_cost_what_the_whole_did() -> None:
     assert run.is_routed
 
 
-def test_the_next_run_for_another_exchange_waits_until_this_one_is_routed() -> None:
+def test_a_batch_for_another_exchange_waits_until_the_previous_one_is_routed() -> None:
     home, one, two = Mailbox(), Mailbox(), Mailbox()
     first, second, third = run_for(home, "1"), run_for(home, "2"), run_for(home, "2")
     first.is_sent = True
@@ -157,7 +157,7 @@ def test_the_next_run_for_another_exchange_waits_until_this_one_is_routed() -> N
     assert two.got == [second, third]
 
 
-def test_thousands_of_runs_to_an_exchange_that_is_gone_come_home() -> None:
+def test_thousands_of_batches_for_a_stopped_exchange_complete() -> None:
     home, gone = Mailbox(), Mailbox()
     gone.is_closed = True
     first = before = run_for(home, "1")
@@ -172,7 +172,7 @@ def test_thousands_of_runs_to_an_exchange_that_is_gone_come_home() -> None:
     assert len(home.got) == 5_000
 
 
-async def test_a_run_for_very_many_queues_takes_several_turns_and_keeps_its_place() -> None:
+async def test_a_large_fanout_yields_to_other_tasks_and_keeps_batches_in_order() -> None:
     home, uids = Mailbox(), range(1, 1_001)
     queues = {uid: Mailbox() for uid in uids if uid != 500}
     runs = [run_for(home, count=3) for _ in range(4)]
@@ -192,7 +192,7 @@ async def test_a_run_for_very_many_queues_takes_several_turns_and_keeps_its_plac
     assert all(run.is_routed for run in runs)
 
 
-async def test_a_crash_in_a_large_run_loses_nothing_that_came_behind_it() -> None:
+async def test_a_crash_during_a_large_fanout_loses_no_later_batch() -> None:
     home, uids = Mailbox(), range(1, 1_001)
     queues = {uid: Mailbox() for uid in uids}
     runs = [run_for(home) for _ in range(3)]
@@ -218,7 +218,7 @@ async def test_a_crash_in_a_large_run_loses_nothing_that_came_behind_it() -> Non
     assert runs[0].is_refused
 
 
-def test_what_is_under_way_to_a_deleted_exchange_comes_home() -> None:
+def test_a_batch_for_a_deleted_exchange_completes_as_dropped() -> None:
     home = Mailbox()
     run = run_for(home)
 

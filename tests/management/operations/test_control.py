@@ -135,14 +135,14 @@ def test_any_line_has_an_answer_and_it_is_one_line(line: bytes) -> None:
     assert {"ok"} == json.loads(answer).keys() or json.loads(answer)["error"]["text"]
 
 
-async def test_an_unknown_request_is_told_what_there_is(tmp_path: Path) -> None:
+async def test_the_error_for_an_unknown_request_lists_the_operations(tmp_path: Path) -> None:
     async with serving(tmp_path), await connect(tmp_path) as stream:
         error = (await ask(stream, b'{"do": "fly"}'))["error"]
 
     assert "fail, hang, move, refuse" in str(error["remedy"])
 
 
-async def test_octets_of_clients_that_are_no_text_are_escaped_in_answers() -> None:
+async def test_invalid_utf8_from_clients_is_escaped_in_replies() -> None:
     async def tell() -> object:
         return [{"name": "Jos\udce9", "headers": {"\udcff": ("José", 1, None)}}]
 
@@ -203,7 +203,7 @@ async def test_a_request_that_takes_too_long_is_given_up(
 
 
 @pytest.mark.parametrize("begun", [b"", b'{"do": '])
-async def test_who_completes_no_request_is_hung_up_on(
+async def test_a_connection_without_a_complete_request_is_closed(
     begun: bytes, tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
     async with serving(tmp_path), await connect(tmp_path) as stream:
@@ -212,7 +212,7 @@ async def test_who_completes_no_request_is_hung_up_on(
         assert b"" == await stream.receive_some()
 
 
-async def test_a_line_without_end_is_refused_and_its_sender_hung_up_on(tmp_path: Path) -> None:
+async def test_an_overlong_line_is_refused_and_its_connection_closed(tmp_path: Path) -> None:
     async with serving(tmp_path), await connect(tmp_path) as stream:
         await stream.send_all(b"x" * (LINE_BYTES_MAX + 1))
         answer = b""
@@ -222,7 +222,7 @@ async def test_a_line_without_end_is_refused_and_its_sender_hung_up_on(tmp_path:
     assert f"at most {LINE_BYTES_MAX} bytes" in json.loads(answer)["error"]["text"]
 
 
-async def test_one_connection_too_many_is_told_so_and_the_others_are_served(
+async def test_a_connection_over_the_limit_is_refused_and_the_others_are_served(
     tmp_path: Path,
 ) -> None:
     async with serving(tmp_path):
@@ -250,7 +250,7 @@ async def test_a_client_that_leaves_in_the_middle_harms_nobody(tmp_path: Path) -
             assert "ok" in await ask(stream, b'{"do": "move", "group": 3}')
 
 
-async def test_the_socket_is_its_owners_replaces_an_old_one_and_goes_at_the_end(
+async def test_the_socket_is_private_replaces_a_stale_one_and_is_removed_at_exit(
     tmp_path: Path,
 ) -> None:
     (tmp_path / SOCKET_FILE).write_text("left by a killed process")
@@ -274,7 +274,7 @@ async def test_a_folder_with_a_long_path_has_a_socket_too(tmp_path: Path) -> Non
         assert {"moved": 3, "to": "node-1"} == await node.call("move", dict, group=3)
 
 
-async def test_a_node_whose_socket_cannot_be_made_goes_on_without(
+async def test_failing_to_open_the_control_socket_is_logged_and_not_fatal(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     (tmp_path / SOCKET_FILE).mkdir()

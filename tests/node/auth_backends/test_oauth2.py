@@ -103,7 +103,9 @@ async def test_a_token_expires_by_the_later_of_two_disagreeing_clocks(with_token
         assert 0 == connection_count(here)
 
 
-async def test_claims_aliases_and_key_files(with_tokens, provider, tmp_path):
+async def test_custom_claims_scope_aliases_and_key_files_apply_to_a_login(
+    with_tokens, provider, tmp_path
+):
     key = ec.generate_private_key(ec.SECP256R1())
     (tmp_path / "key.pem").write_bytes(public_pem(key))
     settings = {
@@ -244,7 +246,9 @@ async def test_a_token_gets_nothing_from_an_internal_user_with_its_name(with_tok
                 await channel.declare_queue("new")
 
 
-async def test_a_pair_takes_the_permissions_from_the_catalog(with_tokens, provider):
+async def test_oauth2_with_internal_authorization_uses_the_catalogs_permissions(
+    with_tokens, provider
+):
     async with with_tokens(**{"auth.backends": "oauth2+internal"}) as here:
         for password in ("guest", provider.token(EVERYTHING)):
             with pytest.raises(AuthenticationRefused):

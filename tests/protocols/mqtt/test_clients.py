@@ -133,7 +133,7 @@ def test_messages_arrive_in_order_at_the_lower_qos(paho: Callable[..., Paho], to
     ]
 
 
-def test_a_retained_message_is_there_until_an_empty_one(
+def test_an_empty_retained_message_deletes_the_retained_one(
     paho: Callable[..., Paho], topic: str
 ) -> None:
     publisher, early, late = paho(), paho(), paho()
@@ -164,7 +164,7 @@ def test_a_will_is_published_when_its_client_is_lost(
     assert (topic, b"lost", 1, False) == listener.hear()
 
 
-def test_a_session_that_stays_gets_what_came_meanwhile(
+def test_a_persistent_session_gets_messages_published_while_offline(
     paho: Callable[..., Paho], topic: str
 ) -> None:
     name = uuid.uuid4().hex
