@@ -216,12 +216,14 @@ def test_a_pod_verifies_kubernetes_without_demanding_a_key_usage(
 
 
 def started_together(members: list[nodes.LeveretProcess], folder: Path) -> dict[str, Any]:
-    """Start the nodes of a cluster at once, ask it from `folder` for its status, and stop them."""
+    """Start all nodes at once, log in, ask from `folder` for their status, and stop them."""
     for node in members:
         node.launch()
     try:
         for node in members:
             node.wait_ready()
+        with connect(f"amqp://ann:secret@127.0.0.1:{members[0].ports[0]}/"):
+            pass
         asked = [*LEVERET, "ctl", "cluster", "status", "--json"]
         status = subprocess.run(asked, cwd=folder, capture_output=True, check=True)
     finally:
@@ -235,9 +237,13 @@ def test_the_three_nodes_of_compose_are_a_cluster(tmp_path: Path) -> None:
     services = compose["services"]
     peers, ports = nodes.free_ports(3), nodes.free_ports(3)
     started = []
-    token = secrets.token_hex(32)
+    exported = {
+        "LEVERET_NODE_TOKEN": secrets.token_hex(32),
+        "LEVERET_NODE_DEFAULT_USER": "ann",
+        "LEVERET_NODE_DEFAULT_PASSWORD": "secret",
+    }
     for number, (name, service) in enumerate(services.items()):
-        assert {"LEVERET_NODE_TOKEN"} == set(service["environment"])
+        assert set(exported) == set(service["environment"])
         command = re.sub(
             r"node-(\d):25672",
             lambda found: f"127.0.0.1:{peers + int(found[1]) - 1}",
@@ -246,10 +252,7 @@ def test_the_three_nodes_of_compose_are_a_cluster(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
         node = nodes.LeveretProcess([], [ports + number], tmp_path / f"{name}.log")
         node.arguments = [*LEVERET, "--workdir", str(tmp_path / name), *shlex.split(command)]
-        node.environment = {
-            **environment_of_image(tmp_path, ports + number),
-            "LEVERET_NODE_TOKEN": token,
-        }
+        node.environment = environment_of_image(tmp_path, ports + number) | exported
         started.append(node)
 
     status = started_together(started, tmp_path / "node-1")

@@ -1,5 +1,6 @@
 # Three nodes on one machine, each with a volume of its own. From the repository's folder:
 #   export LEVERET_NODE_TOKEN=$(openssl rand -hex 32)    the same at each start
+#   export LEVERET_NODE_DEFAULT_USER=ann LEVERET_NODE_DEFAULT_PASSWORD=secret
 #   docker compose --file docs/examples/deploy/compose.yaml up --detach
 name: leveret
 
@@ -9,6 +10,9 @@ x-node: &node
   stop_grace_period: 15s
   environment:
     LEVERET_NODE_TOKEN: ${LEVERET_NODE_TOKEN:?is the secret that the nodes share}
+    # The first user, from your environment. `guest` can't log in from outside a container.
+    LEVERET_NODE_DEFAULT_USER:
+    LEVERET_NODE_DEFAULT_PASSWORD:
 
 services:
   node-1:

@@ -19,6 +19,14 @@ environment: {}
 ports:
   amqp: 5672
   management: 15672
+serviceAnnotations: {}
+podAnnotations: {}
+
+# For the Prometheus Operator. The nodes then serve metrics on port 15692, without a login.
+serviceMonitor:
+  enabled: false
+  # The labels by which your Prometheus selects monitors, such as { release: prometheus }.
+  labels: {}
 
 # More volumes, such as certificates or a definitions file, in Kubernetes's own format.
 extraVolumes: []
@@ -32,6 +40,10 @@ resources:
   limits: { memory: 2Gi }
 # Put each node on a machine of its own.
 spreadOverMachines: true
+# Spread the nodes over zones where possible. From Kubernetes 1.35 on, this also sets `node.zone`.
+spreadOverZones: true
+# Use only machines with these labels, such as { disk: ssd }.
+nodeSelector: {}
 tolerations: []
 # How long a departing node may take to move its replicas to the others. A restart takes 10 s.
 terminationGracePeriodSeconds: 900

@@ -29,6 +29,10 @@ spec:
   template:
     metadata:
       labels: { app: {{ .Release.Name | quote }} }
+      {{- with .Values.podAnnotations }}
+      annotations:
+        {{- toYaml . | nindent 8 }}
+      {{- end }}
     spec:
       serviceAccountName: {{ .Release.Name }}
       enableServiceLinks: false
@@ -43,6 +47,19 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: { app: {{ .Release.Name | quote }} }
+      {{- end }}
+      {{- if .Values.spreadOverZones }}
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          # Machines may have no zone, and an existing volume ties its pod to one.
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: { app: {{ .Release.Name | quote }} }
+      {{- end }}
+      {{- with .Values.nodeSelector }}
+      nodeSelector:
+        {{- toYaml . | nindent 8 }}
       {{- end }}
       {{- with .Values.imagePullSecrets }}
       imagePullSecrets:
@@ -72,6 +89,14 @@ spec:
             - { name: SERVICE_ACCOUNT, value: /var/run/secrets/kubernetes.io/serviceaccount }
             - name: SCALE_URL
               value: https://kubernetes.default.svc/apis/apps/v1/namespaces/{{ .Release.Namespace }}/statefulsets/{{ .Release.Name }}/scale
+            {{- if and .Values.spreadOverZones (not (.Values.environment).LEVERET_NODE_ZONE) }}
+            - name: LEVERET_NODE_ZONE
+              valueFrom:
+                fieldRef: { fieldPath: "metadata.labels['topology.kubernetes.io/zone']" }
+            {{- end }}
+            {{- if and (.Values.serviceMonitor).enabled (not (.Values.environment).LEVERET_MANAGEMENT_METRICS_LISTEN) }}
+            - { name: LEVERET_MANAGEMENT_METRICS_LISTEN, value: "0.0.0.0:15692" }
+            {{- end }}
             {{- range $name, $value := .Values.environment }}
             - { name: {{ $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }} }
             {{- end }}
