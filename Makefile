@@ -111,7 +111,9 @@ simulated: $(VENV)/.installed
 	$(IDLE) $(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) -o faulthandler_timeout=0 \
 		-m '$(MARKS)' $(SIMULATED)
 
-chaos: $(VENV)/.installed ## faults against a cluster; pass options by ARGS="..."
+# Only the command `mutations` runs tests, and needs their packages.
+chaos: ## faults against a cluster; pass options by ARGS="..."
+	@.ci/prepare $(if $(filter mutations,$(ARGS)),,--chaos) $(VENV)
 	$(BIN)/python -m chaos $(ARGS)
 
 # Use the system's Python, as users do. Other Pythons are often built without optimisations.

@@ -389,6 +389,17 @@ def test_all_that_tests_use_is_locked_to_exact_versions_without_an_address() -> 
     assert missing == set(), f'run: make upgrade ONLY="{" ".join(missing)}"'
 
 
+def test_make_chaos_installs_what_chaos_imports() -> None:
+    imported = {one for path in (ROOT / "chaos").rglob("*.py") for one in top_level(path)}
+    ours = {"chaos", "leveret", "tests"}
+    in_node = {"click", "msgpack", "msgspec", "rich", "trio"}
+    optional = {"pyfuse3"}
+
+    others = imported - sys.stdlib_module_names - ours - in_node - optional
+    assert others == {"paho", "pika", "trustme"}
+    assert " paho-mqtt pika trustme\n" in (ROOT / ".ci/prepare").read_text(encoding="utf-8")
+
+
 def test_each_new_format_has_a_new_version_and_all_files_name_it() -> None:
     def read(path: str) -> str:
         return (ROOT / path).read_text(encoding="utf-8")
@@ -404,6 +415,7 @@ def test_each_new_format_has_a_new_version_and_all_files_name_it() -> None:
         "docs/examples/deploy/chart/Chart.yaml"
     )
     assert f"image: leveret:{version}\n" in read("docs/examples/deploy/chart/values.yaml")
+    assert {version} == set(re.findall(r"leveret:([\d.]+)", read("docs/guides/install.md")))
     assert version == re.findall(r"(?:This will be |## \[)([\d.]+)", read("CHANGELOG.md"))[0]
 
 
