@@ -16,6 +16,7 @@ import yaml
 
 ROOT = Path(__file__).parents[1]
 BUILD = ROOT / "build"
+PROJECT_PAGES = ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")
 PAGE_LINK = re.compile(r"\]\(([\w/-]+\.md)\)")
 
 
@@ -30,7 +31,7 @@ def build_menu() -> list[object]:
     for section in (ROOT / "docs/README.md").read_text(encoding="utf-8").split("\n## ")[1:]:
         pages = dict.fromkeys(f"docs/{link}" for link in PAGE_LINK.findall(section))
         sections.append({section.partition("\n")[0]: [{page_title(page): page} for page in pages]})
-    return [*sections, {"Changelog": "CHANGELOG.md"}]
+    return [*sections, *({page_title(page): page} for page in PROJECT_PAGES)]
 
 
 def main() -> int:
@@ -39,7 +40,7 @@ def main() -> int:
     shutil.rmtree(pages, ignore_errors=True)
     not_pages = shutil.ignore_patterns("node_modules", "__pycache__", "site.yml")
     shutil.copytree(ROOT / "docs", pages / "docs", ignore=not_pages)
-    for name in ("README.md", "CHANGELOG.md", "LICENSE"):
+    for name in ("README.md", "LICENSE", *PROJECT_PAGES):
         shutil.copy(ROOT / name, pages)
     settings = yaml.safe_load((ROOT / "docs/site.yml").read_text(encoding="utf-8"))
     settings["nav"] = build_menu()

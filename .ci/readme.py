@@ -20,7 +20,7 @@ class Readme(MetadataHookInterface):
     def update(self, metadata: dict[str, object]) -> None:
         """Put the description into the metadata."""
         text = (Path(self.root) / "README.md").read_text(encoding="utf-8")
-        text = RELATIVE_IMAGE.sub("", text)
+        text = RELATIVE_IMAGE.sub("", text).replace(", and isn't on a package index yet", "")
         metadata["readme"] = {
             "content-type": "text/markdown",
             "text": RELATIVE_LINK.sub(r"\1", text),

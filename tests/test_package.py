@@ -121,6 +121,7 @@ def test_an_index_shows_how_to_install_and_no_link_or_picture_that_leads_nowhere
     description = metadata_of(wheel).get_payload()  # type: ignore[attr-defined]
 
     assert "$ pip install .\n" in description
+    assert "package index" not in description
     assert "text/markdown" == metadata_of(wheel)["Description-Content-Type"]
     assert [] == re.findall(r"\]\((?!https?://)[^)]*\)", description)
     assert [] == re.findall(r"^!.*", description, re.MULTILINE)
