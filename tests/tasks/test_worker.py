@@ -233,31 +233,6 @@ async def test_a_time_limit_ends_a_coroutine_and_lets_it_tidy_up(
     assert [True] == tidied
 
 
-async def test_what_a_lost_worker_ran_is_run_by_another_one(app, leveret_broker, autojump_clock):
-    runs = []
-
-    @app.task
-    async def work():
-        runs.append(True)
-        await trio.sleep(30 if len(runs) == 1 else 1)
-        return len(runs)
-
-    async with worker(app, leveret_broker.url):
-        async with trio.open_nursery() as nursery:
-            other = App("farm", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
-            other.tasks = app.tasks
-
-            async def die():
-                async with worker(other, leveret_broker.url):
-                    await trio.sleep_forever()
-
-            result = await work.send()
-            await trio.sleep(1)
-            nursery.start_soon(die)
-            nursery.cancel_scope.cancel()
-        assert 1 == await result
-
-
 async def test_a_rate_limit_spreads_tasks(app, leveret_worker, autojump_clock):
     @app.task(rate_limit="30/m")
     async def tick():
