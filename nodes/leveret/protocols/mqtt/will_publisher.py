@@ -114,14 +114,22 @@ class WillPublisher:
         self._lost_after_s = lost_after_s
         self._in_flight: set[ConnectionId] = set()
         self._changed = Latch()
+        self._has_tasks = False
         self.stop_at_s = math.inf
         """When a stopping node leaves its due wills to the others, or to its next start."""
-        services.catalog.on_will_change(lambda _: self._changed.open())
 
     def start(self) -> None:
         """Begin to work, now that clients can reconnect to this node."""
-        self._nursery.start_soon(self._publish_due_wills)
-        self.start_background(self._watch_nodes)
+        self._catalog.on_will_change(lambda _: self._on_wills_changed())
+        self._on_wills_changed()
+
+    def _on_wills_changed(self) -> None:
+        self._changed.open()
+        if not self._has_tasks and self._model.wills.by_client:  # Most clusters never have one.
+            self._has_tasks = True
+            with suppress(RuntimeError):  # The node is stopping, and has closed the nursery.
+                self._nursery.start_soon(self._publish_due_wills)
+            self.start_background(self._watch_nodes)
 
     def start_background(self, work: Callable[..., Awaitable[None]], *arguments: object) -> None:
         """Run a background task. A bug in it doesn't stop the node."""
