@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pika
 import pytest
+from click import Context
 from click.testing import CliRunner
 
 from leveret.cli.ctl import backup as command
@@ -75,7 +76,7 @@ def test_a_mounted_disk_is_refused_before_anything_is_copied(
     monkeypatch.setattr(Path, "is_mount", lambda path: path.name == "disk")
     (tmp_path / "disk").mkdir()
 
-    with pytest.raises(BadConfiguration, match="because it is a mount point"):
+    with Context(ctl), pytest.raises(BadConfiguration, match="because it is a mount point"):
         command.backup.callback(
             folder=tmp_path / "disk", data_dir=tmp_path, node_name=None, as_json=False
         )
