@@ -15,7 +15,7 @@ MODULES = (
     *(f"cli/{name}.py" for name in ("__init__", "autoreload", "exits", "formatting")),
     *(f"cli/{name}.py" for name in ("main", "output")),
     *(f"cli/local/{name}.py" for name in ("__init__", "terminal")),
-    *(f"node/{name}.py" for name in ("__init__", "escaping", "logs", "version")),
+    *(f"node/{name}.py" for name in ("__init__", "escaping", "logs", "plurals", "version")),
     *(f"node/machine/{name}.py" for name in ("__init__", "garbage", "memory")),
     "testing/__init__.py",  # to say what is missing
 )
