@@ -131,10 +131,24 @@ async def test_a_restricted_consumer_reaches_its_dead_letter_queue(
     await channel.declare_queue("dead")
     await channel.declare_queue("q", arguments=DEAD_LETTERS)
     await channel.publish(b"", "q")
-    async with consuming(await restricted_url(here, write), handle, retry=Retry(2)) as consumer:
+    url, keep_failed = await restricted_url(here, write), CAPABILITIES["dead_letter_query"]
+    async with consuming(url, handle, retry=Retry(2), keep_failed=keep_failed) as consumer:
         await trio.sleep(10)
 
     assert (consumer.statistics().failed, await count(channel, "dead")) == (2, 1)
+
+
+@pytest.mark.parametrize("write", ["", ".*"])
+async def test_a_restricted_consumer_drops_nothing_from_a_queue_that_others_declare(
+    any_broker, here, channel, write, caplog
+):
+    await channel.declare_queue("q")
+    await channel.publish(b"", "q")
+    async with consuming(await restricted_url(here, write), always_fail, retry=Retry(2)):
+        await trio.sleep(10)
+
+    assert await count(channel, "q") == 1
+    assert "set keep_failed=False" in caplog.text
 
 
 @pytest.mark.parametrize("arguments", [{}, {"x-dead-letter-exchange": "missing"}])

@@ -355,7 +355,8 @@ class BaseConsumer(Generic[C, H]):
             except (ClientError, TypeError, ValueError) as refusal:
                 log.warning(
                     "a failed message from the queue %r can't be kept, so it stays there and is "
-                    "tried again. Fix the reason, or set keep_failed=False to reject it: %s",
+                    "tried again. Fix the reason, or set keep_failed=False to reject it. It then "
+                    "goes to the queue's dead-letter exchange, or is lost if there is none: %s",
                     self._queue,
                     refusal,
                 )

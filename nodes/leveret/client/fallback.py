@@ -7,7 +7,6 @@ copy. The original is settled only after the broker has confirmed its copy.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from typing import TYPE_CHECKING, Final, TypeAlias
@@ -42,8 +41,6 @@ if TYPE_CHECKING:
 
     from .core.message import BaseMessage
     from .core.outcome import Outcome
-
-log = logging.getLogger("leveret.client")
 
 Publish: TypeAlias = "Callable[[str, bytes, Properties], Awaitable[None]]"
 """Publishes a mandatory message to a queue, and waits for the confirm."""
@@ -182,27 +179,8 @@ async def fail(
         except Unconfirmed as copy:
             copy.has_failed, copy.rejects_original = True, rejects
             raise
-        except AccessRefused as refusal:
-            if not (rejects and may_hide_dead_letters(connection, queue)):
-                raise
-            log.warning(
-                "a failed message from the queue %r can't be kept, so it is rejected. It is lost "
-                "unless the queue has a dead-letter exchange. Let this user keep it in %r: %s",
-                queue,
-                keep_in[-1],
-                refusal,
-            )
     with connection._core.wire.lock:
         message._settle(refuse=rejects, requeue=False)
-
-
-def may_hide_dead_letters(connection: AnyConnection, queue: str) -> bool:
-    """Return whether others have set up a queue, and the broker doesn't reveal its arguments.
-
-    Only a reject can then reach the dead-letter queue that its operators may have provided.
-    """
-    declared = connection._core.topology.queue_declaration(queue)
-    return declared is None and not connection.capabilities.dead_letter_query
 
 
 async def is_dead_lettered(channel: AnyChannel, queue: str, message: BaseMessage) -> bool | None:
