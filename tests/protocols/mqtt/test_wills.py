@@ -152,6 +152,58 @@ async def test_a_stalled_copy_is_ignored_unless_a_mistake_is_planted(
         assert expected == [state for _, state in await drain(watcher)]
 
 
+async def cut_off_subscriber(site: Site) -> Client:
+    subscriber, _ = await join(site, 3, "transient")
+    await subscriber.subscribe(SubscriptionRequest("a", 0))
+    await trio.sleep(0.1)
+    site.network.cut(3, {1, 2})
+    return subscriber
+
+
+@pytest.mark.parametrize(("after_s", "within_s"), [(0, 4), (3, 0.4)])
+async def test_a_takeover_does_not_wait_for_a_subscriber_that_is_cut_off(
+    after_s: float, within_s: float
+) -> None:
+    async with running() as site:
+        for name in "ab":
+            await site.device(1, name)
+        subscriber = await cut_off_subscriber(site)
+        await trio.sleep(after_s)
+        with trio.fail_after(within_s):
+            for node in 1, 2:
+                device, _ = await join(site, node, "a", will=Will("a", OFF, 1, retain=True))
+            await site.device(2, "b")
+        await device.say(Publish("a", ON, retain=True))  # A PUBACK may wait for the subscriber.
+        await trio.sleep(0.1)
+        site.network.heal()
+        await trio.sleep(5)
+
+        assert [("a", ON)] * 2 == await drain(subscriber)
+        assert {"a": [ON, ON], "b": [ON, OFF, ON]} == await site.history()
+
+
+async def test_a_will_is_published_if_the_takeover_never_replaces_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def hang(*_: object, **__: object) -> None:
+        await trio.sleep_forever()
+
+    async with running() as site:
+        await site.device(1)
+        await cut_off_subscriber(site)
+        await trio.sleep(3)
+        monkeypatch.setattr(WillRegistry, "register", hang)
+        with trio.move_on_after(0.5):
+            await site.device(2)
+        monkeypatch.undo()
+        await trio.sleep(3)
+        assert [("a", OFF)] == await found(site, 1)
+        site.network.heal()
+        await trio.sleep(5)
+
+        assert {"a": [ON, OFF]} == await site.history()
+
+
 async def test_a_due_will_outlives_its_node(monkeypatch: pytest.MonkeyPatch) -> None:
     delay_first_wills(monkeypatch)
     async with running() as site:

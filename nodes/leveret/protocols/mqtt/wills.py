@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from leveret.broker.channels.publish_handler import PublishHandler
     from leveret.broker.clients.services import BrokerServices
     from leveret.catalog.commands import Event
+    from leveret.catalog.model import Queue
     from leveret.transport import Peers
 
     from .packets import Will
@@ -42,6 +43,8 @@ if TYPE_CHECKING:
 TAKEOVER_WAIT_S: Final = 1.0
 """How long a new connection leaves the previous will to its node, which alone knows whether the
 client has sent DISCONNECT."""
+PROBE_TIMEOUT_S: Final = 2 * TAKEOVER_WAIT_S
+"""How long a will waits for its queues' nodes in a takeover. By then, it should be replaced."""
 
 
 class TakenOver:
@@ -64,6 +67,7 @@ class LocalWill:
     """Whether it is published if the connection is lost."""
     is_registered: bool = False
     """Whether the catalog has agreed that this is the client's current connection."""
+    is_taken_over: bool = False
     wake_up: Latch | None = None
 
 
@@ -160,8 +164,22 @@ class WillRegistry:
                 raise ConnectionEnded
 
     def _is_attended(self, will: StoredWill) -> bool:
-        node, boot = will.connection.node, will.connection.boot
-        return self._publisher.is_running(node, boot) and node not in self._links.overdue_nodes
+        """Return whether a will's own node can be expected to end it."""
+        node, boot, overdue = will.connection.node, will.connection.boot, self._links.overdue_nodes
+        if overdue and (node in overdue or not overdue.isdisjoint(self._queues_to_probe(will))):
+            return False
+        return self._publisher.is_running(node, boot)
+
+    def _queues_to_probe(self, will: StoredWill) -> dict[int, Queue]:
+        """Return one of a will's transient queues for each node other than its own.
+
+        CONNACK waits until these have a due will. So a takeover makes it due only if they answer.
+        """
+        if will.number or will.delay_s:
+            return {}
+        message, own = msgspec.msgpack.decode(will.message, type=WillMessage), will.connection.node
+        queues = self._services.route(will.client[0], message.exchange, message.key)
+        return {queue.home: queue for queue in queues if not queue.shard and queue.home != own}
 
     def nodes_with_will(self, client: ClientKey) -> list[int]:
         """Return the other nodes that must learn of the end of a client's session."""
@@ -182,6 +200,7 @@ class WillRegistry:
         """Discard the waiting wills in memory, because their client has connected to some node."""
         self._copies.on_connected(client)
         for local in self._local_wills(client):
+            local.is_taken_over = True
             if local.delay_s and local.is_armed and not local.is_submitted:
                 self._end(local, publishes=False)
 
@@ -193,14 +212,22 @@ class WillRegistry:
         sent: has the connection's last messages, which the will must follow.
         """
         local.ref, local.delay_s = None, min(local.delay_s, expiry_s)
+        stored = self._catalog.model.wills.of(local.client, local.connection)
+        queues = self._queues_to_probe(stored) if stored and local.is_taken_over else {}
         sent = sent if sent and sent.in_flight and local.is_submitted else None
-        if local.is_armed and local.message and (local.delay_s or sent):
+        if local.is_armed and local.message and (local.delay_s or sent or queues):
+            probes = [self._services.logs.probe(queue) for queue in queues.values()]
             local.wake_up = Latch()
-            self._publisher.start_background(self._end_later, local, sent, local.wake_up)
+            self._publisher.start_background(self._end_later, local, sent, probes, local.wake_up)
         else:
             self._end(local, publishes=local.is_armed)
 
-    async def _end_later(self, local: LocalWill, sent: PublishHandler | None, ended: Latch) -> None:
+    async def _end_later(
+        self, local: LocalWill, sent: PublishHandler | None, probes: list[Latch], ended: Latch
+    ) -> None:
+        with trio.move_on_after(PROBE_TIMEOUT_S):
+            for answered in probes:
+                await answered.wait()
         if sent is not None:
             await sent.wait_routed(math.inf)
         if local.delay_s and local in self._local_wills(local.client):

@@ -5,12 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from leveret.actors import current_turn
+from leveret.actors import Latch, current_turn
 from leveret.broker.queues.interfaces import QueueLog
 from leveret.broker.queues.leases import LapseBarrier
 from leveret.broker.queues.protocol import ApplyCommand, CommandApplied
 from leveret.broker.queues.replicated.balance import Totals
-from leveret.broker.queues.replicated.machine import GONE, OK, Effect, ShardMachine
+from leveret.broker.queues.replicated.machine import (
+    GONE,
+    OK,
+    Effect,
+    ShardMachine,
+    advance_watermark,
+)
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import Queue
 from leveret.consensus import GroupClock
@@ -124,6 +130,12 @@ class QueueLogs:
         return self.may_be_lost(queue) or (
             not queue.shard and queue.home in self._links.overdue_nodes
         )
+
+    def probe(self, queue: Queue) -> Latch:
+        """Submit a no-op. The latch opens when the queue answers or is deleted."""
+        answered = Latch()
+        self.log_for(queue).submit(advance_watermark(queue.uid, 0), lambda _: answered.open())
+        return answered
 
     def may_be_lost(self, queue: Queue) -> bool:
         """Return whether the queue is transient and the node that stores it is unreachable."""
