@@ -101,7 +101,9 @@ async def test_locks_and_chords_are_listed_only_if_their_tasks_are_lost(app) -> 
 
         found = await listed(here, 130)
         assert ["failed_calls", "stale_lock", "stuck_chord"] == sorted(kind for kind, _ in found)
-        for _, name in found.keys() - {("failed_calls", "celery")}:
+        for kind, name in found.keys() - {("failed_calls", "celery")}:
+            remedy = found[kind, name]["remedy"]
+            assert remedy.index("leveret inspect") < remedy.index("delete_queue")
             await here.api.call("DELETE", f"/api/queues/%2F/{name}")
         assert [("failed_calls", "celery")] == list(await listed(here, 10))
         nursery.cancel_scope.cancel()

@@ -128,12 +128,27 @@ class LostTaskFinder:
 def _describe(wait: _Wait, since_ms: int) -> Problem:
     name, vhost = wait.queue.name, wait.queue.vhost
     delete = f"`leveret ctl delete_queue -p {shlex.quote(vhost)} {shlex.quote(name)}`"
-    why = "neither in a queue nor running, perhaps after a purge"
+    # A slow or disconnected worker reports nothing, so only its own answer proves a loss.
     if wait.is_chord:
-        text = f"Chord {wait.id} cannot call its callback: its remaining tasks are {why}."
-        remedy = f"Send the chord again, and remove this one with {delete}."
+        text = (
+            f"Chord {wait.id} may never call its callback: its remaining tasks are in no queue, "
+            "and no worker has reported them. They may have been purged."
+        )
+        remedy = (
+            "A slow worker may still finish them, so run `leveret inspect active -A APP`. "
+            "If every worker answers, none runs a task of this chord, and this problem remains, "
+            f"remove the chord with {delete}. Send it again only if its finished tasks may repeat."
+        )
         return Problem("stuck_chord", name, text, remedy, vhost, since_ms=since_ms)
     task = name.removeprefix(KEY_QUEUE_PREFIX).rpartition(".")[0]
-    text = f'Calls of the unique task "{task}" are skipped: its lock\'s holder {wait.id} is {why}.'
-    remedy = f"Release the lock with {delete}, or wait until `unique_for` has passed."
+    text = (
+        f'Calls of the unique task "{task}" are skipped: its lock\'s holder {wait.id} is in no '
+        "queue, and no worker has reported it. It may have been purged."
+    )
+    query = f"`leveret inspect query_task {shlex.quote(wait.id)} -A APP`"
+    remedy = (
+        f"A slow worker may still finish it, so run {query}. If every worker answers, none has "
+        f"the task, and this problem remains, release the lock with {delete}. "
+        "Otherwise, wait until the task ends or `unique_for` has passed."
+    )
     return Problem("stale_lock", name, text, remedy, vhost, since_ms=since_ms)
