@@ -30,7 +30,7 @@ from .levels import NO_CONSUMER
 
 ABSENCE_MAX_MS: Final = 10_000
 """How long a consumer, worker or scheduler may be away, for example to restart."""
-VISIT_MAX_MS: Final = 30_000
+SHORT_SUBSCRIPTION_MAX_MS: Final = 30_000
 """A consumer that leaves within this time may be one that comes regularly."""
 STALL_MAX_MS: Final = 60_000
 AGE_MAX_MS: Final = 600_000
@@ -199,7 +199,7 @@ def _patience_ms(
         return AGE_MAX_MS
     if seen.polled_ms > progress.consumed_ms and progress.active_ms:
         return usual_ms if progress.pause_ms else AGE_MAX_MS
-    has_stayed = progress.consumed_ms - progress.consumed_since_ms > VISIT_MAX_MS
+    has_stayed = progress.consumed_ms - progress.consumed_since_ms > SHORT_SUBSCRIPTION_MAX_MS
     is_absent = progress.latest.at_ms - progress.consumed_ms > ABSENCE_MAX_MS
     may_return = seen.has_lost_consumer and not (has_stayed or is_for_workers)
     return ABSENCE_MAX_MS if is_absent and not may_return else usual_ms
