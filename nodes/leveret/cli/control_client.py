@@ -11,12 +11,8 @@ from typing import Final, Self, TypeVar
 
 import trio
 
-from leveret.cli.node_requests import (
-    REPLY_BYTES_MAX,
-    REPLY_TIMEOUT_S,
-    command_error,
-    translate_socket_errors,
-)
+from leveret.cli.node_requests import command_error, translate_socket_errors
+from leveret.cli.reply_limits import REPLY_BYTES_MAX, REPLY_TIMEOUT_S
 from leveret.management.operations.table import (
     OperationError,
     decode_reply,

@@ -1,11 +1,10 @@
-"""The limits and errors of requests to a node. It imports little, for `leveret ctl ping`."""
+"""The errors of requests to a node. It imports little, for `leveret ctl ping`."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Final
 
 from leveret.cli.exits import (
     CommandError,
@@ -14,10 +13,6 @@ from leveret.cli.exits import (
     NodeUnreachable,
     OperationFailed,
 )
-
-REPLY_TIMEOUT_S: Final = 15.0
-"""Timeout for the node's reply. It is longer than the node's own timeout for a request."""
-REPLY_BYTES_MAX: Final = 64 * 1024 * 1024
 
 
 def command_error(kind: str, text: str, remedy: str = "") -> CommandError:

@@ -16,10 +16,11 @@ from contextlib import chdir
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
+from leveret.cli.reply_limits import REPLY_TIMEOUT_S
+
 USAGE_EXIT_CODE: Final = 64
 UNAVAILABLE_EXIT_CODE: Final = 69
 """The exit codes of RabbitMQ's tools."""
-REPLY_TIMEOUT_S: Final = 15.0
 STARTUP_TIMEOUT_S: Final = 300.0
 POLL_INTERVAL_S: Final = 0.2
 DATA_DIR_VARIABLE: Final = "LEVERET_NODE_DATA_DIR"

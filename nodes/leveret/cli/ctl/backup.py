@@ -26,8 +26,8 @@ from leveret.cli.ctl.target import print_json
 from leveret.cli.exits import BadConfiguration, DataUnusable, OperationFailed
 from leveret.cli.formatting import format_bytes
 from leveret.cli.node_discovery import find_node
-from leveret.cli.node_requests import REPLY_TIMEOUT_S
 from leveret.cli.output import echo_escaped
+from leveret.cli.reply_limits import REPLY_TIMEOUT_S
 from leveret.consensus import GroupBackupFailed
 from leveret.node.plurals import Count
 from leveret.server.backup import BackupResult, back_up

@@ -11,12 +11,8 @@ import click
 from leveret.cli.ctl.options import chosen_remote, node_options, quiet_options
 from leveret.cli.exits import NodeUnreachable
 from leveret.cli.node_discovery import find_node
-from leveret.cli.node_requests import (
-    REPLY_BYTES_MAX,
-    REPLY_TIMEOUT_S,
-    command_error,
-    translate_socket_errors,
-)
+from leveret.cli.node_requests import command_error, translate_socket_errors
+from leveret.cli.reply_limits import REPLY_BYTES_MAX, REPLY_TIMEOUT_S
 from leveret.management.socket_path import short_socket_path
 
 

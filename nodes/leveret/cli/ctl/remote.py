@@ -22,7 +22,7 @@ from leveret.cli.exits import (
     NodeUnreachable,
     OperationFailed,
 )
-from leveret.cli.node_requests import REPLY_BYTES_MAX, REPLY_TIMEOUT_S
+from leveret.cli.reply_limits import REPLY_BYTES_MAX, REPLY_TIMEOUT_S
 
 PASSWORD_VARIABLE: Final = "LEVERET_CTL_PASSWORD"  # noqa: S105 - only its name
 _URL_ADVICE: Final = (

@@ -21,8 +21,8 @@ import msgspec
 from leveret.cli.control_client import call_node_blocking
 from leveret.cli.exits import NodeUnreachable, OperationFailed, VerificationFailed
 from leveret.cli.node_discovery import find_node
-from leveret.cli.node_requests import REPLY_TIMEOUT_S
 from leveret.cli.output import echo_escaped
+from leveret.cli.reply_limits import REPLY_TIMEOUT_S
 from leveret.cli.tasks.app import translate_project_errors, with_app
 from leveret.client.address import parse_url
 from leveret.management.operations.operation import Operation
