@@ -31,7 +31,7 @@ ROWS = [
 ]
 
 
-def test_a_load_has_the_medians_of_both_brokers_their_ratio_and_the_spread() -> None:
+def test_the_table_shows_medians_ratios_and_spread_for_each_load() -> None:
     assert [
         (
             "| one node, window 1 | Leveret | 2,000 | 1,999 | 40 | 3.0 | 1.2 / 30 | 2.5 / 1,600 |"

@@ -36,7 +36,7 @@ def unit_of_here() -> str:
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd is not installed")
-def test_systemd_takes_the_unit(tmp_path: Path) -> None:
+def test_systemd_analyze_accepts_the_unit(tmp_path: Path) -> None:
     (tmp_path / "leveret.service").write_text(unit_of_here())
 
     done = subprocess.run(
@@ -100,7 +100,7 @@ def test_the_image_is_built_from_all_that_the_package_needs(tmp_path: Path) -> N
     assert 1 == len(sizes)
 
 
-def test_the_files_in_a_volume_stay_the_images_own_when_its_base_changes() -> None:
+def test_the_images_user_has_a_fixed_uid() -> None:
     assert re.search(r"^useradd .*--uid \d+ .*leveret ", in_image()["RUN"])
 
 

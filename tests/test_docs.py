@@ -91,7 +91,7 @@ def anchors(page: Path) -> set[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name)
-def test_a_pages_links_lead_somewhere(page: Path) -> None:
+def test_a_page_has_no_broken_links(page: Path) -> None:
     text = FENCE.sub("", page.read_text(encoding="utf-8"))
     dead = []
     for target, anchor in LINK.findall(text):
@@ -102,7 +102,7 @@ def test_a_pages_links_lead_somewhere(page: Path) -> None:
     assert [] == dead
 
 
-def test_every_page_is_reached_from_the_front() -> None:
+def test_every_page_is_reachable_from_the_readme() -> None:
     reached: set[Path] = set()
     to_read = [ROOT / "README.md"]
     while to_read:

@@ -148,7 +148,7 @@ def test_the_wheel_holds_both_roots_packages_and_nothing_else(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("path", [path for path in ALL_CODE if is_pure(path)], ids=name)
-def test_a_pure_module_imports_neither_clock_nor_chance_nor_system(path: Path) -> None:
+def test_a_pure_module_imports_no_time_random_or_system_module(path: Path) -> None:
     assert set() == top_level(path) & IMPURE
 
 
@@ -325,7 +325,7 @@ def test_operations_require_a_task_before_they_use_trio() -> None:
     assert [] == offenders
 
 
-def test_pysyncobj_is_the_text_that_the_guard_was_proved_on() -> None:
+def test_the_source_of_pysyncobj_matches_the_pinned_hash() -> None:
     spec = importlib.util.find_spec("pysyncobj.syncobj")
     assert spec is not None
     assert spec.origin is not None

@@ -115,7 +115,7 @@ def metadata_of(wheel: Path) -> importlib.metadata.PackageMetadata:
     return distribution.metadata
 
 
-def test_an_index_shows_how_to_install_and_no_link_or_picture_that_leads_nowhere(
+def test_the_package_description_has_install_steps_and_no_relative_links_or_images(
     wheel: Path,
 ) -> None:
     description = metadata_of(wheel).get_payload()  # type: ignore[attr-defined]
@@ -169,7 +169,7 @@ def run_examples(
             worker.stop()
 
 
-def test_the_wheel_with_its_dependencies_is_a_broker_and_runs_the_readme(
+def test_the_installed_wheel_starts_a_broker_and_runs_the_readme_examples(
     wheel: Path, tmp_path: Path
 ) -> None:
     requires = metadata_of(wheel).get_all("Requires-Dist") or []

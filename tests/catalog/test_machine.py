@@ -519,7 +519,7 @@ def test_a_restored_machine_tells_only_that_it_was_restored(machine: CatalogMach
     assert model.queue("/", "q") is None
 
 
-def test_a_snapshot_of_a_later_program_is_refused(machine: CatalogMachine) -> None:
+def test_a_snapshot_in_a_newer_format_is_refused(machine: CatalogMachine) -> None:
     with pytest.raises(NewerFormat, match="has format 255"):
         machine.restore(b"\xff" + machine.snapshot()[1:])
 

@@ -84,7 +84,7 @@ def accepted(
 
 
 @pytest.mark.parametrize("via", ["amqp", "amqp10", "stomp", "stream"])
-def test_a_declaration_with_nonsense_is_refused(via: str) -> None:
+def test_a_declaration_with_invalid_or_unsupported_arguments_is_refused(via: str) -> None:
     nonsense = [{**STREAM, name: "?"} for name in QUEUE_ARGUMENT_TYPES if name not in FREE_TEXTS]
     unsupported = [
         {**STREAM, f"x-{name}": values[0]}

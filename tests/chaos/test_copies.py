@@ -83,7 +83,7 @@ def test_a_clone_is_told_to_stop_whichever_side_dials(node: NodeId) -> None:
     assert run_simulated_cluster(1, main)[0] == []
 
 
-def test_an_older_copy_catches_up_from_the_only_witness() -> None:
+def test_nodes_with_rolled_back_folders_catch_up_from_the_only_current_node() -> None:
     async def main(world: SimulatedCluster) -> list[str]:
         await roll_back_two(world)
         for node in world.nodes:
@@ -141,7 +141,7 @@ def test_a_copy_keeps_its_own_commits_if_the_witness_has_later_terms(later_chang
     run_simulated_cluster(1, main)
 
 
-def test_a_node_that_keeps_replaced_entries_stays_out_when_it_is_restarted() -> None:
+def test_a_node_with_conflicting_commits_exits_again_at_each_restart() -> None:
     async def main(world: SimulatedCluster) -> list[str]:
         await roll_back_two(world)
         world.allow_start(TWO)
@@ -302,7 +302,7 @@ def test_a_node_without_a_cluster_id_learns_of_its_removal_from_the_last_node() 
     run_simulated_cluster(1, main)
 
 
-def test_an_upgrade_agrees_on_one_id_and_a_survivor_leaves_with_another() -> None:
+def test_an_upgrade_assigns_one_cluster_id_and_force_new_cluster_changes_it() -> None:
     async def main(world: SimulatedCluster) -> None:
         await found(world, 8)
         for node in world.nodes:
@@ -404,7 +404,7 @@ def test_malformed_payloads_on_any_channel_stop_no_node(monkeypatch: pytest.Monk
     assert run_simulated_cluster(1, main)[0] == ["", ""]
 
 
-def test_a_needless_survivor_of_one_group_deletes_no_other_replica() -> None:
+def test_forcing_a_new_cluster_for_a_healthy_group_deletes_no_other_replica() -> None:
     async def main(world: SimulatedCluster) -> None:
         await found(world)
         world.kill(TWO)
@@ -425,7 +425,7 @@ def test_a_needless_survivor_of_one_group_deletes_no_other_replica() -> None:
 
 
 @pytest.mark.parametrize("node", [ONE, THREE])
-def test_no_incarnation_lets_another_folder_displace_the_serving_one(node: NodeId) -> None:
+def test_a_clone_cannot_displace_a_serving_node_with_any_incarnation_number(node: NodeId) -> None:
     async def main(world: SimulatedCluster) -> None:
         await found(world)
         host = world.hosts[node]

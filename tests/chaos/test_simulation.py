@@ -25,7 +25,7 @@ from tests.chaos.command import chaos
 QUICK_SEEDS = 16
 
 
-def test_a_seed_is_the_same_run_twice_and_in_new_processes_and_under_other_hash_seeds() -> None:
+def test_a_seed_gives_the_same_trace_in_any_process_and_with_any_hash_seed() -> None:
     seed = next(seed for seed in range(100) if len(generate_plan(seed).faults) >= 3)
 
     traces = {run_job(SeedJob(seed)).trace_hash[:12] for _ in range(2)}
@@ -38,7 +38,7 @@ def test_a_seed_is_the_same_run_twice_and_in_new_processes_and_under_other_hash_
 
 
 @pytest.mark.parametrize("kind", ODD_KINDS[1:])
-def test_one_odd_node_does_not_slow_down_the_others(kind: str) -> None:
+def test_one_degraded_node_does_not_slow_down_the_others(kind: str) -> None:
     assert run_job(SeedJob(1, (kind,))).problems == ()
 
 
@@ -52,7 +52,7 @@ def test_the_plans_of_the_seeds_draw_every_kind_of_fault() -> None:
     assert drawn == set(FAULT_KINDS)
 
 
-def test_a_seed_takes_the_paths_of_a_busy_node() -> None:
+def test_a_simulation_covers_the_code_paths_of_a_busy_node() -> None:
     loads = {seed: generate_load(seed) for seed in range(100)}
     seed = min(loads, key=lambda one: (loads[one].long_write_bytes, -loads[one].slice_end_rate))
     paths = (

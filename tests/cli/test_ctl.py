@@ -52,7 +52,7 @@ def verbs(group: click.Group, path: tuple[str, ...] = ()) -> list[tuple[str, ...
     return found
 
 
-def test_status_shows_the_node_that_runs_alone(tmp_path: Path) -> None:
+def test_status_shows_the_only_running_node(tmp_path: Path) -> None:
     with canned_node(tmp_path / ".leveret/node-1", {"status": node_status()}):
         result = run("status")
 
@@ -80,7 +80,7 @@ def test_an_alarm_is_shown(tmp_path: Path) -> None:
         assert re.search(r"alarms +low on disk on node 2", run("status").output)
 
 
-def test_json_has_everything_and_nothing_else(tmp_path: Path) -> None:
+def test_status_as_json_is_valid_and_has_the_totals(tmp_path: Path) -> None:
     with canned_node(tmp_path / ".leveret/node-1", {"status": node_status()}):
         status = json.loads(run("status", "--json").output)
 
@@ -171,7 +171,7 @@ def test_any_node_of_a_local_cluster_answers_for_the_cluster(tmp_path: Path) -> 
         assert "Cluster hares" in run("cluster", "status").output
 
 
-def test_a_node_and_a_cluster_that_run_side_by_side_are_not_confused(tmp_path: Path) -> None:
+def test_a_standalone_node_beside_a_local_cluster_requires_choosing_a_node(tmp_path: Path) -> None:
     answers = {"cluster status": cluster_status()}
     with (
         canned_node(tmp_path / ".leveret/cluster/node-1", answers),
@@ -294,7 +294,9 @@ def test_a_removal_asks_first(tmp_path: Path) -> None:
         (2, "node 2 is already the leader of group 3\n"),
     ],
 )
-def test_a_transfer_says_what_it_did(before: int, text: str, tmp_path: Path) -> None:
+def test_cluster_transfer_prints_who_leads_the_group(
+    before: int, text: str, tmp_path: Path
+) -> None:
     reply = TransferResult(group=3, before=before, now=2)
     with canned_node(tmp_path / ".leveret/node-1", {"cluster transfer": reply}):
         assert text == run("cluster", "transfer", "3", "node-2").output
@@ -316,7 +318,7 @@ def test_a_rebalance_that_could_not_move_all_says_so_and_fails(tmp_path: Path) -
 
 
 @pytest.mark.parametrize("name", ["", "..", "a/b"])
-def test_a_name_that_is_a_path_is_refused(name: str) -> None:
+def test_a_path_as_node_name_is_refused_with_a_hint_at_data_dir(name: str) -> None:
     result = run("status", "--node", name)
 
     assert 2 == result.exit_code
@@ -364,7 +366,7 @@ def test_a_node_on_loopback_says_how_others_could_reach_it(tmp_path: Path) -> No
     assert "Other machines cannot reach 127.0.0.1:25672." in text
 
 
-def test_the_token_is_printed_alone_for_a_file(tmp_path: Path) -> None:
+def test_cluster_token_prints_only_the_token(tmp_path: Path) -> None:
     with canned_node(
         tmp_path / ".leveret/node-1", {"cluster token": ClusterToken(token="ab" * 32)}
     ):

@@ -94,7 +94,7 @@ def test_an_import_is_sent_in_batches_in_dependency_order(
     assert "5 created, 0 changed, 10 unchanged\n" == result.output
 
 
-def test_no_request_is_longer_than_a_node_takes(folder: Path) -> None:
+def test_import_requests_stay_below_the_line_length_limit(folder: Path) -> None:
     content = {"queues": [*queues(50, padding="x" * 20_000), *queues(1, padding="x" * 120_000)]}
     with recording_node(folder, {"import_definitions": DONE}) as asked:
         assert 0 == run("import_definitions", typed=json.dumps(content)).exit_code

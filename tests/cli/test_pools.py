@@ -404,7 +404,7 @@ def test_a_project_that_gevent_patches_works_in_every_pool(mill, pool):
         (True, "gevent", "solo", ("threads", "gevent")),
     ],
 )
-def test_the_option_comes_before_the_setting_and_the_default(
+def test_the_pool_option_overrides_the_setting_and_the_default(
     monkeypatch, is_celery, option, setting, expected
 ):
     monkeypatch.setattr("leveret.cli.tasks.pool_choice.runs_as_celery", lambda: is_celery)

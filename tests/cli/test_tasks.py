@@ -159,7 +159,7 @@ def test_a_mistake_in_the_project_is_shown_without_our_part_of_the_stack(farm):
     assert "leveret/" not in found.output
 
 
-def test_names_and_files_of_workers_are_written_as_for_celery(farm):
+def test_multi_expands_worker_names_and_log_files_as_celery_does(farm):
     shown = run("multi", "show", "w1", "w2", "-A", "farm", "--logfile=log/%n%I.log").output
 
     assert ["w1@", "w2@"] == [line.split("-n ")[1][:3] for line in shown.splitlines()]
@@ -167,14 +167,14 @@ def test_names_and_files_of_workers_are_written_as_for_celery(farm):
     assert 3 == len(run("multi", "names", "3").output.split())
 
 
-def test_the_app_may_stand_before_the_command_as_for_celery(farm):
+def test_the_app_option_may_precede_the_command_as_in_celery(farm):
     assert "farm.add" not in run("report", "-A", "farm").output
     assert run("report", "-A", "farm").output == run("-A", "farm", "report").output
     assert "amqp://there" in run("-A", "farm", "-b", "amqp://there//", "report").output
     assert "-A farm" in run("-A", "farm", "multi", "show", "w1").output
 
 
-def test_settings_may_be_named_before_the_command_as_for_celery(farm, monkeypatch):
+def test_the_config_option_may_precede_the_command_as_in_celery(farm, monkeypatch):
     monkeypatch.setenv("CELERY_CONFIG_MODULE", "")  # and as it was afterwards
     (farm / "tuned.py").write_text("worker_concurrency = 7\n")
     (farm / "plain.py").write_text("from leveret.tasks import App\napp = App('plain')\n")
@@ -199,7 +199,7 @@ def test_multi_applies_options_to_selected_workers():
     ]
 
 
-def test_help_is_a_command_too():
+def test_the_help_command_prints_the_same_as_the_help_option():
     assert run("worker", "--help").output.partition("\n")[2] in run("help", "worker").output
     assert "\n    leveret worker -A proj -Q feeds" in run("help", "worker").output
 

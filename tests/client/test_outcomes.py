@@ -434,7 +434,7 @@ def test_a_worker_keeps_a_failure_without_a_result_on_any_broker(target, name):
 
 
 @pytest.mark.parametrize("runner", CONSUMERS)
-def test_retries_that_stay_in_place_make_room_too(any_service, runner):
+def test_failing_messages_do_not_block_good_ones_in_a_length_limited_queue(any_service, runner):
     service = any_service
     service.failures = 10**9
     service.channel.declare_queue(service.queue, arguments={"x-max-length": 99})

@@ -150,7 +150,7 @@ async def test_a_released_queue_is_free_at_once():
         assert (await b.take())[2:6] == (2, 0, 0, 0)
 
 
-async def test_a_number_is_not_valid_for_a_new_queue_of_the_same_name():
+async def test_ownership_is_lost_when_the_queue_is_deleted_and_declared_again():
     async with two_clients() as (a, b, _):
         old = await a.take()
         await a.lock.close()

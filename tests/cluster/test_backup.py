@@ -32,7 +32,7 @@ def data_of(member: nodes.LeveretProcess) -> Path:
     return Path(member.arguments[member.arguments.index("--data-dir") + 1])
 
 
-def test_a_cluster_is_there_again_from_its_back_up_alone(tmp_path: Path) -> None:
+def test_a_node_started_from_a_clusters_back_up_has_all_messages(tmp_path: Path) -> None:
     cluster = Cluster(nodes.members(tmp_path))
     try:
         cluster.heal()
@@ -62,7 +62,7 @@ def test_a_cluster_is_there_again_from_its_back_up_alone(tmp_path: Path) -> None
     assert [b"%d" % number for number in range(50)] == bodies
 
 
-def test_without_a_node_there_is_no_back_up(tmp_path: Path) -> None:
+def test_a_back_up_fails_and_writes_nothing_if_no_node_is_running(tmp_path: Path) -> None:
     done = back_up(tmp_path / "nobody", tmp_path / "monday")
 
     assert (5, True) == (done.returncode, "no node is running" in done.stderr)
@@ -82,7 +82,7 @@ def test_a_mounted_disk_is_refused_before_anything_is_copied(
         )
 
 
-def test_one_queue_comes_back_into_the_running_node(tmp_path: Path) -> None:
+def test_restore_queue_restores_a_deleted_queue_on_a_running_node(tmp_path: Path) -> None:
     def run(*words: str) -> int:
         return CliRunner().invoke(ctl, [*words, "--data-dir", str(data_of(node))]).exit_code
 

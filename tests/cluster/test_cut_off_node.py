@@ -55,7 +55,7 @@ def connect_wire(url: str, *, timeout_s: float) -> Wire:
 
 
 @pytest.mark.parametrize("place", [0, 1, 2])
-def test_a_cut_off_node_does_not_say_that_a_queue_exists_until_it_knows(
+def test_a_cut_off_node_answers_a_passive_declare_only_after_it_reconnects(
     place: int, cluster: Cluster, name: str
 ) -> None:
     declare(cluster.url(place), name)

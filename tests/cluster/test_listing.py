@@ -288,7 +288,7 @@ def test_a_queue_with_consumers_is_not_deleted_as_unused(shelf: Cluster) -> None
         wait_for({}, lambda: queues(shelf[0]))
 
 
-def test_a_node_that_is_down_is_named_and_its_own_queues_are_gone_or_down(
+def test_listings_name_a_dead_node_and_still_show_its_durable_queue(
     shelf: Cluster,
 ) -> None:
     with client(shelf[0], "left"):

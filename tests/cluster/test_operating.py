@@ -65,7 +65,7 @@ def test_ctl_shows_a_node_and_its_cluster(cluster: Cluster) -> None:
     assert list(range(9)) == [group["group"] for group in seen["groups"]]
 
 
-def test_a_node_that_waits_for_the_others_can_be_asked(cluster: Cluster) -> None:
+def test_status_works_on_a_node_that_waits_for_a_majority(cluster: Cluster) -> None:
     cluster.kill_all()
     cluster[0].launch()
     deadline_s = time.monotonic() + WITHIN_S
@@ -89,7 +89,7 @@ def test_the_cluster_is_shown_without_a_node_that_was_killed(cluster: Cluster) -
     assert [] == seen.nodes[2].leads
 
 
-def test_a_group_is_led_by_the_node_that_was_asked_to_until_a_rebalance(
+def test_a_leadership_transfer_lasts_until_a_rebalance(
     cluster: Cluster, name: str, publish: Callable[..., Publisher]
 ) -> None:
     with pika.BlockingConnection(pika.URLParameters(cluster.url(0))) as connection:
@@ -191,7 +191,7 @@ def test_a_node_that_is_removed_leaves_all_groups_and_stops_and_clients_go_on(
         cluster.kill_all()
 
 
-def test_a_node_alone_grows_to_two_by_the_command_that_it_gives(tmp_path: Path) -> None:
+def test_a_second_node_joins_with_the_command_that_cluster_add_prints(tmp_path: Path) -> None:
     first, second = (nodes.node(tmp_path, data=tmp_path / f"node-{n}") for n in (1, 2))
     try:
         first.start()

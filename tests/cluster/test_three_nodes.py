@@ -136,7 +136,7 @@ def test_a_node_that_is_stopped_for_a_while_catches_up(
     assert 0 == depth(cluster.url(place), name)
 
 
-def test_a_minority_confirms_nothing_and_everything_once_it_is_a_majority_again(
+def test_confirms_stop_without_a_majority_and_resume_with_it(
     cluster: Cluster, name: str, publish: PublisherMaker, consume: ConsumerMaker
 ) -> None:
     declare(cluster.url(0), name)

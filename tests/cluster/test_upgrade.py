@@ -210,7 +210,7 @@ def test_delayed_messages_survive_an_upgrade(
 
 
 @pytest.mark.parametrize("old_format", [1, 3, 4, pytest.param(5, marks=pytest.mark.soak), 6, 7, 8])
-def test_a_cluster_is_upgraded_node_by_node_and_back_by_one_under_load(
+def test_a_rolling_upgrade_with_one_rollback_loses_nothing_under_load(
     members: list[LeveretProcess],
     old: dict[str, str],
     old_format: int,
@@ -344,7 +344,7 @@ def add_messages(connection: pika.BlockingConnection, stage: int) -> None:
 
 @pytest.mark.parametrize("old_format", [pytest.param(7, marks=pytest.mark.soak), NEWEST_FORMAT - 1])
 @pytest.mark.parametrize("count", [1, 3])
-def test_nodes_with_a_held_format_go_forward_back_and_forward_for_good(
+def test_a_held_format_allows_a_rollback_before_the_final_upgrade(
     request, tmp_path, count, old, old_format, connect, publish, consume
 ) -> None:
     settings = ["consensus.snapshot_entries=200", "management.listen="]

@@ -197,7 +197,7 @@ def test_commands_gather_while_batches_are_in_flight() -> None:
     assert [10] == [sent.command_count for sent in outbox.take_batches_to_send(0.0)]
 
 
-def test_a_leader_gathers_batches_while_entries_are_under_way() -> None:
+def test_a_leader_proposes_larger_batches_while_entries_are_in_flight() -> None:
     intake, table = ProposalQueue(), SessionTable()
     intake.offer(batch(1), table)
 

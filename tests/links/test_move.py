@@ -92,7 +92,7 @@ def brokers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, leveret_drops) -> I
         new.kill()
 
 
-def test_queues_wait_for_a_consumer_here_and_the_report_names_what_is_left(brokers) -> None:
+def test_a_move_waits_for_consumers_to_switch_and_reports_what_is_left(brokers) -> None:
     channel, signed = brokers.channel, Properties(user_id="guest", delivery_mode=2)
     kinds = {"log": {"x-queue-type": "stream"}, "link": {"x-internal-purpose": "federation"}}
     for name, arguments in {"orders": {}, "retry": RETRY, "audit": {}, **kinds}.items():
@@ -132,7 +132,7 @@ def test_queues_wait_for_a_consumer_here_and_the_report_names_what_is_left(broke
     assert {(one.exchange, one.properties.user_id) for one in moved} == {("amq.topic", "guest")}
 
 
-def test_a_plan_is_tried_called_off_and_resumed_without_undoing_changes_here(brokers) -> None:
+def test_an_interrupted_move_resumes_without_undoing_changes_at_the_destination(brokers) -> None:
     for name in ("orders", "other"):
         brokers.channel.declare_queue(name)
         brokers.channel.publish(b"", name)
@@ -247,7 +247,7 @@ def test_the_plan_names_what_must_switch_together() -> None:
         (["", AT_RABBITMQ, ORDERED], dict.fromkeys("abc", Step())),
     ],
 )
-def test_a_queue_without_consumers_follows_the_last_of_its_group(states, moving) -> None:
+def test_a_queue_without_consumers_moves_with_the_last_queue_of_its_group(states, moving) -> None:
     steps = decide(dict(zip("abc", states, strict=True)), is_finishing=False)
     assert {name: step for name, step in steps.items() if not step.waits_for} == moving
 

@@ -185,7 +185,7 @@ async def test_per_object_and_detailed_metrics_have_a_row_for_each_queue(autojum
     assert {"rabbitmq_build_info", "rabbitmq_identity_info"} == set(nothing)
 
 
-async def test_metrics_need_a_user_who_monitors(autojump_clock) -> None:
+async def test_metrics_require_the_monitoring_tag(autojump_clock) -> None:
     async with managed() as here:
         await here.api.call("PUT", "/api/users/m", {"password": "m", "tags": "management"})
         statuses = [

@@ -81,7 +81,9 @@ async def test_a_group_without_its_prefix_is_refused(autojump_clock) -> None:
         assert paused.fields["is_unknown"]
 
 
-async def test_a_survivor_warns_of_the_lost_nodes_and_knows_who_chose_it(autojump_clock) -> None:
+async def test_cluster_survive_is_audited_and_warns_against_starting_the_lost_nodes(
+    autojump_clock,
+) -> None:
     async with managed(3) as here:
         await trio.sleep(3)
         for node in 2, 3:

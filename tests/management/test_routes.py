@@ -49,7 +49,7 @@ async def test_each_route_allows_the_same_users_as_in_rabbitmq(autojump_clock) -
     assert [] == wrong
 
 
-def test_each_route_of_the_application_has_a_row() -> None:
+def test_the_permission_table_covers_every_route() -> None:
     places = [place for route in app.all_routes() for place in route.endpoints]
     paths = {place.split()[1] for place in places}
 

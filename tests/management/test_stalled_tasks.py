@@ -118,7 +118,7 @@ async def test_calls_that_expire_at_a_worker_get_their_own_advice(app) -> None:
     assert "a later `expires`" in found["dropped", "celery"]["remedy"]
 
 
-async def test_a_task_that_no_worker_has_is_named(app) -> None:
+async def test_an_unknown_task_is_listed_as_a_problem(app) -> None:
     async with managed() as here, worker(app, here.cluster.url):
         await app.signature("typo").send()
         assert {} == await listed(here, 50)

@@ -343,7 +343,7 @@ async def test_a_disk_that_keeps_filling_is_listed(autojump_clock, monkeypatch) 
         assert [("disk_filling", "node-1")] == list(await site.problems(120))
 
 
-async def test_a_consumer_that_comes_regularly_is_missed_only_once_it_stops(autojump_clock) -> None:
+async def test_a_backlog_is_listed_only_after_its_periodic_consumer_stops(autojump_clock) -> None:
     async with running() as site:
         await site.queue("q", every_s=7)
         for _ in range(4):

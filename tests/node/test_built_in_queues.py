@@ -70,7 +70,7 @@ async def arrived(here, queue: str) -> int:
 
 
 @pytest.mark.parametrize("name", [DELAYED, RETAINED_STREAM, PLAN])
-async def test_no_indirect_way_leads_into_a_built_in_queue(name) -> None:
+async def test_dead_lettering_moves_and_shovels_cannot_write_to_a_built_in_queue(name) -> None:
     async with filled() as (here, _, channel):
         before = await arrived(here, name)
         dead = {"x-message-ttl": 0, "x-dead-letter-exchange": "", "x-dead-letter-routing-key": name}

@@ -103,7 +103,7 @@ async def test_a_clock_that_is_set_back_changes_no_wait(
         assert 57 <= took_s <= 64
 
 
-async def test_a_leader_whose_clock_was_ahead_leaves_no_longer_waits(
+async def test_a_dead_leaders_fast_clock_does_not_delay_expiry(
     machines: Machines, autojump_clock: MockClock
 ) -> None:
     machines.ahead_ms[1] = 120_000
@@ -189,7 +189,9 @@ async def test_one_wrong_clock_is_named_and_decides_nothing(
         assert [] == await wrong_clocks(here)
 
 
-async def test_clocks_that_are_wrong_in_turn_are_no_majority(machines, autojump_clock) -> None:
+async def test_clocks_that_are_wrong_one_at_a_time_do_not_move_the_cluster_time(
+    machines, autojump_clock
+) -> None:
     async with managed(3) as here:
         for wrong in (1, 2, 3, 1):
             machines.ahead_ms = {number: DAY_MS * (number == wrong) for number in (1, 2, 3)}
@@ -317,7 +319,7 @@ async def test_the_first_upgraded_node_follows_its_corrected_clock(
         assert 0 == round((here.parts[1].clock.now_ms() - here.parts[2].clock.now_ms()) / 1000)
 
 
-async def test_a_small_correction_is_followed_gently(machines, autojump_clock) -> None:
+async def test_a_small_clock_correction_is_applied_gradually(machines, autojump_clock) -> None:
     shown = []
     async with managed(1) as here:
         for machines.ahead_ms[1] in (-1_000, 0):
@@ -369,7 +371,9 @@ async def test_a_step_forward_releases_due_messages_but_times_out_no_client(
 
 
 @pytest.mark.parametrize("size", [1, 3])
-async def test_dates_are_true_after_a_step_back(size, machines, autojump_clock) -> None:
+async def test_timestamps_are_correct_after_the_clocks_are_set_back(
+    size, machines, autojump_clock
+) -> None:
     machines.ahead_ms = dict.fromkeys((1, 2, 3), STEP_MS)
     async with (
         managed(size) as here,

@@ -43,7 +43,7 @@ async def first_reply(host, port, request):
         ("192.0.2.0/24", FROM_HERE, False),
     ],
 )
-async def test_only_a_trusted_proxy_names_the_address_that_counts(trusted, header, is_accepted):
+async def test_only_a_trusted_proxy_can_set_the_client_address(trusted, header, is_accepted):
     stomp_port = nodes.free_port()
     settings = {
         "proxy.trusted": trusted,
@@ -123,7 +123,7 @@ async def test_the_default_delivery_limit_is_for_quorum_queues(autojump_clock, a
     assert expected == features.delivery_limit
 
 
-async def test_a_node_leaves_through_another_one(autojump_clock):
+async def test_cluster_leave_removes_the_node_that_runs_it(autojump_clock):
     async with managed(3) as here:
         while (await cluster_leave.function(here.parts[3])).groups:  # noqa: ASYNC110 - as ctl polls
             await trio.sleep(0.5)

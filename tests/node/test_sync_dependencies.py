@@ -152,7 +152,7 @@ def is_delivered_before_its_sync(case: str) -> bool:
 
 
 @pytest.mark.parametrize("case", ["persistent", "confirm", "commit", "synced", "quorum"])
-def test_a_delivery_waits_for_the_sync_if_anybody_has_asked_for_safety(case) -> None:
+def test_a_delivery_waits_for_the_sync_if_any_option_requires_durability(case) -> None:
     assert not is_delivered_before_its_sync(case)
 
 
@@ -182,7 +182,7 @@ def test_deliveries_stop_at_the_watermark_that_is_on_disk(mistake) -> None:
     assert WATERMARK_STEP + (100 if mistake else 0) == count
 
 
-def test_a_written_queue_neither_waits_for_its_neighbour_nor_slows_it() -> None:
+def test_written_and_synced_queues_do_not_delay_each_others_confirms() -> None:
     async def keep_publishing(client) -> None:
         while True:
             assert await is_confirmed(client, "written", b"x", QUICK_S)

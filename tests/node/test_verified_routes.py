@@ -202,7 +202,9 @@ def run(catalogs, change: str, *, leads_queues: bool = True, is_transaction: boo
 
 @pytest.mark.parametrize("leads_queues", [True, False])
 @pytest.mark.parametrize("change", CHANGES)
-def test_an_answered_change_holds_for_later_messages(catalogs, change, leads_queues) -> None:
+def test_an_acknowledged_catalog_change_applies_to_later_messages(
+    catalogs, change, leads_queues
+) -> None:
     assert CHANGES[change][2] == run(catalogs, change, leads_queues=leads_queues)
 
 

@@ -88,7 +88,7 @@ def test_the_brokers_cpu_time_is_reported_per_message() -> None:
     assert summarize_runs([result(1000, seconds=1)]).broker_cpu_us is None
 
 
-def test_a_run_without_a_message_has_no_rate_and_divides_by_nothing() -> None:
+def test_an_empty_run_is_summarized_without_division_by_zero() -> None:
     summary = summarize_runs([result(0, seconds=0, cpu_s=0.1)])
 
     assert (0.0, None, 0) == (

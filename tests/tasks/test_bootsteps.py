@@ -50,7 +50,7 @@ async def test_steps_begin_and_end_with_a_worker_in_their_order(app, leveret_wor
     assert "could not stop the bootstep Report" in caplog.text
 
 
-async def test_a_worker_takes_messages_that_are_no_tasks(app, leveret_worker, autojump_clock):
+async def test_a_consumer_step_handles_plain_messages(app, leveret_worker, autojump_clock):
     taken = []
 
     class Orders(ConsumerStep):

@@ -82,7 +82,7 @@ def part(index: int, id_: str = "") -> Context:
     return Context(id=id_ or f"part-{index}", group="group", group_index=index, chord=body)
 
 
-def test_the_last_state_counts_but_a_success_stays(backend):
+def test_the_latest_state_wins_unless_a_success_is_stored(backend):
     backend.mark_as_failure("again", KeyError("fox"))
     backend.mark_as_done("again", 1)
     backend.mark_as_done("revoked late", 2)
@@ -154,7 +154,7 @@ def test_waiting_for_a_chain_does_not_poll_its_earlier_tasks(backend, reads, mon
     assert [1] * 5 == read_counts[:5]
 
 
-def test_a_wait_takes_one_consumer_and_leaves_none(backend, reads, monkeypatch):
+def test_waiting_for_a_result_uses_one_consumer_and_cancels_it(backend, reads, monkeypatch):
     monkeypatch.setattr(celery_backend, "INTERVAL_S", 0.001)
 
     meta = backend.wait_for("task", 60, on_interval=lambda: finish(backend, "task"))

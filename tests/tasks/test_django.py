@@ -167,7 +167,7 @@ def test_a_naive_run_after_uses_the_projects_time_zone(monkeypatch):
     assert datetime(2030, 1, 1, 18, tzinfo=UTC) == called["eta"]
 
 
-def test_an_app_of_the_project_has_tasks_in_the_queues_that_its_workers_consume(app, monkeypatch):
+def test_djangos_default_queue_maps_to_the_apps_default_queue(app, monkeypatch):
     queues = []
     monkeypatch.setattr("leveret.tasks.django.backend.find_app", lambda _: app)
     monkeypatch.setattr(app, "call", lambda _, **options: queues.append(options["queue"]))

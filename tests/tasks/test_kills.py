@@ -25,7 +25,7 @@ def take_over_twice(seed):
 
 
 @pytest.mark.parametrize("seed", [0, 1])
-def test_a_takeover_repeats_exactly(seed):
+def test_a_simulated_takeover_is_deterministic(seed):
     first, second = in_new_process(take_over_twice, seed)
 
     assert first == second

@@ -242,7 +242,7 @@ def test_a_chain_gets_the_senders_reply_queue_if_the_broker_has_no_result_stream
     assert "replies" == sent[0].reply_to == sent[0].chain[0]["options"]["reply_to"]
 
 
-def test_a_closed_outbox_is_done_with_its_database() -> None:
+def test_closing_the_relay_waits_for_the_send_in_progress() -> None:
     has_begun, is_done = threading.Event(), threading.Event()
 
     def send_one() -> bool:

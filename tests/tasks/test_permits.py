@@ -186,7 +186,9 @@ async def test_tasks_begin_at_their_rate_in_all_workers(leveret_broker, autojump
     assert all(1.99 <= later - before < 2.2 for before, later in pairwise(farm.begun))
 
 
-async def test_a_fast_rate_is_kept_over_each_second(leveret_broker, autojump_clock):
+async def test_a_cluster_rate_limit_holds_in_every_one_second_window(
+    leveret_broker, autojump_clock
+):
     farm = Farm(leveret_broker.url, cluster_rate_limit="20/s")
     app = farm.app()
 
@@ -219,7 +221,7 @@ async def test_a_cluster_rate_limit_survives_the_loss_of_its_worker(leveret_brok
         ({"at_most": 1, "limit_by": "fox"}, r"arguments \(hare, seconds\)"),
     ],
 )
-def test_a_worker_does_not_begin_with_limits_that_it_cannot_keep(options, text):
+def test_a_worker_refuses_to_start_with_invalid_limits(options, text):
     with pytest.raises(ImproperlyConfigured, match=text):
         Worker(Farm("amqp://nobody.test//", **options).app())
 

@@ -27,7 +27,7 @@ async def test_collect_and_get_leaf_follow_the_children_of_a_result(app, leveret
         assert 7 == await trio.to_thread.run_sync(first.get_leaf)
 
 
-async def test_a_result_says_how_the_task_was_called_if_wanted(app, leveret_worker):
+async def test_result_extended_stores_the_name_arguments_worker_and_queue(app, leveret_worker):
     app.conf.result_extended = True
 
     @app.task(name="add")

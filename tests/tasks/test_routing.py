@@ -63,7 +63,7 @@ def test_queues_may_be_a_dictionary(app):
     assert {"x-max-priority": 10} == app.routes.queue("cpu").arguments
 
 
-def test_missing_queues_are_made_unless_they_must_not(app):
+def test_task_create_missing_queues_decides_whether_unknown_queues_are_allowed(app):
     assert "new" == app.routes.queue("new").name
     app.conf.task_create_missing_queues = False
 
@@ -160,7 +160,9 @@ def test_a_task_overrides_its_route_and_keeps_the_other_options(app):
 @pytest.mark.parametrize(
     "routes", [{"*": "bulk"}, lambda *_, **__: "bulk"], ids=["map", "function"]
 )
-async def test_a_worker_names_the_tasks_that_have_moved(app, leveret_broker, caplog, routes):
+async def test_a_worker_logs_the_tasks_that_1_1_routed_to_another_queue(
+    app, leveret_broker, caplog, routes
+):
     app.conf.task_routes = routes
     for name, queue in {"moved": "urgent", "agrees": "bulk", "routed": None}.items():
         app.task(name=name, queue=queue)(lambda: None)

@@ -68,7 +68,7 @@ def test_a_crontab_is_due_at_the_next_minute_that_fits(moment, minutes, hours, d
     assert expected == found
 
 
-def test_a_crontab_lives_through_changes_of_the_clocks():
+def test_a_crontab_handles_daylight_saving_changes():
     nightly = crontab(30, 2, tz=BERLIN)
     spring = ticks(nightly, datetime(2027, 3, 27, tzinfo=UTC), 3)
     autumn = ticks(nightly, datetime(2027, 10, 30, 12, tzinfo=UTC), 2)
@@ -155,7 +155,9 @@ def test_a_solar_schedule_finds_sunrise_and_sunset():
     assert ("07:12", "14:52") == (f"{rises:%H:%M}", f"{sets:%H:%M}")
 
 
-async def test_a_tick_is_sent_once_by_however_many_workers(leveret_broker, autojump_clock, caplog):
+async def test_a_tick_is_sent_once_although_two_workers_run_beat(
+    leveret_broker, autojump_clock, caplog
+):
     times = []
 
     def farm():

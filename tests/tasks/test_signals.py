@@ -190,7 +190,7 @@ def test_a_handler_that_raises_is_logged_and_harms_nobody(caplog):
     assert isinstance(answers[0][1], ValueError)
 
 
-def test_a_handler_is_forgotten_with_its_last_reference_unless_it_is_to_stay():
+def test_a_handler_is_weakly_referenced_unless_weak_is_false():
     moved, reached = Signal("moved"), []
 
     def connect_some():

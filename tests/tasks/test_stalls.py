@@ -86,7 +86,9 @@ async def test_prefetched_long_tasks_go_to_a_worker_that_starts_later(
 
 
 @pytest.mark.parametrize("can_release", [True, False])
-async def test_giving_back_uses_up_no_delivery_limit(app, autojump_clock, monkeypatch, can_release):
+async def test_released_tasks_do_not_count_against_the_delivery_limit(
+    app, autojump_clock, monkeypatch, can_release
+):
     if not can_release:
         monkeypatch.delitem(handshake.CAPABILITIES, "release")
     arguments = {"x-queue-type": "quorum", "x-delivery-limit": 0}

@@ -86,7 +86,7 @@ def test_options_next_to_the_function_warn(app, caplog):
     assert "Write app.task(queue=...)(feed)" in caplog.text
 
 
-def test_options_next_to_the_function_apply_under_the_name_of_celery(app, monkeypatch):
+def test_options_passed_with_the_function_apply_when_running_as_celery(app, monkeypatch):
     monkeypatch.setattr("leveret.tasks.app.base.runs_as_celery", lambda: True)
 
     def pour():

@@ -200,7 +200,9 @@ async def test_an_expired_call_is_no_dead_letter(app, autojump_clock):
         assert 0 == (await channel.declare_queue("alerts")).message_count
 
 
-async def test_failed_and_expired_calls_count_as_such(app, autojump_clock, leveret_drops):
+async def test_the_queue_balance_counts_failed_and_expired_calls(
+    app, autojump_clock, leveret_drops
+):
     leveret_drops.expect("expired", "celery", count=2)
     app.conf.task_unknown_timeout = 0
     flaky, _ = add_flaky(app, max_retries=1)

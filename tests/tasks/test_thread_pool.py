@@ -51,9 +51,7 @@ class Turns(trio.abc.Instrument):
         self.count += 1
 
 
-async def test_a_thread_that_has_nothing_to_do_is_woken_within_few_turns_of_the_loop(
-    lanes, monkeypatch
-):
+async def test_an_idle_thread_is_reused_within_three_loop_iterations(lanes, monkeypatch):
     monkeypatch.setattr("leveret.tasks.worker.pools.thread_pool.SLOT_TIME_SLICE_S", 1000)
     threads = {await lanes.run(threading.get_ident)}
     turns = Turns()
@@ -171,7 +169,7 @@ async def test_a_deferred_result_reaches_the_loop_with_the_next_result(lanes, mo
     assert ["hare"] == known
 
 
-async def test_a_long_function_does_not_hold_up_the_end_of_another(lanes, monkeypatch):
+async def test_a_long_function_does_not_delay_another_functions_result(lanes, monkeypatch):
     monkeypatch.setattr("leveret.tasks.worker.pools.thread_pool.STORE_DELAY_S", 1000)
     is_over = threading.Event()
     async with trio.open_nursery() as nursery:

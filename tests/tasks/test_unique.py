@@ -159,7 +159,7 @@ async def test_a_task_that_is_not_known_to_the_worker_gives_its_key_back(
         assert first != await app.call_async(app.signature("farm.nobody"), unique_key=1)
 
 
-async def test_a_key_is_free_when_its_caller_died_before_it_called(
+async def test_a_key_is_freed_if_its_caller_dies_before_sending_the_task(
     app, leveret_worker, autojump_clock
 ):
     feed, _ = runs_of(app, unique=False)
@@ -365,7 +365,7 @@ async def test_a_retry_that_cannot_be_sent_gives_the_key_back(app, leveret_worke
         assert first != await fail.send()
 
 
-def test_equal_arguments_are_one_key_in_each_process():
+def test_equal_arguments_give_the_same_key_under_any_hash_seed():
     text = """
 from leveret.tasks.endpoint.unique_keys import key_queue_name
 print(key_queue_name("", "feed", [{"fox", "hare", "owl"}]))
@@ -406,7 +406,7 @@ async def test_a_key_outlives_a_node(app, autojump_clock, victim):
             assert first != await call.send("bob")
 
 
-async def test_a_periodic_task_is_left_out_while_the_last_one_runs(
+async def test_a_unique_periodic_task_is_skipped_while_its_previous_run_lasts(
     app, leveret_broker, autojump_clock
 ):
     begun = []

@@ -23,9 +23,7 @@ from leveret.testing import broker
 from leveret.testing.tasks import worker
 
 
-async def test_a_value_comes_back_from_functions_and_coroutines(
-    app, leveret_worker, autojump_clock
-):
+async def test_sync_and_async_tasks_return_their_results(app, leveret_worker, autojump_clock):
     @app.task
     def add(left, right):
         return left + right
@@ -57,7 +55,7 @@ async def test_a_task_calls_others_and_they_are_its_children(app, leveret_worker
         assert 2 == await result.children[0]
 
 
-async def test_a_countdown_is_kept_by_the_broker(app, leveret_worker, autojump_clock):
+async def test_a_countdown_delays_the_task(app, leveret_worker, autojump_clock):
     @app.task
     async def when():
         return trio.current_time()

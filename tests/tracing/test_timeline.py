@@ -212,7 +212,7 @@ async def test_a_policy_traces_other_messages_while_it_is_set(autojump_clock) ->
     assert others == [[], [], []]
 
 
-async def test_a_sample_has_whole_timelines_of_some_messages(autojump_clock) -> None:
+async def test_sampling_traces_a_message_completely_or_not_at_all(autojump_clock) -> None:
     async with opened() as (here, channel):
         await channel.declare_queue("counted", durable=True, arguments={"x-queue-type": "quorum"})
         await set_trace(here.api, "counted", 20)
@@ -246,7 +246,7 @@ async def test_a_dead_letter_is_recorded_without_a_policy(autojump_clock) -> Non
     ]
 
 
-async def test_each_way_to_lose_a_task_has_its_step(autojump_clock) -> None:
+async def test_a_timeline_explains_each_way_in_which_a_task_can_be_dropped(autojump_clock) -> None:
     queues = {
         "short": {"x-message-ttl": 10},
         "small": {"x-max-length": 0},

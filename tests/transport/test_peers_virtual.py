@@ -48,7 +48,7 @@ async def test_a_non_urgent_message_is_sent_with_the_next_message_or_ping(
         nursery.cancel_scope.cancel()
 
 
-async def test_an_unplugged_peer_is_down_after_the_time_of_silence(
+async def test_an_unplugged_peer_is_down_after_the_silence_timeout(
     autojump_clock: MockClock, net: Net, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with trio.open_nursery() as nursery:
@@ -183,7 +183,7 @@ async def test_messages_queued_in_one_turn_go_out_in_one_send(
     assert 1 == len(pipe.sizes) - before
 
 
-async def test_a_peer_that_does_not_keep_up_is_dropped_and_linked_anew(
+async def test_a_peer_that_reads_too_slowly_is_disconnected_and_reconnected(
     autojump_clock: MockClock, net: Net, caplog: pytest.LogCaptureFixture
 ) -> None:
     config = TransportConfig(
@@ -215,7 +215,7 @@ async def test_a_peer_that_does_not_keep_up_is_dropped_and_linked_anew(
 
 
 @pytest.mark.parametrize("said", [b"", b"\x40\0", b"\x40\0\0\0\x92\xa6#hel"])
-async def test_half_a_hello_is_closed_at_the_deadline(
+async def test_an_incomplete_hello_is_closed_at_the_handshake_timeout(
     autojump_clock: MockClock, net: Net, said: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with trio.open_nursery() as nursery:

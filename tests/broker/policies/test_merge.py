@@ -105,7 +105,7 @@ def test_huge_limits_are_clamped_to_the_largest_int64() -> None:
     assert (features.max_length, features.message_ttl_ms) == (2**63 - 1, 2**63 - 1)
 
 
-def test_of_two_ages_of_a_stream_the_smaller_counts() -> None:
+def test_a_stream_uses_the_smaller_max_age_of_argument_and_policy() -> None:
     for argument, policy in (("1h", "2D"), ("2D", "1h")):
         features = resolve_features(
             {"x-queue-type": "stream", "x-max-age": argument},

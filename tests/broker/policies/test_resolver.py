@@ -68,7 +68,7 @@ def world() -> World:
     return World()
 
 
-def test_the_policy_with_the_highest_priority_counts_and_then_the_first_by_name(
+def test_the_highest_priority_policy_wins_and_names_break_ties(
     world: World,
 ) -> None:
     queue = world.queue("orders.eu")
@@ -113,7 +113,7 @@ def test_an_operator_policy_is_merged_with_the_policy(world: World) -> None:
         ("exchanges", False, False, True),
     ],
 )
-def test_a_policy_is_for_the_kinds_that_it_applies_to(
+def test_apply_to_selects_queue_types_and_exchanges(
     world: World, apply_to: ApplyTo, for_classic: bool, for_quorum: bool, for_exchange: bool
 ) -> None:
     world.set("p", "", apply_to=apply_to)
@@ -124,7 +124,7 @@ def test_a_policy_is_for_the_kinds_that_it_applies_to(
     assert (world.policies.for_exchange(world.exchange("amq.topic")) is not None) is for_exchange
 
 
-def test_a_policy_with_a_setting_that_a_type_lacks_is_passed_over_for_it(world: World) -> None:
+def test_a_policy_is_skipped_for_a_queue_type_that_lacks_one_of_its_keys(world: World) -> None:
     world.set("mirrored", ".*", '{"ha-mode":"all"}', priority=2)
     world.set("limited", ".*", '{"delivery-limit":3}', priority=1)
     world.set("short", ".*", '{"max-length":3}')
@@ -154,7 +154,7 @@ def test_an_alternate_exchange_comes_from_the_argument_or_else_from_the_policy(
     assert alternates() == ["own", None]
 
 
-def test_a_pattern_is_compiled_once_and_tried_once_a_queue(
+def test_a_pattern_is_compiled_only_when_its_policy_is_set(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     compiled: list[str] = []

@@ -59,11 +59,11 @@ async def test_a_repeated_search_for_skipped_policies_matches_no_queue_name(monk
 
 
 @pytest.mark.parametrize("rest", ["b?", "b*", "b{0}", r"\.?", "b|a", "b(?#c)?", r"b\E?", "$", ""])
-def test_a_pattern_does_not_require_the_optional_end_of_its_prefix(rest):
+def test_a_pattern_matches_a_name_without_its_optional_suffix(rest):
     assert Pattern(f"^a{rest}").matches("a")
 
 
-async def test_a_system_queue_reports_only_a_skipped_bound():
+async def test_a_skipped_policy_on_a_system_queue_is_a_problem_only_with_system_max_length():
     async with managed() as here:
         await put(here.api, "queues/%2F/q", arguments={"x-leveret-system": "lock"})
         for key in "trace", "system-max-length":
@@ -73,7 +73,7 @@ async def test_a_system_queue_reports_only_a_skipped_bound():
         assert ["system-max-length"] == list(await problems(here.api))
 
 
-async def test_a_bound_next_to_a_length_limit_applies_to_system_streams_once_saved(monkeypatch):
+async def test_an_old_policys_system_max_length_applies_once_it_is_saved_again(monkeypatch):
     async def save():
         definition = {"max-length": 3, "system-max-length": 5}
         await put(here.api, "operator-policies/%2F/p", pattern=".*", definition=definition)

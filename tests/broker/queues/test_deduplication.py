@@ -58,7 +58,7 @@ def bodies(machine: ShardMachine, log: list[bytes]) -> list[str]:
 
 
 @given(st.lists(st.tuples(st.integers(1, 60), st.integers(1, 20)), max_size=25))
-def test_numbers_agree_with_a_set(steps: list[tuple[int, int]]) -> None:
+def test_stored_sequence_ranges_agree_with_a_set(steps: list[tuple[int, int]]) -> None:
     numbers = StoredSequenceRanges(0)
     model: set[int] = set()
     for first, count in steps:
@@ -138,7 +138,7 @@ run_lists = st.lists(
         max_size=15,
     )
 )
-def test_the_machine_stores_each_number_once_whatever_is_repeated(
+def test_resent_messages_are_stored_once_across_settlements_and_snapshots(
     steps: list[list[tuple[str, int, int]] | str | tuple[int, int]],
 ) -> None:
     machine = ShardMachine()
@@ -189,7 +189,7 @@ def test_deduplication_outlasts_the_messages_but_not_the_queue() -> None:
     assert machine.apply(5, 0, command(("a", 1, 3)), 0) == GONE
 
 
-def test_a_command_whose_counts_do_not_fit_is_refused() -> None:
+def test_an_enqueue_is_refused_if_its_sequence_ranges_do_not_match_its_messages() -> None:
     machine = ShardMachine()
     wrong = enqueue_deduplicated(UID, [b"x", b"y"], [PublisherRange("a", 1, 4)])
 
@@ -209,7 +209,7 @@ def test_a_snapshot_without_publishers_keeps_version_1() -> None:
     assert (version, queue[4]) == (2, [["a", 0, [1, 2]]])
 
 
-def test_a_snapshot_of_a_later_program_is_refused() -> None:
+def test_a_snapshot_in_a_newer_format_is_refused() -> None:
     with pytest.raises(NewerFormat, match="has format 12, but the newest supported format is 11"):
         ShardMachine().restore(msgpack.packb([12, [], []]))
 

@@ -138,7 +138,7 @@ def test_finding_a_delayed_message_does_not_scan_expiring_ones(monkeypatch) -> N
     assert len(steps) < 10
 
 
-def test_dropped_messages_do_not_count_before_the_effect_of_their_removal() -> None:
+def test_overflow_does_not_count_settled_messages_that_are_still_tracked() -> None:
     state = queue_with(3)
     dispatcher = new_dispatcher(state)
     dispatcher.messages.set_features(QueueFeatures(max_length=1))
@@ -391,7 +391,7 @@ def test_the_watermark_advances_after_an_earlier_leaders_deliveries_are_settled(
     assert handed(dispatcher) == {1: [WATERMARK_STEP]}
 
 
-def test_a_claim_keeps_a_message_from_others() -> None:
+def test_a_message_that_a_consumer_reports_as_held_goes_to_no_other_consumer() -> None:
     dispatcher = Dispatcher(MessageTracker(queue_with(3)))
     old, new = consumer(1), consumer(2)
     dispatcher.add_consumer(old, is_subscribed=False)
@@ -404,7 +404,7 @@ def test_a_claim_keeps_a_message_from_others() -> None:
     assert handed(dispatcher) == {2: [2]}
 
 
-def test_a_consumer_that_does_not_read_gets_a_window_and_no_more() -> None:
+def test_unwritten_deliveries_to_a_no_ack_consumer_are_limited_to_the_window() -> None:
     dispatcher = fresh_dispatcher(WINDOW_MESSAGES + 10)
     slow = consumer(1, no_ack=True)
     dispatcher.add_consumer(slow)
@@ -650,7 +650,7 @@ def test_batched_dispatch_equals_dispatch_one_by_one(
     assert rounds(is_one_by_one=True) == rounds(is_one_by_one=False)
 
 
-def test_a_round_does_not_look_at_busy_consumers() -> None:
+def test_dispatch_skips_consumers_without_credit() -> None:
     dispatcher = fresh_dispatcher(2_000)
     workers = [consumer(number, prefetch=1) for number in range(1_000)]
     for one in workers:
@@ -692,7 +692,7 @@ def test_a_parked_consumer_gets_messages_once_it_has_credit(how: str) -> None:
     assert [*handed(dispatcher)] == [0]
 
 
-def test_a_new_priority_is_not_compared_with_all_others() -> None:
+def test_adding_a_consumer_priority_takes_few_comparisons() -> None:
     class Counted(int):
         def __lt__(self, other: int) -> bool:
             return int(self) < int(other)

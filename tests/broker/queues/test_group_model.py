@@ -35,7 +35,7 @@ STEPS = st.lists(
 
 @settings(max_examples=80, deadline=None)
 @given(STEPS, st.integers(0, 2), st.booleans(), st.sampled_from([0, 2]))
-def test_each_delivery_is_its_groups_next_and_none_is_withheld(steps, limit, retries, priorities):
+def test_grouped_deliveries_agree_with_the_model(steps, limit, retries, priorities):
     retry = DelayedRetry("all", RETRY_MS, RETRY_MS) if retries else None
     lab = GroupLab(limit, delayed_retry=retry, max_priority=priorities)
     due, rank, held, retried, paused = {}, {}, set(), set(), set()
@@ -127,7 +127,7 @@ def test_a_new_leader_does_not_flag_the_backlog_that_other_groups_have_passed(li
     assert 0 < len(lab.flagged) <= flagged_max
 
 
-def test_no_message_is_cleared_while_a_node_has_an_older_format():
+def test_the_watermark_lists_no_single_messages_while_a_node_has_an_older_format():
     lab = GroupLab(1)
     lab.format_version -= 1
     lab.reset_watermark()
@@ -289,7 +289,9 @@ def test_a_flood_without_a_group_does_not_hold_up_the_groups():
 
 
 @pytest.mark.parametrize(("queue_rate", "delivered"), [(0, [1, 2]), (1, [1])])
-def test_a_threshold_suspends_only_the_rate_of_the_header(queue_rate, delivered):
+def test_a_group_rate_threshold_suspends_the_messages_rate_but_not_the_queues(
+    queue_rate, delivered
+):
     lab = GroupLab(rate=queue_rate)
     lab.put("aaaa", group_rate=1, group_rate_threshold=1)
     lab.ack()

@@ -106,7 +106,9 @@ async def test_a_publishers_pause_ends_when_the_consumers_catch_up(
     assert await waits_s(flow) == 0
 
 
-async def test_a_publisher_to_several_queues_waits_for_none(autojump_clock: MockClock) -> None:
+async def test_a_lagging_queue_does_not_pause_a_publisher_that_also_uses_other_queues(
+    autojump_clock: MockClock,
+) -> None:
     flow, lag = FlowControl(), behind()
 
     for _ in range(10):

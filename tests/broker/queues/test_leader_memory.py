@@ -68,7 +68,7 @@ def purge(lab: GroupLab) -> None:
 @pytest.mark.parametrize("has_groups", [False, True])
 @pytest.mark.parametrize("max_priority", [0, 2])
 @pytest.mark.parametrize("churn", [acknowledge, requeue, expire_unread, cancel_delayed, purge])
-def test_messages_that_have_left_leave_nothing_behind(
+def test_a_leaders_memory_does_not_grow_with_removed_messages(
     churn: Callable[[GroupLab], None], max_priority: int, has_groups: bool
 ) -> None:
     lab = GroupLab(max_priority=max_priority)
@@ -86,7 +86,7 @@ def test_messages_that_have_left_leave_nothing_behind(
     assert sizes[1] < sizes[0] + STALE_ENTRIES_MIN
 
 
-def test_a_step_of_a_cancellation_does_not_pay_for_the_earlier_steps() -> None:
+def test_each_batch_of_cancelled_delayed_messages_costs_about_the_same() -> None:
     lab = GroupLab()
     lab.put("a" * 500, delay=DAY_MS)
     withdraw, timers = lab.lead.messages.withdraw, lab.lead.messages.timers

@@ -131,7 +131,7 @@ features = st.builds(
 
 @given(features, steps)
 @settings(max_examples=300)
-def test_a_lead_does_as_the_model_says(
+def test_a_queue_leader_agrees_with_the_model(
     features: QueueFeatures, steps: list[tuple[object, ...]]
 ) -> None:
     lab, model, number = Lab(features), Model(features), 0
@@ -197,7 +197,7 @@ def test_a_lead_does_as_the_model_says(
         assert copy.snapshot() == lab.machine.snapshot()
 
 
-def test_a_flood_of_dead_letters_goes_a_part_at_a_time() -> None:
+def test_dead_letters_in_flight_are_limited_and_stay_in_order() -> None:
     lab = Lab(QueueFeatures(name="q", dead_letter_exchange="dead", max_length=0))
     count = 2 * IN_FLIGHT_MAX + 5
     records = [
@@ -215,7 +215,7 @@ def test_a_flood_of_dead_letters_goes_a_part_at_a_time() -> None:
     assert [number for number, _ in lab.ended] == list(range(count))
 
 
-def test_dead_letters_that_wait_are_dropped_with_the_exchange_that_a_policy_named() -> None:
+def test_pending_dead_letters_are_dropped_when_the_dead_letter_exchange_is_unset() -> None:
     lab = Lab(QueueFeatures(name="q", dead_letter_exchange="dead"))
     lab.lead.handle_message(NODE, protocol.AdjustPrefetch(CONSUMER, 1, True))
     count = IN_FLIGHT_MAX + 5
@@ -265,7 +265,7 @@ def test_a_new_leader_ignores_the_completion_of_an_earlier_leaders_dead_letter()
     ],
     ids=["get", "count", "purge", "consume"],
 )
-def test_who_asks_behind_publishes_sees_none_that_is_too_much(
+def test_a_request_right_after_publishes_sees_no_message_over_max_length(
     ask: protocol.ToLeader, answer: object
 ) -> None:
     lab = Lab(QueueFeatures(name="q", max_length=1))
@@ -302,7 +302,7 @@ def test_who_asks_behind_publishes_sees_none_that_is_too_much(
     ids=["get", "purge", "consume"],
 )
 @pytest.mark.parametrize("limit", [{"max_length": 1}, {"max_length_bytes": 1}])
-def test_a_queue_that_refuses_takes_as_many_as_fit_when_one_has_just_left(
+def test_reject_publish_accepts_exactly_one_message_after_one_is_removed(
     limit: dict[str, int], ask: protocol.ToLeader, held: int
 ) -> None:
     lab = Lab(QueueFeatures(name="q", overflow="reject-publish", **limit))

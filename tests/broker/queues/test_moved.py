@@ -122,7 +122,7 @@ async def test_a_move_interrupted_by_a_crash_stores_each_message_once(
         assert (0, None) == (state(node, "source").fencing_token, state(node, "source").move_intent)
 
 
-async def test_a_delayed_message_that_could_not_go_is_still_delayed_after_a_crash(
+async def test_a_delayed_message_stays_delayed_after_a_failed_move_and_a_crash(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with lab() as node:

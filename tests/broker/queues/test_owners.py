@@ -32,7 +32,7 @@ def test_a_replica_that_restores_snapshots_gives_the_same_replies(commands):
     assert (11 if running.queues else 1) == msgpack.unpackb(running.snapshot())[0]
 
 
-def test_a_queue_forgets_its_oldest_key_but_never_its_own_owner(monkeypatch):
+def test_the_key_limit_evicts_the_oldest_key_but_not_the_queues_owner(monkeypatch):
     monkeypatch.setattr(owners, "KEYS_MAX", 2)
     shard = machine.ShardMachine()
     for key in "", "k", "l", "k", "m":

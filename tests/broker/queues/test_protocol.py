@@ -110,7 +110,7 @@ def test_a_peer_message_keeps_its_released_wire_format(
     assert message == parse_peer_message(released)
 
 
-def test_each_message_and_answer_has_a_released_form() -> None:
+def test_the_wire_format_samples_cover_every_message_and_reply_type() -> None:
     shown = {type(message) for message, _ in RELEASED}
     answers = {type(message.answer) for message, _ in RELEASED if isinstance(message, Reply)}
 

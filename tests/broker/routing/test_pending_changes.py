@@ -44,7 +44,7 @@ def random_command(rng: Random, model):
 
 
 @pytest.mark.parametrize("series_length", [1, 3])
-def test_a_route_that_is_called_unaffected_stays_the_same(series_length) -> None:
+def test_pending_changes_report_every_route_that_they_affect(series_length) -> None:
     rng, machine, unaffected_count = Random(series_length), CatalogMachine(), 0
     model = machine.model
     model.cluster = Cluster("test", 1)

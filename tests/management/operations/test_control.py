@@ -83,7 +83,7 @@ async def ask(stream: trio.SocketStream, line: bytes) -> dict[str, dict[str, obj
     return decoded
 
 
-async def test_a_request_is_answered_and_further_ones_on_the_same_connection(
+async def test_one_connection_serves_several_requests(
     tmp_path: Path,
 ) -> None:
     async with serving(tmp_path), await connect(tmp_path) as stream:
@@ -128,7 +128,7 @@ async def test_a_bad_request_is_answered_with_what_is_wrong(
         st.none() | st.booleans() | st.floats() | st.integers() | st.text() | st.just([{}]),
     ).map(lambda fields: json.dumps(fields).encode())
 )
-def test_any_line_has_an_answer_and_it_is_one_line(line: bytes) -> None:
+def test_any_input_line_gets_a_single_line_json_reply(line: bytes) -> None:
     answer = trio.run(table().handle_line, line)
 
     assert b"\n" not in answer
@@ -193,7 +193,7 @@ async def test_a_bugs_log_line_has_no_arguments_which_may_be_secret(
     assert not any('"secret"' in line for line in logged)
 
 
-async def test_a_request_that_takes_too_long_is_given_up(
+async def test_a_hanging_operation_returns_a_timeout_error(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
     async with serving(tmp_path), await connect(tmp_path) as stream:
@@ -240,7 +240,9 @@ async def test_a_connection_over_the_limit_is_refused_and_the_others_are_served(
             assert "ok" in await ask(again, b'{"do": "move", "group": 3}')
 
 
-async def test_a_client_that_leaves_in_the_middle_harms_nobody(tmp_path: Path) -> None:
+async def test_the_server_keeps_serving_after_a_client_disconnects_mid_request(
+    tmp_path: Path,
+) -> None:
     async with serving(tmp_path):
         for begun in (b"", b'{"do"', b'{"do": "move", "group": 3}\n'):
             stream = await connect(tmp_path)

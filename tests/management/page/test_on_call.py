@@ -41,7 +41,7 @@ async def test_failed_calls_are_found_and_run_again(driver) -> None:
         await here.does(steps)
 
 
-async def test_the_page_of_a_queue_leads_to_who_purged_it(driver) -> None:
+async def test_a_queues_page_links_to_the_audit_entry_of_its_purge(driver) -> None:
     def steps(visitor: Visitor) -> None:
         visitor.log_in()
         visitor.see("Needs attention")

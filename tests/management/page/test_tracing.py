@@ -45,7 +45,9 @@ async def test_a_new_user_finds_a_task_by_its_id_after_the_node_of_its_clients_d
         await trio.to_thread.run_sync(steps, Visitor(driver, page))
 
 
-async def test_messages_are_found_and_deleted_and_the_queue_says_why_the_rest_waits(driver) -> None:
+async def test_the_page_deletes_matching_messages_and_explains_the_remaining_backlog(
+    driver,
+) -> None:
     def steps(visitor: Visitor) -> None:
         visitor.log_in()
         visitor.click("Search in queues")

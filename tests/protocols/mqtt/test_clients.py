@@ -189,7 +189,7 @@ def test_the_program_of_the_guide_prints_what_it_says(port: int, tmp_path: Path)
     assert expected.text == run_program(program, tmp_path, {"1883": port})
 
 
-def test_a_browser_speaks_by_websocket(tmp_path: Path, topic: str) -> None:
+def test_a_client_publishes_and_subscribes_over_websocket(tmp_path: Path, topic: str) -> None:
     port, own_port = nodes.free_port(), nodes.free_port()
     settings = [f"management.listen=127.0.0.1:{port}", "mqtt.websocket=true"]
     settings.append(f"mqtt.websocket_listen=127.0.0.1:{own_port}")
@@ -224,7 +224,7 @@ def test_a_wrong_password_is_refused(port: int) -> None:
         client.loop_stop()
 
 
-def test_mosquittos_commands_talk_to_each_other(port: int, topic: str) -> None:
+def test_mosquitto_sub_receives_what_mosquitto_pub_retained(port: int, topic: str) -> None:
     if shutil.which("mosquitto_sub") is None:
         pytest.skip("mosquitto-clients is not installed")
     login = ["-h", "127.0.0.1", "-p", str(port), "-u", "guest", "-P", "guest"]

@@ -147,7 +147,7 @@ async def test_an_old_value_never_follows_the_new_one(monkeypatch: pytest.Monkey
         assert [("a", b"open"), ("b", b"closed")] == await found(nodes, 1)
 
 
-async def test_the_backlog_of_an_ended_subscription_hides_no_value() -> None:
+async def test_resubscribing_delivers_the_current_retained_value_after_the_old_backlog() -> None:
     async with cluster(1, settings=SETTINGS) as nodes:
         gateway, _ = await join(nodes, 1, "gateway")
         slow, _ = await join(nodes, 1, "slow", level=5, properties={Property.RECEIVE_MAXIMUM: 1})
@@ -165,7 +165,9 @@ async def test_the_backlog_of_an_ended_subscription_hides_no_value() -> None:
         assert [("a", b"2"), ("a", b"3")] == await drain(slow)
 
 
-async def test_a_subscriber_gets_more_than_its_queue_holds(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_subscriber_gets_all_retained_messages_beyond_its_queue_length_limit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(session, "TRANSIENT_QUEUE_LENGTH_MAX", 8)
     monkeypatch.setattr(session, "RECEIVE_MAXIMUM", 1)
     monkeypatch.setattr(connection, "RETAINED_BATCH_MAX", 3)
@@ -184,7 +186,9 @@ async def test_a_subscriber_gets_more_than_its_queue_holds(monkeypatch: pytest.M
 
 @pytest.mark.parametrize("clean", [True, False])
 @pytest.mark.parametrize("limit", ["max-length", "max-length-bytes"])
-async def test_a_policy_costs_a_busy_subscriber_no_message(limit: str, clean: bool) -> None:
+async def test_a_limiting_policy_drops_no_retained_message_for_a_busy_subscriber(
+    limit: str, clean: bool
+) -> None:
     async with managed(1, **SETTINGS) as here:
         policy = {"pattern": "", "definition": {limit: 4}}
         await here.api.call("PUT", "/api/policies/%2F/all", policy)
@@ -253,7 +257,7 @@ async def test_a_deletion_makes_room_in_a_full_stream() -> None:
         assert [("b", b"x"), ("e", b"x")] == await found(here.cluster, 1)
 
 
-async def test_permissions_for_amq_names_are_no_way_to_erase_a_message() -> None:
+async def test_permissions_for_amq_names_cannot_delete_a_retained_message() -> None:
     async with managed(1, **SETTINGS) as here:
         await here.api.call("PUT", "/api/users/ada", {"password": "ada", "tags": "management"})
         rights = dict.fromkeys(("configure", "write", "read"), r"^amq\.")

@@ -37,7 +37,7 @@ from leveret.protocols.mqtt.topics import (
         ("a.b/#", "a/b/c", True),  # a dot is the same as a slash
     ],
 )
-def test_a_filter_takes_the_topics_that_the_standard_says(
+def test_filters_match_topics_as_the_standard_specifies(
     pattern: str, topic: str, expected: bool
 ) -> None:
     keys = KeyIndex()
@@ -59,7 +59,7 @@ LEVEL = st.sampled_from(["", "a", "a-", "ab", "$a"])
     ),
     st.booleans(),
 )
-def test_a_search_finds_the_topics_that_a_filter_takes(
+def test_an_index_search_finds_exactly_the_topics_that_match_a_filter(
     topics: list[str], pattern: str, has_rest: bool
 ) -> None:
     pattern += ".#" if has_rest else ""
@@ -100,7 +100,7 @@ def test_an_invalid_topic_is_refused(topic: str) -> None:
 
 
 @given(st.text(st.sampled_from("ab/* é"), min_size=1, max_size=30))
-def test_a_topic_comes_back_from_its_routing_key(topic: str) -> None:
+def test_a_topic_round_trips_through_its_routing_key(topic: str) -> None:
     assert topic == routing_key_to_topic(topic_to_routing_key(topic))
 
 

@@ -92,7 +92,9 @@ def delay_first_wills(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
 
 
 @pytest.mark.parametrize("last_format", [8, NEWEST_FORMAT])
-async def test_the_old_will_comes_before_the_new_state(last_format: int) -> None:
+async def test_a_will_is_published_before_the_reconnected_clients_messages(
+    last_format: int,
+) -> None:
     async with running(last_format=last_format) as site:
         for level, clean in (4, True), (4, False), (5, True), (5, False):
             for node in 1, 1, 2, 3:
@@ -135,7 +137,7 @@ _replace_previous = WillRegistry._replace_previous
     ],
     ids=["right", "unnumbered", "early-connack"],
 )
-async def test_a_stalled_copy_is_ignored_unless_a_mistake_is_planted(
+async def test_a_will_delayed_past_a_reconnect_is_dropped_unless_a_mistake_is_planted(
     monkeypatch: pytest.MonkeyPatch, mistake: tuple | None, expected: list[bytes]
 ) -> None:
     release = delay_first_wills(monkeypatch)

@@ -97,7 +97,7 @@ def test_keys_are_hashed_with_murmur3_as_by_other_clients() -> None:
     assert ["566", "554", "94", "225", "318"] == found
 
 
-async def test_every_request_needs_its_permission_and_losing_it_ends_the_use(
+async def test_every_request_needs_its_permission_and_revoking_it_takes_effect(
     autojump_clock: MockClock,
 ) -> None:
     async with managed(**SETTINGS) as nodes:

@@ -82,7 +82,7 @@ async def test_a_worker_stores_a_run_of_one_step_and_its_result_in_three_round_t
     assert [3] == [round(one / (2 * tick_s), 1) for one in durations]
 
 
-async def test_runs_that_follow_each_other_wait_for_nothing(
+async def test_sequential_runs_do_not_wait_for_the_batch_gap(
     app, short, leveret_worker, autojump_clock
 ):
     async with leveret_worker(app):

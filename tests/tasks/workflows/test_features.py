@@ -84,7 +84,7 @@ def _four_places(monkeypatch):
 
 @pytest.mark.usefixtures("_four_places")
 @pytest.mark.parametrize("others", ["wait for a task", "wait for a child", "never rest"])
-async def test_other_runs_do_not_keep_a_run_from_its_worker(
+async def test_waiting_or_busy_runs_do_not_starve_a_new_run(
     app, leveret_worker, autojump_clock, others
 ):
     @app.task(name="unserved", queue="nobody")
@@ -191,7 +191,7 @@ async def test_a_restart_empties_the_history_and_loses_no_signal(
         assert 4 == history.message_count  # the start, the marker, the restart and the wait
 
 
-async def test_a_clock_that_skips_passes_a_year_of_monthly_sleeps(
+async def test_skip_time_fast_forwards_a_year_of_monthly_sleeps(
     app, leveret_worker, autojump_clock
 ):
     @app.workflow

@@ -123,7 +123,7 @@ def take_over_twice(absence):
 
 
 @pytest.mark.parametrize("absence", ABSENCES)
-def test_a_takeover_repeats_exactly(absence):
+def test_a_simulated_takeover_is_deterministic(absence):
     first, second = in_new_process(take_over_twice, absence)
 
     assert first == second

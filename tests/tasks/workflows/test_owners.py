@@ -312,7 +312,7 @@ async def test_rare_takeovers_neither_pause_a_run_nor_fill_the_log(app, done, mo
 
 
 @pytest.mark.parametrize("is_taken_over", [False, True])
-async def test_a_step_from_before_the_upgrade_is_recorded_unless_an_owner_has_come(
+async def test_a_step_from_before_the_upgrade_is_recorded_unless_the_run_was_taken_over(
     app, done, monkeypatch, is_taken_over
 ):
     async def step():

@@ -64,7 +64,7 @@ async def test_an_unusable_value_pauses_the_run(app, leveret_worker, caplog, kin
 
 
 @pytest.mark.parametrize("source", ["instance", "plain data", "signal"])
-async def test_a_changed_class_pauses_the_run_until_it_fits(
+async def test_a_run_pauses_while_a_stored_value_fails_its_class_validation(
     app, leveret_worker, monkeypatch, source
 ):
     async def charge() -> Payment:
@@ -94,7 +94,7 @@ async def test_a_changed_class_pauses_the_run_until_it_fits(
         assert "5" == await run
 
 
-async def test_a_result_that_never_fitted_is_still_plain_data(app, leveret_worker):
+async def test_a_step_result_that_does_not_match_its_annotation_is_plain_data(app, leveret_worker):
     async def charge() -> Payment:
         return {"error": "declined"}
 

@@ -200,9 +200,7 @@ async def test_a_run_that_loses_its_worker_at_every_step_charges_once(
     assert calls == len(shop.payments.calls)
 
 
-async def test_code_that_does_not_do_the_same_each_time_is_found_by_replays(
-    app, leveret_worker, autojump_clock
-):
+async def test_a_replay_pauses_a_nondeterministic_workflow(app, leveret_worker, autojump_clock):
     steps = chain([str], repeat(int))
 
     @app.workflow
@@ -497,7 +495,7 @@ async def test_a_worker_that_stops_ends_its_step_and_leaves_the_rest_to_another(
     assert [1, 2] == done
 
 
-async def test_a_wait_that_the_broker_cannot_keep_fails(app, leveret_worker, autojump_clock):
+async def test_a_sleep_beyond_the_maximum_raises_value_error(app, leveret_worker, autojump_clock):
     @app.workflow
     async def long(flow):
         await flow.sleep(4000 * DAY)
