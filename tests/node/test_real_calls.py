@@ -10,7 +10,7 @@ import pytest
 from tests.support.real_calls import counted_requests
 
 BUDGETS = {
-    1: {"empty get": 220, "declaration": 265, "lone message": 520},
+    1: {"empty get": 212, "declaration": 265, "lone message": 520},
     3: {"empty get": 420, "declaration": 770, "lone message": 1_600},
 }
 
