@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import itertools
 import logging
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
@@ -19,14 +21,16 @@ import trio
 from trio.testing import MockClock
 
 from leveret import testing
-from leveret.client import Channel, connect, sockets
+from leveret.client import Channel, blocking, connect, sockets
 from leveret.node.configuration.sections import ConsensusSection
 from leveret.tasks import App
 from leveret.tasks.worker.leases import REDELIVERY_GRACE_S
+from leveret.testing.blocking import broker
 from leveret.testing.disk import MemoryDisk
 from leveret.testing.tasks import worker
 from tests.links.harness import site
 from tests.support.partitions import CLIENTS, Partitions
+from tests.support.waiting import wait_until
 
 PAUSE_MAX_S = 5.0
 STEP_S = 0.25
@@ -401,6 +405,26 @@ async def test_a_client_stays_with_a_healthy_node(
             await trouble(here, channel)
             await channel.publish(b"", "q")
         assert connection.recoveries == 0
+
+
+def test_a_blocking_client_leaves_a_silent_node_within_three_seconds(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Its thread has its own timers. Their clock advances only while it waits for that node."""
+    began_s, waits_s = round(time.monotonic()), []
+    clock = SimpleNamespace(monotonic=lambda: began_s + sum(waits_s))
+    monkeypatch.setattr(blocking.connection, "time", clock)
+    # A client leaves early only if it has a second address.
+    with (
+        broker() as node,
+        blocking.connect([node.url, node.url.replace("127.0.0.1", "localhost")]) as connection,
+    ):
+        transport = connection._transport
+        transport.receive = lambda: None
+        transport.wait = waits_s.append
+        wait_until(lambda: connection.recoveries == 1)
+
+    assert 2.5 <= sum(waits_s) <= 3
 
 
 async def test_an_explicit_heartbeat_sets_when_the_client_reconnects(

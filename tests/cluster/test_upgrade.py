@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import subprocess
 import sys
@@ -28,11 +27,9 @@ from leveret.node.version import version
 from tests.cluster.conftest import Opener
 from tests.support import nodes, released
 from tests.support.nodes import LeveretProcess
+from tests.support.waiting import WITHIN_S
 
 QUEUE = "upgraded"
-GAP_MAX_S = 3.0
-"""Confirms go on within this while a node is replaced."""
-AGREED_WITHIN_S = 15.0
 REFUSAL = "is too old for this cluster"
 """An old program that can still read its own folder logs this, and keeps trying."""
 
@@ -62,9 +59,8 @@ def members(tmp_path: Path, old: dict[str, str]) -> Iterator[list[LeveretProcess
 class Load:
     """A publisher and a consumer that work while nodes are replaced."""
 
-    def __init__(self, members, publish, consume, *, gap_max_s: float = math.inf) -> None:
+    def __init__(self, members, publish, consume) -> None:
         self._members, self._publish, self._consume = members, publish, consume
-        self._gap_max_s = gap_max_s
         self._published, self._confirmed, self._deliveries = 0, [], []
 
     def replace(self, place: int, program: dict[str, str] | None, *, kills: bool = False) -> None:
@@ -78,11 +74,10 @@ class Load:
         publisher.wait_confirmed(len(publisher.confirmed) + 100)
         publisher.finish()
         consumer.wait_until(
-            "all", lambda: consumer.distinct_numbers >= set(publisher.confirmed), within_s=60
+            "all", lambda: consumer.distinct_numbers >= set(publisher.confirmed), within_s=WITHIN_S
         )
         consumer.close()
         print(f"node {place + 1} replaced: no confirm for {publisher.longest_gap_s:.2f} s")
-        assert publisher.longest_gap_s < self._gap_max_s
         self._published = publisher.next_number
         self._confirmed.extend(publisher.confirmed)
         self._deliveries.extend(consumer.deliveries)
@@ -107,7 +102,7 @@ def status(member: LeveretProcess) -> ClusterStatus:
 
 def wait_alike(members: list[LeveretProcess]) -> None:
     """Wait until all members have the same state in all groups, octet by octet."""
-    deadline = time.monotonic() + AGREED_WITHIN_S
+    deadline = time.monotonic() + WITHIN_S
     while True:
         found = [
             call_node_blocking(m.data, "digests", NodeDigests).groups for m in members if m.data
@@ -119,7 +114,7 @@ def wait_alike(members: list[LeveretProcess]) -> None:
 
 
 def wait_format(member: LeveretProcess, number: int) -> None:
-    deadline = time.monotonic() + AGREED_WITHIN_S
+    deadline = time.monotonic() + WITHIN_S
     while status(member).format != number:
         assert time.monotonic() < deadline, status(member)
         time.sleep(0.1)
@@ -137,7 +132,7 @@ def test_the_balance_of_a_full_queue_is_exact_after_an_upgrade(
                     settle(channel.basic_get(QUEUE)[0].delivery_tag)
 
     def wait_present(count: int) -> Balance:
-        deadline = time.monotonic() + AGREED_WITHIN_S
+        deadline = time.monotonic() + WITHIN_S
         while True:
             [row] = call_node_blocking(
                 members[0].data, "list_queues", ClusterListing[QueueInfo]
@@ -219,7 +214,7 @@ def test_a_rolling_upgrade_with_one_rollback_loses_nothing_under_load(
     consume: Callable[..., Consumer],
 ) -> None:
     connect(members[0].urls[0]).channel().queue_declare(QUEUE, durable=True)
-    load = Load(members, publish, consume, gap_max_s=GAP_MAX_S)
+    load = Load(members, publish, consume)
 
     load.replace(0, None)
     load.replace(1, None)

@@ -122,14 +122,16 @@ def test_confirms_resume_within_three_seconds(fault: str, gap_max_s: float) -> N
     play_with_defaults(main)
 
 
-def test_a_rolling_upgrade_hardly_delays_confirms() -> None:
+@pytest.mark.parametrize("old_format", [1, NEWEST_FORMAT - 1])
+def test_a_rolling_upgrade_hardly_delays_confirms(old_format: int) -> None:
     async def main(world: SimulatedCluster) -> None:
         for host in world.hosts.values():
-            host.newest_format = NEWEST_FORMAT - 1
+            host.newest_format = old_format
         nodes = await start(world)
-        for place, node in enumerate(nodes):
+        upgrades = [(place, NEWEST_FORMAT) for place in range(3)]
+        for place, new_format in upgrades[0], (0, old_format), *upgrades:
             client = await connected(world, nodes[place - 1])
-            world.install_release(node, NEWEST_FORMAT)
+            world.install_release(nodes[place], new_format)
             await keep_publishing(client, gap_max_s=0.5)
             client.drop()
             assert world.are_all_serving
@@ -237,13 +239,19 @@ def test_a_new_leader_waits_one_second_for_the_report_of_a_silent_node() -> None
     play_with_defaults(main)
 
 
-def test_a_new_leader_waits_five_seconds_for_the_report_of_a_healthy_node(monkeypatch) -> None:
+@pytest.mark.parametrize(("is_slow", "min_s", "max_s"), [(False, 5, 7), (True, 1, 1.9)])
+def test_a_new_leader_waits_five_seconds_for_a_report_or_one_if_the_node_is_slow(
+    is_slow, min_s, max_s, monkeypatch
+) -> None:
     async def main(world: SimulatedCluster) -> None:
         leader, successor, late = await start(world)
         client, publisher = await consumer(world, successor), await connected(world, leader)
         await publish(publisher)
         await receive(client, spec.BasicDeliver)
         await consumer(world, late)
+        if is_slow:
+            slow_down(world, late, 0.3)
+            await trio.sleep(4.5)  # until the others have noticed
         original = LeaderRecovery.receive
 
         def lose_report(recovery: LeaderRecovery, node: int, message: object) -> None:
@@ -253,7 +261,7 @@ def test_a_new_leader_waits_five_seconds_for_the_report_of_a_healthy_node(monkey
         monkeypatch.setattr(LeaderRecovery, "receive", lose_report)
         await move_leader(world, SHARD, successor)
 
-        with takes(5 - AT_ONCE_S, 7):  # It may also wait for the node's lease.
+        with takes(min_s - AT_ONCE_S, max_s):  # It may also wait for the node's lease.
             for _ in range(2):
                 await publish(publisher)
             await receive(client, spec.BasicDeliver)

@@ -10,12 +10,12 @@ import trio
 
 from chaos.simulation.client import ConnectionLost, SimulationClient
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster
-from leveret.amqp import Properties, spec
+from leveret.amqp import HEARTBEAT, Properties, spec
 from leveret.node.configuration.sections import AmqpSection
 from leveret.transport import NodeId
 from tests.support.node.freezing import freeze
 from tests.support.node.gray_failures import QUEUE
-from tests.support.node.replication import connected, is_confirmed
+from tests.support.node.replication import SHARD, connected, is_confirmed
 from tests.support.virtual_time import (
     AT_ONCE_S,
     cut_off,
@@ -57,21 +57,20 @@ async def assert_serves_at_once(world: SimulatedCluster, node: NodeId) -> None:
 def test_an_unfinished_handshake_is_closed_at_its_timeout(settings, timeout_s, monkeypatch) -> None:
     monkeypatch.setattr("chaos.simulation.world.AmqpSection", partial(AmqpSection, **settings))
 
+    async def send_only(kinds, send, channel, method) -> None:
+        if isinstance(method, kinds):
+            await send(channel, method)
+
     async def main(world: SimulatedCluster) -> None:
         (node,) = await start(world)
         for sent in b"", b"AMQP", PROTOCOL_HEADER, PROTOCOL_HEADER + b"\x01\x00":
             with takes(timeout_s, timeout_s + AT_ONCE_S):
                 await wait_closed(await half_open(world, node, sent))
-        client = SimulationClient(world.hosts[node].address, AMQP_PORT)
-        send = client._send_method
-
-        async def stop_after_login(channel, method) -> None:
-            if isinstance(method, spec.ConnectionStartOk):
-                await send(channel, method)
-
-        client._send_method = stop_after_login
-        with takes(timeout_s, timeout_s + AT_ONCE_S), pytest.raises(ConnectionLost):
-            await client.open(within_s=30)
+        for kinds in spec.ConnectionStartOk, spec.ConnectionStartOk | spec.ConnectionTuneOk:
+            client = SimulationClient(world.hosts[node].address, AMQP_PORT)
+            client._send_method = partial(send_only, kinds, client._send_method)
+            with takes(timeout_s, timeout_s + AT_ONCE_S), pytest.raises(ConnectionLost):
+                await client.open(within_s=30)
 
     play_with_defaults(main, nodes=1)
 
@@ -83,6 +82,24 @@ def test_a_silent_client_is_disconnected_within_three_heartbeat_timeouts() -> No
 
         with takes(2 - AT_ONCE_S, 3.1):
             await wait_closed(client._socket)
+
+    play_with_defaults(main, nodes=1)
+
+
+@pytest.mark.parametrize("sent", ["heartbeats", "methods"])
+def test_any_frame_keeps_a_connection_open_beyond_its_heartbeat_timeout(sent: str) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        world.client_heartbeat_s = 1
+        client = await connected(world, *await start(world))
+        client._heartbeat_s = 0  # It sends none by itself.
+        for _ in range(6):
+            await trio.sleep(1)
+            await (
+                client._send(HEARTBEAT) if sent == "heartbeats" else client.send(spec.BasicQos())
+            )
+
+        await client.send(spec.BasicGet(queue=QUEUE))
+        await receive(client, spec.BasicGetEmpty)
 
     play_with_defaults(main, nodes=1)
 
@@ -162,6 +179,19 @@ def test_confirms_resume_soon_after_a_majority_is_back() -> None:
 
         with takes(0, 3):
             await wait_confirmed(client)
+
+    play_with_defaults(main)
+
+
+@pytest.mark.parametrize(("fault", "within_s"), [(kill, 0.3), (freeze, 1.2)])
+def test_an_idle_group_replaces_a_failed_leader_in_time(fault, within_s: float) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        leader, *others = await start(world)
+        await trio.sleep(5)
+        fault(world, leader)
+
+        with takes(0, within_s):
+            await until(lambda: world.leader(SHARD) in others)
 
     play_with_defaults(main)
 
