@@ -17,9 +17,9 @@ import pytest
 
 from chaos.capabilities import unshare_prefix
 from tests.chaos.two_hosts import DELAY_S, NUMBERS
+from tests.support.waiting import WITHIN_S
 
 ROOT = Path(__file__).parents[2]
-WAIT_S = 30.0
 
 
 @pytest.fixture(scope="module")
@@ -109,7 +109,7 @@ def test_nothing_is_left_when_all_is_killed_from_outside(into_hosts: list[str]) 
     assert "stays\n" == said
     assert there
 
-    deadline = time.monotonic() + WAIT_S
+    deadline = time.monotonic() + WITHIN_S
     while wires(seed):
         assert time.monotonic() < deadline
         time.sleep(0.05)

@@ -24,6 +24,7 @@ from leveret.management.operations.replies import (
     Totals,
 )
 from leveret.management.operations.table import Arguments, OperationError, OperationTable
+from tests.support.waiting import WITHIN_S
 
 
 class Anything(Arguments, frozen=True, forbid_unknown_fields=False):
@@ -65,12 +66,12 @@ def canned_node(
 
     thread = threading.Thread(target=trio.run, args=(serve,), daemon=True)
     thread.start()
-    assert ready.wait(10)
+    assert ready.wait(WITHIN_S)
     try:
         yield
     finally:
         token[0].run_sync_soon(scope.cancel)
-        thread.join(10)
+        thread.join(WITHIN_S)
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from leveret.tasks.exceptions import (
     WorkerLostError,
 )
 from tests.support.client.tls import secured  # noqa: F401 - a fixture
+from tests.support.waiting import WITHIN_S
 
 MILL = """
 import os
@@ -146,13 +147,12 @@ def retry_oddly(self):
         raise self.retry(exc=Odd(code=1), countdown=0)
     return "again"
 """
-TIMEOUT_S = 60
 needs_gevent = pytest.mark.skipif(find_spec("gevent") is None, reason="gevent is not installed")
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 
 
 def wait_until(condition):
-    deadline = time.monotonic() + TIMEOUT_S
+    deadline = time.monotonic() + WITHIN_S
     while not condition():
         assert time.monotonic() < deadline
         time.sleep(0.02)
@@ -180,14 +180,14 @@ class Mill:
         return self.app.send_task(f"mill.{name}", args, **options)
 
     def run(self, name, *args, **options):
-        return self.send(name, *args, **options).get(timeout=TIMEOUT_S)
+        return self.send(name, *args, **options).get(timeout=WITHIN_S)
 
     def terminate_a_task(self, **options):
         result = self.send("wait", 600)
         wait_until(lambda: "waiting600" in notes())
         result.revoke(terminate=True, **options)
         with pytest.raises(TaskRevokedError):
-            result.get(timeout=TIMEOUT_S)
+            result.get(timeout=WITHIN_S)
         wait_until(lambda: "left600" in notes())
 
     @contextmanager
@@ -198,7 +198,7 @@ class Mill:
         try:
             yield process
             process.terminate()
-            assert 0 == process.wait(TIMEOUT_S)
+            assert 0 == process.wait(WITHIN_S)
         finally:
             if process.poll() is None:
                 os.killpg(process.pid, signal.SIGKILL)
@@ -253,7 +253,7 @@ def test_forked_children_do_not_run_the_code_after_an_embedded_worker(mill):
         [sys.executable, "-c", STARTS_A_PROCESS],
         env={**os.environ, "CELERY_BROKER_URL": mill.url},
         stderr=subprocess.STDOUT,
-        timeout=TIMEOUT_S,
+        timeout=WITHIN_S,
     )
 
     assert b"Traceback" not in output
@@ -270,8 +270,8 @@ def test_tasks_in_a_forked_child_can_do_what_they_do_in_celery(mill):
             mill.app.signature("mill.end_chain"),
             mill.app.signature("mill.say", ["continued"], immutable=True),
         )()
-        ended.parent.get(timeout=TIMEOUT_S)
-        mill.app.AsyncResult(mill.run("call")).get(timeout=TIMEOUT_S)
+        ended.parent.get(timeout=WITHIN_S)
+        mill.app.AsyncResult(mill.run("call")).get(timeout=WITHIN_S)
         reported_pid, pid = mill.run("started_pid")
         errbacks = [
             mill.app.signature("mill.on_error"),
@@ -319,8 +319,8 @@ def test_a_signal_to_the_process_group_lets_a_forked_task_finish(mill):
         with Path("notes").open("a") as file:
             file.write("signalled\n")
 
-        assert child["pid"] == result.get(timeout=TIMEOUT_S)
-        worker.wait(TIMEOUT_S)
+        assert child["pid"] == result.get(timeout=WITHIN_S)
+        worker.wait(WITHIN_S)
     assert has_exited(child["pid"])
     assert has_exited(child["parent"])
 
@@ -329,9 +329,9 @@ def test_with_celerys_defaults_a_task_that_was_interrupted_does_not_run_again(mi
     with mill.worker("-c", "1") as worker:
         mill.send("wait", 600)
         wait_until(lambda: "waiting600" in notes())
-        mill.app.control.ping(timeout=TIMEOUT_S, limit=1)  # answered after the acknowledgement
+        mill.app.control.ping(timeout=WITHIN_S, limit=1)  # answered after the acknowledgement
         worker.send_signal(signal.SIGQUIT)
-        worker.wait(TIMEOUT_S)
+        worker.wait(WITHIN_S)
     with mill.worker("-c", "1"):
         assert 1 == mill.run("echo", 1)
 
@@ -345,7 +345,7 @@ def test_solo_runs_tasks_in_the_main_thread_and_still_obeys_requests(mill):
         mill.send("wait", 700)
         wait_until(lambda: "waiting700" in notes())
         worker.send_signal(signal.SIGQUIT)
-        worker.wait(TIMEOUT_S)
+        worker.wait(WITHIN_S)
 
     assert ["worker_init", "step", "process_init"] == seen["made"]
     assert (worker.pid, True) == (seen["parent"], seen["is_main_thread"])
@@ -367,7 +367,7 @@ def test_gevent_runs_tasks_side_by_side_and_can_end_them(mill):
         waiting = [mill.send("wait_for", "called", time_limit=300) for _ in range(20)]
         wait_until(lambda: notes().count("waiting_for") == 20)
         mill.run("call")
-        assert 1 == len({result.get(timeout=TIMEOUT_S) for result in waiting})
+        assert 1 == len({result.get(timeout=WITHIN_S) for result in waiting})
         assert 1 == mill.run("wait_for_echo")
         assert 8_000_000 == len(mill.run("echo", "x" * 8_000_000))  # it fills the socket's buffer
         with pytest.raises(TimeLimitExceeded):
@@ -381,14 +381,14 @@ def test_gevent_runs_tasks_side_by_side_and_can_end_them(mill):
 def test_a_patched_worker_uses_tls(mill, secured, patch):  # noqa: F811
     mill = Mill(secured.url(f"cacertfile={secured.authority}"))
     with closing(mill.app), mill.worker("-P", "threads" if patch else "gevent", PATCH=patch):
-        mill.app.AsyncResult(mill.run("call")).get(timeout=TIMEOUT_S)
+        mill.app.AsyncResult(mill.run("call")).get(timeout=WITHIN_S)
 
 
 @needs_gevent
 @pytest.mark.parametrize("pool", ["prefork", "solo", "threads"])
 def test_a_project_that_gevent_patches_works_in_every_pool(mill, pool):
     with mill.worker("-P", pool, "-c", "1", PATCH="1"):
-        mill.app.AsyncResult(mill.run("call")).get(timeout=TIMEOUT_S)
+        mill.app.AsyncResult(mill.run("call")).get(timeout=WITHIN_S)
         assert "again" == mill.run("retry_oddly")
 
 

@@ -18,9 +18,9 @@ from leveret.cli.exits import PortUnusable, first_command_error
 from leveret.cli.local.children import ProcessState
 from leveret.cli.processes import NodeProcess, ProcessSupervisor
 from leveret.node.configuration.sections import NodeConfig, NodeSection
+from tests.support.waiting import WITHIN_S
 
 SERVES = ["sh", "-c", "trap 'exit 0' TERM; while :; do sleep 0.01; done"]
-WITHIN_S = 20
 
 
 async def serves(_: NodeProcess) -> bool:

@@ -32,8 +32,8 @@ from leveret.client.base_consumer import (
 from leveret.client.base_publisher import RateLimiter
 from leveret.client.blocking import Channel, Connection, Consumer, Message, Producer, connect
 from leveret.testing import blocking
+from tests.support.waiting import WITHIN_S
 
-WITHIN_S = 30
 AT_ONCE = Retry(attempts=3, delay_s=0.01, factor=1, jitter=0)
 
 

@@ -19,8 +19,7 @@ from leveret.management.operations.catalog_access import ChangeOutcome
 from leveret.transport import CertificateAuthority, NodeId
 from tests.support import nodes
 from tests.support.cluster.ctl import data_of
-
-WITHIN_S = 30.0
+from tests.support.waiting import WITHIN_S
 
 
 class Secured:

@@ -66,7 +66,7 @@ def test_a_cut_off_node_answers_a_passive_declare_only_after_it_reconnects(
             with pytest.raises(TimeoutError):
                 wire.read_frame()
 
-        wire.timeout_s = 15.0
+        wire.timeout_s = WITHIN_S
         assert wire.expect(QUEUE_DECLARE_OK, 1).startswith(shortstr(name))
 
 

@@ -12,8 +12,7 @@ from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Opener
 from tests.support.nodes import LeveretProcess
-
-WITHIN_S = 30.0
+from tests.support.waiting import WITHIN_S
 
 
 @pytest.mark.parametrize("durable", [True, False], ids=["durable", "transient"])

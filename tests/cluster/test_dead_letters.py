@@ -11,8 +11,8 @@ import pytest
 from chaos.pika_load import make_body, parse_body
 from tests.cluster.conftest import Cluster
 from tests.support.cluster.backlogs import ready_at
+from tests.support.waiting import WITHIN_S
 
-WITHIN_S = 45.0
 MESSAGES = 3_000
 TTL_MS = 1_500
 

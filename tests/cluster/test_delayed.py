@@ -11,8 +11,8 @@ import pytest
 from chaos.pika_load import Consumer, Publisher
 from tests.cluster.conftest import Cluster, NodeMaker
 from tests.support.cluster.backlogs import leader_with_backlog
+from tests.support.waiting import WITHIN_S
 
-WITHIN_S = 30.0
 DELAY_MS = 4_000
 
 

@@ -8,8 +8,7 @@ from collections.abc import Callable
 import pika
 
 from tests.cluster.conftest import Cluster
-
-WITHIN_S = 30.0
+from tests.support.waiting import WITHIN_S
 
 
 def test_what_happens_at_any_node_is_told_once(

@@ -21,11 +21,10 @@ from leveret.management.operations.routing.exchanges import BindingInfo, Exchang
 from tests.cluster.conftest import Cluster
 from tests.support.cluster.ctl import data_of
 from tests.support.nodes import LeveretProcess
-from tests.support.waiting import wait_for
+from tests.support.waiting import WITHIN_S, wait_for
 
 T = TypeVar("T")
 
-WITHIN_S = 30.0
 VHOST = "listing"
 
 

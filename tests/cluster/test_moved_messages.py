@@ -18,9 +18,8 @@ from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster, Opener
 from tests.support.cluster.ctl import data_of
 from tests.support.cluster.messages import peek, publish
-from tests.support.waiting import wait_for
+from tests.support.waiting import WITHIN_S, wait_for
 
-WITHIN_S = 60.0
 COUNT = 3_000
 
 

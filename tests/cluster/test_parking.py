@@ -16,9 +16,7 @@ from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import NodeMaker, Opener
 from tests.support.cluster.ctl import data_of
 from tests.support.nodes import LeveretProcess
-from tests.support.waiting import wait_for
-
-WITHIN_S = 30.0
+from tests.support.waiting import WITHIN_S, wait_for
 
 
 def queues(node: LeveretProcess) -> list[str]:

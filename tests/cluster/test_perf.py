@@ -15,9 +15,6 @@ from tests.cluster.conftest import Opener
 from tests.support.nodes import LeveretProcess
 from tests.support.programs import Program
 
-END_WITHIN_S = 60.0
-"""How long a command may take on a loaded machine: it starts processes of its own."""
-
 
 def perf(url: str, *arguments: str | Path) -> Program:
     return Program([sys.executable, "-m", "leveret.cli.main", "perf", url, *arguments])
@@ -51,7 +48,7 @@ def test_every_message_of_several_processes_is_counted_and_judged(
     load = "--verify -C 300 -x 3 -y 2 --queues 2 --processes 2 -s 200"
     with perf(single.urls[0], *load.split(), *files) as program:
         program.wait_for("all 900 messages arrived exactly once, complete and in order")
-        assert 0 == program.end(within_s=END_WITHIN_S)
+        assert 0 == program.end()
 
     broker = written(tmp_path / "out.json")
     summary = broker.summary
@@ -80,7 +77,7 @@ def test_messages_come_by_every_kind_of_exchange_and_queue(
 ) -> None:
     with perf(single.urls[0], "--verify", "-C", "100", *load.split()) as program:
         program.wait_for(f"all {expected:,} messages arrived exactly once, complete and in order")
-        assert 0 == program.end(within_s=END_WITHIN_S)
+        assert 0 == program.end()
 
 
 def test_messages_that_somebody_else_takes_are_lost_and_end_it_with_code_1(
@@ -95,7 +92,7 @@ def test_messages_that_somebody_else_takes_are_lost_and_end_it_with_code_1(
     load = ["--verify", "-C", "100", "-u", "watched", "--drain", "1s"]
     with perf(single.urls[0], *load) as program:
         line = program.wait_for("of 100 expected messages")
-        assert 1 == program.end(within_s=END_WITHIN_S)
+        assert 1 == program.end()
 
     assert "of 100 expected messages: 10 lost" in line
 
@@ -109,7 +106,7 @@ def test_nothing_is_lost_when_the_node_is_killed_meanwhile(
         program.wait_for("1.0 s")
         single.restart()
         # 1 where the client had to send again what the node could not know to be the same.
-        assert program.end(within_s=END_WITHIN_S) in {0, 1}
+        assert program.end() in {0, 1}
 
     summary = written(tmp_path / "out.json").summary
     assert summary.verdict is not None
@@ -123,7 +120,7 @@ def test_messages_that_fit_no_queue_are_counted_and_not_waited_for(
 ) -> None:
     load = "-C 50 --mandatory -t topic -k a.b --binding-key c.# --drain 1h"
     with perf(single.urls[0], *load.split(), "--json", tmp_path / "out.json") as program:
-        assert 0 == program.end(within_s=END_WITHIN_S)
+        assert 0 == program.end()
 
     summary = written(tmp_path / "out.json").summary
     assert (50, 0, 0) == (summary.returned, summary.confirmed, summary.consumed)
@@ -145,10 +142,10 @@ def test_what_one_command_publishes_another_consumes(
     single: LeveretProcess, connect: Opener
 ) -> None:
     with perf(single.urls[0], "-u", "handed-on", "-y", "0", "-C", "50") as program:
-        assert 0 == program.end(within_s=END_WITHIN_S)
+        assert 0 == program.end()
     with perf(single.urls[0], "-u", "handed-on", "-x", "0", "-C", "50") as program:
         program.wait_for("consumed      ")
-        assert 0 == program.end(within_s=END_WITHIN_S)
+        assert 0 == program.end()
 
     channel = connect(single.urls[0]).channel()
     assert 0 == channel.queue_declare("handed-on", passive=True).method.message_count
@@ -163,13 +160,13 @@ def test_a_queue_that_is_there_with_other_arguments_is_code_6(
 
     with perf(single.urls[0], "-u", "different", "-C", "1") as program:
         program.wait_for("exists with a different 'durable'")
-        assert 6 == program.end(within_s=END_WITHIN_S)
+        assert 6 == program.end()
 
 
 def test_a_password_that_is_refused_is_code_6(single: LeveretProcess) -> None:
     with perf(single.urls[0].replace("guest:guest", "guest:wrong"), "-C", "1") as program:
         program.wait_for("Give user and password in the URL")
-        assert 6 == program.end(within_s=END_WITHIN_S)
+        assert 6 == program.end()
 
 
 def test_two_brokers_are_compared_in_turn(single: LeveretProcess) -> None:
@@ -178,4 +175,4 @@ def test_two_brokers_are_compared_in_turn(single: LeveretProcess) -> None:
         for turn in ("1 of 2", "1 of 2", "2 of 2", "2 of 2"):
             program.wait_for(f"slice {turn}")
         assert "ratio" in program.wait_for("Leveret")
-        assert 0 == program.end(within_s=END_WITHIN_S)
+        assert 0 == program.end()

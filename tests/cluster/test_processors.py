@@ -13,7 +13,7 @@ from leveret.management.operations.forwarding.processors import ProcessorInfo
 from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster
 from tests.support.cluster.ctl import data_of
-from tests.support.waiting import wait_for
+from tests.support.waiting import WITHIN_S, wait_for
 
 MESSAGES = 4_000
 PARTS = 4
@@ -54,7 +54,7 @@ def test_a_killed_node_leaves_its_processor_to_the_next_one(cluster: Cluster, na
     came: Counter[str] = Counter()
     with pika.BlockingConnection(pika.URLParameters(cluster.url(place + 1))) as connection:
         channel = connection.channel()
-        for _, _, body in channel.consume(parts, auto_ack=True, inactivity_timeout=10):
+        for _, _, body in channel.consume(parts, auto_ack=True, inactivity_timeout=WITHIN_S):
             if body is None:
                 break
             came[json.loads(body)] += 1

@@ -12,6 +12,7 @@ import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
 from tests.cluster.conftest import NodeMaker, Opener
+from tests.support.waiting import WITHIN_S
 from tests.support.write_released_data import ARCHIVE, DEFINITIONS
 
 MESSAGES = {
@@ -85,7 +86,9 @@ def test_a_data_folder_of_the_first_release_opens_whole(
     ctl(data, "resume_queue", "paused", "-p", "hares")
     assert 3 == len(take(channel, "paused"))
     channel.basic_qos(prefetch_count=20)
-    stream = channel.consume("stream", arguments={"x-stream-offset": "first"}, inactivity_timeout=9)
+    stream = channel.consume(
+        "stream", arguments={"x-stream-offset": "first"}, inactivity_timeout=WITHIN_S
+    )
     read: list[bytes | None] = []
     for method, _, body in stream:
         read.append(body)

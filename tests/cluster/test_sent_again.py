@@ -19,6 +19,7 @@ from chaos.pika_load import Consumer, Publisher, make_body
 from leveret.client import connect as connect_client
 from tests.cluster.conftest import Cluster, NodeMaker
 from tests.support.cluster.backlogs import declare, leader_with_backlog
+from tests.support.waiting import WITHIN_S
 from tests.support.wire import (
     BASIC_ACK,
     BODY,
@@ -37,7 +38,6 @@ from tests.support.wire import (
 
 BACKLOG = 500
 WINDOW = 2_000
-WITHIN_S = 30.0
 CHANNEL = 1
 PERSISTENT = content_header(len(make_body(0)), 0x1000, b"\x02")
 

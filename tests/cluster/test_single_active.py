@@ -15,8 +15,7 @@ from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster, Opener
 from tests.support.nodes import LeveretProcess
-
-WITHIN_S = 30.0
+from tests.support.waiting import WITHIN_S
 
 
 def data_of(member: LeveretProcess) -> Path:

@@ -174,7 +174,7 @@ def test_messages_acked_through_any_node_are_not_redelivered(
     for place in range(3):
         channel = connect(cluster.url(place)).channel()
         channel.basic_qos(prefetch_count=10)
-        taken = itertools.islice(channel.consume(name, inactivity_timeout=15), 100)
+        taken = itertools.islice(channel.consume(name, inactivity_timeout=WITHIN_S), 100)
         for method, _, body in taken:
             assert method is not None, f"nothing came after {len(came)}"
             came.append(parse_body(body))

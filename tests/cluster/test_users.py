@@ -13,9 +13,9 @@ from leveret.management.operations.accounts.users import PermissionInfo, UserInf
 from leveret.management.operations.configuration.virtual_hosts import VirtualHostInfo
 from tests.cluster.conftest import Cluster, NodeMaker
 from tests.support.cluster.ctl import data_of
-from tests.support.cluster.users import EVERYTHING, WITHIN_S, client, do, parameters
+from tests.support.cluster.users import EVERYTHING, client, do, parameters
 from tests.support.nodes import LeveretProcess
-from tests.support.waiting import wait_until
+from tests.support.waiting import WITHIN_S, wait_until
 
 
 def is_let_in(member: LeveretProcess, user: str, password: str) -> bool:

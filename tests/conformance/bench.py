@@ -9,6 +9,8 @@ from dataclasses import dataclass, field
 import amqp
 import pytest
 
+from tests.support.waiting import WITHIN_S
+
 CHANNEL, CONNECTION = "channel", "connection"
 LOCKED = (
     "RESOURCE_LOCKED - cannot obtain exclusive access to locked queue '{queue}' in vhost "
@@ -71,7 +73,7 @@ class Bench:
 
     def wait(self) -> None:
         """Wait for what the broker sends of itself."""
-        self.connection.drain_events(timeout=10)
+        self.connection.drain_events(timeout=WITHIN_S)
 
     def elsewhere(self) -> amqp.Channel:
         """A channel of another connection."""

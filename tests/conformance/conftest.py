@@ -27,6 +27,7 @@ from pika.adapters.blocking_connection import BlockingChannel
 from leveret.cli.main import cli
 from tests.conformance.bench import Bench
 from tests.support import nodes
+from tests.support.waiting import WITHIN_S
 from tests.support.wire import CLIENT_PROPERTIES, Wire
 
 
@@ -107,7 +108,7 @@ class Broker:
         assert done.returncode == 0, done.stdout + done.stderr
         return [line.split("\t") for line in done.stdout.splitlines()]
 
-    def wire(self, *, timeout_s: float = 15.0) -> Wire:
+    def wire(self, *, timeout_s: float = WITHIN_S) -> Wire:
         """Open a bare socket to the broker, without a handshake."""
         return Wire(self.host, self.port, timeout_s=timeout_s)
 

@@ -18,6 +18,7 @@ import pytest
 
 from tests.conformance.conftest import Broker
 from tests.support.programs import Program
+from tests.support.waiting import WITHIN_S
 
 HERE = Path(__file__).parent
 AMQPLIB = HERE.parents[1] / "docs" / "examples" / "amqplib"
@@ -47,7 +48,7 @@ def test_aio_pika_robust_connection_works_through_a_day(broker: Broker, name: Na
                     delivery_mode=aio_pika.DeliveryMode.PERSISTENT,
                 )
                 await exchange.publish(message, "a.b")
-            async with queue.iterator(timeout=10) as messages:
+            async with queue.iterator(timeout=WITHIN_S) as messages:
                 async for got in messages:
                     assert got.headers["number"] == int(got.body)
                     seen.append((got.body, bool(got.redelivered)))

@@ -9,7 +9,7 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
-WITHIN_S = 30.0
+from tests.support.waiting import WITHIN_S
 
 
 @pytest.fixture(params=[{"x-queue-type": "quorum"}, {}], ids=["quorum", "classic"])

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import pika
 import pytest
 
-WITHIN_S = 30.0
+from tests.support.waiting import WITHIN_S
 
 
 @pytest.fixture(params=[{"x-queue-type": "quorum"}, {}], ids=["quorum", "classic"])

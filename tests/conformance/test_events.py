@@ -11,11 +11,10 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from tests.conformance.conftest import Broker
+from tests.support.waiting import WITHIN_S
 
 Names = Callable[[], str]
 Next = Callable[..., dict[str, Any]]
-
-WITHIN_S = 30.0
 
 
 @pytest.fixture

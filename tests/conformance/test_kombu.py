@@ -12,6 +12,7 @@ import kombu.mixins
 import pytest
 
 from tests.conformance.conftest import Broker
+from tests.support.waiting import WITHIN_S
 
 Names = Callable[[], str]
 
@@ -48,7 +49,7 @@ def test_kombu_producer_and_consumer(broker: Broker, name: Names) -> None:
             )
         with connection.Consumer(queue, callbacks=[take], prefetch_count=1):
             while len(seen) < 3:
-                connection.drain_events(timeout=10)
+                connection.drain_events(timeout=WITHIN_S)
 
     assert seen == [({"n": 1}, False), ({"n": 1}, True), ({"n": 2}, False)]
 
@@ -61,7 +62,7 @@ def test_kombu_simple_queue(broker: Broker, name: Names) -> None:
         for number in range(3):
             queue.put({"n": number})
         for number in range(3):
-            message = queue.get(timeout=10)
+            message = queue.get(timeout=WITHIN_S)
             assert message.payload == {"n": number}
             message.ack()
         with pytest.raises(queue.Empty):
@@ -97,12 +98,12 @@ def test_kombu_changes_the_prefetch_of_running_consumers(broker: Broker, name: N
         consumer.qos(prefetch_count=2, apply_global=True)
         with consumer:
             while len(seen) < 2:
-                connection.drain_events(timeout=10)
+                connection.drain_events(timeout=WITHIN_S)
             ok = queue(connection.default_channel).queue_declare(passive=True)
             assert (ok.message_count, len(seen)) == (3, 2)
             consumer.qos(prefetch_count=4, apply_global=True)
             while len(seen) < 4:
-                connection.drain_events(timeout=10)
+                connection.drain_events(timeout=WITHIN_S)
             ok = queue(connection.default_channel).queue_declare(passive=True)
             assert (ok.message_count, len(seen)) == (1, 4)
 

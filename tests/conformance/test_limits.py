@@ -10,10 +10,9 @@ import pika
 import pytest
 
 from tests.conformance.conftest import Broker
+from tests.support.waiting import WITHIN_S
 
 Connect = Callable[[], pika.BlockingConnection]
-
-WITHIN_S = 30.0
 
 
 @pytest.fixture

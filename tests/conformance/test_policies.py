@@ -13,11 +13,11 @@ import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
 from tests.conformance.conftest import Broker
+from tests.support.waiting import WITHIN_S
 
 Names = Callable[[], str]
 Setter = Callable[..., Callable[[], None]]
 
-WITHIN_S = 30.0
 PAUSE_S = 0.05
 SHORT_MS = 200
 

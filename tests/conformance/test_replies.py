@@ -17,9 +17,9 @@ from pika.adapters.blocking_connection import BlockingChannel
 from pika.exceptions import ChannelClosedByBroker, ConnectionClosedByBroker
 
 from tests.conformance.conftest import Broker
+from tests.support.waiting import WITHIN_S
 
 REPLY_QUEUE = "amq.rabbitmq.reply-to"
-WITHIN_S = 30
 
 Names = Callable[[], str]
 Connect = Callable[..., pika.BlockingConnection]

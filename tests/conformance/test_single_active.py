@@ -9,8 +9,9 @@ import pika
 import pytest
 from pika.adapters.blocking_connection import BlockingChannel
 
+from tests.support.waiting import WITHIN_S
+
 QUORUM = {"x-queue-type": "quorum", "x-single-active-consumer": True}
-WITHIN_S = 30.0
 Got = list[tuple[str, bytes, int]]
 
 

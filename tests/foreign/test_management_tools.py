@@ -20,9 +20,9 @@ import trustme
 from tests.foreign.conftest import wait_until
 from tests.support import nodes
 from tests.support.programs import Program
+from tests.support.waiting import WITHIN_S
 
 HERE = Path(__file__).parent
-WITHIN_S = 60.0
 ROW = "<td>celery</td>"
 # The manager forgets to close its socket.
 pytestmark = pytest.mark.filterwarnings(

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import trio
 
-ANSWER_WITHIN_S = 60
+from tests.support.waiting import WITHIN_S
 
 
 class Identity(NamedTuple):
@@ -207,7 +207,7 @@ async def gets_in(
 ) -> bool:
     """Return whether the broker admits a client. No answer at all is an error."""
     refusals = EOFError, ConnectionError, trio.BrokenResourceError
-    with trio.fail_after(ANSWER_WITHIN_S), trio.socket.socket() as socket, suppress(*refusals):
+    with trio.fail_after(WITHIN_S), trio.socket.socket() as socket, suppress(*refusals):
         await socket.connect(("127.0.0.1", port))
         connection: trio.abc.Stream = trio.SocketStream(socket)
         if is_proxied:

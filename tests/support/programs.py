@@ -12,9 +12,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Self
 
-LINE_WITHIN_S = 60.0
-END_WITHIN_S = 60.0
-
+from tests.support.waiting import WITHIN_S
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     # So it is for what a shell runs in the background, and for all that this starts.
@@ -72,7 +70,7 @@ class Program:
         if self._process.stdout is not None:
             self._process.stdout.close()
 
-    def wait_for(self, text: str, *, within_s: float = LINE_WITHIN_S) -> str:
+    def wait_for(self, text: str, *, within_s: float = WITHIN_S) -> str:
         """Return the next line that contains `text`.
 
         Raises:
@@ -95,7 +93,7 @@ class Program:
     def ended(self) -> bool:
         return self._process.poll() is not None
 
-    def end(self, *, within_s: float = END_WITHIN_S) -> int:
+    def end(self, *, within_s: float = WITHIN_S) -> int:
         """Wait for the program to end by itself; return its exit code."""
         try:
             code = self._process.wait(within_s)
@@ -106,7 +104,7 @@ class Program:
         self._arrived.put(None)
         return code
 
-    def interrupt(self, number: signal.Signals, *, within_s: float = END_WITHIN_S) -> int:
+    def interrupt(self, number: signal.Signals, *, within_s: float = WITHIN_S) -> int:
         """Send the program a signal; return its exit code."""
         self._process.send_signal(number)
         return self.end(within_s=within_s)

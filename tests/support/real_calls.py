@@ -19,12 +19,12 @@ from leveret.amqp import Properties
 from leveret.client.blocking import connect
 from tests.support.leaders import wait_spread
 from tests.support.nodes import LeveretProcess, members, node
+from tests.support.waiting import WITHIN_S
 
 REQUESTS = 50
 QUICK_S = 0.025
 SPREAD_S = 8
 """The time for the leaders to spread, so that the middle node leads the queues."""
-WAIT_S = 60
 COUNTING_NODE = """
 import mmap, signal, sys
 from leveret.cli.main import main
@@ -56,12 +56,12 @@ def counted_requests(folder: Path, size: int) -> Iterator[dict[str, Callable[[],
         time.sleep(SPREAD_S * (size > 1))
         wait_spread(nodes)
         publisher, declarer, consumer = (
-            stack.enter_context(connect(nodes[at].urls, timeout_s=WAIT_S)).channel()
+            stack.enter_context(connect(nodes[at].urls, timeout_s=WITHIN_S)).channel()
             for at in (0, size // 2, -1)
         )
         declarer.declare_queue("empty")
         declarer.declare_queue("used")
-        deliveries = stack.enter_context(consumer.consume("used", timeout_s=WAIT_S))
+        deliveries = stack.enter_context(consumer.consume("used", timeout_s=WITHIN_S))
 
         def send_message() -> None:
             publisher.publish(bytes(1024), "used", properties=Properties(delivery_mode=2))
@@ -81,7 +81,7 @@ def _counter_of(process: LeveretProcess) -> Path:
 
 def _calls_of(request: Callable[[], object], nodes: list[LeveretProcess]) -> float:
     wait_spread(nodes)
-    quickest, deadline = [], time.monotonic() + WAIT_S
+    quickest, deadline = [], time.monotonic() + WITHIN_S
     while len(quickest) < REQUESTS or (quickest[-1][0] > QUICK_S and time.monotonic() < deadline):
         start_s, before = time.monotonic(), _counts(nodes)
         request()

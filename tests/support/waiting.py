@@ -5,7 +5,10 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-WITHIN_S = 60.0
+WITHIN_S = 60
+"""How long a test waits in real time for something that must happen.
+
+This only ends a test that hangs. To assert a duration, use `virtual_time.takes`."""
 
 
 def wait_until(

@@ -13,6 +13,8 @@ import time
 from types import TracebackType
 from typing import NamedTuple, Self
 
+from tests.support.waiting import WITHIN_S
+
 PROTOCOL_HEADER = b"AMQP\x00\x00\x09\x01"
 METHOD, HEADER, BODY, HEARTBEAT = 1, 2, 3, 8
 FRAME_END = 0xCE
@@ -144,7 +146,7 @@ CLIENT_PROPERTIES = table(field("capabilities", b"F", CLIENT_CAPABILITIES))
 class Wire:
     """One TCP connection to a broker; every wait has the deadline `timeout_s`."""
 
-    def __init__(self, host: str, port: int, *, timeout_s: float = 15.0) -> None:
+    def __init__(self, host: str, port: int, *, timeout_s: float = WITHIN_S) -> None:
         self.timeout_s = timeout_s
         self.socket = socket.create_connection((host, port), timeout=timeout_s)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

@@ -18,8 +18,7 @@ from leveret.tasks.runtime import current
 from leveret.tasks.signature import _SIGNATURE_TYPES
 from leveret.tasks.worker.request import Request
 from leveret.testing.blocking import broker
-
-PATIENT_S = 60
+from tests.support.waiting import WITHIN_S
 
 
 @pytest.fixture
@@ -249,7 +248,7 @@ def test_a_group_raises_a_failure_without_waiting_for_slow_members(online, add):
     waits = []
 
     with pytest.raises(KeyError, match="hare"):
-        result.get(timeout=PATIENT_S, interval=0.01, on_interval=lambda: waits.append(1))
+        result.get(timeout=WITHIN_S, interval=0.01, on_interval=lambda: waits.append(1))
     assert ([1], "line 7") == (waits, result[1].traceback)
 
 
@@ -258,7 +257,7 @@ def test_revoking_a_finished_task_of_another_process_keeps_its_result(online):
     with App(broker=online.conf.broker_url, backend="rpc://", set_as_current=False) as other:
         other.control.revoke("of-another-process")
 
-        assert "hare" == other.AsyncResult("of-another-process").get(timeout=PATIENT_S)
+        assert "hare" == other.AsyncResult("of-another-process").get(timeout=WITHIN_S)
 
 
 # Signatures
@@ -359,7 +358,7 @@ def test_a_program_runs_and_stops_a_worker_in_a_thread(online, add):
     thread = threading.Thread(target=worker.start)
     thread.start()
     try:
-        assert 3 == add.delay(1, 2).get(timeout=PATIENT_S)
+        assert 3 == add.delay(1, 2).get(timeout=WITHIN_S)
     finally:
         worker.stop()
         thread.join()

@@ -21,12 +21,11 @@ from leveret.tasks.runtime.async_library import choose_library
 from leveret.tasks.signals import Signal
 from leveret.tasks.worker import Worker
 from leveret.testing import blocking
-
-PATIENT_S = 60
+from tests.support.waiting import WITHIN_S
 
 
 async def wait_for(flag):
-    assert await trio.to_thread.run_sync(flag.wait, PATIENT_S)
+    assert await trio.to_thread.run_sync(flag.wait, WITHIN_S)
 
 
 def add_hooks(app):
@@ -136,7 +135,7 @@ async def test_a_task_that_blocks_the_loop_is_revoked_while_others_run(
     @app.task
     async def hog():
         started.set()
-        release.wait(PATIENT_S)
+        release.wait(WITHIN_S)
         try:
             await asyncio.Event().wait()
         except asyncio.CancelledError:
@@ -262,7 +261,7 @@ def test_concurrent_eager_calls_wait_for_the_startup_hook(app):
         return await asyncio.gather(*await asyncio.gather(*(count.send() for _ in range(3))))
 
     with app:
-        assert [1, 1, 1] == asyncio.run(asyncio.wait_for(main(), PATIENT_S))
+        assert [1, 1, 1] == asyncio.run(asyncio.wait_for(main(), WITHIN_S))
 
 
 # Callers on asyncio
@@ -289,7 +288,7 @@ def url():
         thread = threading.Thread(target=controller.start)
         thread.start()
         try:
-            controller.ready.result(PATIENT_S)
+            controller.ready.result(WITHIN_S)
             yield broker.url
         finally:
             controller.stop()
@@ -321,7 +320,7 @@ def test_an_open_app_needs_no_second_connection_and_no_thread(url, monkeypatch):
         never.cancel()
         await opened.__aexit__(None, None, None)
 
-    asyncio.run(asyncio.wait_for(main(), PATIENT_S))
+    asyncio.run(asyncio.wait_for(main(), WITHIN_S))
 
 
 def test_open_blocks_may_overlap_and_end_in_any_order(url):
@@ -346,7 +345,7 @@ def test_open_blocks_may_overlap_and_end_in_any_order(url):
         assert 4 == await (await add.send(2, 2))
 
     with app:
-        asyncio.run(asyncio.wait_for(main(), PATIENT_S))
+        asyncio.run(asyncio.wait_for(main(), WITHIN_S))
 
 
 def test_a_result_that_comes_between_two_open_blocks_is_found(url):
@@ -363,7 +362,7 @@ def test_a_result_that_comes_between_two_open_blocks_is_found(url):
         async with app.open():
             assert 2 == await result
 
-    asyncio.run(asyncio.wait_for(main(), PATIENT_S))
+    asyncio.run(asyncio.wait_for(main(), WITHIN_S))
 
 
 def test_calls_fail_and_the_app_closes_while_the_broker_is_away():
@@ -383,4 +382,4 @@ def test_calls_fail_and_the_app_closes_while_the_broker_is_away():
                 await call
         await opened.__aexit__(None, None, None)
 
-    asyncio.run(asyncio.wait_for(main(), PATIENT_S))
+    asyncio.run(asyncio.wait_for(main(), WITHIN_S))

@@ -16,10 +16,10 @@ import pytest
 
 from leveret.tasks.runtime import current
 from leveret.testing import blocking
+from tests.support.waiting import WITHIN_S
 
 DOCS = Path(__file__).parents[2] / "docs"
 EXAMPLE = DOCS / "examples/fastapi"
-PATIENT_S = 60
 ID = UUID(int=1)
 ORDER = {"id": str(ID), "price": "1.50", "quantity": 2}
 
@@ -56,7 +56,7 @@ def start_worker(stack):
     thread.start()
     stack.callback(thread.join)
     stack.callback(controller.stop)
-    controller.ready.result(PATIENT_S)
+    controller.ready.result(WITHIN_S)
 
 
 def test_the_service_works_and_answers_503_without_a_broker(pool, monkeypatch):
@@ -96,7 +96,7 @@ def test_the_service_works_and_answers_503_without_a_broker(pool, monkeypatch):
         monkeypatch.setenv("AMQP_URL", stack.enter_context(blocking.broker()).url)
         start_worker(stack)
         service = vars(import_module("service"))
-        asyncio.run(asyncio.wait_for(main(service, stack), PATIENT_S))
+        asyncio.run(asyncio.wait_for(main(service, stack), WITHIN_S))
 
 
 @pytest.mark.parametrize("file", ["shop.py", "service.py"])

@@ -10,6 +10,7 @@ from leveret.client.blocking import connect
 from leveret.tasks import App, group
 from leveret.tasks.exceptions import SoftTimeLimitExceeded
 from leveret.testing import blocking
+from tests.support.waiting import WITHIN_S
 
 # Python discards an exception in a finalizer.
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
@@ -63,7 +64,7 @@ def test_results_arrive_after_an_interruption(url, is_first_use):
         def call():
             result = mail.delay()
             app.keep_result(result.id, "sent")
-            assert "sent" == result.get(timeout=10)
+            assert "sent" == result.get(timeout=WITHIN_S)
 
         for point in itertools.count(0, 13 if is_first_use else 1):
             call()

@@ -20,8 +20,7 @@ from leveret.tasks.endpoint.batch import CHUNK_MESSAGES_MAX, OutgoingBatch
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.exceptions import BackendGetMetaError, OperationalError
 from leveret.testing.blocking import broker
-
-PATIENT_S = 60.0
+from tests.support.waiting import WITHIN_S
 
 
 def kill(app, broker):
@@ -33,12 +32,12 @@ def kill(app, broker):
 def start(app, broker):
     """Start the broker again, and have calls wait for it however busy the machine is."""
     broker.start()
-    app.conf.task_publish_timeout = app.link._timeout_s = PATIENT_S
+    app.conf.task_publish_timeout = app.link._timeout_s = WITHIN_S
 
 
 @pytest.fixture
 def app():
-    app = App("farm", backend="rpc://", set_as_current=False, task_publish_timeout=PATIENT_S)
+    app = App("farm", backend="rpc://", set_as_current=False, task_publish_timeout=WITHIN_S)
 
     @app.task(name="add")
     def add():
@@ -49,7 +48,7 @@ def app():
 
 def until(is_so):
     """Wait for what only a thread of the connection can bring about."""
-    deadline = time.monotonic() + PATIENT_S
+    deadline = time.monotonic() + WITHIN_S
     while not is_so():
         assert time.monotonic() < deadline
         time.sleep(0.01)
@@ -115,7 +114,7 @@ def test_who_waits_for_a_result_gets_it_after_the_outage(app):
         app.conf.broker_url = b.url
         with app:
             result = app.tasks["add"].delay()
-            waiting = threads.submit(result.get, timeout=PATIENT_S)
+            waiting = threads.submit(result.get, timeout=WITHIN_S)
             kill(app, b)
             assert not any(is_sent(app) for _ in range(100))
             start(app, b)
@@ -134,9 +133,9 @@ def test_who_waits_hears_that_no_results_come_and_may_ask_again(app):
             app.link._connection.close()  # as if the broker refused the login from now on
 
             with pytest.raises(OperationalError, match="can no longer receive task results"):
-                waiting.result(timeout=PATIENT_S)
+                waiting.result(timeout=WITHIN_S)
             end(b.url, result.id, "hare")
-            assert "hare" == result.get(timeout=PATIENT_S)
+            assert "hare" == result.get(timeout=WITHIN_S)
             assert is_sent(app)
 
 
@@ -161,9 +160,9 @@ def test_a_result_that_was_dropped_is_told_again_or_its_reader_hears_why(app, mo
         with app:
             result = app.tasks["add"].delay()
             end(b.url, result.id, "hare")
-            assert "hare" == result.get(timeout=PATIENT_S)
+            assert "hare" == result.get(timeout=WITHIN_S)
             app.replies.forget(result.id)
-            assert "hare" == result.get(timeout=PATIENT_S)
+            assert "hare" == result.get(timeout=WITHIN_S)
 
             app.replies.forget(result.id)
             monkeypatch.setattr(app, "reply_to", lambda: "celery.replies.of-this-process")
@@ -185,7 +184,7 @@ def test_a_program_on_trio_hears_that_the_broker_is_away(app):
                     await call()
             await run_in_thread(partial(start, app, b))
             tries = 1
-            with trio.fail_after(PATIENT_S):
+            with trio.fail_after(WITHIN_S):
                 while not await run_in_thread(partial(is_sent, app)):
                     tries += 1
         return tries

@@ -21,8 +21,7 @@ from leveret.tasks.kombu.exceptions import ChannelError
 from leveret.tasks.signals import before_task_publish, task_postrun, task_prerun
 from leveret.tasks.worker.request import Request
 from tests.support.tasks.interpreter import python
-
-PATIENT_S = 60
+from tests.support.waiting import WITHIN_S
 
 
 @pytest.fixture
@@ -80,7 +79,7 @@ def test_a_chord_gets_the_value_of_a_task_that_is_marked_as_done(farm):
     farm.backend.mark_as_done(request.id, "by hand", request=request)
 
     with start_worker(farm, queues=["celery"]):
-        assert [2, "by hand"] == result.get(timeout=PATIENT_S)
+        assert [2, "by hand"] == result.get(timeout=WITHIN_S)
 
 
 def test_a_chord_fails_with_a_task_that_is_marked_as_failed(farm):
@@ -88,7 +87,7 @@ def test_a_chord_fails_with_a_task_that_is_marked_as_failed(farm):
 
     farm.backend.mark_as_failure(request.id, LookupError("no hare"), request=request)
 
-    assert isinstance(result.get(timeout=PATIENT_S, propagate=False), ChordError)
+    assert isinstance(result.get(timeout=WITHIN_S, propagate=False), ChordError)
 
 
 def test_a_monitor_knows_when_and_where_a_task_was_sent():
@@ -110,7 +109,7 @@ def test_a_program_sends_its_own_events(farm):
     seen = []
     with farm.connection() as connection:
         receiver = farm.events.Receiver(connection, {"hare-fed": seen.append})
-        listener = threading.Thread(target=receiver.capture, args=(1, PATIENT_S))
+        listener = threading.Thread(target=receiver.capture, args=(1, WITHIN_S))
         listener.start()
         with farm.events.default_dispatcher("barn") as dispatcher:
             while listener.is_alive():  # events are lost until the receiver has its queue
@@ -238,7 +237,7 @@ def test_periodic_tasks_go_through_the_apply_async_of_their_class_and_a_wrapped_
     monkeypatch.setattr(Scheduler, "apply_entry", monitored)
     farm.conf.beat_schedule = {"often": {"task": "note", "schedule": 0.05}}
     with start_worker(farm, beat=True):
-        assert [(1, "often"), (3, "often")] == [ran.get(timeout=PATIENT_S) for _ in range(2)]
+        assert [(1, "often"), (3, "often")] == [ran.get(timeout=WITHIN_S) for _ in range(2)]
 
 
 def test_the_next_tasks_are_sent_with_the_context_variables_of_the_task_before(farm):
@@ -270,7 +269,7 @@ def test_the_next_tasks_are_sent_with_the_context_variables_of_the_task_before(f
         customer.set("hare")
         result = (whose.s() | group(whose.s(), whose.s()) | instead.s())()
 
-        assert "hare" == result.get(timeout=PATIENT_S)
+        assert "hare" == result.get(timeout=WITHIN_S)
 
 
 def test_arguments_may_have_celerys_names_and_positions(app):

@@ -19,7 +19,8 @@ pytest.importorskip("proton", reason="Qpid Proton needs a C compiler: see .ci/pr
 from proton import SSL, ConnectionException, Delivery, Message, SSLDomain, symbol
 from proton.utils import BlockingConnection, LinkDetached, SendException
 
-WITHIN_S = 20
+from tests.support.waiting import WITHIN_S
+
 Dial = Callable[..., BlockingConnection]
 
 

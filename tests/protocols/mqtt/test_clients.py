@@ -17,8 +17,8 @@ from paho.mqtt.enums import CallbackAPIVersion
 from tests.client.brokers import RabbitMq, is_rabbitmq_installed
 from tests.support import nodes
 from tests.support.code_blocks import ROOT, blocks_of, run_program
+from tests.support.waiting import WITHIN_S
 
-WITHIN_S = 20
 Heard = tuple[str, bytes, int, bool]
 
 

@@ -19,8 +19,8 @@ from tests.client.brokers import RabbitMq, is_rabbitmq_installed
 from tests.protocols.stomp.talk import Said, frame, read
 from tests.support import nodes
 from tests.support.code_blocks import ROOT, blocks_of, run_program
+from tests.support.waiting import WITHIN_S
 
-WITHIN_S = 20
 Broker = tuple[str, int]
 
 

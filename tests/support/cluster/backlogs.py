@@ -12,6 +12,7 @@ from chaos.pika_load import Publisher
 from leveret.cli.control_client import call_node_blocking
 from leveret.management.operations.replies import NodeStatus
 from tests.cluster.conftest import Cluster
+from tests.support.waiting import WITHIN_S
 
 BACKLOG = 500
 ATTEMPTS = 10
@@ -38,7 +39,7 @@ def leader_with_backlog(cluster: Cluster, name: str, publish: Callable[..., Publ
     declare(cluster.url(0), name)
     for _ in range(ATTEMPTS):
         before = ready_at(cluster)
-        publish(cluster.url(0), name, count=BACKLOG).wait_all_confirmed(within_s=15)
+        publish(cluster.url(0), name, count=BACKLOG).wait_all_confirmed(within_s=WITHIN_S)
         grown = [after - count for after, count in zip(ready_at(cluster), before, strict=True)]
         if BACKLOG in grown:
             return grown.index(BACKLOG)

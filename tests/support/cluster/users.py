@@ -13,8 +13,8 @@ from leveret.cli.control_client import call_node_blocking
 from leveret.management.operations.catalog_access import ChangeOutcome
 from tests.support.cluster.ctl import data_of
 from tests.support.nodes import LeveretProcess
+from tests.support.waiting import WITHIN_S
 
-WITHIN_S = 30.0
 EVERYTHING = {"configure": ".*", "write": ".*", "read": ".*"}
 
 
