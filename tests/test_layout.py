@@ -250,8 +250,8 @@ def test_tasks_use_no_private_name_of_the_client() -> None:
         {path: ast.parse(path.read_text()) for path in PRODUCT if module(path).startswith(package)}
         for package in ("leveret.client", "leveret.tasks")
     )
-    also_in_tasks = {"_parents", "_source", "_task", "_unread", "_waiting"}
-    forbidden = {one for tree in client.values() for one in private_names(tree)} - also_in_tasks
+    own_objects = {"self", "cls", "super()", "conf", "result", "holder_result"}
+    forbidden = {one for tree in client.values() for one in private_names(tree)}
 
     assert [] == [
         f"{name(path)}:{node.lineno}: {node.attr}"
@@ -259,7 +259,20 @@ def test_tasks_use_no_private_name_of_the_client() -> None:
         for node in ast.walk(tree)
         if isinstance(node, ast.Attribute)
         and node.attr in forbidden
-        and ast.unparse(node.value) not in {"self", "cls", "super()"}
+        and ast.unparse(node.value) not in own_objects
+    ]
+
+
+def test_only_the_client_imports_its_private_names() -> None:
+    assert [] == [
+        f"{name(path)}:{node.lineno}: {alias.name}"
+        for path in PRODUCT
+        if not module(path).startswith("leveret.client")
+        and "from leveret.client" in (source := path.read_text())
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("leveret.client")
+        for alias in node.names
+        if alias.name.startswith("_")
     ]
 
 
