@@ -1,5 +1,8 @@
 """Decides when this node may route, confirm or destroy by its own copy of the catalog.
 
+A *lapse* is a time without the lease. A *barrier* waits until this node has applied all changes
+that were committed before it. A *round* asks a majority once, for all batches that have arrived.
+
 1. It may *route* while it holds its lease, because the others answer a change only when this node
    has applied it or has lost the lease. After a lapse, a barrier comes first. After a change, the
    unconfirmed batches first go to the queues that they have missed, which keeps the order.
@@ -7,6 +10,10 @@
    batch arrived, a majority has named all changes that this node may lack, and none of them can
    affect the route. If one can, the batch and its sender's later ones wait for a barrier.
 3. It may *destroy* something by a rule that can change once it has the same proof for that rule.
+
+The proof alone confirms nothing. Each of the batch's queues must also have stored it, which happens
+meanwhile (`PublishBatch.on_queue_done`). A cluster of one node needs no proof, and neither does a
+batch on whose outcome nobody relies (`PublishBatch.needs_verification`).
 
 Spec: docs/decisions/0010-a-node-that-is-cut-off-waits-and-says-so.md.
 """
