@@ -127,6 +127,24 @@ def test_an_invariant_finds_a_mistake_in_the_bookkeeping(mistake: str, invariant
         assert invariant in run_script(script(arguments, *steps)).problem
 
 
+@pytest.mark.parametrize(
+    ("function", "statement", "invariant"),
+    [
+        ("groups:GroupScheduler.on_ready", "self._schedule(group)", "gets no turn"),
+        ("groups:GroupScheduler.fire_timers", "group.has_timer = False", "has lost its timer"),
+        ("tracker:MessageTracker.assign", "consumer.unwritten_count += 1", "window"),
+        ("dispatch:Dispatcher.on_written", "consumer.unwritten_bytes -= size_bytes", "window"),
+    ],
+)
+def test_an_invariant_finds_a_missing_statement(
+    function: str, statement: str, invariant: str
+) -> None:
+    steps = burst(2, group="a"), Get(), Wait(2000), Settle("get", "requeue"), Consume("c")
+
+    with source_edits_applied([SourceEdit(f"{QUEUES}leader.{function}", statement, "pass")]):
+        assert invariant in run_script(script({"group-limit": 1, "group-rate": 1}, *steps)).problem
+
+
 RED_CONSUMER = Consume("c", via="amqp10", colour="red")
 MANY_KEYS = tuple(f"k{number}" for number in range(40))
 FAULTS_OF_THE_PAST = {

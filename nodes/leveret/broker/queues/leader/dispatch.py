@@ -7,7 +7,7 @@ messages comes from `order`. A new leader starts without consumers, so they have
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections import OrderedDict, deque
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from itertools import takewhile
@@ -315,7 +315,17 @@ class Dispatcher:
             round_robin.move_to_end(consumer)
 
     def check_invariants(self) -> None:
-        """Raise `AssertionError` if a consumer would miss its turn."""
+        """Raise `AssertionError` if consumers are miscounted, or one would miss its turn."""
+        assert self.subscribed_count == len(self._subscribed), "the consumer count is wrong"
+        assert self._priorities == sorted(self._round_robins), "a priority has no round robin"
+        for round_robin in self._round_robins.values():
+            assert round_robin.keys() <= self._subscribed.keys(), "a cancelled consumer takes turns"
+        users = Counter(one.selection for one in self._subscribed if one.selection is not None)
+        counted = {one: one.consumer_count for one in self.messages.selections.values()}
+        assert counted == users, "a selector miscounts its consumers"
+        for one in self.consumers.values():
+            if not one.unwritten_count:
+                assert not one.unwritten_bytes, f"consumer {one.key} has bytes in an empty window"
         for one in self._subscribed:
             has_turn = one in self._round_robins.get(one.priority, ())
             assert has_turn != one.is_parked, f"consumer {one.key} must be parked or take turns"

@@ -516,12 +516,31 @@ class GroupScheduler:
         assert delivered & group_of.keys() <= occupying, "a delivered message occupies no place"
         assert ready.isdisjoint(occupying), "a ready message occupies a place in its group"
         counts, occupied = Counter(group_of.values()), Counter(map(group_of.get, occupying))
+        delayed = filter(self._messages.is_delayed, occupying)
+        assert all(group_of[one].name for one in delayed), "a retry occupies an unordered group"
         waiting = ready & group_of.keys()
         for name, group in self.by_name.items():
             assert group.count == counts[group], f"group {name!r} miscounts its messages"
             assert group.occupied == occupied[group], f"group {name!r} miscounts its places"
             waiting -= {key & SEQUENCE_MASK for key in group.heap}
         assert not waiting, f"the ready messages {waiting} aren't in their group's heap"
+
+    def check_turns(self) -> None:
+        """Raise `AssertionError` if a group misses its turns, or takes turns at its limit.
+
+        The leader must have handled all effects, because only these put a resumed group in line.
+        """
+        live = filter(self._messages.state.is_live, self._group_of)
+        with_ready_messages = {self._group_of[one] for one in live if self._is_waiting(one)}
+        with_timers = {name for _, name in self._timers}
+        for name, group in self.by_name.items():
+            assert not group.has_timer or name in with_timers, f"group {name!r} has lost its timer"
+            is_full = 0 < group.limit <= group.occupied
+            if group.line is not None:
+                assert group in group.line, f"group {name!r} isn't in its line"
+                assert not is_full, f"group {name!r} takes turns at its limit"
+            elif group in with_ready_messages and not self.is_paused(name):
+                assert is_full or group.has_timer, f"group {name!r} gets no turn"
 
     # Rates
 

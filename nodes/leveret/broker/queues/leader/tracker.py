@@ -1,7 +1,8 @@
 """The states of a queue's messages on its leader, and all transitions between them.
 
-The states are only in memory. A new leader starts with all messages ready. Between two steps of the
-queue's actor, each live message is in exactly one `MessageState`, as `check_invariants` verifies.
+The states are only in memory. A new leader starts with all messages ready, and then learns which
+are delayed or held. A message is *live* until the log removes it. Between two steps of the queue's
+actor, each live message is in exactly one `MessageState`, as `check_invariants` verifies.
 
 | From                  | To         | Method                                        |
 |-----------------------|------------|-----------------------------------------------|
@@ -9,9 +10,10 @@ queue's actor, each live message is in exactly one `MessageState`, as `check_inv
 | delayed               | ready      | `fire_timers`, `release_due_retries`          |
 | delayed               | ready      | `release_reserved`                            |
 | ready                 | held       | `assign`, `assign_fresh_batch`, `claim_held`  |
-| ready                 | removing   | `mark_removing`                               |
+| ready                 | removing   | `take_in_bulk`, then `mark_removing`          |
+| ready                 | removing   | assigning without acks, then `mark_removing`  |
 | ready, delayed        | withdrawn  | `withdraw`                                    |
-| held                  | ready      | `requeue`                                     |
+| held                  | ready      | `requeue`, `release`                          |
 | held                  | acked      | `mark_acked`                                  |
 | held                  | settling   | `start_settling`                              |
 | held                  | withdrawn  | `withdraw_held`                               |
@@ -57,7 +59,7 @@ class MessageState(Enum):
     """The state of a live message."""
 
     READY = auto()
-    """It may be delivered (see `ready`)."""
+    """It waits for a consumer (see `ready`). Its group or the watermark may still hold it back."""
     DELAYED = auto()
     """It waits for its due time (see `timers`). A retry then also waits for its turn."""
     HELD = auto()
@@ -67,7 +69,8 @@ class MessageState(Enum):
     SETTLING = auto()
     """Its consumer has given it back. It keeps its prefetch slot until the outcome is stored."""
     WITHDRAWN = auto()
-    """The leader is dead-lettering, moving or dropping it, and may yet restore it."""
+    """The leader is dead-lettering, moving or dropping it, or storing its retry. It has no
+    prefetch slot, and may yet be restored."""
     REMOVING = auto()
     """It was purged in bulk, or delivered without the need for an ack. It can't come back, so only
     the ranges of its command are recorded."""
@@ -542,7 +545,7 @@ class MessageTracker:
         self._free_slots(acked)
 
     def withdraw_held(self, consumer: Consumer, sequences: Iterable[int]) -> list[int]:
-        """Take messages from `consumer` because they are about to be removed, and return them."""
+        """Take messages from `consumer` for their removal or retry, and return them."""
         taken = self._take_held(consumer, sequences)
         self._withdrawn.update(taken)
         self._free_slots(taken)
@@ -712,6 +715,9 @@ class MessageTracker:
                 sized = (one for one in live - ready if state.attribute("body", one))
                 assert {*sized} <= self._unready_sizes.sequences, "unready bytes count as ready"
         assert self._ready_retries & live <= ready, "a retry is wrongly exempt from the limit"
+        # An earlier leader's command can still turn an older message into a retry.
+        retries = {one for one in ready & state.retries.keys() if one >= self._first_new}
+        assert retries <= self._ready_retries, "a ready retry counts toward the limit"
         self.ready.check_invariants()
         stop = 0 if self.features.ignores_deadlines else self._scanned_until
         self.timers.check_invariants(s for s, ms, _ in rows if ms and s < stop and s in ready)
