@@ -148,6 +148,12 @@ class QueueModel:
     def _drops_head(self) -> bool:
         return bool(self.settings.get("overflow", "drop-head") == "drop-head")
 
+    def may_refuse(self, burst: Sequence[Message]) -> bool:
+        """Return whether the overflow setting or waiting dead letters may cause a refusal."""
+        expiring = [one for one in burst if one.ttl_ms == 0 and self.target != "open"]
+        stuck = [one for one, _ in self.stuck]
+        return not self._drops_head or self._exceeds_limit([*stuck, *expiring])
+
     def _admit(self, message: Message, unsure: Sequence[Message]) -> bool:
         """Check the broker's answer: a queue refuses exactly the messages that don't fit.
 

@@ -177,7 +177,7 @@ class QueueRun(Run):
 
     async def _publish_burst(self, step: Publish) -> None:
         model = self._model
-        may_refuse = model.settings.get("overflow", "drop-head") != "drop-head"
+        may_refuse = model.may_refuse(step.as_sent)
         if may_refuse and step.via == "transaction":
             step = replace(step, messages=step.messages[:1])  # A commit fails as a whole.
         elif may_refuse and step.via in {"dead-letter", "numbered"}:
