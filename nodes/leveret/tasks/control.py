@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 from uuid import uuid4
 
@@ -348,10 +347,13 @@ class Control:
                                 break
                 count += channel.purge_queue(queue.name)
         for key, id_ in keys.items():
-            self.app.link.run_operation(partial(release_key, key=key, id_=id_))
+            self._release_key(key, id_)
         return count
 
     discard_all = purge
+
+    def _release_key(self, key: str, id_: str) -> None:
+        self.app.link.run_operation(lambda channel: release_key(channel, key, id_))
 
 
 def flatten_reply(reply: Iterable[Mapping[str, Any]]) -> dict[str, Any]:

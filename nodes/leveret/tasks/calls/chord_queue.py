@@ -328,14 +328,7 @@ class ChordQueue:
                 return
             count: int | None = 0
             if length > read_count:
-                count = await self._on_new_channel(
-                    partial(
-                        self._complete_from_queue,
-                        layout=layout,
-                        length=length,
-                        on_complete=on_complete,
-                    )
-                )
+                count = await self._try_to_complete(layout, length, on_complete)
             else:
                 checks += 1
             if count is None:
@@ -345,6 +338,16 @@ class ChordQueue:
             else:
                 await channel.sleep(RETRY_DELAY_S)
             length = await self._length(channel)
+
+    async def _try_to_complete(
+        self,
+        layout: Mapping[str, Any],
+        length: int,
+        on_complete: Callable[[CompleteHeader], object],
+    ) -> int | None:
+        return await self._on_new_channel(
+            lambda channel: self._complete_from_queue(channel, layout, length, on_complete)
+        )
 
     async def _complete_from_queue(
         self,
