@@ -111,6 +111,9 @@ class Scenario:
     async def reach(self, point: str) -> None:
         """Let the disturbances of this point happen to the worker that has reached it."""
         life, number = current_life.get(), len(self.points)
+        match point.split():
+            case ["after", _, "done", task_id, *_]:
+                self.world.on_outcome_stored(task_id, life)
         if life is None or point in self.points:
             return
         self.points[point] = None

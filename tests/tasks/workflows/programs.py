@@ -105,7 +105,14 @@ class World:
     """The key, attempt and worker of each call. A call's outcome is its index."""
     superseded: set[int] = field(default_factory=set)
     """The calls that another worker has begun again while their own worker was absent."""
+    reported: set[int] = field(default_factory=set)
+    """The calls whose outcome was confirmed before another worker began them again."""
     taken_over: trio.Event = field(default_factory=trio.Event)
+
+    def on_outcome_stored(self, key: str, life: Life) -> None:
+        for index, (other_key, _, other) in enumerate(self.executions):
+            if other_key == key and other is life and index not in self.superseded:
+                self.reported.add(index)
 
     async def begin(self, key: str, attempt: int) -> int:
         """Return the index of a new call. If it supersedes one, let the former worker come back."""
@@ -113,7 +120,7 @@ class World:
         self.executions.append((key, attempt, life))
         for index, (*same, other) in enumerate(self.executions[:own]):
             if same == [key, attempt] and other.is_absent and other is not life:
-                self.superseded.add(index)
+                self.superseded |= {index} - self.reported
                 self.taken_over.set()
                 await trio.sleep(OVERLAP_S)
         return own

@@ -106,6 +106,15 @@ def test_many_generated_workflows_keep_all_invariants_when_workers_come_back(fir
     assert found_with(range(first, first + 50), away=True) is None
 
 
+def test_a_task_runs_once_if_its_worker_reconnects_before_the_acknowledgement():
+    case = Case((Node("task", 1),))
+    after_outcome = list(play(case).points).index("in task1 1") + 2
+
+    calls = play(Case(case.program, disturbances=((after_outcome, "short cut"),))).world.calls
+
+    assert [call.step for call in calls] == ["task1", "ship"]
+
+
 def test_the_generator_finds_a_missing_fence():
     with source_edits_applied([MISSING_FENCE]):
         problems = (found for seed in range(20) for _, found in failures(seed, away=True))

@@ -42,8 +42,8 @@ LEASED_WITHIN_S: Final = 2 * POLL_INTERVAL_S
 LEASE_EXPIRY_S: Final = 10.0
 """How long leases outlive a lost worker. This is much longer than a reconnect takes."""
 FINISHED_RETENTION_S: Final = 600.0
-"""How long a worker announces that a leased task has finished. Other workers need this, because the
-task may store no result."""
+"""How long a worker announces the end of a task that it couldn't acknowledge. Other workers need
+this, because the task may store no result."""
 REDELIVERY_GRACE_S: Final = 1.0
 """The longest wait for the lease or crash report of a redelivered task's previous worker."""
 RECOVERY_SKEW_S: Final = 0.5
@@ -136,10 +136,8 @@ class Leases:
                 self._others_recovered = trio.Event()
 
     async def announce_finished(self, request: Request) -> None:
-        """Announce that a leased task has finished, since another worker may hold its message."""
+        """Announce that a task has finished, since another worker may hold its message."""
         key = attempt_key(request)
-        if key not in self._leased_keys:
-            return
         self._finished_until[key] = trio.current_time() + FINISHED_RETENTION_S
         if not self._lease_queue:
             self._sleep_scope.cancel()
@@ -153,10 +151,6 @@ class Leases:
                 request.id,
                 error,
             )
-
-    def acquire(self, request: Request) -> None:
-        """Lease a task now, because its message may have gone to another worker."""
-        self._leased_keys.add(attempt_key(request))
 
     def acquire_running(self) -> None:
         """Lease all running tasks, because the broker is about to redeliver them."""

@@ -248,7 +248,6 @@ class OutcomeReporter:
             return
         with suppress(ClientError):  # a former owner must not make others skip the task
             await self._ownership.confirm(attempt.request)
-            self._leases.acquire(attempt.request)
             await self._leases.announce_finished(attempt.request)
 
     async def _settle(
@@ -264,7 +263,8 @@ class OutcomeReporter:
             elif outcome.state == states.FAILURE:
                 is_sent = outcomes.ack_as_failed(delivery)
             elif outcome.state == states.REVOKED and outcome.value.args == (REASON_EXPIRED,):
-                is_sent = outcomes.expire(delivery)
+                outcomes.expire(delivery)
+                return  # If this is lost, the next worker must make the dead letter.
             else:
                 is_sent = await delivery.ack()
         except AlreadySettled:
