@@ -175,13 +175,16 @@ class BaseConnection:
 
     def _deadline_error(self, now_s: float) -> ConnectionLost:
         """Return the error for a socket whose deadline has passed."""
-        if self._core.is_cut_off:
+        core = self._core
+        # A busy program may have read that the majority is back only after the deadline.
+        if core.is_cut_off or core.was_ready:
             self._failed_over_at_s = now_s
+            reason = f": {core.blocked}" if core.is_cut_off else ""
             return ConnectionLost(
                 "the client disconnected from its node, because that node is cut off from the "
-                f"cluster: {self._core.blocked}"
+                f"cluster{reason}"
             )
         is_early = now_s < self._handshake_deadline_s
-        return self._core.handshake_timeout_error(
+        return core.handshake_timeout_error(
             self._reply_timeout_s if is_early else self._target.connect_timeout_s
         )

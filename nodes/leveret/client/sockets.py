@@ -7,13 +7,13 @@ the time spent on a small message.
 from __future__ import annotations
 
 import socket
+import ssl
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
 
 if TYPE_CHECKING:
-    import ssl
     from collections.abc import Awaitable, Callable, Mapping
 
     from .address import Address
@@ -80,6 +80,8 @@ class TlsStream:
 
     def __init__(self, stream: trio.SSLStream[trio.SocketStream]) -> None:
         self._stream = stream
+        self._error: ssl.SSLError | None = None
+        """An error that is raised once the data before it has been returned."""
 
     async def send_all(self, data: bytes) -> None:
         """Send all of `data`."""
@@ -87,7 +89,20 @@ class TlsStream:
 
     async def receive(self, size_max: int) -> bytes:
         """Return up to `size_max` bytes, or b"" at EOF."""
-        return bytes(await self._stream.receive_some(size_max))
+        if self._error is not None:
+            raise self._error
+        stream = self._stream
+        parts = [await stream.receive_some(size_max)]
+        # Trio returns one record per iteration of the event loop, too few for a busy program.
+        try:
+            while 0 < len(parts[-1]) < size_max and stream._incoming.pending:
+                size_max -= len(parts[-1])
+                parts.append(stream._ssl_object.read(size_max))
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLError as error:
+            self._error = error
+        return b"".join(parts)
 
     def close(self) -> None:
         """Close the socket without a TLS shutdown, because AMQP has its own close handshake."""
