@@ -202,7 +202,7 @@ def check_history(
         *cluster.check_replicas(events),
         *check_confirm_gaps(events, node_count=node_count, within_s=limits.silence_s),
         *check_confirm_delays(events, within_s=limits.silence_s),
-        *check_lag_recovery(events, within_s=limits.lag_s),
+        *check_lag_recovery(events, node_count=node_count, within_s=limits.lag_s),
         *check_linearizable(events),
         *growth.check_task_results(events),
         *(() if limits.may_grow else growth.check_resource_growth(events)),

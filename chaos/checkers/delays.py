@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from chaos.checkers.confirm_gaps import Intervals
+from chaos.checkers.confirm_gaps import Intervals, periods_without_majority
 from chaos.checkers.messages import format_id, summarize_violations
 from chaos.history import Event, Fault, Outcome, Publish
 
@@ -40,15 +40,20 @@ def check_confirm_delays(events: Sequence[Event], *, within_s: float) -> Iterato
     yield from summarize_violations("delayed", violations)
 
 
-def check_lag_recovery(events: Sequence[Event], *, within_s: float) -> Iterator[str]:
+def check_lag_recovery(
+    events: Sequence[Event], *, node_count: int, within_s: float
+) -> Iterator[str]:
     """Report publishes through healthy nodes that still wait long after a `lag` has begun."""
+    # A kill ends when its node is launched, but that node is healthy only once it has started.
+    outages = periods_without_majority(events, node_count=node_count)
     faults = [event for event in events if isinstance(event, Fault)]
     outcome_times = {event.id: event.t for event in events if isinstance(event, Outcome)}
     publishes = [one for one in events if isinstance(one, Publish) and one.id in outcome_times]
     violations = []
     for lag in (fault for fault in faults if fault.kind == "lag"):
-        others = Intervals((f.t, f.until + ODD_NODE_RECOVERY_S) for f in faults if f is not lag)
-        begin, end = others.longest_outside(lag.t + ODD_NODE_RECOVERY_S, lag.until)
+        others = [(f.t, f.until + ODD_NODE_RECOVERY_S) for f in faults if f is not lag]
+        excused = Intervals(others + outages)
+        begin, end = excused.longest_outside(lag.t + ODD_NODE_RECOVERY_S, lag.until)
         violations += [
             f"{format_id(one.id)} through node {one.node} at {one.t:.3f}, during lag"
             for one in publishes
