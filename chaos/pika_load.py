@@ -9,6 +9,7 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable
+from functools import cache
 
 import pika
 from pika.channel import Channel
@@ -17,6 +18,8 @@ BODY_BYTES = 1024
 DEFAULT_TIMEOUT_S = 30.0
 """The default timeout for the `wait` methods. An idle machine needs only a few seconds."""
 _NUMBER_DIGITS = 12
+# For each TLS URL, pika loads the system's certificates, which holds up all other clients.
+_parse_url = cache(pika.URLParameters)
 
 
 class LoadFailed(Exception):
@@ -46,7 +49,7 @@ class PikaClient:
         self._channel: Channel | None = None
         self._stopping = False
         self._connection = pika.SelectConnection(
-            pika.URLParameters(url),
+            _parse_url(url),
             on_open_callback=self._on_open,
             on_open_error_callback=lambda _, error: self._on_closed(f"cannot connect: {error!r}"),
             on_close_callback=lambda _, error: self._on_closed(repr(error)),

@@ -100,6 +100,7 @@ class UnsyncedChanges:
                 and name.backup_link
                 and inode_of(name.backup_link) not in open_inodes
             ):
+                self.on_file_synced(inode_of(name.backup_link))  # its writes can't be undone now
                 os.unlink(name.backup_link)  # noqa: PTH108
         self.directory_changes = [name for name in self.directory_changes if name.folder != folder]
 

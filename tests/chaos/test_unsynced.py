@@ -180,3 +180,14 @@ def test_a_file_can_be_removed_after_a_power_cut_that_left_a_removed_file(root: 
         disk.unlink(name)
 
     assert [] == list(root.iterdir())
+
+
+def test_the_writes_of_a_file_are_forgotten_once_its_deletion_is_synced(root: Path) -> None:
+    disk = Disk(root)
+    for name in ("deleted", "kept"):
+        disk.create(name)
+        disk.write(name, name.encode())
+    disk.unlink("deleted")
+    disk.sync_folder()
+
+    assert [b"kept"] == [write.data for write in disk.changes.writes]
