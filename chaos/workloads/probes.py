@@ -213,10 +213,12 @@ BLOCK_BYTES: Final = 512
 async def sample_resource_usage(clients: ClientContext) -> None:
     """Record each running node's resource usage periodically, until cancelled."""
     while True:
-        for node in clients.cluster.nodes:
+        for node in list(clients.cluster.nodes):
             if node.is_expected_up and node.is_running:  # another thread may be stopping it
                 with suppress(OSError, ValueError):  # the node has just exited
-                    clients.history.add(_resource_usage(clients.now(), node))
+                    # A slow disk must not hold up the applications, which share this loop.
+                    usage = await trio.to_thread.run_sync(_resource_usage, clients.now(), node)
+                    clients.history.add(usage)
         await trio.sleep(SAMPLE_INTERVAL_S)
 
 
