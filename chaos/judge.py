@@ -22,6 +22,7 @@ from chaos.checkers.stale_deliveries import check_fencing_tokens, check_stale_de
 from chaos.checkers.waits import Wait, check_waits, longest_waits
 from chaos.history import Deliver, Event, Fault, Recovered, count_messages
 
+RUN_CRASHED = "the run crashed"
 _VIOLATION_COUNT_PATTERN = re.compile(r"[a-z ]+: (\d+), such as ")
 _TIME_LIMIT_PATTERN = re.compile(
     r"(wait|silence|delayed|recovery): |process: (not well |[a-z ]+ within \d+ s$)"
@@ -99,7 +100,7 @@ class Verdict:
             sentences = ["No message was confirmed, so the run says nothing about loss."]
         elif not lost:
             sentences = [f"No message was lost: all {confirmed:,} confirmed messages arrived."]
-        elif self.violation_counts["depth"]:
+        elif self.violation_counts["depth"] or any(RUN_CRASHED in one for one in self.violations):
             sentences = [
                 (
                     f"Confirmed messages are MISSING: {lost:,} never arrived. The run couldn't "

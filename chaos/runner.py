@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 from chaos.history import Event
-from chaos.judge import LivenessLimits, Verdict, check_history
+from chaos.judge import RUN_CRASHED, LivenessLimits, Verdict, check_history
 from chaos.nemesis.nemesis import Nemesis
 from chaos.process_cluster import ProcessCluster, find_tracebacks
 from chaos.recorder import HistoryRecorder
@@ -151,7 +151,7 @@ class ChaosRun:
             try:
                 await self._run_phases(cluster)
             except Exception:  # noqa: BLE001 - the run fails, and its history and logs are kept
-                self.failures.append(f"the run crashed:\n{traceback.format_exc()}")
+                self.failures.append(f"{RUN_CRASHED}:\n{traceback.format_exc()}")
             finally:
                 cluster.close()
                 self.failures += [*cluster.failures, *find_tracebacks(self.folder)]

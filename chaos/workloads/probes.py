@@ -216,19 +216,18 @@ async def sample_resource_usage(clients: ClientContext) -> None:
         for node in list(clients.cluster.nodes):
             if node.is_expected_up and node.is_running:  # another thread may be stopping it
                 with suppress(OSError, ValueError):  # the node has just exited
-                    # A slow disk must not hold up the applications, which share this loop.
-                    usage = await trio.to_thread.run_sync(_resource_usage, clients.now(), node)
-                    clients.history.add(usage)
+                    clients.history.add(await _resource_usage(clients.now(), node))
         await trio.sleep(SAMPLE_INTERVAL_S)
 
 
-def _resource_usage(t: float, node: NodeProcess) -> Level:
+async def _resource_usage(t: float, node: NodeProcess) -> Level:
     return Level(
         t,
         node.number,
         memory=node.rss_bytes(),
-        disk=_disk_bytes(node.folder),
-        descriptors=len(list(Path(f"/proc/{node.pid}/fd").iterdir())),
+        descriptors=len(list(Path(f"/proc/{node.pid}/fd").iterdir())),  # noqa: ASYNC240 - no disk
+        # A slow disk must not hold up the applications. This is last, because the node may exit.
+        disk=await trio.to_thread.run_sync(_disk_bytes, node.folder),
     )
 
 

@@ -100,6 +100,7 @@ def test_the_conclusion_keeps_loss_apart_from_a_missed_time_limit() -> None:
         "The run also missed a time limit.",
     ] == judged([*undelivered, late], "node 2 ended by itself with code 70").conclusion()
     assert "stuck" in judged([*undelivered, Depth(11.0, "drained", 1, "q", 4)]).conclusion()[0]
+    assert "stuck" in judged(undelivered, "the run crashed:\nTraceback").conclusion()[0]
     assert "was overloaded" in describe_load(9.0, cores=2)
     assert "wasn't overloaded" in describe_load(2.5, cores=2)
 
