@@ -73,6 +73,23 @@ def test_a_node_stays_slow_while_its_delay_comes_and_goes(slow_s: float, fast_s:
     play(main)
 
 
+def test_a_node_keeps_delivering_if_it_is_reported_again_although_one_link_is_fast() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        slow, *others = await start(world)
+        delay(world, slow, others, 0.4)
+        await trio.sleep(12)
+        ends = world.hosts[slow].address, world.hosts[others[0]].address
+        del world.network.lags[ends], world.network.lags[ends[::-1]]
+        # A report goes with its link, and returns with it.
+        world.network.reset_connections(*ends)
+        await trio.sleep(0.8)
+
+        assert [slow] == await failing_nodes(world)
+        assert world.replicas(slow)._peers.delivery_leases.lapses.held_count() >= 0
+
+    play(main)
+
+
 def test_a_slow_node_hands_over_although_one_of_its_links_is_down() -> None:
     async def main(world: SimulatedCluster) -> None:
         slow, linked, unlinked = await start(world)

@@ -247,7 +247,9 @@ class LinkHealth:
         self._peers.delivery_leases.revoke(slow_nodes - self.slow_nodes, lambda: None)
         was_slow, self.slow_nodes = self.is_slow, slow_nodes
         if self.is_slow and not was_slow:
-            self._peers.delivery_leases.release(HAND_OVER_S)
+            # Reports can outlast a delay. The lease is then short, and holds up no hand-over.
+            if self._peers.delivery_leases.majority_round_trip_s() >= SLOW_ROUND_TRIP_S:
+                self._peers.delivery_leases.release(HAND_OVER_S)
             log.warning(
                 "the network of this node is far slower than that of the other nodes. Until it "
                 "recovers, the node fails its health check, and lets the others lead its queues. "
