@@ -1,5 +1,7 @@
 """Generated workflows, with a few seeds; `disturbances.py` runs any range of them."""
 
+from dataclasses import replace
+
 import pytest
 
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
@@ -113,6 +115,16 @@ def test_a_task_runs_once_if_its_worker_reconnects_before_the_acknowledgement():
     calls = play(Case(case.program, disturbances=((after_outcome, "short cut"),))).world.calls
 
     assert [call.step for call in calls] == ["task1", "ship"]
+
+
+def test_a_task_runs_once_if_its_acknowledgement_is_lost_with_the_connection():
+    branches = Node("task", 4), Node("wait", 5), Node("race", 6)
+    case = Case((Node("race", 1), Node("nursery", 3, branches)), "b", 1, "end")
+    during_ack = list(play(case).points).index("in task4 1") + 2
+
+    calls = play(replace(case, disturbances=((during_ack, "short cut"),))).world.calls
+
+    assert [call.step for call in calls] == ["task4", "ship", "next run"]
 
 
 def test_the_generator_finds_a_missing_fence():

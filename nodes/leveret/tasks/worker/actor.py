@@ -102,7 +102,7 @@ class WorkerActor(Actor[WorkerMessage]):
                 for attempt in self._attempts:
                     if attempt.delivery.is_stale:
                         attempt.withdraw()
-                self._leases.acquire_running()
+                self._leases.on_deliveries_lost()
             case Stalled():
                 for attempt in message.attempts:
                     if attempt.claim.waits_for is message.resource:

@@ -11,6 +11,8 @@ again.
 from __future__ import annotations
 
 import logging
+import math
+from collections import deque
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -44,6 +46,10 @@ LEASE_EXPIRY_S: Final = 10.0
 FINISHED_RETENTION_S: Final = 600.0
 """How long a worker announces the end of a task that it couldn't acknowledge. Other workers need
 this, because the task may store no result."""
+ACK_IN_DOUBT_S: Final = 5.0
+"""For how long a sent acknowledgement may have been lost, if the connection then breaks."""
+ACKS_IN_DOUBT_MAX: Final = 32
+"""How many of them are announced. Each costs a binding, and other workers wait only briefly."""
 REDELIVERY_GRACE_S: Final = 1.0
 """The longest wait for the lease or crash report of a redelivered task's previous worker."""
 RECOVERY_SKEW_S: Final = 0.5
@@ -67,6 +73,7 @@ class Leases:
         self._finished_until: dict[str, float] = {}
         """For each finished attempt, the time until which other workers can see that it has
         finished."""
+        self._recent_acks: deque[tuple[float, str]] = deque(maxlen=ACKS_IN_DOUBT_MAX)
         self._remote_leases = BatchedLookup(self._query_leases)
         self._sleep_scope = trio.CancelScope()
         """Cancel this scope to start the next check at once."""
@@ -105,13 +112,17 @@ class Leases:
                 }
                 if wanted and not self._lease_queue:
                     self._lease_queue = await nursery.start(hold_lease_queue, channel)
-                for key in wanted - bound:
+                for key in sorted(wanted - bound, key=self._binding_order):
                     await channel.bind_queue(self._lease_queue, LEASE_EXCHANGE, key)
                 for key in bound - wanted:
                     await channel.unbind_queue(self._lease_queue, LEASE_EXCHANGE, key)
                 bound = wanted
                 with self._sleep_scope:
                     await trio.sleep(POLL_INTERVAL_S)
+
+    def _binding_order(self, key: str) -> float:
+        """Running tasks are bound first, and then those that finished last."""
+        return -self._finished_until.get(key.removeprefix(_FINISHED_PREFIX), math.inf)
 
     def _running_keys(self) -> set[str]:
         return {attempt_key(one.request) for one in self._registry.active}
@@ -152,9 +163,16 @@ class Leases:
                 error,
             )
 
-    def acquire_running(self) -> None:
-        """Lease all running tasks, because the broker is about to redeliver them."""
+    def announce_if_interrupted(self, request: Request) -> None:
+        """Announce the end of a task that was just acknowledged, if the connection breaks soon."""
+        self._recent_acks.append((trio.current_time(), attempt_key(request)))
+
+    def on_deliveries_lost(self) -> None:
+        """Lease running tasks and announce recent ends, before the broker redelivers them."""
         self._leased_keys |= self._running_keys()
+        for acked_at, key in self._recent_acks:
+            if trio.current_time() < acked_at + ACK_IN_DOUBT_S:
+                self._finished_until[key] = acked_at + FINISHED_RETENTION_S
         self._sleep_scope.cancel()
 
     def release(self, request: Request) -> None:

@@ -31,6 +31,7 @@ from leveret.tasks.exceptions import (
     WorkerLostError,
 )
 from leveret.tasks.execution.runner import TaskOutcome
+from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import Request
 
@@ -271,6 +272,8 @@ class OutcomeReporter:
             return
         if not is_sent:
             await self._leases.announce_finished(request)
+        elif is_step(request):  # Other workers can't find its outcome among the stored results.
+            self._leases.announce_if_interrupted(request)
 
     async def _report_outcome(
         self,
