@@ -200,6 +200,7 @@ async def test_an_expired_call_is_no_dead_letter(app, autojump_clock):
         assert 0 == (await channel.declare_queue("alerts")).message_count
 
 
+@pytest.mark.unwatched("the policy adds a dead-letter exchange, to which unknown tasks go")
 async def test_the_queue_balance_counts_failed_and_expired_calls(
     app, autojump_clock, leveret_drops
 ):
