@@ -147,6 +147,9 @@ async def test_a_late_message_of_a_former_owner_has_no_effect(app, done, kind):
     async def step():
         done.append("child")
 
+    async def unstorable():  # not in a thread, for which the clock wouldn't wait
+        return threading.Lock()
+
     @app.workflow(keep=0)
     async def child(flow):
         await flow.call(step)
@@ -158,7 +161,7 @@ async def test_a_late_message_of_a_former_owner_has_no_effect(app, done, kind):
         await flow.call(child)
         await flow.call(task)
         if kind == "paused":
-            await flow.call(threading.Lock)  # its result can't be stored
+            await flow.call(unstorable)
         return await flow.wait_for("never")
 
     async with holding_first_write(kind) as go_on, workers(app) as (start_worker, api):
