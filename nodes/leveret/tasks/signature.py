@@ -147,6 +147,7 @@ class Signature(dict[str, Any]):
     is_through = False
     """Whether this call came from the task's own `apply_async`, so it must not be passed there
     again."""
+    is_from_send_task = False
 
     task: str = item_property("task")
     """The task's name."""
@@ -435,7 +436,7 @@ def _deep_copy(value: Any) -> Any:
         copy = type(value).__new__(type(value))
         dict.__init__(copy, copied_items)
         copy._app = value._app
-        copy.is_through = value.is_through
+        copy.is_through, copy.is_from_send_task = value.is_through, value.is_from_send_task
         return copy
     if type(value) is dict:
         return {name: _deep_copy(inner) for name, inner in value.items()}

@@ -40,6 +40,10 @@ def test_leveret_decides_as_celery_does(name):
     assert [] == comparison(name).differences(range(SEEDS[name][0]))[:3]
 
 
+def test_contradictory_time_limits_are_refused_first_but_not_by_send_task():
+    assert [] == comparison("messages").differences([4593, 4791, 8247])
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("name", SEEDS)
 def test_leveret_decides_as_celery_does_in_many_more_cases(name):

@@ -131,6 +131,8 @@ def _merge_options(app: SignatureApp, call: Signature, task: Any, routes: Routes
     """Return the valid options of a call: its own, or else its task's, or else its route's."""
     options, args, kwargs = dict(call.options), call.args, call.kwargs
     if task is not None:
+        if routes.as_celery and not call.is_from_send_task:  # Celery checks only the task's own
+            _check_time_limits(task.time_limit, task.soft_time_limit)
         for name, value in zip(TASK_ATTRIBUTE_OPTIONS, _get_task_options(task), strict=True):
             if routes.as_celery:  # a call's None counts, and routers see every option
                 setting = _SETTING_BY_OPTION.get(name) if value is None else None
@@ -144,12 +146,16 @@ def _merge_options(app: SignatureApp, call: Signature, task: Any, routes: Routes
     if "parent_priority" in options and options.get("priority") is None:
         options["priority"] = options["parent_priority"]
     options = validate_options(options)
-    hard, soft = options.get("time_limit"), options.get("soft_time_limit")
-    if routes.as_celery:  # Celery checks only the task's own limits
-        hard, soft = (None, None) if task is None else (task.time_limit, task.soft_time_limit)
-    if hard and soft and float(soft) > float(hard):
-        raise ValueError("soft_time_limit must be less than or equal to time_limit")
+    if not routes.as_celery:
+        _check_time_limits(options.get("time_limit"), options.get("soft_time_limit"))
     return options
+
+
+def _check_time_limits(hard: object, soft: object) -> None:
+    if hard and soft:
+        limits = validate_options({"time_limit": hard, "soft_time_limit": soft})
+        if 0 < limits["time_limit"] < limits["soft_time_limit"]:
+            raise ValueError("soft_time_limit must be less than or equal to time_limit")
 
 
 def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: datetime) -> None:

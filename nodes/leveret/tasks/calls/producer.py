@@ -303,7 +303,7 @@ class Producer(SignatureApp):
         given = {"countdown": countdown, "eta": eta, "task_id": task_id}
         options.update((name, value) for name, value in given.items() if value is not None)
         task = Signature(name, args, kwargs, app=self, ignore_result=False)
-        task.is_through = True
+        task.is_through = task.is_from_send_task = True
         found: AsyncResult[Any] = self.call(task, **options)
         return found
 
