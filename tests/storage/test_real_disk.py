@@ -328,3 +328,18 @@ async def test_on_macos_a_sync_empties_the_cache_of_the_drive(
         syncer.close()
 
     assert expected == calls
+
+
+async def test_a_signal_does_not_fail_a_kernel_sync(tmp_path: Path) -> None:
+    syncer = kernel_syncer(tmp_path)
+    syscall, calls = syncer._syscall, []
+
+    def interrupt_every_other(*arguments: object) -> int:
+        calls.append(arguments)
+        ctypes.set_errno(errno.EINTR)
+        return -1 if len(calls) % 2 else syscall(*arguments)
+
+    syncer._syscall = interrupt_every_other
+    with closing(syncer), (tmp_path / "file").open("wb") as file:
+        await syncer.sync(file.fileno())
+        assert 2 * [syncer._submit_args] + 2 * [syncer._getevents_args] == calls

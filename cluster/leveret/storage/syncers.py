@@ -258,10 +258,10 @@ class KernelSyncer:
                 self._results[done] = result
 
     def _call_kernel(self, *arguments: object) -> int:
-        result = int(self._syscall(*arguments))
-        if result < 0:
-            error = ctypes.get_errno()
-            raise OSError(error, os.strerror(error))
+        while (result := int(self._syscall(*arguments))) < 0:
+            # A signal interrupts even an `io_getevents` that doesn't wait.
+            if (error := ctypes.get_errno()) != errno.EINTR:
+                raise OSError(error, os.strerror(error))
         return result
 
     def _probe_aio_support(self, folder: str) -> None:
