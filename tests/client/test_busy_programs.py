@@ -69,6 +69,7 @@ async def test_a_client_that_hears_too_late_of_a_majority_logs_why_it_left(
 ) -> None:
     cluster = FakeCluster("one", "two")
     async with fake_connect(cluster) as connection:
+        await wait_all_tasks_blocked()  # The read that now waits is still a prompt one.
         receive = connection._stream.receive
 
         async def receive_late(size_max: int) -> bytes:
