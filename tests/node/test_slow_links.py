@@ -73,19 +73,38 @@ def test_a_node_stays_slow_while_its_delay_comes_and_goes(slow_s: float, fast_s:
     play(main)
 
 
-def test_a_node_keeps_delivering_if_it_is_reported_again_although_one_link_is_fast() -> None:
+def holds_lease(world: SimulatedCluster, node: NodeId) -> bool:
+    return world.replicas(node)._peers.delivery_leases.lapses.held_count() >= 0
+
+
+def test_a_node_delivers_again_as_soon_as_the_delay_ends_for_which_it_hands_over() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        slow, *others = await start(world)
+        delay(world, slow, others, 0.4)
+        assert await wait_until(lambda: not holds_lease(world, slow), within_s=8)
+        assert not await wait_until(lambda: holds_lease(world, slow), within_s=1.5)
+        world.network.lags.clear()
+
+        assert await wait_until(lambda: holds_lease(world, slow), within_s=1)
+
+    play(main)
+
+
+@pytest.mark.parametrize("is_one_link_fast", [True, False])
+def test_a_node_keeps_delivering_if_it_is_reported_again(is_one_link_fast: bool) -> None:
     async def main(world: SimulatedCluster) -> None:
         slow, *others = await start(world)
         delay(world, slow, others, 0.4)
         await trio.sleep(12)
         ends = world.hosts[slow].address, world.hosts[others[0]].address
-        del world.network.lags[ends], world.network.lags[ends[::-1]]
+        if is_one_link_fast:
+            del world.network.lags[ends], world.network.lags[ends[::-1]]
         # A report goes with its link, and returns with it.
         world.network.reset_connections(*ends)
-        await trio.sleep(0.8)
+        await trio.sleep(0.8 if is_one_link_fast else 3)
 
         assert [slow] == await failing_nodes(world)
-        assert world.replicas(slow)._peers.delivery_leases.lapses.held_count() >= 0
+        assert holds_lease(world, slow)
 
     play(main)
 

@@ -164,11 +164,12 @@ class Leases:
         self.lapses = LapseCounter()
         self.is_wanted: Callable[[], bool] = lambda: True
         """Returns whether this node should renew its lease."""
+        self.is_suspended: Callable[[], bool] = lambda: False
+        """Returns whether to ask for leases of no length, which only measure the round trips."""
         self._links = links
         self._channel = channel
         self._node = node
         self._duration_max_s = duration_max_s
-        self._released_until_s = -math.inf
         self._numbers = itertools.count((boot << _COUNTER_BITS) + 1)
         self._grants: dict[int, _Grant] = {}
         self._granted_until_s: dict[int, float] = {}
@@ -232,9 +233,10 @@ class Leases:
 
     # The holder
 
-    def release(self, for_s: float = math.inf) -> None:
-        """Give the lease up, by default for good, so that nobody has to wait for its end."""
-        self._released_until_s = max(self._released_until_s, trio.current_time() + for_s)
+    def release(self, *, for_good: bool = True) -> None:
+        """Give the lease up, so that nobody has to wait for its end."""
+        if for_good:
+            self.is_wanted = lambda: False
         for grant in self._grants.values():
             grant.ends_s = grant.duration_s = -math.inf  # An answer on its way grants nothing.
         self._update_deadline()
@@ -267,6 +269,8 @@ class Leases:
 
     def _duration_s(self) -> float:
         """Return how long a lease must last until a majority has answered the next request."""
+        if self.is_suspended():
+            return 0.0
         return min(LEASE_S + 2 * self.last_majority_round_trip_s(), self._duration_max_s)
 
     def _renew(self) -> None:
@@ -275,7 +279,7 @@ class Leases:
             grant = self._grants.setdefault(node, _Grant())
             if links.newest_format(node) < Format.LEASES:
                 grant.ends_s = now_s + LEASE_S if links.is_responsive(node) else -math.inf
-            elif grant.asked_s is None and now_s >= self._released_until_s and self.is_wanted():
+            elif grant.asked_s is None and self.is_wanted():
                 grant.asked_s, grant.duration_s = now_s, duration_s
                 # The peer keeps only the last request, which may be for a shorter lease.
                 grant.ends_s = min(grant.ends_s, now_s + duration_s)
@@ -292,8 +296,8 @@ class Leases:
             grant.ends_s = asked_s + grant.duration_s
             self._update_deadline()
             # Catch up on a missed tick. After a brief stall, give the long lease back at once,
-            # because it would delay a failover.
-            if grant.round_trip_s > TICK_S or grant.duration_s > self._duration_s() + TICK_S:
+            # because it would delay a failover. After a suspension, take the lease at once.
+            if grant.round_trip_s > TICK_S or abs(grant.duration_s - self._duration_s()) > TICK_S:
                 self._renew()
         else:
             grant.seen_revocation = last_revocation

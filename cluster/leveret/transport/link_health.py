@@ -141,7 +141,8 @@ class LinkHealth:
         self._verdicts: dict[NodeId, _Verdict] = defaultdict(_Verdict)
         self._loop_delays_s: deque[float] = deque(maxlen=SAMPLE_COUNT)
         self._next_tick_s = math.inf
-        self._fast_at_s = -math.inf
+        self._fast_at_s = self._released_at_s = -math.inf
+        peers.delivery_leases.is_suspended = self._is_handing_over
         peers.on_message(CHANNEL, self._receive)
         peers.on_tick(self._tick)
         peers.on_up(self._on_link_up)
@@ -163,6 +164,14 @@ class LinkHealth:
     def is_slow_on(self, node: NodeId) -> bool:
         """Return whether a node is slow, or at one end of a slow link."""
         return node in self.slow_nodes or any(node in link for link in self.slow_links)
+
+    def _is_handing_over(self) -> bool:
+        """Return whether to do without the lease. Once the delay has ended, the lease is short."""
+        return (
+            self._fast_at_s <= self._released_at_s
+            and trio.current_time() < self._released_at_s + HAND_OVER_S
+            and self._peers.delivery_leases.majority_round_trip_s() >= SLOW_ROUND_TRIP_S
+        )
 
     def _tick(self) -> None:
         peers, now_s = self._peers, trio.current_time()
@@ -247,9 +256,11 @@ class LinkHealth:
         self._peers.delivery_leases.revoke(slow_nodes - self.slow_nodes, lambda: None)
         was_slow, self.slow_nodes = self.is_slow, slow_nodes
         if self.is_slow and not was_slow:
-            # Reports can outlast a delay. The lease is then short, and holds up no hand-over.
-            if self._peers.delivery_leases.majority_round_trip_s() >= SLOW_ROUND_TRIP_S:
-                self._peers.delivery_leases.release(HAND_OVER_S)
+            # Reports come and go with their links, but one delay needs only one hand-over.
+            if self._fast_at_s >= self._released_at_s:
+                self._released_at_s = trio.current_time()
+            if self._is_handing_over():
+                self._peers.delivery_leases.release(for_good=False)
             log.warning(
                 "the network of this node is far slower than that of the other nodes. Until it "
                 "recovers, the node fails its health check, and lets the others lead its queues. "
