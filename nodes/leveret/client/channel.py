@@ -176,7 +176,7 @@ class Channel(ChannelDeclarations):
             properties = tracing.sent(exchange, routing_key, properties)
         template = header_template(properties)
         connection = self._connection
-        if connection._core.blocked is not None:
+        if connection._core.blocked is not None or connection._blocked_publishers:
             await connection._wait_unblocked()
         if self._confirms:
             pending = self._core.publish(
@@ -276,7 +276,7 @@ class Channel(ChannelDeclarations):
             )
         if owner is not None:
             self._check_owners(owner)
-        if self._connection._core.blocked is not None:
+        if self._connection._core.blocked is not None or self._connection._blocked_publishers:
             await self._connection._wait_unblocked()
         sent = [
             self._core.publish(

@@ -42,6 +42,8 @@ class ConnectionIO(BaseConnection):
         """The replies to closes that cancelled tasks didn't wait for, each with its deadline."""
         self._blocked_publishers: OrderedDict[Outcome[None], None] = OrderedDict()
         """The turns of the tasks that the broker has blocked, oldest first."""
+        self._all_resumed: Outcome[None] | None = None
+        """Completes when the last of them has gone on. None if there are none."""
         self._stream: Stream | None = None
         self._send_lock = threading.Lock()
         """Held while writing to the stream, by the event loop or by a thread in `_send_now`."""
@@ -137,6 +139,12 @@ class ConnectionIO(BaseConnection):
 
     async def _wait_unblocked(self) -> None:
         """Wait until the broker stops blocking publishers. They go on in the order of arrival."""
+        # A later task takes no turn, or else a busy program would never stop taking turns.
+        while self._core.blocked is None:
+            if self._all_resumed is None:
+                return
+            await self._limit(self._loop.wait_for(self._all_resumed))
+        all_resumed = self._all_resumed = self._all_resumed or Outcome()
         turn: Outcome[None] = Outcome()
         self._blocked_publishers[turn] = None
         try:
@@ -144,7 +152,10 @@ class ConnectionIO(BaseConnection):
         finally:
             del self._blocked_publishers[turn]
             first = next(iter(self._blocked_publishers), None)
-            if first is not None and not first.is_done:
+            if first is None:
+                self._all_resumed = None
+                all_resumed.succeed(None)
+            elif not first.is_done:
                 first.succeed(None)
 
     async def _wait_for_turn(self, turn: Outcome[None]) -> None:

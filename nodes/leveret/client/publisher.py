@@ -107,8 +107,7 @@ class Publisher(BasePublisher[ChannelRequests]):
         """
         if len(self.failed) > self._reported_failure_count:
             self._raise_new_failures()
-        blocked = self._connection._core.blocked is not None
-        if blocked:
+        if self._connection._core.blocked is not None or self._connection._blocked_publishers:
             await self._connection._wait_unblocked()
         await self._loop.checkpoint_if_cancelled()
         while self.in_flight >= self._window:
