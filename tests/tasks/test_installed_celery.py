@@ -35,6 +35,25 @@ def run(program, before=""):
     return done.stdout.strip()
 
 
+def test_contradictory_time_limits_are_refused_before_an_apps_own_send_task():
+    assert "soft_time_limit must be less" in run("""
+        from celery import Celery
+
+        class Own(Celery):
+            def send_task(self, *args, **options):
+                pass
+
+        @Own().task(time_limit=1, soft_time_limit=2)
+        def sow():
+            pass
+
+        try:
+            sow.delay()
+        except ValueError as error:
+            print(error)
+    """)
+
+
 def test_modules_and_names_that_we_lack_come_from_the_installed_packages():
     run("""
         import pickle

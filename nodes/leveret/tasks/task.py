@@ -23,7 +23,9 @@ from typing import (
     overload,
 )
 
+from .calls.options import check_time_limits
 from .canvas import chain, chunks, ends_in_group, xmap, xstarmap
+from .config.settings import runs_as_celery
 from .config.task_options import warn_about_options
 from .endpoint.async_bridge import run_in_thread
 from .exceptions import ImproperlyConfigured
@@ -234,6 +236,8 @@ class Task(RunnableTask[P, R, T]):
             args, kwargs = round_trip_arguments(self.app, self, args, kwargs, options)
             return cast("AsyncResult[T]", self.apply(args, kwargs, **options))
         if self.app.has_own_send_task:
+            if runs_as_celery():
+                check_time_limits(self.time_limit, self.soft_time_limit)
             options.setdefault("ignore_result", self.ignores_result(self.app.conf))
             return self.app.send_task(self.name, args, kwargs, **options)
         call = self.signature(args, kwargs)

@@ -25,7 +25,13 @@ from leveret.tasks.signature import Signature, SignatureApp, as_list
 from leveret.tasks.utils.time import utcoffset
 
 from .message_groups import group_headers
-from .options import PROPERTY_OPTIONS, TASK_ATTRIBUTE_OPTIONS, parse_delivery_mode, validate_options
+from .options import (
+    PROPERTY_OPTIONS,
+    TASK_ATTRIBUTE_OPTIONS,
+    check_time_limits,
+    parse_delivery_mode,
+    validate_options,
+)
 
 _COMMON_OPTIONS: Final = frozenset(
     {"task_id", "reply_to", "ignore_result", "priority", "queue", "serializer"}
@@ -132,7 +138,7 @@ def _merge_options(app: SignatureApp, call: Signature, task: Any, routes: Routes
     options, args, kwargs = dict(call.options), call.args, call.kwargs
     if task is not None:
         if routes.as_celery and not call.is_from_send_task:  # Celery checks only the task's own
-            _check_time_limits(task.time_limit, task.soft_time_limit)
+            check_time_limits(task.time_limit, task.soft_time_limit)
         for name, value in zip(TASK_ATTRIBUTE_OPTIONS, _get_task_options(task), strict=True):
             if routes.as_celery:  # a call's None counts, and routers see every option
                 setting = _SETTING_BY_OPTION.get(name) if value is None else None
@@ -147,15 +153,8 @@ def _merge_options(app: SignatureApp, call: Signature, task: Any, routes: Routes
         options["priority"] = options["parent_priority"]
     options = validate_options(options)
     if not routes.as_celery:
-        _check_time_limits(options.get("time_limit"), options.get("soft_time_limit"))
+        check_time_limits(options.get("time_limit"), options.get("soft_time_limit"))
     return options
-
-
-def _check_time_limits(hard: object, soft: object) -> None:
-    if hard and soft:
-        limits = validate_options({"time_limit": hard, "soft_time_limit": soft})
-        if 0 < limits["time_limit"] < limits["soft_time_limit"]:
-            raise ValueError("soft_time_limit must be less than or equal to time_limit")
 
 
 def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: datetime) -> None:

@@ -170,3 +170,11 @@ def validate_options(options: Mapping[str, Any]) -> dict[str, Any]:
         for name, value in options.items()
         if value is not None
     }
+
+
+def check_time_limits(hard: object, soft: object) -> None:
+    """Raise ValueError if the soft time limit is beyond the hard one."""
+    if hard and soft:
+        limits = validate_options({"time_limit": hard, "soft_time_limit": soft})
+        if 0 < limits["time_limit"] < limits["soft_time_limit"]:
+            raise ValueError("soft_time_limit must be less than or equal to time_limit")
