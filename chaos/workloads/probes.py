@@ -109,12 +109,17 @@ async def _record_node_depths(
 
 async def record_balances(clients: ClientContext, phase: str) -> None:
     """Record each drained queue's balance as each node reports it."""
-    for node in clients.cluster.nodes if clients.cluster.is_leveret else ():
+
+    async def record(node: NodeProcess) -> None:
         list_queues = partial(call_node, node.folder, "list_queues", QueueList, vhost="/")
         for event in await fetch_balances(
             list_queues, clients.queues, t=clients.now(), phase=phase, node=node.number
         ):
             clients.history.add(event)
+
+    async with trio.open_nursery() as nursery:
+        for node in clients.cluster.nodes if clients.cluster.is_leveret else ():
+            nursery.start_soon(record, node)
 
 
 async def probe_recovery(clients: ClientContext, *, since_s: float, within_s: float) -> None:
