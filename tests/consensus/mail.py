@@ -15,7 +15,7 @@ from tests.support.links import carried
 class FastLinks:
     """A `LinkHealth` that finds no link slow."""
 
-    is_slow = may_turn_slow = False
+    is_slow = may_turn_slow = was_just_cut_off = False
     majority_delay_s = 0.0
 
     def cut_off_from(self, _):

@@ -285,3 +285,17 @@ def test_writes_that_block_the_loop_count_as_a_slow_disk() -> None:
         assert await wait_until(lambda: world.leader(SHARD) != sick, within_s=1)
 
     play(main)
+
+
+def test_a_node_that_was_cut_off_takes_no_group_back_while_its_clients_fail_over() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        node, *others = await start(world)
+        for is_cut in True, False:
+            for other in others:
+                cut(world, node, other, is_cut=is_cut)
+            await trio.sleep(4)
+            assert world.leader(SHARD) in others
+
+        assert await wait_until(lambda: world.leader(SHARD) == node, within_s=5)
+
+    play(main)

@@ -21,6 +21,7 @@ from .formats import Format
 from .identity import NodeId
 from .leases import Leases, Links
 from .link import Link, tick_interval_s
+from .timing import FAILOVER_MAX_S
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -142,6 +143,8 @@ class LinkHealth:
         self._loop_delays_s: deque[float] = deque(maxlen=SAMPLE_COUNT)
         self._next_tick_s = math.inf
         self._fast_at_s = self._released_at_s = -math.inf
+        self._cut_off_at_s: float | None = None
+        """When a majority was last out of reach. None until the node has first reached one."""
         peers.delivery_leases.is_suspended = self._is_handing_over
         peers.on_message(CHANNEL, self._receive)
         peers.on_tick(self._tick)
@@ -160,6 +163,12 @@ class LinkHealth:
             trio.current_time() < self._fast_at_s + REPORT_WAIT_S
             and self._peers.delivery_leases.majority_round_trip_s() >= SLOW_ROUND_TRIP_S
         )
+
+    @property
+    def was_just_cut_off(self) -> bool:
+        """Whether this node's clients may still be failing over, and its links coming back."""
+        at_s = self._cut_off_at_s
+        return at_s is not None and trio.current_time() < at_s + FAILOVER_MAX_S
 
     def is_slow_on(self, node: NodeId) -> bool:
         """Return whether a node is slow, or at one end of a slow link."""
@@ -214,7 +223,17 @@ class LinkHealth:
         links = (link for report in self._reports.values() for link in report.broken_links)
         return {other for slow, other in links if slow == node}
 
+    def _note_reach(self) -> None:
+        voters = self._peers.voters()
+        count = (self._node in voters) + sum(map(self._peers.is_responsive, voters))
+        has_majority = 2 * count > len(voters)
+        if self._cut_off_at_s is None:
+            self._cut_off_at_s = -math.inf if has_majority else None
+        elif not has_majority:
+            self._cut_off_at_s = trio.current_time()
+
     def _update(self) -> None:
+        self._note_reach()
         peers, reports = self._peers, self._reports
         delay_s = peers.delivery_leases.last_majority_round_trip_s()
         self.majority_delay_s = delay_s if delay_s >= SLOW_ROUND_TRIP_S else 0.0

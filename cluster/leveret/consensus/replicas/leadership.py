@@ -215,6 +215,7 @@ class LeaderBalancer:
                 self._disk.is_slow
                 or self._links.is_slow_on(self._node)
                 or self._links.may_turn_slow
+                or self._links.was_just_cut_off
                 or self._node in self._low_nodes
                 or now_s < self._slow_until_s + self._slow_backoff_s
             ):
