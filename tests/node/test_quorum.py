@@ -14,6 +14,7 @@ class Links:
     def __init__(self, *up: int) -> None:
         self.up_nodes = set(up)
         self.silent_nodes: set[int] = set()
+        self.is_responsive = lambda node: True
 
 
 class Group:
@@ -51,6 +52,20 @@ async def test_a_follower_does_not_wait_again_after_its_links_have_been_silent()
     assert watched.is_lost()
     links.up_nodes = {2}
     assert not watched.is_lost()
+
+
+async def test_links_that_close_count_as_lost_since_they_stalled(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    links = Links(2, 3)
+    watched = majority(links, Group(2), nodes=3)
+    assert not watched.is_lost()
+    links.is_responsive = lambda node: False
+    assert not await lasts(watched)
+
+    links.up_nodes = set()
+
+    assert watched.is_lost()
 
 
 async def test_a_leader_that_steps_down_for_want_of_a_majority_has_lost_it(
