@@ -299,3 +299,23 @@ def test_a_node_that_was_cut_off_takes_no_group_back_while_its_clients_fail_over
         assert await wait_until(lambda: world.leader(SHARD) == node, within_s=5)
 
     play(main)
+
+
+def test_a_declaration_does_not_wait_for_a_node_that_is_back_but_has_not_caught_up() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        world.client_heartbeat_s = 0
+        nodes, leader = await start(world), world.leader(0)
+        away, other = (node for node in nodes if node != leader)
+        client = await connected(world, other)
+        cut(world, away, leader)
+        cut(world, away, other)
+        await trio.sleep(4)
+        await client.call(spec.ExchangeDeclare(exchange="missed"), spec.ExchangeDeclareOk)
+        cut(world, away, other, is_cut=False)
+        peers = world.replicas(other)._peers
+        assert await wait_until(lambda: away not in peers.overdue_nodes, within_s=5)
+
+        with trio.fail_after(0.1):
+            await client.call(spec.ExchangeDeclare(exchange="next"), spec.ExchangeDeclareOk)
+
+    play(main)

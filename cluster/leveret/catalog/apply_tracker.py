@@ -4,7 +4,8 @@ A change commits with a majority, so other nodes may apply it a few milliseconds
 got its reply. A client that declares on one node and publishes on another could then be routed by
 stale bindings. So the reply waits until each node has applied the change, or has lost its lease for
 routing. A node loses it if its link is down, or after `APPLY_TIMEOUT_S`. A node that has timed out
-isn't given that time again until it responds, so that it doesn't slow down the cluster.
+isn't given that time again until it responds, so that it doesn't slow down the cluster. Neither is
+a node that is still catching up after its link was down.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from leveret.actors import Latch
-from leveret.transport import NodeId, PeerMessage, Peers, typed_handler
+from leveret.transport import Format, NodeId, PeerMessage, Peers, typed_handler
 from leveret.transport.timing import APPLY_TIMEOUT_S
 
 CHANNEL: Final = "catalog-reached"
@@ -67,13 +68,14 @@ class ApplyTracker:
         self._assured_indexes: dict[int, int] = {}
         """For each node, an index that it will apply before it relies on a lease again."""
         self._unresponsive_nodes: set[int] = set()
-        """Nodes that timed out and haven't responded since."""
+        """Nodes that timed out or lost their link, and haven't responded since."""
         self._waiters: dict[_Waiter, None] = {}
         self._indexes_awaited_by_peer: dict[NodeId, list[int]] = {}
         """For each peer, the log indexes that it has asked about and that this node hasn't applied
         yet."""
         group.on_applied(self._on_applied)
         links.on_message(CHANNEL, typed_handler(CHANNEL, Message, self._on_peer_message))
+        links.on_up(self._on_link_up)
         links.on_down(self._on_link_down)
 
     @property
@@ -144,11 +146,19 @@ class ApplyTracker:
         else:
             del self._indexes_awaited_by_peer[node]
 
+    def _on_link_up(self, node: NodeId) -> None:
+        if node not in self._unresponsive_nodes:
+            return
+        if self._links.newest_format(node) >= Format.LEASES:
+            self._links.send(node, CHANNEL, AwaitApplied(self._group.applied_index))
+        else:  # It has no lease to revoke.
+            self._unresponsive_nodes.remove(node)
+
     def _on_link_down(self, node: NodeId) -> None:
         """Forget a node's progress, because it may have to replay its log after a restart."""
         self._assure(node, self._applied_by_node.pop(node, 0))  # A start includes a barrier.
         self._indexes_awaited_by_peer.pop(node, None)
-        self._unresponsive_nodes.discard(node)
+        self._unresponsive_nodes.add(node)
         if self._waiters:
             self._revoke_leases([node])
 
