@@ -14,7 +14,7 @@ class Links:
     def __init__(self, *up: int) -> None:
         self.up_nodes = set(up)
         self.silent_nodes: set[int] = set()
-        self.is_responsive = lambda node: True
+        self.has_responsive_majority = True
 
 
 class Group:
@@ -60,7 +60,7 @@ async def test_links_that_close_count_as_lost_since_they_stalled(
     links = Links(2, 3)
     watched = majority(links, Group(2), nodes=3)
     assert not watched.is_lost()
-    links.is_responsive = lambda node: False
+    links.has_responsive_majority = False
     assert not await lasts(watched)
 
     links.up_nodes = set()

@@ -62,6 +62,9 @@ def slow_limit_s(usual_s: float) -> float:
 class _Peers(Links, Protocol):
     delivery_leases: Leases
 
+    @property
+    def has_responsive_majority(self) -> bool: ...
+
 
 class _Traffic:
     """Tells a link that is slow because it is full, as it would be with any node as the leader.
@@ -224,9 +227,7 @@ class LinkHealth:
         return {other for slow, other in links if slow == node}
 
     def _note_reach(self) -> None:
-        voters = self._peers.voters()
-        count = (self._node in voters) + sum(map(self._peers.is_responsive, voters))
-        has_majority = 2 * count > len(voters)
+        has_majority = self._peers.has_responsive_majority
         if self._cut_off_at_s is None:
             self._cut_off_at_s = -math.inf if has_majority else None
         elif not has_majority:

@@ -69,7 +69,7 @@ class QuorumMonitor:
         elif self._is_majority(in_reach):
             if self._group.leader in in_reach:
                 self._last_reachable_s = now_s
-            if self._is_majority({self._node, *filter(links.is_responsive, links.up_nodes)}):
+            if links.has_responsive_majority:
                 self._last_responsive_s = now_s
         elif self._last_reachable_s is not None:  # The links may have stalled before they closed.
             self._last_reachable_s = min(self._last_reachable_s, self._last_responsive_s)
