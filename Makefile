@@ -59,7 +59,7 @@ test: $(VENV)/.installed ## in five minutes: check, the quick tests, some seeds,
 	@$(BIN)/python .ci/stages.py --background check not-slow \
 		--note 'The slow tests were left out. To run them: make test-slow'
 
-test-slow: $(VENV)/.installed ## all the rest: the slow tests, the site, and old dependencies
+test-slow: $(VENV)/.installed ## the slow tests, the site, and old dependencies
 	@MARKS=slow $(BIN)/python .ci/stages.py $(ALL_TESTS) site quick-oldest client-oldest
 
 durations: $(VENV)/.installed ## run all tests, and record the slow ones in tests/slow.toml
@@ -67,7 +67,7 @@ durations: $(VENV)/.installed ## run all tests, and record the slow ones in test
 	CI=true TEST_DURATIONS=$(CURDIR)/build/durations $(BIN)/python .ci/stages.py $(ALL_TESTS)
 	$(BIN)/python -m tests.support.durations build/durations
 
-soak: $(VENV)/.installed ## for hours: long ranges of seeds, RabbitMQ 4.2 from the PATH, newer Pythons
+soak: $(VENV)/.installed ## for hours: all seeds and variants, RabbitMQ 4.2 from the PATH, newer Pythons
 	@$(BIN)/python .ci/stages.py --background soak-simulated soak-tests $(NEWER:%=unit-%)
 
 soak-tests: $(VENV)/.installed docs/examples/amqplib/node_modules/.installed
@@ -108,7 +108,7 @@ clusters: $(VENV)/.installed
 
 # These tests limit their own CPU time. They may wait long for the CPU, so the timeout is off.
 simulated: $(VENV)/.installed
-	$(IDLE) $(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) -o faulthandler_timeout=0 \
+	$(IDLE) $(BIN)/python $(PYTEST) -n auto --dist worksteal $(SLOWEST) -o faulthandler_timeout=0 \
 		-m '$(MARKS)' $(SIMULATED)
 
 # Only the command `mutations` runs tests, and needs their packages.

@@ -15,7 +15,7 @@ from hypothesis.internal.conjecture import providers
 from trio._core import _run as trio_run
 from trio.testing import MockClock
 
-from tests.support import durations
+from tests.support import durations, sampling
 
 # Of the scenarios in these folders, a seeded part also runs in an operated cluster.
 FOLDERS = tuple(
@@ -46,6 +46,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(durations)
+    config.pluginmanager.register(sampling)
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

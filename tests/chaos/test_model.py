@@ -33,7 +33,6 @@ from chaos.model.steps import (
 from chaos.simulation.mutations import SourceEdit, mutated, source_edits_applied
 from leveret.broker.arguments import QUEUE_ARGUMENT_TYPES
 
-QUICK_SEEDS = 80
 CHUNK = 20
 DEAD_LETTERS = {"dead-letter-exchange": "amq.direct", "dead-letter-routing-key": "dead"}
 STREAM = {"queue-type": "stream"}
@@ -42,13 +41,8 @@ ORDERED = {"group-limit": 1, "max-length": 3}
 QUEUES = "leveret.broker.queues."
 
 
-@pytest.mark.parametrize(
-    "first",
-    [
-        pytest.param(first, marks=pytest.mark.soak if first >= QUICK_SEEDS else ())
-        for first in range(0, 3000, CHUNK)
-    ],
-)
+@pytest.mark.parametrize("first", range(0, 3000, CHUNK))
+@pytest.mark.sample(cases=3)
 @pytest.mark.smoke
 def test_no_script_contradicts_the_model(first: int) -> None:
     outcomes = {seed: run_seed(seed) for seed in range(first, first + CHUNK)}

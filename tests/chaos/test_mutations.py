@@ -72,7 +72,17 @@ SCRIPTED_MISTAKES = [name for name, one in MUTATIONS.items() if one.simulator ==
 SIMULATED_MISTAKES = [name for name in MUTATIONS if name not in SCRIPTED_MISTAKES]
 
 
-@pytest.mark.parametrize("name", SIMULATED_MISTAKES)
+def quick_mistakes() -> list[str]:
+    """Whole nodes take long, so take only the first mistake for each kind of their clients."""
+    chosen: dict[object, str] = {}
+    for name in SIMULATED_MISTAKES:
+        one = MUTATIONS[name]
+        is_quick = one.simulator in {"engines", "model"}
+        chosen.setdefault(name if is_quick else (one.simulator, one.needs), name)
+    return list(chosen.values())
+
+
+@pytest.mark.parametrize("name", quick_mistakes())
 def test_some_seed_finds_the_mistake(name: str) -> None:
     """At a hit rate of 5 %, 200 seeds in a row miss once in 28,000 changes of the code."""
     assert any(find_mistake(job, checks_seed=False) for job in islice(jobs_for(name, 0), 200))

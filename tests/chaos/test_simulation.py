@@ -22,8 +22,6 @@ from leveret.amqp import ContentReceived, spec
 from leveret.storage import Journal
 from tests.chaos.command import chaos
 
-QUICK_SEEDS = 16
-
 
 def test_a_seed_gives_the_same_trace_in_any_process_and_with_any_hash_seed() -> None:
     seed = next(seed for seed in range(100) if len(generate_plan(seed).faults) >= 3)
@@ -111,13 +109,8 @@ def test_clients_of_amqp_1_0_get_the_same_promises() -> None:
     assert "redelivered=" in text
 
 
-@pytest.mark.parametrize(
-    "seed",
-    [
-        *range(QUICK_SEEDS),
-        *(pytest.param(n, marks=pytest.mark.soak) for n in range(QUICK_SEEDS, 600)),
-    ],
-)
+@pytest.mark.parametrize("seed", range(600))
+@pytest.mark.sample(cases=10)
 @pytest.mark.smoke(cases=3)
 def test_no_seed_breaks_a_promise(seed: int) -> None:
     assert not run_job(SeedJob(seed)).problems, f"python -m chaos sim --seed {seed} --trace"

@@ -302,6 +302,7 @@ async def test_another_worker_starts_a_held_task_in_time_if_the_node_fails_durin
 @pytest.mark.parametrize("auto_delete", [False, True])
 @pytest.mark.parametrize("durable", [False, True])
 @pytest.mark.drops("deleted", "kept")  # The deletion overtakes the last acknowledgements.
+@pytest.mark.sample(cases=6)
 async def test_a_queue_keeps_its_messages_until_a_node_counts_as_lost(
     autojump_clock: MockClock,
     monkeypatch: pytest.MonkeyPatch,

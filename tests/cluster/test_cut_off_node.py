@@ -55,6 +55,7 @@ def connect_wire(url: str, *, timeout_s: float) -> Wire:
 
 
 @pytest.mark.parametrize("place", [0, 1, 2])
+@pytest.mark.sample(cases=2)
 def test_a_cut_off_node_answers_a_passive_declare_only_after_it_reconnects(
     place: int, cluster: Cluster, name: str
 ) -> None:
@@ -71,6 +72,7 @@ def test_a_cut_off_node_answers_a_passive_declare_only_after_it_reconnects(
 
 
 @pytest.mark.parametrize("place", [0, 1, 2])
+@pytest.mark.sample(cases=1)
 def test_a_cut_off_node_blocks_its_publishers_and_confirms_all_once_when_it_is_back(
     place: int,
     cluster: Cluster,

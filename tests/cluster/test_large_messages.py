@@ -36,6 +36,7 @@ def consume(connection: pika.BlockingConnection, queue: str, got: list[str]) -> 
 
 
 @pytest.mark.parametrize("durable", [True, False])
+@pytest.mark.sample(cases=1)
 def test_messages_of_any_size_come_through_whichever_nodes_clients_use(
     durable: bool,
     cluster: Cluster,

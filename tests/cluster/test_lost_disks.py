@@ -55,6 +55,7 @@ def rot(member: LeveretProcess) -> None:
 
 
 @pytest.mark.parametrize("harm", [empty, rot])
+@pytest.mark.sample(cases=1)
 def test_each_disk_may_be_lost_in_turn(
     harm: Callable[[LeveretProcess], None],
     fragile: Cluster,

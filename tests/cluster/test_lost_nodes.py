@@ -30,6 +30,7 @@ def wait_ready(url: str, queue: str, count: int) -> None:
 
 
 @pytest.mark.parametrize("home", [0, 1, 2])
+@pytest.mark.sample(cases=1)
 def test_consumers_of_a_transient_queue_are_cancelled_when_its_node_is_lost(
     home: int, cluster: Cluster, name: str, connect: Opener
 ) -> None:
@@ -59,6 +60,7 @@ def test_consumers_of_a_transient_queue_are_cancelled_when_its_node_is_lost(
 
 
 @pytest.mark.parametrize("victim", [0, 1, 2])
+@pytest.mark.sample(cases=2)
 def test_what_a_consumer_of_a_killed_node_held_comes_again_in_its_place_and_marked(
     victim: int,
     cluster: Cluster,

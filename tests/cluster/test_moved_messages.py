@@ -148,6 +148,7 @@ def test_a_move_to_nowhere_is_refused(cluster: Cluster, name: str, connect: Open
 
 @REPLICATED
 @pytest.mark.parametrize("moment_s", [0.1, 0.5])
+@pytest.mark.sample(cases=2)
 def test_nothing_is_lost_or_there_twice_when_the_leader_dies_in_the_middle(
     moment_s: float, pair: tuple[str, str], cluster: Cluster
 ) -> None:

@@ -282,6 +282,7 @@ for number in range(10):
 
 
 @pytest.mark.parametrize(("first", "second"), [("old", "new"), ("new", "old")])
+@pytest.mark.sample(cases=1)
 def test_workers_with_and_without_owners_finish_the_runs_of_each_other(
     single, tmp_path, first, second
 ):

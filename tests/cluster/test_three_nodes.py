@@ -37,6 +37,7 @@ def depth(url: str, queue: str) -> int:
 
 
 @pytest.mark.parametrize("blow", [signal.SIGKILL, signal.SIGTERM])
+@pytest.mark.sample(cases=1)
 def test_nothing_confirmed_is_lost_when_each_node_dies_in_turn(
     blow: signal.Signals,
     cluster: Cluster,
@@ -98,6 +99,7 @@ def test_all_nodes_killed_at_once_come_back_with_all_that_was_confirmed(
 
 
 @pytest.mark.parametrize("place", [0, 1, 2])
+@pytest.mark.sample(cases=1)
 def test_a_node_that_is_stopped_for_a_while_catches_up(
     place: int, cluster: Cluster, name: str, publish: PublisherMaker, consume: ConsumerMaker
 ) -> None:

@@ -82,6 +82,7 @@ def run(request: pytest.FixtureRequest, broker: Broker) -> Iterator[Run]:
 
 
 @pytest.mark.parametrize("end", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.sample(cases=6)
 def test_hello_is_received_and_the_receiver_ends_cleanly(run: Run, end: signal.Signals) -> None:
     receiver = run("receive")
     receiver.wait_for(READY)

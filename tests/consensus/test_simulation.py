@@ -30,20 +30,14 @@ class Unguarded(SafetyGuard):
         return None
 
 
-QUICK_SEEDS = 60
 SEEDS = 1020
 CHUNK = 30
 """Enough seeds that each chunk changes the members, which most seeds don't."""
 FAULTS_S = 5.0
 
 
-@pytest.mark.parametrize(
-    "first",
-    [
-        pytest.param(first, marks=pytest.mark.soak if first >= QUICK_SEEDS else ())
-        for first in range(0, SEEDS, CHUNK)
-    ],
-)
+@pytest.mark.parametrize("first", range(0, SEEDS, CHUNK))
+@pytest.mark.sample(cases=2)
 @pytest.mark.smoke
 def test_no_promise_is_broken_under_faults(first: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL + 1)

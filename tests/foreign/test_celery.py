@@ -92,6 +92,7 @@ def team(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> I
 
 @pytest.mark.filterwarnings("ignore")  # Celery's own, of its libraries
 @pytest.mark.parametrize("victim", ["the node it is connected to", "the leader of its queue"])
+@pytest.mark.sample(cases=1)
 def test_celery_loses_no_task_when_a_node_is_killed(
     cluster: Cluster, team: Team, victim: str
 ) -> None:

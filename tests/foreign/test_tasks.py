@@ -95,6 +95,7 @@ def project(cluster, tmp_path):
 
 
 @pytest.mark.parametrize("victim", [0, 1])
+@pytest.mark.sample(cases=1)
 def test_the_example_runs_to_its_end_though_a_node_is_killed(cluster, project, victim):
     pytest.importorskip("ephem", reason="ephem is not installed: pip install ephem")
     multi = ["-m", "leveret.cli.main", "multi"]

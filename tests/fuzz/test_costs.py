@@ -230,6 +230,7 @@ def attacks() -> list[Attack]:
 
 
 @pytest.mark.parametrize("part", range(4))
+@pytest.mark.sample(cases=1)
 def test_no_input_at_a_port_costs_much_more_than_its_size(
     complaints: list[str], attacks: list[Attack], part: int
 ) -> None:

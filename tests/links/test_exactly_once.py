@@ -111,6 +111,7 @@ async def test_messages_without_numbers_are_found_twice(monkeypatch, autojump_cl
     assert max((await cross("push", 0, monkeypatch)).values()) > 1
 
 
+@pytest.mark.sample(cases=1)
 async def test_messages_acknowledged_too_early_are_missed(monkeypatch, autojump_clock) -> None:
     monkeypatch.setattr(Forwarder, "_on_outcome", _treat_any_outcome_as_a_confirm)
     assert len(await cross("push", 0, monkeypatch)) < MESSAGES

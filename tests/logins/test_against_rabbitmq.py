@@ -65,6 +65,7 @@ def compare(setup, ours, theirs):
 
 
 @pytest.mark.parametrize("number", NUMBERS)
+@pytest.mark.sample(cases=4)
 async def test_leveret_admits_whom_rabbitmq_admitted(number, tmp_path, credentials):
     setup = generate(0, number)
     site = Site(setup, tmp_path, credentials)

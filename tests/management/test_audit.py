@@ -91,9 +91,8 @@ async def test_events_name_their_user_on_every_node(autojump_clock) -> None:
     assert {"guest"} == {one.headers["user_who_performed_action"] for one in events}
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 60))]
-)
+@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.sample(cases=1)
 def test_no_crash_hides_an_action(seed: int) -> None:
     assert [] == simulate_audit_trail(seed)
 

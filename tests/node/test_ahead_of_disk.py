@@ -69,6 +69,7 @@ HASTY = {"x-durability": "written"}
 
 
 @pytest.mark.parametrize("seed", range(6))
+@pytest.mark.sample(cases=3)
 def test_nobody_hears_of_what_a_power_cut_takes_back(seed: int) -> None:
     """Nor if others hear of messages when they are written."""
 

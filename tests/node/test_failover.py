@@ -28,6 +28,7 @@ REQUESTS: list[tuple[Method | None, type[Method] | None]] = [
 @pytest.mark.parametrize("how", ["kill", "stop_gracefully"])
 @pytest.mark.parametrize("group", [0, 1])
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.sample(cases=4)
 def test_no_request_waits_to_be_sent_again(seed: int, group: int, how: str) -> None:
     answered_s: dict[str, float] = {}
 

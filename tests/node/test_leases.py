@@ -244,15 +244,15 @@ MISTAKES = {
 }
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 30))]
-)
+@pytest.mark.parametrize("seed", range(30))
 @pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.sample(cases=8)
 def test_no_node_acts_on_a_lease_that_has_ended(scenario: str, seed: int) -> None:
     assert SCENARIOS[scenario](seed) == 0
 
 
-@pytest.mark.parametrize("mistake", MISTAKES)
+@pytest.mark.parametrize("mistake", sorted(MISTAKES))
+@pytest.mark.sample(cases=6)  # The last one takes many seeds.
 def test_some_seed_finds_a_planted_mistake(mistake: str) -> None:
     scenario, edit = MISTAKES[mistake]
     with source_edits_applied([edit]):

@@ -140,6 +140,7 @@ def test_nodes_that_are_all_damaged_repair_each_other(harm: Harm) -> None:
 
 @pytest.mark.parametrize("harm", [cut, garble_snapshots])
 @pytest.mark.parametrize("is_orderly", [False, True])
+@pytest.mark.sample(cases=2)
 def test_one_whole_replica_is_enough(harm: Harm, is_orderly: bool) -> None:
     async def main(world: SimulatedCluster) -> None:
         await filled(world)
@@ -157,6 +158,7 @@ def test_one_whole_replica_is_enough(harm: Harm, is_orderly: bool) -> None:
 
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("queues", [0, 100, 1500])
+@pytest.mark.sample(cases=3)
 def test_a_bit_may_flip_in_every_snapshot_file_of_every_node(queues: int, nodes: int) -> None:
     async def main(world: SimulatedCluster) -> None:
         await filled(world)
@@ -209,6 +211,7 @@ def test_a_node_that_lost_its_end_votes_only_after_it_has_asked_all_others() -> 
 
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("count", range(1, 25))
+@pytest.mark.sample(cases=24)
 def test_a_node_starts_at_once_however_many_records_its_journal_has_lost(
     count: int, nodes: int
 ) -> None:
@@ -480,6 +483,7 @@ def test_small_files_may_be_damaged_too(name: str) -> None:
 
 @pytest.mark.parametrize("harm", [garble, zero])
 @pytest.mark.parametrize("nodes", [1, 3])
+@pytest.mark.sample(cases=2)
 def test_a_scrub_rewrites_damaged_entries_that_are_in_the_cache(harm: Harm, nodes: int) -> None:
     async def main(world: SimulatedCluster) -> None:
         await filled(world)

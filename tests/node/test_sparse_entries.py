@@ -59,9 +59,8 @@ def garble(world, node, index) -> None:
     forget_caches(world)
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 100))]
-)
+@pytest.mark.parametrize("seed", range(100))
+@pytest.mark.sample(cases=1)
 def test_few_survivors_under_faults(seed: int) -> None:
     assert [] == simulate_survivors(seed)
 

@@ -163,14 +163,14 @@ def stale_routes(seed: int, *, waits_for_leases: bool = True) -> list[str]:
     return run_simulated_cluster(seed, main, transport_config=config)[0]
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 60))]
-)
+@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.sample(cases=2)
 def test_no_fault_lets_a_node_route_by_an_old_catalog(seed: int) -> None:
     assert [] == stale_routes(seed)
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.sample(cases=2)
 def test_no_confirm_depends_on_the_waits_for_leases(seed: int) -> None:
     assert [] == [
         one for one in stale_routes(seed, waits_for_leases=False) if one.endswith(": ack 0")

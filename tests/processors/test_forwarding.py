@@ -46,6 +46,7 @@ async def test_a_repeat_takes_the_same_random_route(autojump_clock, monkeypatch)
 
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("sender", ["dead letters", "processor", "shovel"])
+@pytest.mark.sample(cases=3)
 async def test_waiting_for_a_full_queue_writes_nothing(
     sender: str, nodes: int, autojump_clock, monkeypatch
 ) -> None:

@@ -28,6 +28,7 @@ MISTAKES = {
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.smoke
+@pytest.mark.sample(cases=2)
 def test_ticks_agree_with_the_model(seed):
     assert [] == run(seed)
 
@@ -38,7 +39,8 @@ def test_ticks_agree_with_the_model_for_many_seeds(first):
     assert {} == {seed: found for seed in range(first, first + 50) if (found := run(seed))}
 
 
-@pytest.mark.parametrize("problem", MISTAKES)
+@pytest.mark.parametrize("problem", sorted(MISTAKES))
+@pytest.mark.sample(cases=1)
 def test_some_seed_finds_a_planted_mistake(problem):
     with source_edits_applied([MISTAKES[problem]]):
         assert any(problem in run(seed) for seed in range(40))

@@ -27,6 +27,7 @@ def node_at(number: int, port: int, *, size: int = 3, instance: bytes = b"i", **
 @pytest.mark.parametrize("ports", [(11, 12, 13), *permutations((1, 2, 3))], ids=str)
 @pytest.mark.parametrize("named", range(3))
 @pytest.mark.parametrize("has_tls", [False, True])
+@pytest.mark.sample(cases=14)
 async def test_all_get_direct_links_if_join_names_one(
     autojump_clock, net, tmp_path, ports, named, has_tls
 ):

@@ -90,6 +90,7 @@ BOTH_WAYS = ((1, 2), (2, 1))
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("paths", [BOTH_WAYS, BOTH_WAYS[:1], BOTH_WAYS[1:]], ids=str)
+@pytest.mark.sample(cases=6)
 async def test_a_link_moves_to_a_relay_and_back_without_loss(
     autojump_clock: MockClock,
     paths: tuple[tuple[int, int], ...],

@@ -229,6 +229,7 @@ async def test_a_rejected_retry_needs_room_in_the_next_queue(autojump_clock: Moc
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("limit", [{"x-max-length": 7}, {"x-max-length-bytes": 100}])
 @pytest.mark.parametrize("is_bound_late", [False, True])
+@pytest.mark.sample(cases=2)
 async def test_waiting_dead_letters_keep_their_order(
     nodes: int, limit: dict[str, Value], is_bound_late: bool, autojump_clock: MockClock
 ) -> None:

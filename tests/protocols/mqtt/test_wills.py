@@ -272,6 +272,7 @@ async def test_a_stopping_node_publishes_its_wills_once(last_format: int) -> Non
 
 
 @pytest.mark.parametrize("node", [1, 3])
+@pytest.mark.sample(cases=2)
 async def test_a_node_that_was_cut_off_closes_connections_whose_wills_have_ended(node: int) -> None:
     async with running() as site:
         stayed, moved = await site.device(node, "stayed"), await site.device(node, "moved")
@@ -300,9 +301,8 @@ async def test_an_upgrade_stores_the_wills_of_open_connections() -> None:
         assert {"gone": [ON, OFF], "stays": [ON, OFF, ON]} == await site.history()
 
 
-@pytest.mark.parametrize(
-    "seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 20))]
-)
+@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.sample(cases=1)
 async def test_devices_end_in_their_true_state_after_random_faults(seed: int) -> None:
     chance, devices, truth = random.Random(seed), {}, {}
 
