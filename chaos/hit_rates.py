@@ -55,6 +55,7 @@ def find_mistake(job: SeedJob, *, checks_seed: bool = True) -> str:
     return f"seed {job.seed}: {problems[0]}"
 
 
+@cache  # Many mistakes check the same seeds without the mistake.
 def _problems(job: SeedJob) -> tuple[str, ...]:
     return run_job(job, lambda seed: run_seed(seed).problem).problems
 
