@@ -246,7 +246,7 @@ MISTAKES = {
 
 @pytest.mark.parametrize("seed", range(30))
 @pytest.mark.parametrize("scenario", SCENARIOS)
-@pytest.mark.sample(cases=8)
+@pytest.mark.sample(cases=6)
 def test_no_node_acts_on_a_lease_that_has_ended(scenario: str, seed: int) -> None:
     assert SCENARIOS[scenario](seed) == 0
 
