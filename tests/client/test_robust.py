@@ -544,13 +544,14 @@ async def test_blocked_publishers_keep_their_order(autojump_clock: MockClock) ->
             cluster.block("low on disk")
             await loops.wait_all_tasks_blocked()
             async with loops.open_nursery() as nursery:
-                *blocked, late = bodies[start : start + 4]
+                *blocked, late, last = bodies[start : start + 4]
                 for body in blocked:
                     nursery.start_soon(channel.publish, body, "q")
                     await loops.wait_all_tasks_blocked()
                 cluster.block(None)
                 while connection.blocked:
                     await loops.sleep(0)
+                nursery.start_soon(channel.publish, last, "q")
                 await channel.publish(late, "q")
 
     assert cluster.bodies["q"] == bodies

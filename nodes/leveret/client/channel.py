@@ -176,9 +176,13 @@ class Channel(ChannelDeclarations):
             properties = tracing.sent(exchange, routing_key, properties)
         template = header_template(properties)
         connection = self._connection
-        if connection._core.blocked is not None or connection._blocked_publishers:
-            await connection._wait_unblocked()
         if self._confirms:
+            if connection._core.blocked is not None or connection._held_publishes:
+                message = exchange, routing_key, properties, body, mandatory
+                [error] = await connection._limit(self.publish_all([message], owner=owner))
+                if error is not None:
+                    raise error
+                return
             pending = self._core.publish(
                 exchange,
                 routing_key,
@@ -196,6 +200,8 @@ class Channel(ChannelDeclarations):
                 "mandatory=True needs a channel with confirms. Without confirms, the client "
                 "cannot tell whether the broker has returned the message"
             )
+        if connection._core.blocked is not None:
+            await connection._wait_unblocked()
         await connection._wait_ready()
         while self._core.transaction.pending_commit is not None:
             with suppress(ClientError):
@@ -238,7 +244,7 @@ class Channel(ChannelDeclarations):
 
     async def publish_all(
         self,
-        messages: Iterable[tuple[str, str, Properties, bytes, bool]],
+        messages: Iterable[tuple[str, str, Properties | None, bytes, bool]],
         *,
         declare: Mapping[str, Mapping[str, Value]] | None = None,
         owner: Ownership | Claim | None = None,
@@ -276,22 +282,29 @@ class Channel(ChannelDeclarations):
             )
         if owner is not None:
             self._check_owners(owner)
-        if self._connection._core.blocked is not None or self._connection._blocked_publishers:
-            await self._connection._wait_unblocked()
-        sent = [
-            self._core.publish(
-                exchange,
-                routing_key,
-                header_template(properties).encode(len(body)),
-                body,
-                mandatory=mandatory,
-                declare=declare.get(routing_key) if declare else None,
-                owner=owner,
-            )
-            for exchange, routing_key, properties, body, mandatory in messages
-        ]
+        sent: list[PendingPublish] = []
+
+        def publish() -> None:
+            sent[:] = [
+                self._core.publish(
+                    exchange,
+                    routing_key,
+                    header_template(properties).encode(len(body)),
+                    body,
+                    mandatory=mandatory,
+                    declare=declare.get(routing_key) if declare else None,
+                    owner=owner,
+                )
+                for exchange, routing_key, properties, body, mandatory in messages
+            ]
+
+        connection = self._connection
         errors: list[ClientError | None] = []
         try:
+            if connection._core.blocked is not None or connection._held_publishes:
+                await connection._limit(connection._publish_in_order(publish))
+            else:
+                publish()
             for pending in sent:
                 try:
                     await self._loop.wait_for(pending)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading  # noqa: TID251 - tasks run in threads, and tell their results by this client
 from collections import OrderedDict
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf
 from typing import Any, Final, TypeVar
@@ -42,8 +42,8 @@ class ConnectionIO(BaseConnection):
         """The replies to closes that cancelled tasks didn't wait for, each with its deadline."""
         self._blocked_publishers: OrderedDict[Outcome[None], None] = OrderedDict()
         """The turns of the tasks that the broker has blocked, oldest first."""
-        self._all_resumed: Outcome[None] | None = None
-        """Completes when the last of them has gone on. None if there are none."""
+        self._held_publishes: dict[Outcome[None], Callable[[], None]] = {}
+        """The functions that `_publish_in_order` hasn't called yet, oldest first."""
         self._stream: Stream | None = None
         self._send_lock = threading.Lock()
         """Held while writing to the stream, by the event loop or by a thread in `_send_now`."""
@@ -139,12 +139,6 @@ class ConnectionIO(BaseConnection):
 
     async def _wait_unblocked(self) -> None:
         """Wait until the broker stops blocking publishers. They go on in the order of arrival."""
-        # A later task takes no turn, or else a busy program would never stop taking turns.
-        while self._core.blocked is None:
-            if self._all_resumed is None:
-                return
-            await self._limit(self._loop.wait_for(self._all_resumed))
-        all_resumed = self._all_resumed = self._all_resumed or Outcome()
         turn: Outcome[None] = Outcome()
         self._blocked_publishers[turn] = None
         try:
@@ -152,21 +146,48 @@ class ConnectionIO(BaseConnection):
         finally:
             del self._blocked_publishers[turn]
             first = next(iter(self._blocked_publishers), None)
-            if first is None:
-                self._all_resumed = None
-                all_resumed.succeed(None)
-            elif not first.is_done:
+            if first is not None and not first.is_done:
                 first.succeed(None)
 
     async def _wait_for_turn(self, turn: Outcome[None]) -> None:
         if len(self._blocked_publishers) > 1:
             await self._loop.wait_for(turn)
         while self._core.blocked is not None:
-            self._core.check_open()
-            # All tasks share one outcome, so that those that give up leave nothing behind.
-            if not self._core.unblock_waiters:
-                self._core.unblock_waiters.append(Outcome())
-            await self._loop.wait_for(self._core.unblock_waiters[0])
+            await self._wait_for_unblock()
+
+    async def _wait_for_unblock(self) -> None:
+        self._core.check_open()
+        # All tasks share one outcome, so that those that give up leave nothing behind.
+        if not self._core.unblock_waiters:
+            self._core.unblock_waiters.append(Outcome())
+        await self._loop.wait_for(self._core.unblock_waiters[0])
+
+    async def _publish_in_order(self, publish: Callable[[], None]) -> None:
+        """Call `publish` once the broker doesn't block publishers, and after the earlier ones.
+
+        The first task that may go on publishes for all, because tasks wake up in any order.
+        """
+        own: Outcome[None] = Outcome()
+        self._held_publishes[own] = publish
+        try:
+            while not own.is_done:
+                if self._core.blocked is None:
+                    self._send_held_publishes()
+                else:
+                    await self._wait_for_unblock()
+        finally:
+            self._held_publishes.pop(own, None)
+        own.result()
+
+    def _send_held_publishes(self) -> None:
+        held, self._held_publishes = self._held_publishes, {}
+        for outcome, publish in held.items():
+            try:
+                publish()
+            except Exception as error:  # noqa: BLE001 - its own task raises it
+                outcome.fail(error)
+            else:
+                outcome.succeed(None)
 
     async def _wait_drained(self) -> None:
         """Wait for the output to be written, if it exceeds `OUTPUT_BYTES_MAX`."""

@@ -107,7 +107,8 @@ class Publisher(BasePublisher[ChannelRequests]):
         """
         if len(self.failed) > self._reported_failure_count:
             self._raise_new_failures()
-        if self._connection._core.blocked is not None or self._connection._blocked_publishers:
+        blocked = self._connection._core.blocked is not None
+        if blocked:
             await self._connection._wait_unblocked()
         await self._loop.checkpoint_if_cancelled()
         while self.in_flight >= self._window:
