@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import pytest
 import trio
@@ -14,6 +15,7 @@ from chaos.simulation.world import (
     wait_until,
 )
 from leveret.amqp import Ack, ContentReceived, spec
+from leveret.management.operations.accounts.users import set_permissions
 from leveret.transport import NodeId
 from tests.support.node.gray_failures import QUEUE, play, term
 from tests.support.node.replication import SHARD, connected, cut, is_confirmed, set_syncs, start
@@ -301,7 +303,7 @@ def test_a_node_that_was_cut_off_takes_no_group_back_while_its_clients_fail_over
     play(main)
 
 
-def test_a_declaration_does_not_wait_for_a_node_that_is_back_but_has_not_caught_up() -> None:
+def test_only_an_operators_change_waits_for_a_node_that_is_back_but_has_not_caught_up() -> None:
     async def main(world: SimulatedCluster) -> None:
         world.client_heartbeat_s = 0
         nodes, leader = await start(world), world.leader(0)
@@ -315,7 +317,14 @@ def test_a_declaration_does_not_wait_for_a_node_that_is_back_but_has_not_caught_
         peers = world.replicas(other)._peers
         assert await wait_until(lambda: away not in peers.overdue_nodes, within_s=5)
 
-        with trio.fail_after(0.1):
-            await client.call(spec.ExchangeDeclare(exchange="next"), spec.ExchangeDeclareOk)
+        async with trio.open_nursery() as nursery:
+            change = partial(world.operate, user="guest", configure=".*", write="", read="")
+            nursery.start_soon(change, other, set_permissions)
+            await trio.sleep(0.05)
+            with trio.fail_after(0.1):
+                await client.call(spec.ExchangeDeclare(exchange="next"), spec.ExchangeDeclareOk)
+
+        applied = [world.replicas(node).groups[0].applied_index for node in (away, other)]
+        assert applied[0] >= applied[1] - 1
 
     play(main)

@@ -4,8 +4,7 @@ A change commits with a majority, so other nodes may apply it a few milliseconds
 got its reply. A client that declares on one node and publishes on another could then be routed by
 stale bindings. So the reply waits until each node has applied the change, or has lost its lease for
 routing. A node loses it if its link is down, or after `APPLY_TIMEOUT_S`. A node that has timed out
-isn't given that time again until it responds, so that it doesn't slow down the cluster. Neither is
-a node that is still catching up after its link was down.
+isn't given that time again until it responds, so that it doesn't slow down the cluster.
 """
 
 from __future__ import annotations
@@ -51,9 +50,11 @@ class ApplyProgress(Protocol):
 class _Waiter:
     """A task that waits until `lagging_nodes` have applied the log up to `index`."""
 
-    def __init__(self, index: int, lagging_nodes: set[int]) -> None:
+    def __init__(self, index: int, lagging_nodes: set[int], must_answer: set[int]) -> None:
         self.index = index
         self.lagging_nodes = lagging_nodes
+        self.must_answer = must_answer
+        """The nodes for which a lease that another task has revoked isn't enough."""
         self.finished = Latch()
 
 
@@ -68,7 +69,9 @@ class ApplyTracker:
         self._assured_indexes: dict[int, int] = {}
         """For each node, an index that it will apply before it relies on a lease again."""
         self._unresponsive_nodes: set[int] = set()
-        """Nodes that timed out or lost their link, and haven't responded since."""
+        """Nodes that timed out and haven't responded since."""
+        self._returning_nodes: set[int] = set()
+        """Nodes that lost their link, and haven't caught up since."""
         self._waiters: dict[_Waiter, None] = {}
         self._indexes_awaited_by_peer: dict[NodeId, list[int]] = {}
         """For each peer, the log indexes that it has asked about and that this node hasn't applied
@@ -83,10 +86,13 @@ class ApplyTracker:
         """Whether another node has asked for an entry that this node hasn't applied yet."""
         return bool(self._indexes_awaited_by_peer)
 
-    async def wait(self, within_s: float) -> bool:
+    async def wait(self, within_s: float, *, is_routing_only: bool = False) -> bool:
         """Wait until no node routes by an older catalog than this one's. Return False on timeout.
 
         This is a trio checkpoint only if it waits.
+
+        is_routing_only: revoke the lease of a returning node at once. Other changes wait for that
+            node, because a lease doesn't cover users and permissions.
         """
         index, links = self._group.applied_index, self._links
         lagging_nodes = {n for n in links.known_nodes if self._applied_by_node.get(n, 0) < index}
@@ -95,16 +101,19 @@ class ApplyTracker:
         for node in (asked := lagging_nodes & links.up_nodes):
             links.send(NodeId(node), CHANNEL, AwaitApplied(index))
         expected = asked - self._unresponsive_nodes - links.overdue_nodes - links.slow_nodes
+        if is_routing_only:
+            expected -= self._returning_nodes
         absent = {n for n in lagging_nodes - expected if self._assured_indexes.get(n, 0) < index}
         if not ((expected or absent) and links.config.waits_for_leases):
             return True
-        waiter = _Waiter(index, expected | absent)
+        waiter = _Waiter(index, expected | absent, expected & self._returning_nodes)
         self._waiters[waiter] = None
         try:
             if absent:
                 self._revoke_leases(absent)
             if await waiter.finished.wait(APPLY_TIMEOUT_S):
                 return True
+            waiter.must_answer.clear()
             self._unresponsive_nodes |= waiter.lagging_nodes & links.up_nodes
             self._revoke_leases(waiter.lagging_nodes - absent)
             return await waiter.finished.wait(within_s)
@@ -118,7 +127,7 @@ class ApplyTracker:
 
     def _assure(self, node: int, index: int) -> None:
         self._assured_indexes[node] = max(index, self._assured_indexes.get(node, 0))
-        self._release_waiters(node, index)
+        self._release_waiters(node, index, has_answered=False)
 
     def _on_peer_message(self, node: NodeId, message: Message) -> None:
         match message:
@@ -128,7 +137,8 @@ class ApplyTracker:
             case Applied(index):
                 self._applied_by_node[node] = max(index, self._applied_by_node.get(node, 0))
                 self._unresponsive_nodes.discard(node)
-                self._release_waiters(node, index)
+                self._returning_nodes.discard(node)
+                self._release_waiters(node, index, has_answered=True)
 
     def _on_applied(self) -> None:
         for node in list(self._indexes_awaited_by_peer):
@@ -147,24 +157,27 @@ class ApplyTracker:
             del self._indexes_awaited_by_peer[node]
 
     def _on_link_up(self, node: NodeId) -> None:
-        if node not in self._unresponsive_nodes:
+        if node not in self._returning_nodes:
             return
         if self._links.newest_format(node) >= Format.LEASES:
             self._links.send(node, CHANNEL, AwaitApplied(self._group.applied_index))
         else:  # It has no lease to revoke.
-            self._unresponsive_nodes.remove(node)
+            self._returning_nodes.remove(node)
 
     def _on_link_down(self, node: NodeId) -> None:
         """Forget a node's progress, because it may have to replay its log after a restart."""
         self._assure(node, self._applied_by_node.pop(node, 0))  # A start includes a barrier.
         self._indexes_awaited_by_peer.pop(node, None)
-        self._unresponsive_nodes.add(node)
+        self._unresponsive_nodes.discard(node)
+        self._returning_nodes.add(node)
+        for waiter in self._waiters:
+            waiter.must_answer.discard(node)
         if self._waiters:
             self._revoke_leases([node])
 
-    def _release_waiters(self, node: int, index: int) -> None:
+    def _release_waiters(self, node: int, index: int, *, has_answered: bool) -> None:
         for waiter in self._waiters:
-            if waiter.index <= index:
+            if waiter.index <= index and (has_answered or node not in waiter.must_answer):
                 waiter.lagging_nodes.discard(node)
                 if not waiter.lagging_nodes:
                     waiter.finished.open()

@@ -232,13 +232,13 @@ class Catalog:
         """Whether another node has reported a change that the model lacks."""
         return self._apply_tracker.is_behind
 
-    async def wait_applied_on_all(self, within_s: float) -> None:
+    async def wait_applied_on_all(self, within_s: float, *, is_routing_only: bool = False) -> None:
         """Wait until each node has applied the catalog as far as this one, or has lost its lease.
 
         Raises:
             CatalogTimeout: no majority revoked a missing node's lease within `within_s` seconds.
         """
-        if not await self._apply_tracker.wait(within_s):
+        if not await self._apply_tracker.wait(within_s, is_routing_only=is_routing_only):
             raise _no_majority(within_s)
 
     def _send_barrier(self, barrier_done: Latch) -> None:

@@ -144,7 +144,7 @@ async def _pass_barrier(channel: ChannelState) -> None:
 async def wait_applied_on_all(channel: ChannelState) -> None:
     """Wait until no node routes by an older catalog than this one's, or raise the error 506."""
     try:
-        await channel.services.catalog.wait_applied_on_all(REQUEST_TIMEOUT_S)
+        await channel.services.catalog.wait_applied_on_all(REQUEST_TIMEOUT_S, is_routing_only=True)
     except CatalogTimeout:
         raise no_majority_error() from None
 
