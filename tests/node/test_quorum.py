@@ -14,7 +14,7 @@ class Links:
     def __init__(self, *up: int) -> None:
         self.up_nodes = set(up)
         self.silent_nodes: set[int] = set()
-        self.has_responsive_majority = True
+        self.majority_seen_s = float("inf")
 
 
 class Group:
@@ -60,7 +60,7 @@ async def test_links_that_close_count_as_lost_since_they_stalled(
     links = Links(2, 3)
     watched = majority(links, Group(2), nodes=3)
     assert not watched.is_lost()
-    links.has_responsive_majority = False
+    links.majority_seen_s = trio.current_time()
     assert not await lasts(watched)
 
     links.up_nodes = set()

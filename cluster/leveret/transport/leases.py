@@ -297,7 +297,10 @@ class Leases:
             self._update_deadline()
             # Catch up on a missed tick. After a brief stall, give the long lease back at once,
             # because it would delay a failover. After a suspension, take the lease at once.
-            if grant.round_trip_s > TICK_S or abs(grant.duration_s - self._duration_s()) > TICK_S:
+            is_unusual = not 0 < grant.duration_s <= LEASE_S + TICK_S
+            if grant.round_trip_s > TICK_S or (
+                is_unusual and abs(grant.duration_s - self._duration_s()) > TICK_S
+            ):
                 self._renew()
         else:
             grant.seen_revocation = last_revocation

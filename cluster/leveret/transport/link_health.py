@@ -61,6 +61,7 @@ def slow_limit_s(usual_s: float) -> float:
 
 class _Peers(Links, Protocol):
     delivery_leases: Leases
+    majority_seen_s: float
 
     @property
     def has_responsive_majority(self) -> bool: ...
@@ -145,9 +146,7 @@ class LinkHealth:
         self._verdicts: dict[NodeId, _Verdict] = defaultdict(_Verdict)
         self._loop_delays_s: deque[float] = deque(maxlen=SAMPLE_COUNT)
         self._next_tick_s = math.inf
-        self._fast_at_s = self._released_at_s = -math.inf
-        self._cut_off_at_s: float | None = None
-        """When a majority was last out of reach. None until the node has first reached one."""
+        self._fast_at_s = self._released_at_s = self._cut_off_at_s = -math.inf
         peers.delivery_leases.is_suspended = self._is_handing_over
         peers.on_message(CHANNEL, self._receive)
         peers.on_tick(self._tick)
@@ -170,8 +169,7 @@ class LinkHealth:
     @property
     def was_just_cut_off(self) -> bool:
         """Whether this node's clients may still be failing over, and its links coming back."""
-        at_s = self._cut_off_at_s
-        return at_s is not None and trio.current_time() < at_s + FAILOVER_MAX_S
+        return trio.current_time() < self._cut_off_at_s + FAILOVER_MAX_S
 
     def is_slow_on(self, node: NodeId) -> bool:
         """Return whether a node is slow, or at one end of a slow link."""
@@ -188,13 +186,20 @@ class LinkHealth:
     def _tick(self) -> None:
         peers, now_s = self._peers, trio.current_time()
         self._loop_delays_s.append(max(now_s - self._next_tick_s, 0.0))
-        self._next_tick_s = now_s + tick_interval_s(peers.config)
+        interval_s = tick_interval_s(peers.config)
+        self._next_tick_s = now_s + interval_s
+        if peers.majority_seen_s < now_s - interval_s / 2:  # not at this tick
+            self._check_cut_off()
         majority_s = peers.delivery_leases.majority_round_trip_s()
         if majority_s < SLOW_ROUND_TRIP_S:
             self._fast_at_s = now_s
         for node in filter(peers.is_responsive, peers.up_nodes):
             self._sample(node, limit_s=slow_limit_s(majority_s))
         self._update()
+
+    def _check_cut_off(self) -> None:
+        if self._peers.majority_seen_s < math.inf and not self._peers.has_responsive_majority:
+            self._cut_off_at_s = trio.current_time()
 
     def _sample(self, node: NodeId, *, limit_s: float) -> None:
         verdict, traffic = self._verdicts[node], self._traffic[node]
@@ -226,15 +231,7 @@ class LinkHealth:
         links = (link for report in self._reports.values() for link in report.broken_links)
         return {other for slow, other in links if slow == node}
 
-    def _note_reach(self) -> None:
-        has_majority = self._peers.has_responsive_majority
-        if self._cut_off_at_s is None:
-            self._cut_off_at_s = -math.inf if has_majority else None
-        elif not has_majority:
-            self._cut_off_at_s = trio.current_time()
-
     def _update(self) -> None:
-        self._note_reach()
         peers, reports = self._peers, self._reports
         delay_s = peers.delivery_leases.last_majority_round_trip_s()
         self.majority_delay_s = delay_s if delay_s >= SLOW_ROUND_TRIP_S else 0.0
@@ -301,6 +298,7 @@ class LinkHealth:
 
     def _on_link_down(self, node: NodeId) -> None:
         del self._reports[node], self._traffic[node]
+        self._check_cut_off()
         self._update()
 
     def _receive(self, sender: NodeId, payload: object) -> None:

@@ -106,6 +106,7 @@ class Peers:
         "delivery_leases",
         "disputes",
         "link_health",
+        "majority_seen_s",
         "overdue_nodes",
         "overrule",
         "routing_leases",
@@ -200,6 +201,8 @@ class Peers:
         self._agreed_format: Callable[[], int] = lambda: 1
         self._log_filter = RepeatedLogFilter()
         self._nursery: trio.Nursery | None = None
+        self.majority_seen_s = float("inf")
+        """The last tick at which a majority was responsive. It is infinite before the first."""
         self.voters: Callable[[], Mapping[NodeId, int]] = dict
         """Returns the catalog's voters and their incarnations, if they are known."""
         leases = partial(Leases, self, node=identity.node, boot=identity.boot)
@@ -472,6 +475,8 @@ class Peers:
             await trio.sleep(tick_interval_s(self.config))
             self.disputes.announce_state()
             has_majority = self.has_responsive_majority
+            if has_majority and self._members:
+                self.majority_seen_s = trio.current_time()
             with current_turn():  # It writes the keepalives without waking each link's task.
                 for link in list(self._links.values()):
                     link.tick(has_majority=has_majority)

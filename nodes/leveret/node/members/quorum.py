@@ -51,28 +51,25 @@ class QuorumMonitor:
         self._last_reachable_s: float | None = None
         """The time at which the quorum was last reachable. It is None until the quorum is first
         reached, which happens before any client is served."""
-        self._last_responsive_s = float("inf")
 
     def is_lost(self) -> bool:
         """Return whether the quorum was once reachable, but hasn't been for too long.
 
         Call this several times per timeout period.
         """
-        now_s, links = trio.current_time(), self._links
-        in_reach, silent = {self._node, *links.up_nodes}, links.silent_nodes
+        now_s = trio.current_time()
+        in_reach, silent = {self._node, *self._links.up_nodes}, self._links.silent_nodes
         if (
             silent
             and self._last_reachable_s is not None
             and not self._is_majority(in_reach - silent)
         ):
             self._last_reachable_s = float("-inf")  # the silence has lasted long enough already
-        elif self._is_majority(in_reach):
-            if self._group.leader in in_reach:
-                self._last_reachable_s = now_s
-            if links.has_responsive_majority:
-                self._last_responsive_s = now_s
-        elif self._last_reachable_s is not None:  # The links may have stalled before they closed.
-            self._last_reachable_s = min(self._last_reachable_s, self._last_responsive_s)
+        elif self._group.leader in in_reach and self._is_majority(in_reach):
+            self._last_reachable_s = now_s
+        elif self._last_reachable_s is not None and not self._is_majority(in_reach):
+            # The links may have stalled before they closed.
+            self._last_reachable_s = min(self._last_reachable_s, self._links.majority_seen_s)
         return (
             self._last_reachable_s is not None and now_s - self._last_reachable_s > self._timeout_s
         )
