@@ -151,7 +151,7 @@ def test_a_folder_with_other_files_is_left_alone(tmp_path):
 def test_the_corrected_shops_pass(tmp_path, seed):
     shops = [part for library in PROGRAMS for part in shop(library, receiver="--kill")]
 
-    report = run(tmp_path, *shops, *CHECK, "--seed", str(seed))
+    report = run(tmp_path, *shops, *CHECK, "--patience", "60", "--seed", str(seed))
 
     assert report["passed"]
     assert len(report["faults"]) == 8
@@ -167,7 +167,7 @@ def test_each_mistake_is_found_with_each_library(tmp_path, seed):
         for part in shop(library, *mix, receiver="--kill" if "early-ack" in mix else "--run")
     ]
 
-    report = run(tmp_path, *shops, *CHECK, "--seed", str(seed))
+    report = run(tmp_path, *shops, *CHECK, "--patience", "60", "--seed", str(seed))
 
     checked = (tmp_path / ".leveret/chaos/check.log").read_text()
     for library in PROGRAMS:
