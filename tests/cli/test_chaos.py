@@ -14,7 +14,9 @@ from itertools import permutations
 from pathlib import Path
 
 import pytest
+import trio
 
+from leveret.cli.chaos.programs import OwnerFinder
 from leveret.cli.chaos.reaper import ProcessTree
 from leveret.cli.local.nodes import _listener_settings
 from tests.support import nodes
@@ -95,6 +97,19 @@ def test_messages_that_are_deleted_with_their_queue_fail_the_run(tmp_path):
 
     assert not report["passed"]
     assert "`pika_deletes` (reason: deleted)" in str(report["findings"])
+
+
+async def test_waiting_connections_share_a_search_for_their_owners(monkeypatch):
+    searches = []
+    monkeypatch.setattr(
+        "leveret.cli.chaos.programs._search_owners", lambda _, wanted: searches.append(wanted) or {}
+    )
+    finder = OwnerFinder([])
+    async with trio.open_nursery() as nursery:
+        for port in range(100):
+            nursery.start_soon(finder.find, port, 5672)
+
+    assert [len(one) for one in searches] == [100]
 
 
 def test_each_node_gets_its_own_ports_for_other_protocols(monkeypatch):

@@ -60,32 +60,54 @@ async def stop_programs(programs: Sequence[Program]) -> None:
     await stop_children(programs, 2 * reaper.STOP_TIMEOUT_S)
 
 
-async def find_owner(
-    programs: Sequence[Program], client_port: int, server_port: int
-) -> Program | None:
-    """Return the program that has opened a local TCP connection."""
-    running = {program.pid: program for program in programs if program.pid is not None}
+class OwnerFinder:
+    """Finds the programs that have opened local TCP connections.
 
-    def search() -> Program | None:
-        name, tree = _socket_name(client_port, server_port), reaper.ProcessTree()
-        for root, program in running.items():
-            if any(name in _open_files(pid) for pid in tree.descendants(root)):
-                return program
-        return None
+    /proc is slow, so all waiting connections share one search, in a thread. Otherwise logins would
+    time out on a busy machine, and cause ever more searches.
+    """
 
-    # /proc is slow. If it held up the proxy, logins would time out and cause more connections.
-    return await trio.to_thread.run_sync(search)
+    def __init__(self, programs: Sequence[Program]) -> None:
+        self._programs = programs
+        self._lock = trio.Lock()
+        self._wanted: set[str] = set()
+        self._found: dict[str, Program] = {}
+
+    async def find(self, client_port: int, server_port: int) -> Program | None:
+        """Return the owner of a connection, or None if it is none of the programs."""
+        ports = f"{client_port:04X}{server_port:04X}"
+        self._wanted.add(ports)
+        async with self._lock:
+            if ports in self._wanted:
+                wanted = set(self._wanted)
+                running = {one.pid: one for one in self._programs if one.pid is not None}
+                self._found.update(await trio.to_thread.run_sync(_search_owners, running, wanted))
+                self._wanted -= wanted
+        return self._found.pop(ports, None)
 
 
-def _socket_name(client_port: int, server_port: int) -> str | None:
-    """Return the name of a client's socket in /proc. The tables are slow, so stop at its row."""
-    ports = f"{client_port:04X}", f"{server_port:04X}"
+def _search_owners(running: dict[int, Program], wanted: set[str]) -> dict[str, Program]:
+    names, tree = _socket_names(wanted), reaper.ProcessTree()
+    owners = {
+        name: program
+        for root, program in running.items()
+        for pid in tree.descendants(root)
+        for name in _open_files(pid)
+    }
+    return {ports: owners[name] for ports, name in names.items() if name in owners}
+
+
+def _socket_names(wanted: set[str]) -> dict[str, str]:
+    """Return the names of clients' sockets in /proc. The tables are slow, so stop at the last."""
+    names: dict[str, str] = {}
     for table in "tcp", "tcp6":
         with suppress(FileNotFoundError), Path("/proc/net", table).open() as rows:
             for columns in map(str.split, rows):
-                if (columns[1][-4:], columns[2][-4:]) == ports:
-                    return f"socket:[{columns[9]}]"
-    return None
+                if (ports := columns[1][-4:] + columns[2][-4:]) in wanted:
+                    names.setdefault(ports, f"socket:[{columns[9]}]")
+                    if len(names) == len(wanted):
+                        return names
+    return names
 
 
 def _open_files(pid: int) -> list[str]:

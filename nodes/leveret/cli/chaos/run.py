@@ -20,7 +20,7 @@ from leveret.cli.chaos.drops import read_drops
 from leveret.cli.chaos.nemesis import FAULT_KINDS, NODE_COUNT, Nemesis, plan_faults, wait_until
 from leveret.cli.chaos.observations import TEMPORARY, Activity, Exit, Observations, QueueCounts
 from leveret.cli.chaos.plan import Fault, PlannedFault
-from leveret.cli.chaos.programs import Program, find_owner, stop_programs
+from leveret.cli.chaos.programs import OwnerFinder, Program, stop_programs
 from leveret.cli.chaos.proxy import ProxiedConnection, Proxy
 from leveret.cli.control_client import call_node
 from leveret.cli.exits import CommandError
@@ -91,6 +91,7 @@ class ApplicationRun:
         self._check = Program(
             Activity(options.check or ""), options.folder / "check.log", self._env
         )
+        self._owners = OwnerFinder([*self.programs, self._check])
         self._strangers = Activity(OTHER_CLIENTS)
         self.proxy = Proxy(self._find_activity, self.now_s)
         self._nemesis = Nemesis(self._cluster, self.proxy, self.programs)
@@ -100,7 +101,7 @@ class ApplicationRun:
         return trio.current_time() - self._started_s
 
     async def _find_activity(self, client_port: int, server_port: int) -> Activity:
-        owner = await find_owner([*self.programs, self._check], client_port, server_port)
+        owner = await self._owners.find(client_port, server_port)
         return self._strangers if owner is None else owner.activity
 
     async def run(self) -> None:
