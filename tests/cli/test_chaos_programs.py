@@ -9,19 +9,19 @@ import trio
 
 from leveret.cli.chaos import programs
 from leveret.cli.chaos.observations import Activity
-from leveret.cli.chaos.programs import Program, find_owner, stop_programs
+from leveret.cli.chaos.programs import OwnerFinder, Program, stop_programs
 
 CONNECT = "import socket, sys; socket.create_connection(('127.0.0.1', sys.argv[1])).recv(1)"
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
 async def test_the_proxy_keeps_running_while_an_owner_is_looked_up(tmp_path, monkeypatch):
-    def slow_socket_name(*ports):
+    def slow_socket_names(*ports):
         trio.from_thread.run(trio.lowlevel.checkpoint)  # fails if it blocks the event loop
-        return socket_name(*ports)
+        return socket_names(*ports)
 
-    socket_name = programs._socket_name
-    monkeypatch.setattr(programs, "_socket_name", slow_socket_name)
+    socket_names = programs._socket_names
+    monkeypatch.setattr(programs, "_socket_names", slow_socket_names)
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
     port = listener.socket.getsockname()[1]
     idle, owner = running = [
@@ -36,7 +36,7 @@ async def test_the_proxy_keeps_running_while_an_owner_is_looked_up(tmp_path, mon
         owner.start()
         async with listener, await listener.accept() as client:
             client_port = client.socket.getpeername()[1]
-            assert await find_owner(running, client_port, port) is owner
-            assert await find_owner([idle], client_port, port) is None
+            assert await OwnerFinder(running).find(client_port, port) is owner
+            assert await OwnerFinder([idle]).find(client_port, port) is None
     finally:
         await stop_programs(running)
