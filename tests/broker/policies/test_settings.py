@@ -47,7 +47,7 @@ async def answers_of(api):
             queue = {"durable": True, "arguments": {"x-queue-type": kind}}
             answer = await api.call("PUT", f"/api/queues/%2F/{path}_{key}_{kind}", queue)
             assert 201 == answer.status, answer.body
-    await trio.sleep(6)  # RabbitMQ's statistics lag.
+    await trio.sleep(30)  # RabbitMQ's statistics lag, most of all those of new streams.
     for queue in sorted(await api.get("/api/queues"), key=lambda one: one["name"]):
         for field in filter(queue.get, PATHS):
             answers[queue[field]][field].append(queue["type"])
