@@ -12,12 +12,14 @@ from leveret.amqp import errors
 from leveret.client import (
     Channel,
     ChannelClosed,
+    ClientError,
     ConnectFailed,
     ConnectionLost,
     ConsumerCancelled,
     NotFound,
     PublishRefused,
     ReplyLost,
+    TimedOut,
     TransactionLost,
     connect,
 )
@@ -536,9 +538,17 @@ async def test_blocked_publishers_wait(autojump_clock: MockClock) -> None:
     assert cluster.bodies["q"] == [b"goes"]
 
 
-async def test_blocked_publishers_keep_their_order(autojump_clock: MockClock) -> None:
+@pytest.mark.parametrize("ways", ["publish", "send", "unconfirmed", "send publish unconfirmed"])
+async def test_blocked_publishers_keep_their_order(autojump_clock: MockClock, ways: str) -> None:
     cluster, bodies = FakeCluster(), [b"%d" % number for number in range(40)]
-    async with fake_connect(cluster) as connection, connection.channel() as channel:
+    async with (
+        fake_connect(cluster) as connection,
+        connection.channel() as channel,
+        connection.channel(confirms=False) as quick,
+        channel.publisher() as publisher,
+    ):
+        known = {"publish": channel.publish, "send": publisher.send, "unconfirmed": quick.publish}
+        calls = itertools.cycle(known[way] for way in ways.split())
         await channel.declare_queue("q")
         for start in range(0, len(bodies), 4):
             cluster.block("low on disk")
@@ -546,15 +556,84 @@ async def test_blocked_publishers_keep_their_order(autojump_clock: MockClock) ->
             async with loops.open_nursery() as nursery:
                 *blocked, late, last = bodies[start : start + 4]
                 for body in blocked:
-                    nursery.start_soon(channel.publish, body, "q")
+                    nursery.start_soon(next(calls), body, "q")
                     await loops.wait_all_tasks_blocked()
                 cluster.block(None)
                 while connection.blocked:
                     await loops.sleep(0)
-                nursery.start_soon(channel.publish, last, "q")
-                await channel.publish(late, "q")
+                nursery.start_soon(next(calls), last, "q")
+                await next(calls)(late, "q")
 
     assert cluster.bodies["q"] == bodies
+
+
+async def test_blocked_senders_stay_within_the_window(autojump_clock: MockClock) -> None:
+    cluster = FakeCluster()
+    async with fake_connect(cluster) as connection, connection.channel() as channel:
+        await channel.declare_queue("q")
+        publisher = channel.publisher("q", window=2)
+        cluster.holds_confirms = True
+        cluster.block("low on disk")
+
+        async def send(body: bytes, timeout_s: float) -> None:
+            with loops.move_on_after(timeout_s):
+                await publisher.send(body)
+
+        async with loops.open_nursery() as nursery:
+            for body, timeout_s in (b"gives up", 1), (b"a", 9), (b"b", 9), (b"no room", 9):
+                await loops.wait_all_tasks_blocked()
+                nursery.start_soon(send, body, timeout_s)
+            await loops.sleep(2)
+            cluster.block(None)
+
+        assert cluster.bodies["q"] == [b"a", b"b"]
+
+
+@pytest.mark.parametrize("alarm", [None, "low on disk"])
+async def test_all_waiting_senders_fail_with_their_connection(
+    autojump_clock: MockClock, alarm: str | None
+) -> None:
+    cluster = FakeCluster()
+    async with fake_connect(cluster, robust=False) as connection, connection.channel() as channel:
+        await channel.declare_queue("q")
+        publisher = channel.publisher("q", window=1)
+        cluster.holds_confirms = True
+        await publisher.send(b"fills the window")
+        cluster.block(alarm)
+        await loops.wait_all_tasks_blocked()
+
+        async def send() -> None:
+            with pytest.raises(ClientError), loops.move_on_after(9):
+                await publisher.send(b"waits")
+
+        async with loops.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(send)
+            await loops.wait_all_tasks_blocked()
+            cluster.cut()
+
+
+async def test_an_alarm_and_the_confirm_each_get_the_whole_timeout(
+    autojump_clock: MockClock,
+) -> None:
+    cluster = FakeCluster()
+    async with fake_connect(cluster) as connection, connection.channel() as channel:
+        await channel.declare_queue("q")
+        connection.timeout_s, cluster.holds_confirms = 5, True
+        cluster.block("low on disk")
+        await loops.wait_all_tasks_blocked()
+        begin = loops.current_time()
+
+        async def publish() -> None:
+            with pytest.raises(TimedOut):
+                await channel.publish(b"late", "q")
+
+        async with loops.open_nursery() as nursery:
+            nursery.start_soon(publish)
+            await loops.sleep(4)
+            cluster.block(None)
+
+        assert loops.current_time() - begin == pytest.approx(9)
 
 
 async def test_a_node_that_is_cut_off_from_its_cluster_is_left(

@@ -21,6 +21,7 @@ from .callbacks import check_sync
 from .connection_io import ConnectionIO
 from .core import confirmed_acks, stream_keys
 from .core.channel import ChannelCore
+from .core.connection import State
 from .core.consumer import DEFAULT_PREFETCH, consume_arguments
 from .core.content import header_template
 from .core.owners import Claim, Ownership, is_nameless, owner_arguments, owner_request
@@ -174,42 +175,40 @@ class Channel(ChannelDeclarations):
             body, properties = encode_payload(body, properties, headers)
         if tracing.tracer is not None:
             properties = tracing.sent(exchange, routing_key, properties)
-        template = header_template(properties)
+        message = exchange, routing_key, header_template(properties).encode(len(body)), body
         connection = self._connection
+        is_held = connection._core.blocked is not None or bool(connection._held_publishes)
         if self._confirms:
-            if connection._core.blocked is not None or connection._held_publishes:
-                message = exchange, routing_key, properties, body, mandatory
-                [error] = await connection._limit(self.publish_all([message], owner=owner))
-                if error is not None:
-                    raise error
-                return
-            pending = self._core.publish(
-                exchange,
-                routing_key,
-                template.encode(len(body)),
-                body,
-                mandatory=mandatory,
-                owner=owner,
-            )
-            await self._connection._limit(
-                self._loop.wait_for(pending, partial(self._abandon, pending))
-            )
+            if is_held:
+                publish = partial(self._core.publish, *message, mandatory=mandatory, owner=owner)
+                pending = await connection._publish_in_order(publish, self._abandon)
+            else:
+                pending = self._core.publish(*message, mandatory=mandatory, owner=owner)
+            await connection._limit(self._loop.wait_for(pending, partial(self._abandon, pending)))
             return
         if mandatory:
             raise Misuse(
                 "mandatory=True needs a channel with confirms. Without confirms, the client "
                 "cannot tell whether the broker has returned the message"
             )
-        if connection._core.blocked is not None:
-            await connection._wait_unblocked()
-        await connection._wait_ready()
-        while self._core.transaction.pending_commit is not None:
-            with suppress(ClientError):
-                await self._loop.wait_for(self._core.transaction.pending_commit)
-            await connection._wait_ready()
-        self._core.transaction.check_not_lost()
-        self._core.publish(exchange, routing_key, template.encode(len(body)), body, mandatory=False)
+        if not (is_held and await connection._publish_in_order(partial(self._try_send, message))):
+            while not self._try_send(message):
+                await connection._wait_ready()
+                if (commit := self._core.transaction.pending_commit) is not None:
+                    with suppress(ClientError):
+                        await self._loop.wait_for(commit)
         await connection._wait_drained()
+
+    def _try_send(self, message: tuple[str, str, bytes, bytes]) -> bool:
+        """Publish without a confirm. Return False during a reconnect or a commit."""
+        if self._connection._core.state is not State.READY:
+            return False
+        core = self._core
+        if core.transaction.pending_commit is not None:
+            return False
+        core.transaction.check_not_lost()
+        core.publish(*message, mandatory=False)
+        return True
 
     def publish_now(
         self, body: bytes, routing_key: str, *, exchange: str = "", properties: Properties
@@ -302,7 +301,7 @@ class Channel(ChannelDeclarations):
         errors: list[ClientError | None] = []
         try:
             if connection._core.blocked is not None or connection._held_publishes:
-                await connection._limit(connection._publish_in_order(publish))
+                await connection._publish_in_order(publish)
             else:
                 publish()
             for pending in sent:

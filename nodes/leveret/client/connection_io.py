@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading  # noqa: TID251 - tasks run in threads, and tell their results by this client
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import inf
@@ -40,9 +39,7 @@ class ConnectionIO(BaseConnection):
         """When the client began to wait for a reply, if nothing has arrived since then."""
         self._unfinished_closes: dict[Outcome[Any], float] = {}
         """The replies to closes that cancelled tasks didn't wait for, each with its deadline."""
-        self._blocked_publishers: OrderedDict[Outcome[None], None] = OrderedDict()
-        """The turns of the tasks that the broker has blocked, oldest first."""
-        self._held_publishes: dict[Outcome[None], Callable[[], None]] = {}
+        self._held_publishes: dict[Outcome[Any], Callable[[], object]] = {}
         """The functions that `_publish_in_order` hasn't called yet, oldest first."""
         self._stream: Stream | None = None
         self._send_lock = threading.Lock()
@@ -137,57 +134,44 @@ class ConnectionIO(BaseConnection):
             self._core.check_open()
             await self._limit(self._loop.wait_for(self._core.ready))
 
-    async def _wait_unblocked(self) -> None:
-        """Wait until the broker stops blocking publishers. They go on in the order of arrival."""
-        turn: Outcome[None] = Outcome()
-        self._blocked_publishers[turn] = None
-        try:
-            await self._limit(self._wait_for_turn(turn))
-        finally:
-            del self._blocked_publishers[turn]
-            first = next(iter(self._blocked_publishers), None)
-            if first is not None and not first.is_done:
-                first.succeed(None)
-
-    async def _wait_for_turn(self, turn: Outcome[None]) -> None:
-        if len(self._blocked_publishers) > 1:
-            await self._loop.wait_for(turn)
-        while self._core.blocked is not None:
-            await self._wait_for_unblock()
-
-    async def _wait_for_unblock(self) -> None:
-        self._core.check_open()
-        # All tasks share one outcome, so that those that give up leave nothing behind.
-        if not self._core.unblock_waiters:
-            self._core.unblock_waiters.append(Outcome())
-        await self._loop.wait_for(self._core.unblock_waiters[0])
-
-    async def _publish_in_order(self, publish: Callable[[], None]) -> None:
+    async def _publish_in_order(
+        self, publish: Callable[[], T], abandon: Callable[[T], None] | None = None
+    ) -> T:
         """Call `publish` once the broker doesn't block publishers, and after the earlier ones.
 
-        The first task that may go on publishes for all, because tasks wake up in any order.
+        The first task that may go on publishes for all, because tasks wake up in any order. If this
+        task is cancelled at that moment, `abandon` gets the result of `publish`.
         """
-        own: Outcome[None] = Outcome()
+        own: Outcome[T] = Outcome()
         self._held_publishes[own] = publish
         try:
-            while not own.is_done:
-                if self._core.blocked is None:
-                    self._send_held_publishes()
-                else:
-                    await self._wait_for_unblock()
-        finally:
+            await self._limit(self._wait_until_published(own))
+        except BaseException:
             self._held_publishes.pop(own, None)
-        own.result()
+            if abandon is not None and own.is_done and own.error is None:
+                abandon(own.result())
+            raise
+        return own.result()
+
+    async def _wait_until_published(self, own: Outcome[T]) -> None:
+        core = self._core
+        while not own.is_done:
+            if core.blocked is None:
+                self._send_held_publishes()
+                return
+            core.check_open()
+            # All tasks share one outcome, so that those that give up leave nothing behind.
+            if not core.unblock_waiters:
+                core.unblock_waiters.append(Outcome())
+            await self._loop.wait_for(core.unblock_waiters[0])
 
     def _send_held_publishes(self) -> None:
         held, self._held_publishes = self._held_publishes, {}
         for outcome, publish in held.items():
             try:
-                publish()
+                outcome.succeed(publish())
             except Exception as error:  # noqa: BLE001 - its own task raises it
                 outcome.fail(error)
-            else:
-                outcome.succeed(None)
 
     async def _wait_drained(self) -> None:
         """Wait for the output to be written, if it exceeds `OUTPUT_BYTES_MAX`."""

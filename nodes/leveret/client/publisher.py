@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 from typing import Self
 
 from leveret.amqp import Properties
@@ -38,6 +39,8 @@ class Publisher(BasePublisher[ChannelRequests]):
         self._waiting_senders = self._loop.parking_lot()
         self._waiting_flushers = self._loop.parking_lot()
         self._confirm_callback = self._on_confirm
+        self._held_count = 0
+        """How many messages have a place in the window, and wait for the end of an alarm."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -69,11 +72,28 @@ class Publisher(BasePublisher[ChannelRequests]):
             ...             await publisher.send(b"two", properties=text)
             >>> trio.run(main)
         """
-        await self.ready()
-        if type(body) is not bytes or headers:
-            body, properties = encode_payload(body, properties or self._properties, headers)
-        if tracing.tracer is not None:
-            properties = self._trace_publish(routing_key, properties)
+        await self._wait_for_room()
+        try:
+            if type(body) is not bytes or headers:
+                body, properties = encode_payload(body, properties or self._properties, headers)
+            if tracing.tracer is not None:
+                properties = self._trace_publish(routing_key, properties)
+            connection = self._connection
+            if connection._core.blocked is None and not connection._held_publishes:
+                self._publish(body, routing_key, properties)
+                return
+            self._held_count += 1
+            try:
+                await connection._publish_in_order(
+                    partial(self._publish, body, routing_key, properties)
+                )
+            finally:
+                self._held_count -= 1
+        except BaseException:
+            self._waiting_senders.unpark()  # no confirm will wake the next sender
+            raise
+
+    def _publish(self, body: bytes, routing_key: str | None, properties: Properties | None) -> None:
         template = self._header_template if properties is None else header_template(properties)
         pending = self._channel._core.publish(
             self._exchange,
@@ -105,13 +125,17 @@ class Publisher(BasePublisher[ChannelRequests]):
             >>> trio.run(main)
             2
         """
+        await self._wait_for_room()
+        while self._connection._core.blocked is not None:
+            self._waiting_senders.unpark()  # this task may give up, and never use the room
+            await self._connection._publish_in_order(lambda: None)
+            await self._wait_for_room()
+
+    async def _wait_for_room(self) -> None:
         if len(self.failed) > self._reported_failure_count:
             self._raise_new_failures()
-        blocked = self._connection._core.blocked is not None
-        if blocked:
-            await self._connection._wait_unblocked()
         await self._loop.checkpoint_if_cancelled()
-        while self.in_flight >= self._window:
+        while self.in_flight + self._held_count >= self._window:
             await self._connection._limit(self._waiting_senders.park())
 
     async def flush(self) -> None:
