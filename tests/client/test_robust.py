@@ -613,6 +613,24 @@ async def test_all_waiting_senders_fail_with_their_connection(
             cluster.cut()
 
 
+async def test_blocked_senders_time_out_whatever_the_window(autojump_clock: MockClock) -> None:
+    cluster = FakeCluster()
+    async with fake_connect(cluster) as connection, connection.channel() as channel:
+        connection.timeout_s, publisher = 5, channel.publisher("q", window=1)
+        cluster.block("low on disk")
+
+        async def send() -> None:
+            begin = loops.current_time()
+            with pytest.raises(TimedOut):
+                await publisher.send(b"late")
+            assert loops.current_time() - begin == pytest.approx(5)
+
+        async with loops.open_nursery() as nursery:
+            for _ in range(3):
+                await loops.sleep(1)
+                nursery.start_soon(send)
+
+
 async def test_an_alarm_and_the_confirm_each_get_the_whole_timeout(
     autojump_clock: MockClock,
 ) -> None:

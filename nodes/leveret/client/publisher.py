@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Mapping
 from functools import partial
 from typing import Self
@@ -36,11 +37,11 @@ class Publisher(BasePublisher[ChannelRequests]):
     def _set_up(self) -> None:
         self._connection = self._channel._connection
         self._loop = self._channel._loop
-        self._waiting_senders = self._loop.parking_lot()
-        self._waiting_flushers = self._loop.parking_lot()
+        self._waiting_senders: OrderedDict[Outcome[None], None] = OrderedDict()
+        """An outcome for each task that waits for room in the window, oldest first."""
+        self._flushed: Outcome[None] | None = None
+        """Completes when no message is in flight. None if nobody waits for that."""
         self._confirm_callback = self._on_confirm
-        self._held_count = 0
-        """How many messages have a place in the window, and wait for the end of an alarm."""
 
     async def __aenter__(self) -> Self:
         return self
@@ -72,28 +73,34 @@ class Publisher(BasePublisher[ChannelRequests]):
             ...             await publisher.send(b"two", properties=text)
             >>> trio.run(main)
         """
-        await self._wait_for_room()
+        room = None
         try:
+            if len(self.failed) > self._reported_failure_count:
+                self._raise_new_failures()
+            await self._loop.checkpoint_if_cancelled()
             if type(body) is not bytes or headers:
                 body, properties = encode_payload(body, properties or self._properties, headers)
             if tracing.tracer is not None:
                 properties = self._trace_publish(routing_key, properties)
             connection = self._connection
-            if connection._core.blocked is None and not connection._held_publishes:
-                self._publish(body, routing_key, properties)
-                return
-            self._held_count += 1
-            try:
-                await connection._publish_in_order(
-                    partial(self._publish, body, routing_key, properties)
-                )
-            finally:
-                self._held_count -= 1
+            if connection._core.blocked is not None or connection._held_publishes:
+                publish = partial(self._try_send, body, routing_key, properties)
+                room = await connection._publish_in_order(publish, self._stop_waiting)
+            else:
+                room = self._try_send(body, routing_key, properties)
+            while room is not None:
+                await connection._limit(self._loop.wait_for(room))
+                room = self._try_send(body, routing_key, properties)
         except BaseException:
-            self._waiting_senders.unpark()  # no confirm will wake the next sender
+            self._stop_waiting(room)
             raise
 
-    def _publish(self, body: bytes, routing_key: str | None, properties: Properties | None) -> None:
+    def _try_send(
+        self, body: bytes, routing_key: str | None, properties: Properties | None
+    ) -> Outcome[None] | None:
+        """Publish a message. If the window is full, return the outcome to wait for instead."""
+        if self.in_flight >= self._window:
+            return self._start_waiting()
         template = self._header_template if properties is None else header_template(properties)
         pending = self._channel._core.publish(
             self._exchange,
@@ -104,6 +111,22 @@ class Publisher(BasePublisher[ChannelRequests]):
         )
         self.in_flight += 1
         pending.notify = self._confirm_callback
+        return None
+
+    def _start_waiting(self) -> Outcome[None]:
+        room: Outcome[None] = Outcome()
+        self._waiting_senders[room] = None
+        return room
+
+    def _stop_waiting(self, room: Outcome[None] | None) -> None:
+        """Give up sending. Pass any free room on, because no confirm may come to do that."""
+        if room is not None:
+            self._waiting_senders.pop(room, None)
+        if self._waiting_senders and self.in_flight < self._window:
+            self._wake_sender()
+
+    def _wake_sender(self) -> None:
+        self._waiting_senders.popitem(last=False)[0].succeed(None)
 
     async def ready(self) -> None:
         """Wait until `send` wouldn't have to wait. This is a cancellation point.
@@ -125,18 +148,18 @@ class Publisher(BasePublisher[ChannelRequests]):
             >>> trio.run(main)
             2
         """
-        await self._wait_for_room()
-        while self._connection._core.blocked is not None:
-            self._waiting_senders.unpark()  # this task may give up, and never use the room
-            await self._connection._publish_in_order(lambda: None)
-            await self._wait_for_room()
-
-    async def _wait_for_room(self) -> None:
         if len(self.failed) > self._reported_failure_count:
             self._raise_new_failures()
+        if self._connection._core.blocked is not None:
+            await self._connection._publish_in_order(lambda: None)
         await self._loop.checkpoint_if_cancelled()
-        while self.in_flight + self._held_count >= self._window:
-            await self._connection._limit(self._waiting_senders.park())
+        while self.in_flight >= self._window:
+            room = self._start_waiting()
+            try:
+                await self._connection._limit(self._loop.wait_for(room))
+            except BaseException:
+                self._stop_waiting(room)
+                raise
 
     async def flush(self) -> None:
         """Wait until every message is confirmed.
@@ -157,7 +180,8 @@ class Publisher(BasePublisher[ChannelRequests]):
             0
         """
         while self.in_flight:
-            await self._connection._limit(self._waiting_flushers.park())
+            self._flushed = self._flushed or Outcome()
+            await self._connection._limit(self._loop.wait_for(self._flushed))
         if len(self.failed) > self._reported_failure_count:
             self._raise_new_failures()
         await self._loop.checkpoint_if_cancelled()
@@ -173,6 +197,7 @@ class Publisher(BasePublisher[ChannelRequests]):
         elif pending.error is not None:
             self.failed.append((publish.body, pending.error))
         if self._waiting_senders:
-            self._waiting_senders.unpark()
-        if not self.in_flight and self._waiting_flushers:
-            self._waiting_flushers.unpark_all()
+            self._wake_sender()
+        if not self.in_flight and self._flushed is not None:
+            flushed, self._flushed = self._flushed, None
+            flushed.succeed(None)

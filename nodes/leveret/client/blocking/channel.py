@@ -106,7 +106,7 @@ class Channel(ChannelDeclarations):
             AccessRefused: the user may not write to the exchange.
             ChannelClosed: the channel is closed.
             ConnectionClosed: the connection is closed.
-            TimedOut: the broker didn't answer in time (only in the blocking client).
+            TimedOut: the broker didn't answer within the connection's `timeout_s`.
 
         Examples:
             >>> with connect(url) as connection, connection.channel() as channel:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Self, TypeVar, TypeVarTuple
@@ -193,37 +192,6 @@ class _ParkingSpot:
         return future
 
 
-class _ParkingLot:
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
-        self._futures: OrderedDict[asyncio.Future[None], None] = OrderedDict()
-
-    def __len__(self) -> int:
-        return len(self._futures)
-
-    async def park(self) -> None:
-        future = self._loop.create_future()
-        self._futures[future] = None
-        try:
-            await future
-        except asyncio.CancelledError:
-            self._futures.pop(future, None)
-            if not future.cancelled():
-                self.unpark()  # this task was woken, but can't use its turn
-            raise
-
-    def unpark(self) -> None:
-        while self._futures:
-            future, _ = self._futures.popitem(last=False)
-            if not future.done():
-                future.set_result(None)
-                return
-
-    def unpark_all(self) -> None:
-        while self._futures:
-            self.unpark()
-
-
 class AsyncioLoop:
     """The running asyncio loop; see `Loop`."""
 
@@ -311,6 +279,3 @@ class AsyncioLoop:
 
     def parking_spot(self) -> _ParkingSpot:
         return _ParkingSpot(self._loop)
-
-    def parking_lot(self) -> _ParkingLot:
-        return _ParkingLot(self._loop)

@@ -94,19 +94,6 @@ class ParkingSpot(Protocol):
     def wait(self) -> Awaitable[None]: ...
 
 
-class ParkingLot(Protocol):
-    """A queue of sleeping tasks."""
-
-    def __len__(self) -> int: ...
-
-    async def park(self) -> None: ...
-
-    def unpark(self) -> object:
-        """Wake the task that has waited longest."""
-
-    def unpark_all(self) -> object: ...
-
-
 class Loop(Protocol):
     """One run of trio or asyncio."""
 
@@ -171,5 +158,3 @@ class Loop(Protocol):
     def semaphore(self, value: int, /) -> Semaphore: ...
 
     def parking_spot(self) -> ParkingSpot: ...
-
-    def parking_lot(self) -> ParkingLot: ...

@@ -74,7 +74,6 @@ class TrioLoop:
     event = trio.Event
     semaphore = trio.Semaphore
     parking_spot = _ParkingSpot
-    parking_lot = trio.lowlevel.ParkingLot
 
     def __init__(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
