@@ -28,7 +28,7 @@ from leveret.client.results import Queue, declared_name
 
 from .declarations import ChannelDeclarations
 from .deliveries import Deliveries
-from .futures import InterruptibleFuture
+from .interruptible import InterruptibleFuture
 from .message import Message
 from .publisher import Publisher
 

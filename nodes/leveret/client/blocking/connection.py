@@ -34,6 +34,7 @@ from leveret.client.transport_errors import describe_transport_error
 
 from .channel import Channel
 from .connection_io import FLUSH_DELAY_S, ConnectionIO
+from .interruptible import interruptible_lock
 from .message import Message
 from .transport import SocketTransport, dial
 
@@ -347,7 +348,7 @@ class Connection(ConnectionIO):
 
     def _reset_after_fork(self) -> None:
         """Drop the parent's transport and thread in a forked child. The next use reconnects."""
-        self._lock = threading.RLock()
+        self._lock = interruptible_lock()
         self._core.wire.lock = self._lock
         self._interruptible_sleep = threading.Event()
         self._thread = None

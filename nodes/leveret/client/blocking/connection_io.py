@@ -15,6 +15,7 @@ from leveret.client.core.outcome import Outcome
 from leveret.client.errors import ClientError, ConnectionLost, Misuse, TimedOut
 from leveret.client.reconnect import ReconnectPolicy
 
+from .interruptible import interruptible_lock, start_thread
 from .transport import SocketTransport
 from .waits import wait_for_lock
 
@@ -65,7 +66,7 @@ class ConnectionIO(BaseConnection):
         super().__init__(core, reconnect_policy)
         self.timeout_s = timeout_s
         """Timeout for each blocking call, in seconds."""
-        self._lock = threading.RLock()
+        self._lock = interruptible_lock()
         core.wire.lock = self._lock
         self._guard = core.wire.guard = _InterruptGuard(self)
         self._thread: threading.Thread | None = None
@@ -214,13 +215,10 @@ class ConnectionIO(BaseConnection):
                 target=self._connect_loop, name="leveret.client", daemon=True
             )
             try:
-                self._thread.start()
-            except BaseException as error:  # it is unknown whether the thread runs
+                start_thread(self._thread)
+            except BaseException:
                 self._core.close_with_error(ConnectionLost("connecting was interrupted"))
                 self._thread = None
-                # An interruption inside `threading.Event.wait` is hidden by this second error.
-                if error.args == ("release unlocked lock",) and error.__context__:
-                    raise error.__context__ from None
                 raise
 
     def _connect_loop(self) -> None:

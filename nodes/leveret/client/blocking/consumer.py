@@ -25,6 +25,7 @@ from leveret.client.outcomes import is_superseded
 
 from .channel import Channel
 from .connection import Connection
+from .interruptible import start_thread
 from .message import Message
 from .waits import wait_for_item
 
@@ -259,7 +260,7 @@ def _start_thread(role: str, target: Callable[..., None], *arguments: object) ->
     thread = threading.Thread(
         target=target, args=arguments, name=f"leveret.client {role}", daemon=True
     )
-    thread.start()
+    start_thread(thread)
     return thread
 
 

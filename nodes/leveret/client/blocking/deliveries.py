@@ -14,6 +14,7 @@ from leveret.client.core.consumer import ConsumerCore
 from leveret.client.errors import ClientError, copy_error
 
 from .declarations import ChannelRequests
+from .interruptible import start_thread
 from .message import Message
 from .waits import wait_for_lock
 
@@ -94,7 +95,7 @@ class Deliveries:
             target=_cancel_consumer, args=(self._channel, self._core), daemon=True
         )
         with suppress(RuntimeError):  # at interpreter exit, the connections close anyway
-            canceller.start()
+            start_thread(canceller)
             if not self._connection._holds_lock():
                 canceller.join(CLOSE_TIMEOUT_S)
 

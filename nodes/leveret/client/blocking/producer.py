@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Iterable, Mapping
 from typing import Self
@@ -12,6 +11,7 @@ from leveret.amqp.fields import Value
 from leveret.client.base_publisher import BaseProducer, ProducerStatistics
 
 from .connection import Connection
+from .interruptible import interruptible_lock
 from .publisher import Publisher
 
 
@@ -31,8 +31,8 @@ class Producer(BaseProducer[Connection, Publisher]):
     _WITH_KEYWORD = "with"
 
     def __enter__(self) -> Self:
-        self._rate_lock = threading.Lock()
-        self._send_lock = threading.Lock()
+        self._rate_lock = interruptible_lock()
+        self._send_lock = interruptible_lock()
         """Guards the publisher, which isn't thread-safe.
 
         A sender holds this lock even while it waits for room in the confirm window."""

@@ -25,6 +25,7 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Final
 
+from leveret.client.blocking.interruptible import interruptible_lock, start_thread
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
 from leveret.task_protocol.names import RESULT_STREAM
@@ -184,7 +185,7 @@ class OutboxRelay:
         self, send_one: Callable[[], bool], on_idle: Callable[[], None] = lambda: None
     ) -> None:
         self._send_one, self._on_idle = send_one, on_idle
-        self._lock = threading.Lock()
+        self._lock = interruptible_lock()
         self._wakeup = threading.Event()
         self._pid: int | None = None
         self._thread: threading.Thread | None = None
@@ -203,7 +204,7 @@ class OutboxRelay:
                 self._thread = threading.Thread(
                     target=self._run, name="leveret outbox", daemon=True
                 )
-                self._thread.start()
+                start_thread(self._thread)
                 # `atexit` is too late: from Python 3.12 on, a connection can't start its thread.
                 with suppress(RuntimeError):
                     threading._register_atexit(self._close_at_exit)  # type: ignore[attr-defined]  # as concurrent.futures does

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import math
-import threading
 import traceback
 from datetime import datetime
 from functools import cache
@@ -19,6 +18,7 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from leveret.amqp.subpriorities import SUBPRIORITIES_ARGUMENT, SUBPRIORITY_HEADER
+from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
@@ -70,7 +70,7 @@ _STATUS_BY_STATE: Final = {
 _apps: Final[dict[str, App]] = {}
 """The apps by backend configuration. Django creates one backend per thread, and this cache lets
 them share one app and one connection."""
-_lock: Final = threading.Lock()
+_lock: Final = interruptible_lock()
 
 
 class LeveretBackend(BaseTaskBackend):

@@ -29,6 +29,7 @@ from leveret.client import (
 from leveret.client import Queue as DeclaredQueue
 from leveret.client.any_client import run_blocking
 from leveret.client.blocking import Channel, Connection, Deliveries, Message, connect
+from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.client.core import stream_keys
 from leveret.client.core.message import BaseMessage
 from leveret.task_protocol.names import RESULT_STREAM
@@ -98,7 +99,7 @@ class BlockingTransport:
         self._reset()
 
     def _reset(self) -> None:
-        self._lock = threading.RLock()
+        self._lock = interruptible_lock()
         self._pid = os.getpid()
         self._connection: Connection | None = None
         self._channel: Channel | None = None

@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 import os
 import sys
-import threading
 from concurrent.futures import Future, InvalidStateError
 from contextlib import asynccontextmanager, closing, suppress
 from contextvars import ContextVar, copy_context
@@ -19,6 +18,7 @@ import trio
 from outcome import Error, Outcome
 
 from leveret.client import connect
+from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.ids import is_celery_address, process_tag
 from leveret.task_protocol.names import RESULT_STREAM
@@ -82,7 +82,7 @@ class Endpoint:
         self._blocking_transport: BlockingTransport | None = None
         self._open_transports: dict[AsyncTransport, tuple[int, ResultQueue] | None] = {}
         """The transport of each `open` block, with the process and queue of its results."""
-        self._lock = threading.RLock()
+        self._lock = interruptible_lock()
         """Guards lazy setup, because several threads may make the first call at once."""
         self._result_queue: tuple[int, ResultQueue] | None = None
         """The process and queue of the results that the blocking transport receives."""

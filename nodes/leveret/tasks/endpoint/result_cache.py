@@ -8,7 +8,6 @@ the cache holds at most `CACHED_RESULTS_MAX` results.
 from __future__ import annotations
 
 import logging
-import threading
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
@@ -17,7 +16,7 @@ from datetime import datetime
 from typing import Any, Final
 from weakref import WeakValueDictionary, finalize
 
-from leveret.client.blocking.futures import InterruptibleFuture
+from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id, process_tag
 from leveret.task_protocol.names import RESULT_STREAM
@@ -125,7 +124,7 @@ class ResultCache:
     """A thread-safe cache of the latest state of each task."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = interruptible_lock()
         self._metas: OrderedDict[str, TaskMeta] = OrderedDict()
         self._waiters: dict[str, list[Future[TaskMeta]]] = {}
         self._listeners: dict[Future[TaskMeta], Callable[[dict[str, Any]], object]] = {}
@@ -168,11 +167,18 @@ class ResultCache:
     def _drop_unpinned(self, task_id: str) -> None:
         # The garbage collector calls this at any point, even while this thread holds the lock.
         self._unpinned.append(task_id)
-        if self._lock.acquire(blocking=False):
-            while self._unpinned:
-                if (task_id := self._unpinned.pop()) not in self._pins:
-                    self._metas.pop(task_id, None)
-            self._lock.release()
+        if self._lock._is_owned():  # type: ignore[attr-defined]
+            return
+        try:
+            if self._lock.acquire(blocking=False):
+                while self._unpinned:
+                    if (task_id := self._unpinned.pop()) not in self._pins:
+                        self._metas.pop(task_id, None)
+        finally:
+            try:  # noqa: SIM105 - a signal handler could raise in `suppress`
+                self._lock.release()
+            except RuntimeError:  # it wasn't acquired
+                pass
 
     def may_have_missed(self, task_id: str) -> bool:
         """Return whether the cache may lack the result of a task that this process called.

@@ -6,7 +6,6 @@ with one consumer, and a new group absorbs the smaller ones.
 
 from __future__ import annotations
 
-import threading
 from collections import Counter
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -14,6 +13,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from typing import Any, Final
+
+from leveret.client.blocking.interruptible import interruptible_lock
 
 from .result_store import KEYS_PER_CONSUMER_MAX
 
@@ -42,7 +43,7 @@ class ResultWatcher:
     ) -> None:
         self._start = start
         self._on_error = on_error
-        self._lock = threading.Lock()
+        self._lock = interruptible_lock()
         self._waiter_counts: Counter[str] = Counter()
         self._ungrouped: dict[str, None] = {}
         self._group_of: dict[str, _Group] = {}

@@ -9,7 +9,6 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-import threading
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from contextvars import ContextVar, copy_context
@@ -18,6 +17,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 import sniffio
 import trio
 from outcome import Error, Outcome, Value, acapture, capture
+
+from leveret.client.blocking.interruptible import interruptible_lock
 
 if TYPE_CHECKING:
     import asyncio
@@ -32,7 +33,7 @@ _current_job: Final[ContextVar[_Job | None]] = ContextVar("current_job", default
 _dispatcher: Final[trio.lowlevel.RunVar[_Dispatcher]] = trio.lowlevel.RunVar("dispatcher")
 _loops_by_pid: Final[dict[int, asyncio.AbstractEventLoop]] = {}
 """The loop is stored by process ID, because a forked child doesn't inherit its thread."""
-_lock: Final = threading.Lock()
+_lock: Final = interruptible_lock()
 
 
 async def run_on_asyncio(function: Callable[[], Awaitable[T]]) -> T:

@@ -15,12 +15,13 @@ from _thread import start_new_thread
 from contextlib import suppress
 from functools import partial
 from logging.handlers import QueueHandler
-from threading import RLock, Thread, Timer, main_thread
+from threading import Thread, Timer, main_thread
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
 from outcome import Error, Value
 
+from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.tasks import signals, states
 from leveret.tasks.app.loader import find_app
 from leveret.tasks.config.task_options import resolve_option
@@ -110,7 +111,7 @@ class _TaskLoop:
     def __init__(self, fd: int, *, calls_errbacks: bool) -> None:
         self._calls_errbacks = calls_errbacks
         self._pipe = ChildPipe(fd, is_blocking=True)
-        self._send_lock = RLock()
+        self._send_lock = interruptible_lock()
         """Taken to send a message, because a task's threads may log or report states."""
         self._is_interruptible = False
         """Whether a task's code is running, so that a signal may raise an exception."""

@@ -21,6 +21,7 @@ from typing import Any, Final, Protocol, TypeVar
 import trio
 from outcome import Outcome, capture
 
+from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.tasks import states
 from leveret.tasks.exceptions import (
     Reject,
@@ -298,7 +299,7 @@ class _SoftLimitInterrupter:
     """Raises `SoftTimeLimitExceeded` in a thread, as long as it still runs this task."""
 
     def __init__(self) -> None:
-        self._lock = threading.Lock()
+        self._lock = interruptible_lock()
         self._thread_id: int | None = None
 
     def run(self, call: Callable[[], TaskOutcome]) -> TaskOutcome:
@@ -306,14 +307,15 @@ class _SoftLimitInterrupter:
         try:
             return call()
         finally:
-            with self._lock:
-                self._thread_id = None
+            self._thread_id = None
+            with self._lock:  # wait for an `interrupt` that has read the ID
+                pass
 
     def interrupt(self) -> None:
         with self._lock:
-            if self._thread_id is not None:
+            if (thread_id := self._thread_id) is not None:
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(
-                    ctypes.c_ulong(self._thread_id), ctypes.py_object(SoftTimeLimitExceeded)
+                    ctypes.c_ulong(thread_id), ctypes.py_object(SoftTimeLimitExceeded)
                 )
 
 
