@@ -130,8 +130,11 @@ class LoopBridge:
     @contextmanager
     def _holding_loop(self) -> Generator[None]:
         is_paused, is_released = threading.Event(), threading.Event()
+        task: asyncio.Task[Any] | None = None
 
         async def pause() -> None:
+            nonlocal task
+            task = asyncio.current_task()
             if is_debug := self._loop.get_debug():  # that mode refuses calls from other threads
                 self._loop.set_debug(False)
             is_paused.set()
@@ -145,6 +148,9 @@ class LoopBridge:
             self._hold.callback(is_released.set)
             self._hold.callback(self._set_running_loop, None)
             self._set_running_loop(self._loop)
+            if task and not asyncio.current_task():  # since Python 3.14, each thread has its own
+                asyncio._enter_task(self._loop, task)
+                self._hold.callback(asyncio._leave_task, self._loop, task)
             yield
         finally:
             self.release_loop()
