@@ -60,7 +60,8 @@ async def test_a_damaged_tls_record_is_reported_after_the_data_before_it() -> No
     await server.transport_stream.send_all(server._outgoing.read()[:-8] + bytes(8))
 
     assert await client.receive(4096) == b"intact"
-    with pytest.raises(ssl.SSLError, match="BAD_RECORD_MAC"):
+    # The reason depends on OpenSSL's version.
+    with pytest.raises(ssl.SSLError, match=r"BAD_RECORD_MAC|RECORD_LAYER_FAILURE"):
         await client.receive(4096)
 
 

@@ -56,11 +56,17 @@ def test_a_cluster_goes_on_without_one_of_its_nodes() -> None:
         assert len(c.urls) == 3
 
 
-def test_the_thread_ends_with_the_broker() -> None:
-    with broker():
-        assert any(thread.name == "leveret broker" for thread in threading.enumerate())
+def broker_threads() -> set[threading.Thread]:
+    """The broker behind `memory://` lasts as long as the process, so one may be running."""
+    return {thread for thread in threading.enumerate() if thread.name == "leveret broker"}
 
-    assert not any(thread.name == "leveret broker" for thread in threading.enumerate())
+
+def test_the_thread_ends_with_the_broker() -> None:
+    before = broker_threads()
+    with broker():
+        assert len(broker_threads() - before) == 1
+
+    assert broker_threads() == before
 
 
 def test_what_the_broker_fails_with_is_raised_in_the_test() -> None:
@@ -72,7 +78,8 @@ def test_what_the_broker_fails_with_is_raised_in_the_test() -> None:
 
 
 def test_what_the_test_raises_comes_out_and_the_broker_ends() -> None:
+    before = broker_threads()
     with pytest.raises(ZeroDivisionError), broker():
         raise ZeroDivisionError
 
-    assert not any(thread.name == "leveret broker" for thread in threading.enumerate())
+    assert broker_threads() == before
