@@ -328,3 +328,19 @@ def test_only_an_operators_change_waits_for_a_node_that_is_back_but_has_not_caug
         assert applied[0] >= applied[1] - 1
 
     play(main)
+
+
+@pytest.mark.parametrize("frozen_s", [1.1, 2.0])
+def test_a_node_that_was_frozen_takes_no_group_back_at_once(frozen_s: float) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        node, *others = await start(world)
+        await trio.sleep(10)
+        process = world.pause(node)
+        await trio.sleep(frozen_s)
+        process.resume()
+        await trio.sleep(4)
+
+        assert world.leader(SHARD) in others
+        assert await wait_until(lambda: world.leader(SHARD) == node, within_s=5)
+
+    play(main)
