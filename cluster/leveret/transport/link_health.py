@@ -146,8 +146,6 @@ class LinkHealth:
         self._verdicts: dict[NodeId, _Verdict] = defaultdict(_Verdict)
         self._loop_delays_s: deque[float] = deque(maxlen=SAMPLE_COUNT)
         self._next_tick_s = math.inf
-        self._frozen_after_s = math.inf
-        """If the next tick hasn't come by then, this node was frozen, and so cut off."""
         self._fast_at_s = self._released_at_s = self._cut_off_at_s = -math.inf
         peers.delivery_leases.is_suspended = self._is_handing_over
         peers.on_message(CHANNEL, self._receive)
@@ -172,7 +170,8 @@ class LinkHealth:
     def was_just_cut_off(self) -> bool:
         """Whether this node's clients may still be failing over, and its links coming back."""
         now_s = trio.current_time()
-        return now_s < self._cut_off_at_s + FAILOVER_MAX_S or now_s > self._frozen_after_s
+        has_just_thawed = now_s > self._next_tick_s + TICK_S
+        return has_just_thawed or now_s < self._cut_off_at_s + FAILOVER_MAX_S
 
     def is_slow_on(self, node: NodeId) -> bool:
         """Return whether a node is slow, or at one end of a slow link."""
@@ -189,11 +188,10 @@ class LinkHealth:
     def _tick(self) -> None:
         peers, now_s = self._peers, trio.current_time()
         self._loop_delays_s.append(max(now_s - self._next_tick_s, 0.0))
+        if now_s > self._next_tick_s + TICK_S:  # this node was frozen
+            self._cut_off_at_s = now_s
         interval_s = tick_interval_s(peers.config)
         self._next_tick_s = now_s + interval_s
-        if now_s > self._frozen_after_s:
-            self._cut_off_at_s = now_s
-        self._frozen_after_s = self._next_tick_s + TICK_S
         if peers.majority_seen_s < now_s - interval_s / 2:  # not at this tick
             self._check_cut_off()
         majority_s = peers.delivery_leases.majority_round_trip_s()
