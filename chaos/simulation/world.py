@@ -630,10 +630,12 @@ def run_simulated_cluster(
             )
             world.logged_exceptions = crashes
             CURRENT_PROCESS.set(SimulatedProcess("world", "127.0.9.9"))
-            result = await main(world)
-            for host in world.hosts.values():
-                if host.process is not None:
-                    host.process.kill(notify_peers=False)
+            try:
+                result = await main(world)
+            finally:  # A frozen process would never see the cancellation.
+                for host in world.hosts.values():
+                    if host.process is not None:
+                        host.process.kill(notify_peers=False)
             nursery.cancel_scope.cancel()
         return result
 
