@@ -5,11 +5,14 @@ from __future__ import annotations
 import logging
 import random
 from collections.abc import Callable, Mapping
+from datetime import UTC, datetime
+from pathlib import Path
 
 import trio
 
 from leveret.transport import (
     Address,
+    CertificateAuthority,
     ClusterCredentials,
     Identity,
     NodeId,
@@ -44,6 +47,12 @@ def identity(
         instance_id=instance,
         newest_format=newest_format,
     )
+
+
+def certificates(folder: Path, *nodes: int, cluster: str = "hares") -> list[TlsFiles]:
+    now = datetime.now(UTC)
+    authority = CertificateAuthority.create(cluster, now=now)
+    return [authority.issue(identity(n).node, folder / str(n), now=now) for n in nodes]
 
 
 class Node:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 import struct
-from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -12,7 +11,6 @@ import trio
 
 from leveret.transport import (
     Address,
-    CertificateAuthority,
     FrameError,
     NodeId,
     TlsFiles,
@@ -21,9 +19,19 @@ from leveret.transport import (
 )
 from tests.support.waiting import WITHIN_S
 
-from .support import ANYWHERE, MEMBERS, ONE, THREE, TWO, Node, identity, pair, reason, start
-
-NOW = datetime.now(UTC)
+from .support import (
+    ANYWHERE,
+    MEMBERS,
+    ONE,
+    THREE,
+    TWO,
+    Node,
+    certificates,
+    identity,
+    pair,
+    reason,
+    start,
+)
 
 
 async def test_three_nodes_link_each_with_each() -> None:
@@ -395,11 +403,6 @@ async def test_an_address_in_use_is_a_clear_error() -> None:
 
 
 # TLS
-
-
-def certificates(folder: Path, *nodes: int, cluster: str = "hares") -> list[TlsFiles]:
-    authority = CertificateAuthority.create(cluster, now=NOW)
-    return [authority.issue(identity(n).node, folder / str(n), now=NOW) for n in nodes]
 
 
 async def test_nodes_link_under_mutual_tls(tmp_path: Path) -> None:

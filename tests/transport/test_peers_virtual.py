@@ -4,15 +4,16 @@ from __future__ import annotations
 
 import itertools
 import logging
+from pathlib import Path
 
 import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from leveret.transport import Address, TransportConfig
+from leveret.transport import Address, Format, TransportConfig
 from leveret.transport.log_filter import REMEMBERED_MESSAGES_MAX, RepeatedLogFilter
 
-from .support import ANYWHERE, MEMBERS, ONE, TWO, Node, identity, pair, reason, start
+from .support import ANYWHERE, MEMBERS, ONE, TWO, Node, certificates, identity, pair, reason, start
 from .virtual import Net, Socket
 
 
@@ -477,3 +478,25 @@ def test_the_log_filter_suppresses_repeats_with_bounded_memory() -> None:
     for number in range(REMEMBERED_MESSAGES_MAX):
         assert notices.should_log("b", str(number))
     assert notices.should_log("a", "x")
+
+
+async def test_resuming_a_link_with_tls_takes_few_reads(
+    autojump_clock: MockClock, net: Net, tmp_path: Path
+) -> None:
+    one, two = certificates(tmp_path, 1, 2)
+    body = bytes(100_000)
+    async with trio.open_nursery() as nursery:
+        first = Node(identity(1, newest_format=Format.LINK_RESUME), tls=one)
+        members = {ONE: await start(nursery, first)}
+        second = Node(identity(2, newest_format=Format.LINK_RESUME), members=members, tls=two)
+        await start(nursery, second)
+        await second.heard("up", ONE)
+        net.cut()
+        first.peers.send(TWO, "test", body)
+        second.peers.send(ONE, "test", body)
+        await first.heard(TWO, body)
+        await second.heard(ONE, body)
+
+        # Each read waits for a pass through the event loop, which is slow on a busy node.
+        assert max(end.read_count for end in net.connections[-1]) < 20
+        nursery.cancel_scope.cancel()

@@ -46,6 +46,7 @@ class Socket(trio.socket.SocketType):
         self._arrived = trio.lowlevel.ParkingLot()
         self._closed = False
         self.incoming, self.outgoing = Pipe(), Pipe()
+        self.read_count = 0
 
     def setsockopt(self, *args: object) -> None:
         pass
@@ -102,6 +103,7 @@ class Socket(trio.socket.SocketType):
 
     async def recv(self, size: int, flags: int = 0) -> bytes:
         await trio.lowlevel.checkpoint()
+        self.read_count += 1
         pipe = self.incoming
         while True:
             if self._closed or pipe.is_reset:

@@ -105,7 +105,8 @@ class TlsSocket:
             await trio.lowlevel.checkpoint()
         while not (self._unread or self._has_input_ended):
             if not self._incoming.pending:
-                self._store(await self._tcp.receive(size_max))
+                # Even one byte needs its whole record, and each read is a pass through the loop.
+                self._store(await self._tcp.receive(max(size_max, TLS_RECORD_BYTES)))
             self._decrypt()
         return self._take(size_max)
 
