@@ -344,3 +344,20 @@ def test_a_node_that_was_frozen_takes_no_group_back_at_once(frozen_s: float) -> 
         assert await wait_until(lambda: world.leader(SHARD) == node, within_s=5)
 
     play(main)
+
+
+@pytest.mark.parametrize("phase_s", [0, 0.7, 1.4])
+def test_no_group_is_rebalanced_while_a_third_node_is_falling_silent(phase_s: float) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        leader, preferred, silent = await start(world)
+        await trio.sleep(phase_s)
+        peers = world.replicas(preferred)._peers
+        world.pause(silent)
+        assert await wait_until(lambda: peers.has_stalled_link, within_s=2)
+        for node in leader, preferred:
+            world.replicas(node).set_preferred_leader(SHARD, preferred)
+
+        assert await wait_until(lambda: world.leader(SHARD) == preferred, within_s=5)
+        assert silent not in peers.up_nodes
+
+    play(main)
