@@ -31,7 +31,7 @@ class Mail:
     def __init__(self, net: Net, node: NodeId) -> None:
         self._net, self.node = net, node
         self.link_health = FastLinks()
-        self.has_stalled_link = False
+        self.is_reconnecting = False
         self.up_nodes: frozenset[NodeId] = frozenset()
         self.handlers: dict[str, Callable[[NodeId, object], None]] = {}
         self.up_handlers: list[Callable[[NodeId], None]] = []

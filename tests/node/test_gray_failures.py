@@ -15,6 +15,7 @@ from chaos.simulation.world import (
     wait_until,
 )
 from leveret.amqp import Ack, ContentReceived, spec
+from leveret.consensus.config import ReplicasConfig
 from leveret.management.operations.accounts.users import set_permissions
 from leveret.transport import NodeId
 from tests.support.node.gray_failures import QUEUE, play, term
@@ -359,5 +360,24 @@ def test_no_group_is_rebalanced_while_a_third_node_is_falling_silent(phase_s: fl
 
         assert await wait_until(lambda: world.leader(SHARD) == preferred, within_s=5)
         assert silent not in peers.up_nodes
+
+    play(main)
+
+
+@pytest.mark.parametrize("place", [1, 2])
+def test_a_restarted_node_takes_no_group_back_before_its_relayed_link_is_up(
+    monkeypatch: pytest.MonkeyPatch, place: int
+) -> None:
+    eager = partial(ReplicasConfig, balance_interval_s=0.1)
+    monkeypatch.setattr("leveret.server.consensus_stack.ReplicasConfig", eager)
+
+    async def main(world: SimulatedCluster) -> None:
+        node, *_ = nodes = await start(world)
+        cut(world, node, nodes[place])
+        world.stop_gracefully(node)
+        assert await wait_until(lambda: world.replicas(node) is None, within_s=15)
+
+        assert await wait_until(lambda: world.leader(SHARD) == node, within_s=15)
+        assert nodes[place] in world.replicas(node)._peers.up_nodes
 
     play(main)

@@ -378,6 +378,12 @@ class Peers:
         return not all(map(self.is_responsive, self.up_nodes))
 
     @property
+    def is_reconnecting(self) -> bool:
+        """Whether a link has stalled, or is missing although another peer reaches its node."""
+        missing = self._members.keys() - self._links.keys()
+        return self.has_stalled_link or any(map(self._relays.relays_to, missing))
+
+    @property
     def has_responsive_majority(self) -> bool:
         """Whether this node and the peers whose links haven't stalled have most of the votes."""
         return self.disputes.is_majority(

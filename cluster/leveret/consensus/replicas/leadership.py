@@ -208,8 +208,8 @@ class LeaderBalancer:
             self._loads.sample(
                 {group.group_id: group.applied_work_units for group in self._groups}, now_s
             )
-            # A new leader would deliver nothing until it has given up on the stalled node.
-            if self._peers.has_stalled_link or self._node in self._draining_nodes():
+            # A new leader would have to wait for the node that it can't reach.
+            if self._peers.is_reconnecting or self._node in self._draining_nodes():
                 continue
             self._shed_load(now_s)
             if (
