@@ -27,6 +27,7 @@ COMMITS = {
     6: "b5b2ed01",
     7: "de5609d2",
     8: "992a322c",
+    9: "1c757f98",
 }
 """The versions from which clusters must be able to upgrade, by their formats."""
 WORKER = "import os; os.setsid(); from leveret.cli.main import main; main()"
