@@ -106,8 +106,10 @@ class TaskRegistry(dict[str, Task[..., Any, Any]]):
 
     NotRegistered = NotRegistered
 
-    former_names: Mapping[str, str] = {}
-    """Maps the names under which 1.1.0 sent calls to the names that their tasks have now."""
+    @cached_property
+    def former_names(self) -> dict[str, str]:
+        """Maps the names under which 1.1.0 sent calls to the names that their tasks have now."""
+        return {}
 
     def __missing__(self, name: str) -> Task[..., Any, Any]:
         if (task := self.find(name)) is None:
@@ -282,15 +284,15 @@ class App(Producer):
     def set_current(self) -> None:
         """Make this the current app, to which shared tasks belong."""
         set_current(self)
-        self._configure_shared_tasks()
+        self._configure_shared_tasks(_shared_tasks.values())
 
     set_default = set_current
 
-    def _configure_shared_tasks(self) -> None:
+    def _configure_shared_tasks(self, tasks: Iterable[Task[..., Any, Any]]) -> None:
         """If this is the current app, apply its task class and annotations to shared tasks."""
         if not is_current(self):
             return
-        self._apply_task_class(_shared_tasks.values(), self.task_cls)
+        self._apply_task_class(tasks, self.task_cls)
         if not self._is_annotation_pending:
             self._is_annotation_pending = True
             self.conf.before_next_read(self._annotate_shared_tasks)
@@ -553,7 +555,7 @@ class App(Producer):
             return self._add_task(function, options={})
         if "name" in options:
             former = self.gen_task_name(function.__name__, function.__module__)
-            self.tasks.former_names = {former: options["name"], **self.tasks.former_names}
+            self.tasks.former_names.setdefault(former, options["name"])
         return self._add_task(function, options=options)
 
     if TYPE_CHECKING:
@@ -696,14 +698,16 @@ class App(Producer):
             sig = Signature(sig.name, app=self)
         call = (sig.s() if isinstance(sig, Task) else sig).clone(args, kwargs, **options)
         name = name or repr(call)
-        entry = self.periodic[name] = {
+        self.periodic[name] = {
             "task": call.task,
             "schedule": schedule,
             "args": call.args,
             "kwargs": call.kwargs,
             "options": call.options,
         }
-        self.conf.before_next_read(lambda: self.conf.beat_schedule.setdefault(name, entry))
+        self.conf.before_next_read(
+            lambda: self.conf.beat_schedule.setdefault(name, self.periodic[name])
+        )
         return name
 
     def periodic_task(self, *, run_every: Any, **options: Any) -> Callable[..., Any]:
@@ -751,7 +755,7 @@ class App(Producer):
     def Task(self, kind: type[Task[..., Any, Any]]) -> None:  # noqa: N802 - likewise
         self.task_cls = kind
         self._apply_task_class([task for task in self.tasks.values() if task._app is self], kind)
-        self._configure_shared_tasks()
+        self._configure_shared_tasks(_shared_tasks.values())
 
 
 Celery = App
@@ -789,7 +793,7 @@ def shared_task(function: Any = None, /, **options: Any) -> Any:
     task.has_default_class = "base" not in options
     for app in list(_apps):
         app.tasks.setdefault(task.name, task)
-        app._configure_shared_tasks()
+        app._configure_shared_tasks([task])
     return task
 
 

@@ -12,8 +12,10 @@ import importlib
 import logging
 import os
 import re
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from itertools import chain
+from threading import get_ident
 from typing import Any, Final
 
 from leveret.client.address import without_password
@@ -152,7 +154,9 @@ class Configuration(MutableMapping[str, Any]):
         object.__setattr__(self, "_source", _EMPTY_SOURCE)
         object.__setattr__(self, "_defaults", [])
         object.__setattr__(self, "_unread", [])
-        object.__setattr__(self, "_waiting", [])
+        object.__setattr__(self, "_unread_defaults", deque())
+        object.__setattr__(self, "_waiting", deque())
+        object.__setattr__(self, "_loading_threads", set())
 
     def load_lazily(self, source: object, *, namespace: str | None = None) -> None:
         """Replace the source of settings. It is loaded when a setting is next read."""
@@ -162,8 +166,12 @@ class Configuration(MutableMapping[str, Any]):
         """Add default settings from `source`, or from the source that it returns if callable."""
         is_factory = callable(source) and not isinstance(source, type)
         get_source: Any = source if is_factory else lambda: source
-        # As in Celery, later defaults win over earlier ones.
-        self.before_next_read(lambda: self._defaults.insert(0, SettingsSource(get_source())))
+        self._unread_defaults.append(get_source)
+        self.before_next_read(self._load_defaults)
+
+    def _load_defaults(self) -> None:
+        while self._unread_defaults:  # as in Celery, later defaults win over earlier ones
+            self._defaults.insert(0, SettingsSource(self._unread_defaults.popleft()()))
 
     def _lookup_in_sources(self, name: str) -> object:
         found = self._source.get(name)
@@ -181,8 +189,16 @@ class Configuration(MutableMapping[str, Any]):
             self._before_reading()
             source, namespace = self._unread.pop()
             object.__setattr__(self, "_source", SettingsSource(source, namespace))
-        while self._waiting:
-            self._waiting.pop(0)()
+        self._load_defaults()
+        # Each task adds an action that reads a setting, so actions must not run inside each other.
+        if (thread := get_ident()) in self._loading_threads:
+            return
+        self._loading_threads.add(thread)
+        try:
+            while self._waiting:
+                self._waiting.popleft()()
+        finally:
+            self._loading_threads.remove(thread)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("_"):
