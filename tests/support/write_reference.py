@@ -13,7 +13,7 @@ from pathlib import Path
 
 import click
 
-from leveret.broker.settings.table import HARMFUL_KEYS, NO_EFFECT, QUEUE_TYPES, SETTINGS
+from leveret.broker.settings.table import HARMFUL_KEYS, NO_EFFECT, QUEUE_TYPES, SETTINGS, Precedence
 from leveret.cli.ctl.command import NO_TRUNCATION_WIDTH, commands_by_subject, ctl
 from leveret.management.http.app import all_routes
 
@@ -110,22 +110,32 @@ def call_subjects() -> dict[str, list[str]]:
 
 
 def argument_rows() -> Iterator[tuple[str, ...]]:
-    for name, value, effect, argument, _ in SETTINGS:
+    for name, value, effect, argument, *_ in SETTINGS:
         if argument:
             types = _types(argument.accepted_by), _types(argument.compared_for)
             yield f"`x-{name}`", value, *types, effect
 
 
 def policy_rows() -> Iterator[tuple[str, ...]]:
-    for name, _, effect, argument, key in SETTINGS:
+    for name, _, effect, argument, key, wins in SETTINGS:
         if key:
             yield (
                 f"`{name}`",
                 _types(key.applies_to),
                 "yes" if key.allowed_in == "both" else "no",
                 "yes" if name in HARMFUL_KEYS else "no",
+                _winner(wins, key.applies_to) if argument and effect != NO_EFFECT else "",
                 "Like the argument" if argument and effect != NO_EFFECT else effect,
             )
+
+
+def _winner(wins: Precedence, types: frozenset[str]) -> str:
+    usual = {"lower": "the lower", "argument": "argument"}[wins.against_argument]
+    if not wins.policy_wins_for:
+        return usual
+    if wins.policy_wins_for >= types:
+        return "policy"
+    return f"{_types(wins.policy_wins_for)}: policy; others: {usual}"
 
 
 def _types(types: frozenset[str] | None) -> str:

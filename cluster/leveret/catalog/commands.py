@@ -29,6 +29,8 @@ from leveret.catalog.model import (
     Permission,
     Placement,
     Policy,
+    PolicyV2,
+    PolicyV3,
     Queue,
     TopicPermission,
     User,
@@ -458,6 +460,10 @@ class SetPolicyV2(SetPolicy, frozen=True, gc=False, tag=41):
     """Like `SetPolicy`, but store a `PolicyV2`."""
 
 
+class SetPolicyV3(SetPolicy, frozen=True, gc=False, tag=42):
+    """Like `SetPolicy`, but store a `PolicyV3`."""
+
+
 class _WillCommand(Command[StoredWill], frozen=True, gc=False):
     """A command about the will of one connection."""
 
@@ -499,6 +505,7 @@ _REQUIRED_FORMATS: Final[dict[type, int]] = {
     DeclareBuiltInQueue: Format.SYSTEM_QUEUES,
     SetClusterId: Format.CLUSTER_ID,
     SetPolicyV2: Format.POLICIES_V2,
+    SetPolicyV3: Format.POLICIES_V3,
     PutWill: Format.STORED_WILLS,
     TriggerWill: Format.STORED_WILLS,
     DeleteWill: Format.STORED_WILLS,
@@ -597,6 +604,16 @@ _COMMAND_TYPES: Final = [
 _decoder: msgspec.msgpack.Decoder[AnyCommand] = msgspec.msgpack.Decoder(reduce(or_, _COMMAND_TYPES))
 
 
+def stored_policy(command: Command[Policy]) -> Policy:
+    """Return the policy that a variant of `SetPolicy` stores."""
+    kinds: dict[type, type[Policy]] = {
+        SetPolicy: Policy,
+        SetPolicyV2: PolicyV2,
+        SetPolicyV3: PolicyV3,
+    }
+    return kinds[type(command)](*msgspec.structs.astuple(command))
+
+
 def adapt_to_format(command: Command[E], agreed_format: int) -> Command[E]:
     """Return the best variant of `command` that the cluster's format version supports."""
     if (
@@ -606,8 +623,10 @@ def adapt_to_format(command: Command[E], agreed_format: int) -> Command[E]:
     ):
         fields: dict[str, Any] = {"shards": (), **msgspec.structs.asdict(command)}
         return cast("Command[E]", DeclareAutoDeleteQueue(**fields))
-    if isinstance(command, SetPolicy) and agreed_format >= _REQUIRED_FORMATS[SetPolicyV2]:
-        return cast("Command[E]", SetPolicyV2(*msgspec.structs.astuple(command)))
+    if isinstance(command, SetPolicy):
+        for variant in SetPolicyV3, SetPolicyV2:
+            if agreed_format >= _REQUIRED_FORMATS[variant]:
+                return cast("Command[E]", variant(*msgspec.structs.astuple(command)))
     return command
 
 

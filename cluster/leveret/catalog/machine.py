@@ -39,11 +39,11 @@ from leveret.catalog.model import (
     Parameter,
     Placement,
     Policy,
-    PolicyV2,
     Queue,
     SnapshotV2,
     SnapshotV3,
     SnapshotV4,
+    SnapshotV5,
     User,
     VirtualHost,
 )
@@ -53,12 +53,13 @@ from leveret.catalog.wills import StoredWill
 from leveret.storage import NewerFormat
 from leveret.transport import Format
 
-SNAPSHOT_VERSION: Final = 7
+SNAPSHOT_VERSION: Final = 8
 """The version of the catalog's snapshot encoding.
 
 Version 2 added incarnations and removed nodes, version 3 policies, version 4 format versions,
-version 5 parameters and placements, version 6 the audit trail, and version 7 the cluster's ID,
-wills and `PolicyV2`. Fields that an older snapshot lacks get their defaults."""
+version 5 parameters and placements, version 6 the audit trail, version 7 the cluster's ID,
+wills and `PolicyV2`, and version 8 `PolicyV3`. Fields that an older snapshot lacks get their
+defaults."""
 FIRST_RELEASE_SNAPSHOT_VERSION: Final = 3
 """The snapshot version that is written while the cluster uses format 1, so that the first release
 can read it."""
@@ -107,6 +108,7 @@ class CatalogMachine:
             c.ClearTopicPermission: users.clear_topic_permission,
             c.SetPolicy: self._set_policy,
             c.SetPolicyV2: self._set_policy,
+            c.SetPolicyV3: self._set_policy,
             c.ClearPolicy: self._clear_policy,
             c.UpdateVirtualHost: self._update_vhost,
             c.UpgradeFormat: self._upgrade_format,
@@ -159,6 +161,7 @@ class CatalogMachine:
             + isinstance(state, SnapshotV2)
             + isinstance(state, SnapshotV3)
             + isinstance(state, SnapshotV4)
+            + isinstance(state, SnapshotV5)
             + isinstance(state, CatalogSnapshot)
         )
         return bytes((version,)) + msgspec.msgpack.encode(state)
@@ -453,8 +456,7 @@ class CatalogMachine:
     def _set_policy(self, command: c.SetPolicy) -> c.Reply:
         if self.model.vhost(command.vhost) is None:
             return c.Refusal("not_found", "vhost", command.vhost)
-        kind = PolicyV2 if isinstance(command, c.SetPolicyV2) else Policy
-        policy = kind(*astuple(command))
+        policy = c.stored_policy(command)
         old = self.model.policy(policy.vhost, policy.name, is_operator=policy.is_operator)
         return c.put_entity(policy, old, self.model.put_policy, self._events)
 

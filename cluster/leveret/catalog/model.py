@@ -234,6 +234,10 @@ class PolicyV2(Policy, frozen=True, gc=False):
     """A policy that was saved in format 9 or later. Some of its keys apply to other queue types."""
 
 
+class PolicyV3(PolicyV2, frozen=True, gc=False):
+    """A policy that was saved in format 10 or later. Some of its keys override arguments."""
+
+
 class Parameter(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """A runtime parameter of a virtual host, which `component` interprets.
 
@@ -308,14 +312,21 @@ class SnapshotV4(SnapshotV3, frozen=True, array_like=True):
     audit_trail: tuple[tuple[str, tuple[bytes, ...]], ...] = ()
 
 
-class CatalogSnapshot(SnapshotV4, frozen=True, array_like=True):
-    """A snapshot in the current format. Older snapshots decode into this type too."""
+class SnapshotV5(SnapshotV4, frozen=True, array_like=True):
+    """A snapshot without a `PolicyV3`."""
 
     unique_id: int = 0
     v2_policies: tuple[int, ...] = ()
     """The positions in `policies` of those that are a `PolicyV2`."""
     wills: tuple[StoredWill, ...] = ()
     last_will_numbers: tuple[tuple[int, int], ...] = ()
+
+
+class CatalogSnapshot(SnapshotV5, frozen=True, array_like=True):
+    """A snapshot in the current format. Older snapshots decode into this type too."""
+
+    v3_policies: tuple[int, ...] = ()
+    """Those of `v2_policies` that are also a `PolicyV3`."""
 
 
 Owned = TypeVar("Owned", Permission, TopicPermission, Parameter)
@@ -401,6 +412,8 @@ class CatalogModel:
         policies = list(state.policies)
         for position in state.v2_policies:
             policies[position] = PolicyV2(*msgspec.structs.astuple(policies[position]))
+        for position in state.v3_policies:
+            policies[position] = PolicyV3(*msgspec.structs.astuple(policies[position]))
         tables: tuple[tuple[Callable[[Any], None], Iterable[Entity]], ...] = (
             (self.put_user, state.users),
             (self.add_vhost, state.vhosts),
@@ -424,7 +437,7 @@ class CatalogModel:
         policies = tuple(p for in_vhost in self._policies.values() for p in in_vhost.values())
         v2_policies = tuple(i for i, one in enumerate(policies) if isinstance(one, PolicyV2))
         wills = tuple(self.wills.by_client.values()), tuple(self.wills.last_numbers.items())
-        needs_newest_fields = self.unique_id or v2_policies or any(wills)
+        needs_v5_fields = self.unique_id or v2_policies or any(wills)
         v1_fields = (
             self.cluster,
             self.next_queue_uid,
@@ -446,17 +459,21 @@ class CatalogModel:
         needs_v3_fields = (
             self._parameters or self._placements or self._locations or self.is_placement_paused
         )
-        if not (needs_v3_fields or self.audit_trail or needs_newest_fields):
+        if not (needs_v3_fields or self.audit_trail or needs_v5_fields):
             return SnapshotV2(*v2_fields)
         placements = tuple(Placement(*placed) for placed in self._placements.items())
         parameters, locations = self._parameters.values(), self._locations.values()
         v3_fields = tuple(parameters), placements, tuple(locations), self.is_placement_paused
-        if not (self.audit_trail or needs_newest_fields):
+        if not (self.audit_trail or needs_v5_fields):
             return SnapshotV3(*v2_fields, *v3_fields)
         trail = tuple((name, tuple(entries)) for name, entries in self.audit_trail.items())
-        if not needs_newest_fields:
+        if not needs_v5_fields:
             return SnapshotV4(*v2_fields, *v3_fields, trail)
-        return CatalogSnapshot(*v2_fields, *v3_fields, trail, self.unique_id, v2_policies, *wills)
+        v5_fields = *v2_fields, *v3_fields, trail, self.unique_id, v2_policies, *wills
+        v3_policies = tuple(i for i in v2_policies if isinstance(policies[i], PolicyV3))
+        if not v3_policies:
+            return SnapshotV5(*v5_fields)
+        return CatalogSnapshot(*v5_fields, v3_policies)
 
     # Reading.
 

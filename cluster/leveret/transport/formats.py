@@ -88,6 +88,8 @@ class Format:
     COUNT_SUBMITTED: Final = 9
     PROVISIONAL_DEADLINES: Final = 9
 
+    POLICIES_V3: Final = 10
+
 
 @dataclass(frozen=True, slots=True)
 class FormatVersions:

@@ -105,11 +105,12 @@ def test_huge_limits_are_clamped_to_the_largest_int64() -> None:
     assert (features.max_length, features.message_ttl_ms) == (2**63 - 1, 2**63 - 1)
 
 
-def test_a_stream_uses_the_smaller_max_age_of_argument_and_policy() -> None:
+def test_a_stream_uses_the_smaller_max_age_of_argument_and_outdated_policy() -> None:
     for argument, policy in (("1h", "2D"), ("2D", "1h")):
         features = resolve_features(
             {"x-queue-type": "stream", "x-max-age": argument},
             {"max-age": policy},
+            outdated_keys={"max-age"},
             vhost="/",
             name="q",
             auto_delete=False,

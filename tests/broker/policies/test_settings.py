@@ -76,7 +76,7 @@ async def test_each_key_applies_to_the_same_types_as_in_rabbitmq(autojump_clock)
 
 
 def test_the_recordings_cover_each_setting_that_rabbitmq_has():
-    for name, _, _, argument, policy_key in SETTINGS:
+    for name, _, _, argument, policy_key, _ in SETTINGS:
         if not name.startswith(NOT_IN_RABBITMQ):
             assert not argument or f"x-{name}" in {*survey.ARGUMENTS, "x-queue-type"}
             assert not policy_key or name in VALUES

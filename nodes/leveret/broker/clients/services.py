@@ -247,6 +247,7 @@ class BrokerServices:
             durability=self._durability,
             default_delivery_limit=self.default_delivery_limit,
             system_kind=self.system_queues.get(queue.uid),
+            outdated_keys=self.policies.outdated_keys(queue),
         )
         if features.subpriorities > 1 and not self.supports_format(Format.SUBPRIORITIES):
             features = replace(features, subpriorities=1)

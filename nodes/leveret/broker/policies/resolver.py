@@ -16,10 +16,10 @@ import msgspec
 from leveret.broker.announcements.event_exchange import EVENT_EXCHANGES
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.patterns import Pattern
-from leveret.broker.settings.table import POLICY_KEYS, QUEUE_TYPES
-from leveret.catalog.model import CatalogModel, Exchange, Policy, PolicyV2, Queue
+from leveret.broker.settings.table import NO_EFFECT, POLICY_KEYS, PRECEDENCES, QUEUE_TYPES, SETTINGS
+from leveret.catalog.model import CatalogModel, Exchange, Policy, PolicyV2, PolicyV3, Queue
 
-from .merge import EMPTY_DEFINITION, merge_policies
+from .merge import EMPTY_DEFINITION, apply_policies, merge_policies
 from .system_queues import (
     BOUND_SETTINGS,
     SystemQueues,
@@ -51,6 +51,14 @@ _V1_TYPES_BY_KEY: Final = _TYPES_BY_KEY | {
 """The rules for policies that were saved before format 9. A policy that suddenly applied could
 bring a TTL with it, and one that ceased to apply could take a dead-letter exchange away."""
 
+_OVERRIDING_KEYS: Final = frozenset(
+    row.name
+    for row in SETTINGS
+    if row.wins and row.wins.policy_wins_for and row.effect != NO_EFFECT
+)
+"""These override an argument only if their policy was saved in format 10 or later. Otherwise, an
+upgrade could make a queue drop or refuse messages, or let a stream fill the disk."""
+
 
 class TypeConflict(NamedTuple):
     """The keys for which a queue type skips a policy, or would once the policy is saved again."""
@@ -59,6 +67,17 @@ class TypeConflict(NamedTuple):
     queue_type: str
     keys: tuple[str, ...]
     keys_once_saved: tuple[str, ...]
+
+
+class ArgumentConflict(NamedTuple):
+    """The keys that lose against a queue's arguments, but win once the policy is saved again."""
+
+    policy: Policy
+    queue_type: str
+    keys: tuple[str, ...]
+
+
+Conflict = TypeConflict | ArgumentConflict
 
 
 class EffectivePolicies(NamedTuple):
@@ -89,6 +108,9 @@ class _CompiledPolicy:
             self.pattern = None
         self.kinds = _KINDS_BY_APPLY_TO[policy.apply_to]
         self._has_bound = not self.definition.keys().isdisjoint(BOUND_SETTINGS)
+        self.is_outdated = not (
+            isinstance(policy, PolicyV3) or _OVERRIDING_KEYS.isdisjoint(self.definition)
+        )
         self.conflicts = self._find_conflicts(self.definition)
         self._bound_conflicts = self._find_conflicts(self._harmless_definition)
 
@@ -130,8 +152,9 @@ class _VhostPolicies:
         rules.sort(key=lambda rule: (-rule.policy.priority, rule.policy.name))
         self.user_policies = [rule for rule in rules if not rule.policy.is_operator]
         self.operator_policies = [rule for rule in rules if rule.policy.is_operator]
-        self.has_conflicts = any(rule.conflicts for rule in rules)
-        self.cached_conflicts: dict[tuple[int, bool], tuple[TypeConflict, ...]] = {}
+        self.has_outdated = any(rule.is_outdated for rule in rules)
+        self.has_conflicts = self.has_outdated or any(rule.conflicts for rule in rules)
+        self.cached_conflicts: dict[tuple[int, bool], tuple[Conflict, ...]] = {}
         """By a queue's uid, and whether it is a system queue."""
 
 
@@ -174,21 +197,51 @@ class PolicyResolver:
             )
         return merged
 
+    def outdated_keys(self, queue: Queue) -> Mapping[str, Policy]:
+        """Return the keys that would override arguments if their policy were saved again."""
+        if not self._vhost_policies(queue.vhost).has_outdated:
+            return {}
+        rules = [self._compile(policy) for policy in self.for_queue(queue) if policy]
+        is_system = queue.uid in self.system_queues.kinds
+        sources: dict[str, Policy] = {}
+        for rule in rules:
+            definition = rule.for_system_queue(queue) if is_system else rule.definition
+            for key in _OVERRIDING_KEYS.intersection(definition):
+                # If the lower limit wins, an old policy only caps what a new one asks for.
+                is_cap = PRECEDENCES[key].between_policies == "lower"
+                if not (is_cap and isinstance(sources.get(key), PolicyV3)):
+                    sources[key] = rule.policy
+        return {key: policy for key, policy in sources.items() if not isinstance(policy, PolicyV3)}
+
     def may_have_conflicts(self, vhost: str) -> bool:
         """Return whether `conflicts` can find anything in a virtual host."""
         return self._vhost_policies(vhost).has_conflicts
 
-    def conflicts(self, queue: Queue) -> tuple[TypeConflict, ...]:
+    def conflicts(self, queue: Queue) -> tuple[Conflict, ...]:
         """Return the conflicts of the matching policies, unless a higher priority wins anyway."""
         cache = self._vhost_policies(queue.vhost).cached_conflicts
         key = queue.uid, queue.uid in self.system_queues.kinds
         if key not in cache:
             if len(cache) > 2 * len(self._model.queues(queue.vhost)):  # Most are deleted queues.
                 cache.clear()
-            cache[key] = tuple(self._find_conflicts(queue))
+            cache[key] = (*self._type_conflicts(queue), *self._argument_conflicts(queue))
         return cache[key]
 
-    def _find_conflicts(self, queue: Queue) -> Iterator[TypeConflict]:
+    def _argument_conflicts(self, queue: Queue) -> Iterator[ArgumentConflict]:
+        if not (outdated := self.outdated_keys(queue)):
+            return
+        arguments = decode_arguments(queue.arguments)
+        definition = self.queue_definition(queue)
+        now = apply_policies(arguments, definition, outdated)
+        once_saved = apply_policies(arguments, definition)
+        changing: dict[Policy, list[str]] = {}
+        for key in sorted(outdated):
+            if now.get(f"x-{key}") != once_saved.get(f"x-{key}"):
+                changing.setdefault(outdated[key], []).append(key)
+        for policy, keys in changing.items():
+            yield ArgumentConflict(policy, _queue_type(queue), tuple(keys))
+
+    def _type_conflicts(self, queue: Queue) -> Iterator[TypeConflict]:
         known, kind = self._vhost_policies(queue.vhost), _queue_type(queue)
         is_system = queue.uid in self.system_queues.kinds
         for rules in (known.user_policies, known.operator_policies):

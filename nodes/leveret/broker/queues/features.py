@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Final, Literal, cast
@@ -11,8 +11,9 @@ from leveret.amqp.subpriorities import SUBPRIORITIES_ARGUMENT
 from leveret.amqp.system_queues import SYSTEM_ARGUMENT, SystemKind
 from leveret.broker.policies.merge import (
     EMPTY_DEFINITION,
-    effective_number,
-    effective_string,
+    apply_policies,
+    read_number,
+    read_string,
     stricter_limit,
 )
 from leveret.broker.policies.system_queues import BOUND_SETTINGS, KINDS_WITHOUT_EXPIRY
@@ -188,12 +189,14 @@ def resolve_features(
     durability: str | None = None,
     system_kind: SystemKind | None = None,
     default_delivery_limit: int = -1,
+    outdated_keys: Collection[str] = (),
 ) -> QueueFeatures:
     """Return the features of a queue that was declared with the validated `arguments`.
 
     definition: the merged definition of its policies, whose keys lack the "x-" prefix.
     durability: the default if neither the arguments nor the policies set one.
     default_delivery_limit: likewise, but only for quorum queues. -1 means no limit.
+    outdated_keys: see `apply_policies`.
     """
     ignores_deadlines = system_kind in KINDS_WITHOUT_EXPIRY
     syncs_transient = durability is not None or system_kind is not None
@@ -208,14 +211,11 @@ def resolve_features(
             ignores_deadlines=ignores_deadlines,
         )
 
-    def number(key: str) -> int | None:
-        return effective_number(arguments, definition, key)
-
-    def text(key: str) -> str | None:
-        return effective_string(arguments, definition, key)
-
+    arguments = apply_policies(arguments, definition, outdated_keys)
+    number = partial(read_number, arguments)
+    text = partial(read_string, arguments)
     has_lossy_policy = not LOSSY_KEYS.isdisjoint(definition)
-    count, size = (effective_number({}, definition, key) for key in BOUND_SETTINGS)
+    count, size = (read_number(definition, key) for key in BOUND_SETTINGS)
     bound = (count, size) if system_kind and (count, size) != (None, None) else None
     if arguments.get("x-queue-type") == "stream":
         tombstone_ms = number("x-stream-delete-retention")
@@ -226,17 +226,13 @@ def resolve_features(
             has_lossy_policy=has_lossy_policy,
             bound=bound,
             stream=Retention(
-                max_age_ms=stricter_limit(
-                    parse_duration_ms(str(arguments.get("x-max-age", ""))),
-                    parse_duration_ms(str(definition.get("max-age", ""))),
-                ),
+                max_age_ms=parse_duration_ms(text("x-max-age") or ""),
                 max_bytes=number("x-max-length-bytes"),
-                compacts=arguments.get("x-stream-compact", definition.get("stream-compact"))
-                is True,
+                compacts=arguments.get("x-stream-compact") is True,
                 tombstone_ms=DELETE_RETENTION_MS if tombstone_ms is None else tombstone_ms,
             ),
         )
-    limit = resolve_delivery_limit(arguments, definition, system_kind, default_delivery_limit)
+    limit = resolve_delivery_limit(arguments, system_kind, default_delivery_limit)
     overflow = cast("Overflow", text("x-overflow") or "drop-head")
     return QueueFeatures(
         vhost=vhost,
@@ -273,21 +269,16 @@ def resolve_features(
         consumer_timeout_ms=number("x-consumer-timeout"),
         ignores_deadlines=ignores_deadlines,
         groups=_group_settings(
-            text("x-group-by"),
-            number("x-group-limit"),
-            (arguments.get("x-group-rate"), definition.get("group-rate")),
+            text("x-group-by"), number("x-group-limit"), arguments.get("x-group-rate")
         ),
     )
 
 
 def resolve_delivery_limit(
-    arguments: Mapping[str, object],
-    definition: Mapping[str, object],
-    system_kind: SystemKind | None,
-    default: int,
+    arguments: Mapping[str, object], system_kind: SystemKind | None, default: int
 ) -> int | None:
-    """Return a queue's delivery limit. It is negative if deliveries are only counted."""
-    limit = effective_number(arguments, definition, "x-delivery-limit")
+    """Return the delivery limit for the arguments in force. If negative, it only counts."""
+    limit = read_number(arguments, "x-delivery-limit")
     if limit is None and arguments.get("x-queue-type") == "quorum":
         return -1 if system_kind else default
     return limit
@@ -305,14 +296,11 @@ def as_delay_queue(features: QueueFeatures, exchange: str) -> QueueFeatures:
     )
 
 
-def _group_settings(
-    group_by: str | None, limit: int | None, rates: tuple[object, ...]
-) -> GroupSettings | None:
-    valid_rates = [float(cast("float", rate)) for rate in rates if is_valid_rate(rate)]
-    if not (group_by or limit or valid_rates):
+def _group_settings(group_by: str | None, limit: int | None, rate: object) -> GroupSettings | None:
+    per_second = max(float(cast("float", rate)), RATE_MIN) if is_valid_rate(rate) else 0.0
+    if not (group_by or limit or per_second):
         return None
-    rate = max(min(valid_rates), RATE_MIN) if valid_rates else 0.0
-    return GroupSettings(group_by or GROUP_HEADER, max(limit or 0, 0), rate)
+    return GroupSettings(group_by or GROUP_HEADER, max(limit or 0, 0), per_second)
 
 
 def _subpriorities(arguments: Mapping[str, object], max_priority: int) -> int:

@@ -1,7 +1,7 @@
 """One row for each queue argument and policy key. No I/O.
 
-Validation, redeclaration, the choice of a policy and the manual's tables follow from the rows.
-To add a setting, add its row, read it in `queues/features.py`, and run `make docs`.
+Validation, redeclaration, the choice of a policy, which value wins and the manual's tables follow
+from the rows. To add a setting, add its row, read it in `queues/features.py`, and run `make docs`.
 Unknown arguments are stored but ignored.
 """
 
@@ -54,6 +54,20 @@ class PolicyKey(NamedTuple):
     messages. System queues ignore both."""
 
 
+class Precedence(NamedTuple):
+    """Which value wins. The two policies are merged first, and the result meets the argument."""
+
+    between_policies: Literal["lower", "higher", "operator"]
+    against_argument: Literal["lower", "argument"]
+    policy_wins_for: frozenset[str] = frozenset()
+    """In these queue types, a `PolicyV3` overrides the argument instead. Stored policies depend on
+    this column, so a change needs a new format."""
+
+
+LOWER_WINS: Final = Precedence("lower", "lower")
+ARGUMENT_WINS: Final = Precedence("operator", "argument")
+
+
 class Setting(NamedTuple):
     """A row of the table. `value` and `effect` are Markdown for the manual."""
 
@@ -62,6 +76,8 @@ class Setting(NamedTuple):
     effect: str
     argument: Argument | None
     policy_key: PolicyKey | None
+    wins: Precedence | None = None
+    """None if the setting can be made in only one place."""
 
 
 _OVERFLOWS: Final = ("drop-head", "reject-publish", "reject-publish-dlx")
@@ -84,6 +100,7 @@ SETTINGS: Final = (
         PolicyKey(
             checks.is_int_at_least(1), "is not a valid queue expiry", QUEUES, "both", "lossy"
         ),
+        LOWER_WINS,
     ),
     Setting(
         "message-ttl",
@@ -91,6 +108,7 @@ SETTINGS: Final = (
         "Messages [expire](#the-life-of-a-message) after this time.",
         Argument(int, checks.non_negative, accepted_by=QUEUES, compared_for=QUEUES),
         PolicyKey(_IS_COUNT, "is not a valid message TTL", QUEUES, "both", "lossy"),
+        LOWER_WINS,
     ),
     Setting(
         "dead-letter-routing-key",
@@ -104,6 +122,7 @@ SETTINGS: Final = (
             "ordinary",
             "disruptive",
         ),
+        ARGUMENT_WINS,
     ),
     Setting(
         "max-length",
@@ -111,6 +130,7 @@ SETTINGS: Final = (
         "The most messages that can wait for delivery",
         Argument(int, checks.non_negative, accepted_by=QUEUES, compared_for=QUEUES),
         PolicyKey(_IS_COUNT, "is not a valid maximum length", QUEUES, "both", "lossy"),
+        LOWER_WINS,
     ),
     Setting(
         "max-length-bytes",
@@ -118,6 +138,7 @@ SETTINGS: Final = (
         "The limit for the total size of the waiting messages' bodies, or for a stream's size",
         Argument(int, checks.non_negative, accepted_by=ALL, compared_for=ALL),
         PolicyKey(_IS_COUNT, "is not a valid maximum length in bytes", ALL, "both", "lossy"),
+        Precedence("lower", "lower", policy_wins_for=STREAM),
     ),
     Setting(
         "max-priority",
@@ -149,6 +170,7 @@ SETTINGS: Final = (
         PolicyKey(
             checks.is_one_of(*_OVERFLOWS), "is not a valid overflow value", QUEUES, "both", "lossy"
         ),
+        Precedence("operator", "argument", policy_wins_for=QUORUM),
     ),
     Setting(
         "queue-mode",
@@ -167,6 +189,7 @@ SETTINGS: Final = (
             "ordinary",
             "harmless",
         ),
+        ARGUMENT_WINS,
     ),
     Setting(
         "single-active-consumer",
@@ -200,6 +223,7 @@ SETTINGS: Final = (
         PolicyKey(
             checks.is_one_of(1, 2), "is not a valid queue-version value", ALL, "both", "harmless"
         ),
+        ARGUMENT_WINS,
     ),
     Setting(
         "delivery-limit",
@@ -214,6 +238,7 @@ SETTINGS: Final = (
             "both",
             "lossy",
         ),
+        LOWER_WINS,
     ),
     Setting(
         "consumer-timeout",
@@ -222,6 +247,7 @@ SETTINGS: Final = (
         " queue and the consumer is cancelled. It overrides `limits.consumer_timeout_s`.",
         Argument(int, checks.non_negative, accepted_by=ALL, compared_for=ON_REQUEST),
         PolicyKey(_IS_COUNT, "is not a valid consumer timeout", ALL, "both", "disruptive"),
+        LOWER_WINS,
     ),
     Setting(
         "durability",
@@ -240,6 +266,7 @@ SETTINGS: Final = (
             "ordinary",
             "harmless",
         ),
+        ARGUMENT_WINS,
     ),
     Setting(
         "delayed-retry-type",
@@ -260,6 +287,7 @@ SETTINGS: Final = (
             "ordinary",
             "disruptive",
         ),
+        Precedence("operator", "argument", policy_wins_for=QUORUM),
     ),
     Setting(
         "delayed-retry-min",
@@ -267,6 +295,7 @@ SETTINGS: Final = (
         "The shortest delay. With 1000, the delays are 1 s, 2 s, 3 s, and so on.",
         Argument(int, checks.non_negative, accepted_by=QUEUES, compared_for=QUEUES),
         PolicyKey(_IS_COUNT, "is not a valid delayed retry minimum", ALL, "ordinary", "disruptive"),
+        LOWER_WINS,
     ),
     Setting(
         "delayed-retry-max",
@@ -274,6 +303,7 @@ SETTINGS: Final = (
         "The longest delay",
         Argument(int, checks.non_negative, accepted_by=QUEUES, compared_for=QUEUES),
         PolicyKey(_IS_COUNT, "is not a valid delayed retry maximum", ALL, "ordinary", "disruptive"),
+        LOWER_WINS,
     ),
     Setting(
         "group-by",
@@ -283,6 +313,7 @@ SETTINGS: Final = (
         PolicyKey(
             checks.is_header_name, "is not a valid header name", ALL, "ordinary", "disruptive"
         ),
+        ARGUMENT_WINS,
     ),
     Setting(
         "group-limit",
@@ -296,6 +327,7 @@ SETTINGS: Final = (
             "ordinary",
             "disruptive",
         ),
+        LOWER_WINS,
     ),
     Setting(
         "group-rate",
@@ -309,6 +341,7 @@ SETTINGS: Final = (
             "ordinary",
             "disruptive",
         ),
+        LOWER_WINS,
     ),
     Setting(
         "max-age",
@@ -316,6 +349,7 @@ SETTINGS: Final = (
         "Deletes older messages.",
         Argument(str, checks.age, accepted_by=STREAM, compared_for=STREAM),
         PolicyKey(checks.is_age, "is not a valid max age", STREAM, "ordinary", "lossy"),
+        Precedence("lower", "lower", policy_wins_for=STREAM),
     ),
     Setting(
         "stream-max-segment-size-bytes",
@@ -329,6 +363,7 @@ SETTINGS: Final = (
             "ordinary",
             "harmless",
         ),
+        Precedence("lower", "lower", policy_wins_for=STREAM),
     ),
     Setting(
         "stream-compact",
@@ -336,6 +371,7 @@ SETTINGS: Final = (
         "Keeps only the newest message of each [key](../guides/streams.md#keys).",
         Argument(bool, checks.boolean, accepted_by=STREAM, compared_for=STREAM),
         PolicyKey(checks.is_one_of(True, False), "is not true or false", ALL, "ordinary", "lossy"),
+        ARGUMENT_WINS,
     ),
     Setting(
         "stream-delete-retention",
@@ -343,6 +379,7 @@ SETTINGS: Final = (
         "How long a [tombstone](../guides/streams.md#delete-a-key) stays",
         Argument(int, checks.non_negative, accepted_by=STREAM, compared_for=STREAM),
         PolicyKey(_IS_COUNT, "is not a valid time in ms", ALL, "ordinary", "lossy"),
+        LOWER_WINS,
     ),
     Setting(
         "initial-cluster-size",
@@ -350,6 +387,7 @@ SETTINGS: Final = (
         NO_EFFECT,
         Argument(int, checks.positive, accepted_by=ALL, compared_for=STREAM),
         PolicyKey(_IS_COUNT, "is not a valid cluster size", STREAM, "ordinary", "harmless"),
+        Precedence("lower", "lower", policy_wins_for=STREAM),
     ),
     Setting(
         "quorum-initial-group-size",
@@ -375,6 +413,7 @@ SETTINGS: Final = (
             "ordinary",
             "disruptive",
         ),
+        ARGUMENT_WINS,
     ),
     Setting(
         "queue-leader-locator",
@@ -393,6 +432,7 @@ SETTINGS: Final = (
             "ordinary",
             "harmless",
         ),
+        Precedence("operator", "argument", policy_wins_for=ALL),
     ),
     Setting(
         "dead-letter-exchange",
@@ -406,6 +446,7 @@ SETTINGS: Final = (
             "ordinary",
             "lossy",
         ),
+        ARGUMENT_WINS,
     ),
     Setting(
         "queue-master-locator",
@@ -419,6 +460,7 @@ SETTINGS: Final = (
             "both",
             "harmless",
         ),
+        Precedence("operator", "argument", policy_wins_for=ALL),
     ),
     Setting(  # Only streams check the argument, in `check_stream_properties`.
         "stream-filter-size-bytes",
@@ -432,6 +474,7 @@ SETTINGS: Final = (
             "ordinary",
             "harmless",
         ),
+        Precedence("lower", "lower", policy_wins_for=STREAM),
     ),
     Setting(
         "max-in-memory-bytes",
@@ -439,6 +482,7 @@ SETTINGS: Final = (
         NO_EFFECT,
         Argument(object, checks.anything, accepted_by=QUEUES, compared_for=NEVER),
         PolicyKey(_IS_COUNT, "is not a valid maximum memory in bytes", QUORUM, "both", "harmless"),
+        LOWER_WINS,
     ),
     Setting(
         "max-in-memory-length",
@@ -446,6 +490,7 @@ SETTINGS: Final = (
         NO_EFFECT,
         Argument(object, checks.anything, accepted_by=QUEUES, compared_for=NEVER),
         PolicyKey(_IS_COUNT, "is not a valid maximum memory in bytes", QUORUM, "both", "harmless"),
+        LOWER_WINS,
     ),
     Setting(
         "leveret-system",
@@ -460,6 +505,7 @@ SETTINGS: Final = (
         "Bounds the messages of a [system queue](#system-queues).",
         None,
         PolicyKey(_IS_COUNT, "is not a valid maximum length", ALL, "both", "harmless"),
+        LOWER_WINS,
     ),
     Setting(
         "system-max-length-bytes",
@@ -467,6 +513,7 @@ SETTINGS: Final = (
         "Bounds the size of a system queue.",
         None,
         PolicyKey(_IS_COUNT, "is not a valid maximum length in bytes", ALL, "both", "harmless"),
+        LOWER_WINS,
     ),
     Setting(
         "trace",
@@ -480,6 +527,7 @@ SETTINGS: Final = (
             "both",
             "harmless",
         ),
+        LOWER_WINS,
     ),
     Setting(
         "alternate-exchange",
@@ -533,6 +581,7 @@ SETTINGS: Final = (
             "both",
             "harmless",
         ),
+        Precedence("higher", "argument"),
     ),
     Setting(
         "consumer-disconnected-timeout",
@@ -568,5 +617,6 @@ SETTINGS: Final = (
 
 ARGUMENTS: Final = {f"x-{one.name}": one.argument for one in SETTINGS if one.argument}
 POLICY_KEYS: Final = {one.name: one.policy_key for one in SETTINGS if one.policy_key}
+PRECEDENCES: Final = {row.name: row.wins for row in SETTINGS if row.wins}
 LOSSY_KEYS: Final = frozenset(key for key, one in POLICY_KEYS.items() if one.risk == "lossy")
 HARMFUL_KEYS: Final = frozenset(key for key, one in POLICY_KEYS.items() if one.risk != "harmless")

@@ -10,7 +10,7 @@ import { recordSample, seedHistory, useLive } from "./live.js";
 import { Messages, moveAll } from "./messages.js";
 import { DetailList, DialogButton, Empty, Form, Link, Loaded, Name, pageUrl, showToast, Table, withNames } from "./components.js";
 import { publish, publishFields, TemplateSelect } from "./publish.js";
-import { DeadLetterTarget, FeatureBadges, isEmpty, StateBadge, oldestAge, systemWarning } from "./queues.js";
+import { DeadLetterTarget, FeatureBadges, isEmpty, StateBadge, oldestAge, systemWarning, listSettings } from "./queues.js";
 import { ClientsOfStream } from "./streams.js";
 import { clientLabel, formatNumber, formatRate, formatSize, pluralize } from "./format.js";
 import { AuditLink } from "./audit.js";
@@ -118,7 +118,7 @@ function QueueStats({ queue, apiPath }) {
       ["Age of the oldest ready message", oldestAge(queue)],
       ["Policy", queue.policy],
       ["If rejected or expired", queue.type !== "stream" && html`<${DeadLetterTarget} queue=${queue} />`],
-      ...Object.entries({ ...queue.effective_policy_definition, ...queue.arguments }).map(([name, value]) => [name, toText(value)]),
+      ...listSettings(queue),
     ]} /></section>`;
 }
 

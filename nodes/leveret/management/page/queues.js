@@ -8,10 +8,22 @@ import { Badge, DialogButton, Empty, Filter, Link, Loaded, pageUrl, Pagination, 
 import { formatDuration, formatNumber, formatRate, formatSize, pluralize } from "./format.js";
 import { toText } from "./values.js";
 
-/** Return a function that looks up a queue's setting in its arguments, then in its policy. */
+/** Return a function that looks up the value of a setting that a queue obeys. */
 function settingGetter(queue) {
-  const merged = { ...queue.effective_policy_definition, ...queue.arguments };
-  return (name) => merged[`x-${name}`] ?? merged[name];
+  return (name) => queue.effective_arguments?.[`x-${name}`];
+}
+
+/** Return `[name, text]` for each policy key and argument, and mark those that are overridden. */
+export function listSettings(queue) {
+  const describe = (prefix) => ([name, value]) => {
+    const given = toText(value);
+    const obeyed = toText(queue.effective_arguments?.[prefix + name] ?? value);
+    return [name, given === obeyed ? given : `${given} (overridden by ${obeyed})`];
+  };
+  return [
+    ...Object.entries(queue.effective_policy_definition ?? {}).map(describe("x-")),
+    ...Object.entries(queue.arguments ?? {}).map(describe("")),
+  ];
 }
 
 /** Shows where a queue sends rejected and expired messages. */

@@ -88,7 +88,7 @@ def already_exists(model: CatalogModel, command: AnyCommand) -> bool:
         case Bind():
             return _is_bound(model, command)
         case SetPolicy():
-            # Saving an unchanged policy would make it a `PolicyV2`, and could change its effect.
+            # Saving an unchanged policy would upgrade it, which could change its effect.
             stored = model.policy(command.vhost, command.name, is_operator=command.is_operator)
             return stored is not None and astuple(stored) == astuple(command)
     return False

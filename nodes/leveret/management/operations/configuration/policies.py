@@ -17,8 +17,8 @@ from leveret.broker.policies.validation import (
     encode_definition,
     parse_definition,
 )
-from leveret.catalog.commands import ClearPolicy, SetPolicy
-from leveret.catalog.model import ApplyTo, CatalogModel, Exchange, Policy, PolicyV2, Queue
+from leveret.catalog.commands import ClearPolicy, SetPolicy, adapt_to_format, stored_policy
+from leveret.catalog.model import ApplyTo, CatalogModel, Exchange, Policy, Queue
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS, PolicyAccess
 from leveret.management.operations.catalog_access import (
     ChangeOutcome,
@@ -36,7 +36,6 @@ from leveret.management.operations.operation import (
 from leveret.management.operations.problems.policies import problems_by_policy
 from leveret.management.operations.rows import map_cooperatively
 from leveret.management.operations.table import SUPERUSER, OperationError, current_principal
-from leveret.transport import Format
 
 SUBJECT: Final = "Policies and processors"
 SLOW_MATCHES_MAX: Final = 100
@@ -152,8 +151,7 @@ async def preview_policy(
         vhost, name, pattern, definition, apply_to, priority, is_operator=is_operator
     )
     wanted = await _validate_policy(context, given)
-    kind = PolicyV2 if model.format >= Format.POLICIES_V2 else Policy
-    policy = kind(*msgspec.structs.astuple(wanted))
+    policy = stored_policy(adapt_to_format(wanted, model.format))
     effective_policy = context.services.policies.preview_policy(policy)
 
     def name_and_policy(entity: Queue | Exchange) -> tuple[str, Policy | None]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 
 from leveret.actors import paced
-from leveret.broker.policies.resolver import TypeConflict
+from leveret.broker.policies.resolver import ArgumentConflict, Conflict, TypeConflict
 from leveret.catalog.model import Policy
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import Problem
@@ -25,35 +25,44 @@ async def problems_by_policy(context: NodeContext, vhost: str) -> dict[Policy, P
     model, resolver = context.catalog.model, context.services.policies
     if not resolver.may_have_conflicts(vhost):
         return {}
-    examples: dict[Policy, dict[TypeConflict, str]] = defaultdict(dict)
+    examples: dict[Policy, dict[Conflict, str]] = defaultdict(dict)
     async for queue in paced(list(model.queues(vhost))):
         for conflict in resolver.conflicts(queue):
             examples[conflict.policy].setdefault(conflict, queue.name)
     return {policy: _problem(policy, found, model.format) for policy, found in examples.items()}
 
 
-def _problem(policy: Policy, examples: dict[TypeConflict, str], agreed_format: int) -> Problem:
+def _problem(policy: Policy, examples: dict[Conflict, str], agreed_format: int) -> Problem:
     title = "Operator policy" if policy.is_operator else "Policy"
     subject = f"operator {policy.name}" if policy.is_operator else policy.name
     findings = " It ".join(_describe(*example) for example in examples.items())
     text = f'{title} "{policy.name}" {findings}'
-    if all(one.keys and one.keys_once_saved for one in examples):
+    by_type = [conflict for conflict in examples if isinstance(conflict, TypeConflict)]
+    loses_to_arguments = len(by_type) < len(examples)
+    if not loses_to_arguments and all(
+        conflict.keys and conflict.keys_once_saved for conflict in by_type
+    ):
         remedy = (
             "None of its settings applies to these queues. Give each queue type its own policy "
             "with `--apply-to`, or narrow the pattern."
         )
         return Problem("policy_skipped", subject, text, remedy, policy.vhost)
-    first = "Check" if agreed_format >= Format.POLICIES_V2 else "Finish the upgrade. Then check"
+    needed_format = Format.POLICIES_V3 if loses_to_arguments else Format.POLICIES_V2
+    release = "1.2" if loses_to_arguments else "1.1"
+    first = "Check" if agreed_format >= needed_format else "Finish the upgrade. Then check"
     command = "set_operator_policy" if policy.is_operator else "set_policy"
     remedy = (
-        f"It keeps the effect that it had in Leveret 1.1. {first} whether the change would drop "
-        f"messages, and save the policy with `leveret ctl {command}`."
+        f"It keeps the effect that it had in Leveret {release}. {first} whether the change would "
+        f"drop messages, and save the policy with `leveret ctl {command}`."
     )
     return Problem("policy_outdated", subject, text, remedy, policy.vhost)
 
 
-def _describe(conflict: TypeConflict, example: str) -> str:
+def _describe(conflict: Conflict, example: str) -> str:
     queues = f'{conflict.queue_type} queues such as "{example}"'
+    if isinstance(conflict, ArgumentConflict):
+        names = ", ".join(f"x-{key}" for key in conflict.keys)
+        return f"doesn't override {names} of {queues}, but once saved again, it will."
     keys = ", ".join(conflict.keys_once_saved or conflict.keys)
     if not conflict.keys:
         return f"applies to {queues}, but once saved again, it will be skipped because of {keys}."

@@ -9,7 +9,7 @@ import msgspec
 
 from leveret.actors import paced
 from leveret.broker.arguments import decode_arguments
-from leveret.broker.policies.merge import effective_string
+from leveret.broker.policies.merge import apply_policies, read_string
 from leveret.broker.routing.explain import explain_routing
 from leveret.broker.routing.router import RouterRegistry
 from leveret.catalog.model import CatalogModel, Exchange
@@ -46,11 +46,13 @@ async def list_dead_letter_queues(
     targets_by_route: dict[tuple[str, str, str | None], set[str]] = {}
     sources_by_queue: dict[tuple[str, str], list[str]] = {}
     async for queue in paced(select_queues(model, vhost, None)):
-        given, definition = decode_arguments(queue.arguments), policies.queue_definition(queue)
-        exchange = effective_string(given, definition, "x-dead-letter-exchange")
+        in_force = apply_policies(
+            decode_arguments(queue.arguments), policies.queue_definition(queue)
+        )
+        exchange = read_string(in_force, "x-dead-letter-exchange")
         if exchange is None:
             continue
-        key = effective_string(given, definition, "x-dead-letter-routing-key")
+        key = read_string(in_force, "x-dead-letter-routing-key")
         way = queue.vhost, exchange, key
         if way not in targets_by_route:
             targets_by_route[way] = _reachable_queues(

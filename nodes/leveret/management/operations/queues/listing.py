@@ -14,6 +14,7 @@ import click
 import msgspec
 
 from leveret.amqp.system_queues import SystemKind
+from leveret.broker.policies.merge import apply_policies
 from leveret.broker.policies.system_queues import KINDS_WITH_STATE, LOSS_BY_KIND
 from leveret.broker.queues.features import resolve_delivery_limit
 from leveret.broker.queues.messages import GetCounts, Purge
@@ -119,7 +120,7 @@ NO_DELIVERIES: Final = stats_json(DELIVERY_STATS, [(ZERO_SAMPLE, ZERO_SAMPLE)])
 """All-zero delivery statistics, shared by all queues that have had no deliveries."""
 CATALOG_FIELDS: Final = (
     *("name", "vhost", "type", "durable", "auto_delete", "exclusive", "arguments", "state"),
-    *("policy", "operator_policy", "effective_policy_definition"),
+    *("policy", "operator_policy", "effective_policy_definition", "effective_arguments"),
 )
 """The queue fields that are known without contacting the queue's leader."""
 
@@ -174,6 +175,8 @@ class QueueInfo(msgspec.Struct, frozen=True, kw_only=True):
     delivery_limit: int | Literal["unlimited"] | None = None
     ready_since_ms: int | None = None
     """Since when the oldest ready message has waited, in milliseconds since 1970."""
+    effective_arguments: dict[str, object] | None = None
+    """The arguments combined with the policies: what the queue obeys."""
 
 
 class QueueKey(NamedTuple):
@@ -220,6 +223,7 @@ async def list_queues(
     state leader members online group durable auto_delete exclusive arguments policy
     operator_policy effective_policy_definition vhost arrived arriving leaving system
     duplicates_dropped balance head_message_timestamp delivery_limit ready_since_ms
+    effective_arguments
 
     The state is running, paused, crashed or down. Counts are empty while the queue has no leader.
     The members are the nodes with a replica of the queue. The column arrived counts the messages
@@ -411,7 +415,8 @@ def _queue_info(context: NodeContext, queue: Queue, voters: Sequence[int] | None
         context.services.system_queues.get(queue.uid),
         context.services.default_delivery_limit,
     )
-    limit = resolve_delivery_limit(arguments, definition, system, default)
+    obeyed = apply_policies(arguments, definition, context.services.policies.outdated_keys(queue))
+    limit = resolve_delivery_limit(obeyed, system, default)
     return QueueInfo(
         name=queue.name,
         type=str(arguments.get("x-queue-type", "classic")),
@@ -429,6 +434,7 @@ def _queue_info(context: NodeContext, queue: Queue, voters: Sequence[int] | None
         policy=policy_name(in_force.policy),
         operator_policy=policy_name(in_force.operator_policy),
         effective_policy_definition=dict(definition),
+        effective_arguments=obeyed,
         vhost=queue.vhost,
         system=system,
         delivery_limit="unlimited" if limit is not None and limit < 0 else limit,
