@@ -2,6 +2,7 @@
 
 import threading
 import time
+from contextvars import ContextVar
 from unittest.mock import Mock
 
 import pytest
@@ -10,10 +11,14 @@ from sqlalchemy import create_engine, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
 from leveret.tasks import Task, signals
-from leveret.tasks.calls.outbox import OutboxRelay, send_stored_call, serialize_call
+from leveret.tasks.calls.outbox import sender
+from leveret.tasks.calls.outbox.relay import OutboxRelay
+from leveret.tasks.endpoint.endpoint import Endpoint
 from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
 from leveret.tasks.protocol import message
 from leveret.tasks.sqlalchemy import Outbox
+
+LOCAL = threading.local()
 
 
 @pytest.fixture
@@ -231,14 +236,153 @@ def test_a_lock_is_taken_once_and_only_after_the_commit(app, shop, monkeypatch):
     assert [(first.id, "north")] == [(one.id, one.headers["tenant"]) for one in sent]
 
 
-def test_a_chain_gets_the_senders_reply_queue_if_the_broker_has_no_result_stream(app, monkeypatch):
-    sent = []
-    _, text = serialize_call(app, app.signature("pack") | app.signature("ship"))
-    monkeypatch.setattr(app, "reply_to", lambda: "replies")
-    monkeypatch.setattr(app, "_send", lambda batch: sent.extend(requests_in(batch)))
+@pytest.fixture
+def sent(app, shop, monkeypatch):
+    """The messages that reach the broker. Only the test calls `send_one`."""
+    messages = []
+    monkeypatch.setattr(shop[2]._relay, "wake", lambda: None)
+    monkeypatch.setattr(Endpoint, "reply_to", Mock(return_value="replies"))
+    monkeypatch.setattr(Endpoint, "_send", lambda _, batch: messages.extend(batch.messages))
+    for signal in signals.before_task_publish, signals.after_task_publish:
+        monkeypatch.setattr(signal, "receivers", ())
+    return messages
 
-    assert not send_stored_call(app, text)
 
+REQUEST = ContextVar("request", default=None)
+
+
+@pytest.mark.parametrize("argument", [1, range(3)])
+def test_an_overridden_apply_async_runs_after_the_commit_in_the_context_of_the_call(
+    app, shop, sent, argument
+):
+    engine, _, outbox = shop
+    applied = []
+
+    class ForTenant(Task):
+        def apply_async(self, args, kwargs, **options):
+            applied.append(args)
+            headers = {"tenant": LOCAL.tenant, "request": REQUEST.get()}
+            return super().apply_async(args, kwargs, headers=headers, **options)
+
+    @app.task(base=ForTenant, serializer="pickle")
+    def pack(what): ...
+
+    with Session(engine) as session:
+        outbox.delay(session, pack, 0)
+        session.flush()
+        session.rollback()
+        for LOCAL.tenant in "north", "south":
+            token = REQUEST.set(LOCAL.tenant.upper())
+            outbox.delay(session, pack, argument)
+            REQUEST.reset(token)
+        del LOCAL.tenant
+        assert not applied
+        session.commit()
+    while outbox.send_one():
+        pass
+
+    assert [(argument,)] * 2 == applied
+    headers = [outgoing.properties.headers for outgoing in sent]
+    assert ["north NORTH", "south SOUTH"] == ["{tenant} {request}".format(**h) for h in headers]
+
+
+def test_a_draft_waits_for_its_caller_and_is_sent_if_that_has_crashed(app, shop, sent, monkeypatch):
+    engine, _, outbox = shop
+
+    class Urgent(Task):
+        def apply_async(self, *args, **options):
+            return super().apply_async(*args, priority=9, **options)
+
+    @app.task(base=Urgent)
+    def pack(): ...
+
+    clock = Mock(monotonic=Mock(return_value=0))
+    monkeypatch.setattr(sender, "time", clock)
+    monkeypatch.setattr(outbox, "_finish_drafts", lambda rows: None)
+    with Session(engine) as session, session.begin():
+        outbox.delay(session, pack)
+        outbox.delay(session, pack)
+    assert outbox.send_one()
+    assert not sent
+
+    clock.monotonic.return_value = sender.RESERVATION_S
+    assert [True, True, False] == [outbox.send_one() for _ in range(3)]
+    assert [9, 9] == [outgoing.properties.priority for outgoing in sent]
+
+
+def test_an_apply_async_that_makes_the_arguments_storable_runs_at_the_call(app, shop, sent):
+    engine, order, outbox = shop
+
+    class ByNumber(Task):
+        def apply_async(self, args, kwargs, **options):
+            return super().apply_async([args[0].number], kwargs, **options)
+
+    @app.task(base=ByNumber)
+    def pack(number): ...
+
+    with Session(engine) as session, session.begin():
+        outbox.delay(session, pack, order(number=7))
+    outbox.send_one()
+
+    assert [7] == list(requests_in(Mock(messages=sent))[0].args)
+
+
+def test_publish_handlers_reach_the_broker_only_when_the_call_is_sent(app, shop, sent):
+    engine, _, outbox = shop
+    announced, spans = [], []
+
+    @signals.before_task_publish.connect(sender="pack")
+    def before(headers, **_):
+        app.backend.store_result(headers["id"], None, "QUEUED")
+        app.send_task("audit")
+
+    @signals.after_task_publish.connect(sender="pack")
+    def after(**_):
+        announced.append((len(sent), REQUEST.get()))
+        app.send_task("notify")
+
+    @signals.after_task_publish.connect(sender="pack")
+    def end_span(**_):
+        spans.append(len(sent))
+
+    end_span.__module__ = "opentelemetry.instrumentation.celery"
+    with Session(engine) as session:
+        for end in session.rollback, session.commit:
+            token = REQUEST.set(end.__name__)
+            outbox.call(session, app.signature("pack"))
+            REQUEST.reset(token)
+            end()
+    assert [] == sent == announced == Endpoint.reply_to.mock_calls
+    outbox.send_one()
+
+    assert [None, "audit", "pack", "notify"] == [m.properties.headers.get("task") for m in sent]
+    assert [(3, "commit")] == announced
+    assert [0, 0] == spans
+
+
+def test_sqlite_takes_writes_while_the_sender_waits_for_the_broker(app, shop, sent, monkeypatch):
+    engine, order, outbox = shop
+
+    def write_meanwhile(_batch):
+        with Session(engine) as session, session.begin():
+            session.add(order(number=1))
+
+    with Session(engine) as session, session.begin():
+        outbox.call(session, app.signature("pack"))
+    monkeypatch.setattr(app, "_send", write_meanwhile)
+
+    assert outbox.send_one()
+    assert 0 == left(engine, outbox)
+
+
+def test_a_chain_gets_the_senders_reply_queue_if_the_broker_has_no_result_stream(app, shop, sent):
+    engine, _, outbox = shop
+    with Session(engine) as session, session.begin():
+        outbox.call(session, app.signature("pack") | app.signature("ship"))
+
+    assert outbox.send_one()
+
+    sent = requests_in(Mock(messages=sent))
     assert "replies" == sent[0].reply_to == sent[0].chain[0]["options"]["reply_to"]
 
 

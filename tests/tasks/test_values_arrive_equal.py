@@ -23,7 +23,7 @@ from leveret.client.type_tags import TYPES_HEADER, Tag, ValueChanged, write_head
 from leveret.client.typed_values import as_json, convert
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import App, chord, group, signature
-from leveret.tasks.calls.outbox import deserialize_call, serialize_call
+from leveret.tasks.calls.outbox.rows import deserialize_call, serialize_call
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.worker.direct_reply import _reply_properties
@@ -335,7 +335,7 @@ def test_a_subclass_that_the_receiver_lacks_does_not_lose_fields():
 
 def test_a_call_keeps_its_types_in_the_outbox():
     task = echo_task(Event)
-    _, text = serialize_call(task.app, task.s(Refund(1)))
+    _, text, _ = serialize_call(task.app, task.s(Refund(1)))
     args = deserialize_call(text, task.app).args
     assert (Refund(1),) == task._convert_arguments(receive_call(task, *args).args, {})[0]
 

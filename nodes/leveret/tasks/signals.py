@@ -66,6 +66,7 @@ class Signal:
 
     def __init__(self, name: str = "", *, may_exit: bool = False, **_: object) -> None:
         self.name = name
+        self._original = self
         self._may_exit = may_exit
         self.receivers: tuple[_Receiver, ...] = ()
         """The connected handlers. The tuple is replaced on each change, so `send` needs no lock."""
@@ -136,6 +137,17 @@ class Signal:
         """Return whether any handler is connected for this sender."""
         return bool(self._handlers_for(sender))
 
+    def filtered(self, is_wanted: Callable[[Handler], bool]) -> Signal:
+        """Return a copy of the signal with some of its handlers."""
+        signal = Signal(self.name)
+        signal.receivers = tuple(
+            receiver
+            for receiver in self.receivers
+            if (handler := receiver.handler_ref()) is not None and is_wanted(handler)
+        )
+        signal._original = self
+        return signal
+
     def _handlers_for(self, sender: object) -> list[Handler]:
         sender_key = None if sender is None else _identity_key(sender)
         found = [one.handler_ref() for one in self.receivers if one.sender in {None, sender_key}]
@@ -146,7 +158,7 @@ class Signal:
         responses: list[tuple[Handler, object]] = []
         for handler in self._handlers_for(sender) if self.receivers else ():
             try:
-                response = hooks.call(handler, signal=self, sender=sender, **said)
+                response = hooks.call(handler, signal=self._original, sender=sender, **said)
                 if type(response) is CoroutineType and self.name.startswith("worker_"):
                     response.close()
                     raise TypeError(_USE_HOOKS)  # noqa: TRY301 - logged like the handler's errors

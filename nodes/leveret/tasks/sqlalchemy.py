@@ -10,16 +10,22 @@ session.commit()
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, cast
 
 from . import signals
-from .calls.outbox import OUTBOX_TABLE_NAME, OutboxRelay, send_stored_call, serialize_call
+from .calls.outbox import OUTBOX_TABLE_NAME
+from .calls.outbox.relay import OutboxRelay
+from .calls.outbox.rows import serialize_call
+from .calls.outbox.sender import Columns, OutboxSender, Row
 from .exceptions import ImproperlyConfigured
 
 try:
     from sqlalchemy import (
         BigInteger,
         Column,
+        Connection,
         Engine,
         Integer,
         MetaData,
@@ -27,16 +33,18 @@ try:
         Text,
         delete,
         event,
+        inspect,
         select,
     )
-    from sqlalchemy.orm import Session, registry
+    from sqlalchemy.orm import Session, SessionTransaction, registry
+    from sqlalchemy.util import await_only
 except ImportError:
     raise ImproperlyConfigured(
         "this outbox needs SQLAlchemy 2: pip install 'sqlalchemy>=2'"
     ) from None
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Generator, Mapping, Sequence
 
     from sqlalchemy.ext.asyncio import AsyncSession
 
@@ -66,6 +74,7 @@ class Outbox:
         )
         self._row_class: Any = type("OutboxCall", (), {})
         registry(metadata=metadata).map_imperatively(self._row_class, self.table)
+        self._sender = OutboxSender(app)
         self._relay = OutboxRelay(self.send_one)
         signals.worker_ready.connect(self._on_worker_ready)
 
@@ -92,15 +101,34 @@ class Outbox:
 
         options: as for `apply_async`.
         """
-        result, text = serialize_call(self.app, task, args, kwargs, options)
+        result, text, draft = serialize_call(self.app, task, args, kwargs, options)
         sync_session = cast("Session", getattr(session, "sync_session", session))
         self._ensure_engine(sync_session)
         row = self._row_class()
         row.call = text
         session.add(row)
+        if draft is not None:
+            sync_session.info.setdefault(self, []).append((row, text, draft))
         if not event.contains(sync_session, "after_commit", self._on_commit):
             event.listen(sync_session, "after_commit", self._on_commit)
+            event.listen(sync_session, "after_transaction_end", self._on_transaction_end)
         return result
+
+    def _on_transaction_end(self, session: Session, transaction: SessionTransaction) -> None:
+        """Finish the drafts, now that the session has returned its connection to the pool."""
+        drafts = session.info.pop(self, ()) if transaction.parent is None else ()
+        rows = [Row(key[0], text) for row, text, _ in drafts if (key := inspect(row).identity)]
+        if not rows:
+            return
+        if session.get_bind(self._row_class).dialect.is_async:
+            await_only(asyncio.to_thread(self._finish_drafts, rows))
+        else:
+            self._finish_drafts(rows)
+
+    def _finish_drafts(self, rows: list[Row]) -> None:
+        for row in rows:
+            self._sender.finish_own(_Table(self), row)
+        self._relay.wake()
 
     def _ensure_engine(self, session: Session) -> None:
         if self.engine is None:
@@ -139,21 +167,45 @@ class Outbox:
         Raises:
             OperationalError: the broker didn't confirm the call.
         """
-        assert self.engine is not None, "known by the first call"
-        table = self.table
-        with self.engine.begin() as connection:
-            pending_query = select(table.c.id, table.c.call).where(table.c.error.is_(None))
-            row = connection.execute(
-                pending_query.order_by(table.c.id).limit(1).with_for_update(skip_locked=True)
-            ).first()
-            if row is None:
-                return False
-            row_filter = (table.c.id == row.id) & (table.c.call == row.call)
-            # Deleting the row claims it, even in databases without row locks.
-            if not connection.execute(delete(table).where(row_filter)).rowcount:
-                return True
-            if columns := send_stored_call(self.app, row.call):
+        return self._sender.send_one(_Table(self))
+
+
+class _Table:
+    """An outbox's table on one connection, as an `OutboxTable`."""
+
+    def __init__(self, outbox: Outbox) -> None:
+        assert outbox.engine is not None, "known by the first call"
+        self._engine = outbox.engine
+        self._table = outbox.table
+        self._connection: Connection | None = None
+        is_sqlite = self._engine.dialect.name == "sqlite"
+        self.sqlite_file = (self._engine.url.database or "") if is_sqlite else None
+
+    @contextmanager
+    def _transaction(self) -> Generator[Connection]:
+        if self._connection is not None:
+            yield self._connection
+            return
+        try:
+            with self._engine.begin() as self._connection:
+                yield self._connection
+        finally:
+            self._connection = None
+
+    @contextmanager
+    def oldest(self) -> Generator[Row | None]:
+        columns = self._table.c
+        query = select(columns.id, columns.call).where(columns.error.is_(None)).order_by(columns.id)
+        with ExitStack() as stack:
+            connection = stack.enter_context(self._transaction())
+            found = connection.execute(query.limit(1).with_for_update(skip_locked=True)).first()
+            if self.sqlite_file is not None:
+                stack.close()
+            yield None if found is None else Row(*found)
+
+    def replace(self, row: Row, change: Callable[[], Columns | None]) -> None:
+        table = self._table
+        is_row = (table.c.id == row.id) & (table.c.call == row.text) & table.c.error.is_(None)
+        with self._transaction() as connection:
+            if connection.execute(delete(table).where(is_row)).rowcount and (columns := change()):
                 connection.execute(table.insert().values(id=row.id, **columns))
-        if columns and "error" not in columns:
-            self.send_one()
-        return True

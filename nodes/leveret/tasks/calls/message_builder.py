@@ -20,7 +20,7 @@ from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.routing import Exchange, Queue, Routes
-from leveret.tasks.signals import after_task_publish, before_task_publish
+from leveret.tasks.signals import Signal, after_task_publish, before_task_publish
 from leveret.tasks.signature import Signature, SignatureApp, as_list
 from leveret.tasks.utils.time import utcoffset
 
@@ -32,6 +32,7 @@ from .options import (
     parse_delivery_mode,
     validate_options,
 )
+from .planner import capturing_batch, unsent_call
 
 _COMMON_OPTIONS: Final = frozenset(
     {"task_id", "reply_to", "ignore_result", "priority", "queue", "serializer"}
@@ -293,7 +294,7 @@ def after_publish_notifier(batch: OutgoingBatch) -> Callable[[], None]:
     """Return a function that sends `after_task_publish` for the batch's messages."""
     # Copy the messages, because the transport removes them from the batch.
     return (
-        partial(_send_after_publish, tuple(batch.messages))
+        partial(send_after_publish, tuple(batch.messages), after_task_publish)
         if after_task_publish.receivers and not batch.is_announced
         else _do_nothing
     )
@@ -303,14 +304,19 @@ def _do_nothing() -> None:
     """Nobody listens."""
 
 
-def _send_after_publish(messages: Iterable[OutgoingMessage]) -> None:
-    for outgoing in messages:
+def send_after_publish(messages: Iterable[OutgoingMessage], signal: Signal) -> None:
+    """Tell the handlers of `signal` that these messages have been published."""
+    for outgoing in messages if signal.receivers else ():
         properties = outgoing.properties
         if "task" in (properties.headers or {}):  # skip result messages
             accept = frozenset({properties.content_type or ""})
             request = message.decode(properties, outgoing.body, accept)
-            (outgoing.context or copy_context()).run(
-                after_task_publish.send,
+            context = outgoing.context or copy_context()
+            # What a handler sends now can no longer join the message's batch.
+            context.run(capturing_batch.set, None)
+            context.run(unsent_call.set, None)
+            context.run(
+                signal.send,
                 request.task,
                 body=tuple(message.body_of(request)),
                 exchange=outgoing.exchange,

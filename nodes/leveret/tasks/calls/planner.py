@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from contextvars import ContextVar
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
@@ -46,8 +47,21 @@ Resumable: TypeAlias = Generator[None, None, T]
 """A computation written as a generator. It yields between steps, so that processing a huge
 signature doesn't block the event loop."""
 
-skipped_overrides: Final[ContextVar[set[str] | None]] = ContextVar("skipped", default=None)
-"""Before an outbox's commit, this collects the tasks whose `apply_async` must not run yet."""
+
+@dataclass
+class UnsentCall:
+    """A call that is being built for an outbox. Until it is sent, nothing may reach the broker."""
+
+    app: SignatureApp
+    is_draft: bool = False
+    """Whether to skip each `apply_async` that must wait for the commit."""
+    skipped: set[bool | None] = field(default_factory=set)
+    """What `applies_after_commit` returned for the skipped tasks."""
+    withheld: OutgoingBatch = field(default_factory=OutgoingBatch)
+    """The calls and states that its hooks have sent meanwhile."""
+
+
+unsent_call: Final[ContextVar[UnsentCall | None]] = ContextVar("unsent", default=None)
 
 ACCUMULATE_TASK: Final = "celery.accumulate"
 _CHORD_BODY_OPTIONS: Final = frozenset({*TASK_ATTRIBUTE_OPTIONS, "headers"})
@@ -280,10 +294,10 @@ def _find_override(app: SignatureApp, name: str) -> Callable[..., object] | None
     """Return the program's own `apply_async` or `send_task`, if a call must go through it."""
     task = app.tasks.find(name)
     if task is not None and task.calls_itself:
-        skipped = skipped_overrides.get()
-        if skipped is None or not task.applies_after_commit():
+        unsent = unsent_call.get()
+        if not (unsent and unsent.is_draft) or (waits := task.applies_after_commit()) is False:
             return task.apply_async
-        skipped.add(name)
+        unsent.skipped.add(waits)
     return partial(app.send_task, name) if app.has_own_send_task else None
 
 

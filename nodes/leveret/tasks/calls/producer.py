@@ -17,6 +17,7 @@ from leveret.tasks.config.configuration import Configuration, import_by_name
 from leveret.tasks.control import Control
 from leveret.tasks.endpoint.async_bridge import run_cooperatively
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.result import AnyResult, AsyncResult, GroupResult, ResultSet, result_from_tuple
@@ -29,6 +30,7 @@ from .message_builder import add_sent_events, after_publish_notifier, prepare_me
 from .options import TASK_ATTRIBUTE_OPTIONS, reject_misspelled, validate_options
 from .planner import (
     Resumable,
+    UnsentCall,
     capturing_batch,
     freeze,
     freeze_incrementally,
@@ -36,6 +38,7 @@ from .planner import (
     plan_messages_incrementally,
     plan_single_task,
     run_to_end,
+    unsent_call,
 )
 from .unique import UniqueKey
 
@@ -116,7 +119,13 @@ class Producer(SignatureApp):
     def keep_result(
         self, id_: str, value: object, state: str = states.SUCCESS, traceback: str | None = None
     ) -> None:
-        super().keep_result(id_, value, state, traceback)
+        if (withheld := self._withheld()) and (reply_to := self.reply_to()):
+            meta = TaskMeta(id_, state, value, traceback)
+            withheld.messages.append(
+                state_message(meta, reply_to, id_, self.conf.result_serializer)
+            )
+        else:
+            super().keep_result(id_, value, state, traceback)
         if tables := self.tables:
             tables.store_state(self.conf, TaskMeta(id_, state, value, traceback))
 
@@ -134,7 +143,6 @@ class Producer(SignatureApp):
         args: Sequence[Any],
         kwargs: Mapping[str, Any] | None,
         options: Mapping[str, Any],
-        reply_to: str | None = None,
     ) -> Resumable[tuple[Any, OutgoingBatch, UniqueKey | None]]:
         """Return a call's result, its messages, and the unique key to acquire before sending."""
         outer_batch, key = capturing_batch.get(), None
@@ -147,7 +155,7 @@ class Producer(SignatureApp):
         # A worker's child needs no connection for a follow-up, which has its address already.
         has_address = outer_batch is not None and task.is_through and "reply_to" in task.options
         needs_address = not (has_address or task.options.get("ignore_result"))
-        reply_to = (reply_to or self.reply_to()) if needs_address else None
+        reply_to = self.reply_to() if needs_address else None
         result = yield from freeze_incrementally(task, self, reply_to)
         if result is not None:
             parent = _parent_request() if outer_batch is None else None
@@ -207,18 +215,30 @@ class Producer(SignatureApp):
             _record_child_result(result, options)
         return result
 
-    def build_unsent(self, task: Signature) -> tuple[OutgoingBatch, UniqueKey | None]:
-        """Do all that `call` does in the caller's context, but don't contact the broker."""
-        known = self._consumed_result_queue()
-        reply_to = RESULT_STREAM if known is None else known.queue.name
-        token = capturing_batch.set(None)
+    def build_unsent(
+        self, task: Signature, unsent: UnsentCall, options: Mapping[str, Any]
+    ) -> tuple[OutgoingBatch, UniqueKey | None]:
+        """Do all that `call` does before it sends, but don't contact the broker."""
+        batch_token = capturing_batch.set(None)
+        unsent_token = unsent_call.set(unsent)
         try:
-            work = self._build_batch(task, (), None, {}, reply_to if self.has_results else None)
-            _, batch, key = run_to_end(work)
+            _, batch, key = run_to_end(self._build_batch(task, (), None, options))
         finally:
-            capturing_batch.reset(token)
-        after_publish_notifier(batch)()
+            unsent_call.reset(unsent_token)
+            capturing_batch.reset(batch_token)
+        batch.queues += unsent.withheld.queues
+        batch.messages[:0] = unsent.withheld.messages
         return batch, key
+
+    def _withheld(self) -> OutgoingBatch | None:
+        """Return the batch that takes the broker's place during `build_unsent`."""
+        unsent = unsent_call.get()
+        return unsent.withheld if unsent is not None and unsent.app is self else None
+
+    def reply_to(self) -> str | None:
+        if self._withheld() and self.has_results and self._consumed_result_queue() is None:
+            return RESULT_STREAM  # the sender corrects this guess
+        return super().reply_to()
 
     def frozen(self, task: Signature) -> Any:
         """Assign IDs to a signature's tasks without sending it, and return its result object."""
@@ -240,7 +260,7 @@ class Producer(SignatureApp):
             result, batch, key = run_to_end(self._build_batch(task, args, kwargs, options))
         if capturing_batch.get() is not None:
             return result  # it is sent with the capturing batch
-        if key is not None:
+        if key is not None and not self._withheld():  # or else its worker takes the key
             return unique.send_unique(self, batch, key, result)
         self._send(batch)
         return result
@@ -257,6 +277,10 @@ class Producer(SignatureApp):
         return guard.send_once(task.task, send, dump, load)
 
     def _send(self, batch: OutgoingBatch) -> None:
+        if withheld := self._withheld():
+            withheld.queues += batch.queues
+            withheld.messages += batch.messages
+            return
         add_sent_events(self, batch)
         notify_published = after_publish_notifier(batch)
         super()._send(batch)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Generator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any
 
@@ -11,15 +12,16 @@ from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router, transaction
 from django.db.models import Q
 
-from leveret.tasks.calls.outbox import (
+from leveret.tasks.calls.outbox import OUTBOX_TABLE_NAME
+from leveret.tasks.calls.outbox.relay import OutboxRelay
+from leveret.tasks.calls.outbox.rows import (
     APP_KEY,
-    OUTBOX_TABLE_NAME,
-    OutboxRelay,
+    Draft,
     app_marker,
     deserialize_call,
-    send_stored_call,
     serialize_call,
 )
+from leveret.tasks.calls.outbox.sender import Columns, OutboxSender, Row
 from leveret.tasks.calls.producer import Producer
 from leveret.tasks.signature import Signature
 
@@ -45,13 +47,15 @@ def send_on_commit(
     from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
 
     using = using or DEFAULT_DB_ALIAS
-    result, text = serialize_call(app, task, args, kwargs, options)
-    OutboxCall.objects.using(using).create(call=text)
-    transaction.on_commit(partial(_on_commit, app, using), using=using)
+    result, text, draft = serialize_call(app, task, args, kwargs, options)
+    row = Row(OutboxCall.objects.using(using).create(call=text).pk, text)
+    transaction.on_commit(partial(_on_commit, app, using, row, draft), using=using)
     return result
 
 
-def _on_commit(app: Producer, using: str) -> None:
+def _on_commit(app: Producer, using: str, row: Row, draft: Draft | None) -> None:
+    if draft is not None:
+        _get_sender(app, using).finish_own(_Table(app, using), row)
     # In a test, another connection wouldn't see the rows, and would keep the database in use.
     if _is_under_test() or connections[using].in_atomic_block:
         get_relay(app, using).send_all()
@@ -114,21 +118,34 @@ def send_one(app: Producer, using: str = DEFAULT_DB_ALIAS) -> bool:
     Raises:
         OperationalError: the broker didn't confirm the call.
     """
-    from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
+    return _get_sender(app, using).send_one(_Table(app, using))
 
-    pending_rows = _pending_rows(app, using)
-    if connections[using].features.has_select_for_update_skip_locked:
-        pending_rows = pending_rows.select_for_update(skip_locked=True)
-    with transaction.atomic(using=using):
-        row = pending_rows.first()
-        if row is None:
-            return False
-        # Deleting the row claims it, even in databases without row locks.
-        rows = OutboxCall.objects.using(using)
-        if not rows.filter(pk=row.pk, call=row.call).delete()[0]:
-            return True
-        if columns := send_stored_call(app, row.call):
-            rows.create(pk=row.pk, **columns)
-    if columns and "error" not in columns:
-        send_one(app, using)
-    return True
+
+@cache
+def _get_sender(app: Producer, _using: str) -> OutboxSender:
+    return OutboxSender(app)
+
+
+class _Table:
+    """An app's rows in one database, as an `OutboxTable`."""
+
+    def __init__(self, app: Producer, using: str) -> None:
+        self._using = using
+        self._rows = _pending_rows(app, using)
+        database = connections[using]
+        self._has_row_locks = database.features.has_select_for_update_skip_locked
+        self.sqlite_file = (
+            str(database.settings_dict["NAME"]) if database.vendor == "sqlite" else None
+        )
+
+    @contextmanager
+    def oldest(self) -> Generator[Row | None]:
+        rows = self._rows.select_for_update(skip_locked=True) if self._has_row_locks else self._rows
+        with transaction.atomic(using=self._using) if self._has_row_locks else nullcontext():
+            found = rows.first()
+            yield found and Row(found.pk, found.call)
+
+    def replace(self, row: Row, change: Callable[[], Columns | None]) -> None:
+        with transaction.atomic(using=self._using):
+            if self._rows.filter(pk=row.id, call=row.text).delete()[0] and (columns := change()):
+                self._rows.create(pk=row.id, **columns)

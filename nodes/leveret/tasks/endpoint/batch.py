@@ -50,7 +50,7 @@ class OutgoingBatch:
         self.queues: list[Queue] = []
         self.messages: list[OutgoingMessage] = []
         self.is_announced = False
-        """Whether `after_task_publish` has been sent already, in the caller's context."""
+        """Whether `after_task_publish` is left to an outbox."""
 
     def step_through_chunks(self) -> Iterator[None]:
         """Split the messages into chunks, and yield once per chunk with `messages` set to it.

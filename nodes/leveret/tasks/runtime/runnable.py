@@ -93,8 +93,8 @@ class RunnableTask(Generic[P, R, T]):
     send_events: bool = True
     """Whether a worker that sends events also sends them for this task."""
     apply_after_commit: bool | None = None
-    """Whether an outbox runs the overridden `apply_async` only after the commit. None means that it
-    does so for celery-once and celery-singleton, whose locks would outlast a rollback."""
+    """Whether an outbox runs the overridden `apply_async` only after the commit. With None, the
+    committing thread runs it, and with True, the thread that sends the task."""
     track_called: bool | None = None
     """Whether to store a PENDING state as soon as the task is called. None means that the setting
     `task_track_called` applies."""
@@ -257,12 +257,16 @@ class RunnableTask(Generic[P, R, T]):
         """Whether the task overrides `apply_async`, so that every call must go through it."""
         return False
 
-    def applies_after_commit(self) -> bool:
+    def applies_after_commit(self) -> bool | None:
         """Return `apply_after_commit`, or its default for this task's class."""
         if self.apply_after_commit is not None:
             return self.apply_after_commit
         packages = {base.__module__.partition(".")[0] for base in type(self).__mro__}
-        return bool(packages & {"celery_once", "celery_singleton"})
+        if packages & {"celery_once", "celery_singleton"}:
+            return True
+        # Tracers patch the method of `Task` itself, and only add headers.
+        owner = next(owner for owner in (self, *type(self).__mro__) if "apply_async" in vars(owner))
+        return False if owner is not self and owner.__module__ == "leveret.tasks.task" else None
 
     def ignores_result(self, conf: Any) -> bool:
         """Return whether the task's results are discarded by default."""

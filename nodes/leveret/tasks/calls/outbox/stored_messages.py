@@ -9,11 +9,10 @@ from typing import Any
 from leveret.amqp.fields import decode_table, encode_table
 from leveret.client import Properties
 from leveret.task_protocol.names import RESULT_STREAM
+from leveret.tasks.calls.unique import UniqueKey
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.routing import Exchange, Queue, binding
-
-from .unique import UniqueKey
 
 
 def encode_batch(batch: OutgoingBatch, key: UniqueKey | None) -> str:

@@ -1,0 +1,55 @@
+"""What a call's hooks would have seen at the call, for those that must wait for the commit."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack
+from contextvars import copy_context
+from threading import get_ident
+from typing import Any, TypeVar
+
+from leveret.tasks.runtime import thread_locals
+
+T = TypeVar("T")
+
+
+class CallerContext:
+    """The current context variables and thread-locals, and the tenants of django-tenants."""
+
+    def __init__(self) -> None:
+        self._thread = get_ident()
+        self._variables = copy_context()
+        self._locals = [(local, dict(values)) for local, values in thread_locals.current_values()]
+        self._tenants = {alias: _tenant_of(db) for alias, db in _tenant_databases().items()}
+
+    @property
+    def is_current_thread(self) -> bool:
+        """Whether the call was made in this thread."""
+        return self._thread == get_ident()
+
+    def run(self, function: Callable[[], T]) -> T:
+        """Call a function in this context."""
+        values = self._locals
+        if not self.is_current_thread:  # connections and files belong to their thread
+            values = [(local, vars(local) | _without_resources(own)) for local, own in values]
+        with thread_locals.applied(values), ExitStack() as stack:
+            for alias, database in _tenant_databases().items():
+                stack.callback(database.set_tenant, *_tenant_of(database))
+                database.set_tenant(*self._tenants[alias])
+            return self._variables.copy().run(function)
+
+
+def _without_resources(values: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if not hasattr(type(value), "close")}
+
+
+def _tenant_databases() -> dict[str, Any]:
+    if "django_tenants.postgresql_backend.base" not in sys.modules:
+        return {}
+    databases = sys.modules["django.db"].connections.all()
+    return {database.alias: database for database in databases if hasattr(database, "set_tenant")}
+
+
+def _tenant_of(database: Any) -> tuple[object, bool]:
+    return database.tenant, database.include_public_schema

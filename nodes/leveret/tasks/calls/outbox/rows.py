@@ -1,0 +1,204 @@
+"""Turns a call into the text of an outbox's row, without contacting the broker.
+
+The text is a signature in JSON, which is all that 1.1.0 reads and writes, with more keys. If a task
+overrides `apply_async`, its messages are only a *draft*, because that method may have an effect
+that a rollback wouldn't undo. After the commit, they are built again through the method, and get
+the draft's custom headers, which carry the caller's tenant and trace.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import OrderedDict
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
+from contextvars import Context
+from copy import deepcopy
+from dataclasses import dataclass, field
+from datetime import timedelta
+from functools import partial
+from itertools import chain, repeat
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from leveret.client.type_tags import TYPES_HEADER
+from leveret.task_protocol import clock
+from leveret.task_protocol.ids import new_id, process_tag
+from leveret.tasks.calls.message_builder import send_after_publish
+from leveret.tasks.calls.planner import UnsentCall, freeze
+from leveret.tasks.calls.producer import Producer
+from leveret.tasks.calls.unique import UniqueKey
+from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.protocol import message, serialization
+from leveret.tasks.runtime import tenants
+from leveret.tasks.runtime.current import current_call
+from leveret.tasks.signals import Handler, after_task_publish
+from leveret.tasks.signature import Signature, SignatureApp, signature
+
+from .caller import CallerContext
+from .stored_messages import decode_batch, encode_batch
+
+MESSAGES_KEY: Final = "leveret_messages"
+DRAFT_KEY: Final = "leveret_draft"
+APP_KEY: Final = "leveret_app"
+ID_KEY: Final = "leveret_id"
+"""The rows of 1.2.0 lack it, and have sent `after_task_publish` already."""
+RESERVED_KEY: Final = "leveret_reserved"
+"""Names the process that will finish the draft itself, in the context of the call."""
+CONTEXTS_MAX: Final = 1000
+"""How many unsent calls keep their context for `after_task_publish`."""
+_TRACERS: Final = frozenset({"ddtrace", "instana", "opentelemetry"})
+"""They end a span in `after_task_publish`. That can't wait: another process may send the call."""
+
+_contexts: Final[OrderedDict[str, tuple[CallerContext, list[Context | None]]]] = OrderedDict()
+own_drafts: Final[WeakValueDictionary[str, Draft]] = WeakValueDictionary()
+"""This process's reserved drafts by their IDs, for as long as their transactions hold them."""
+
+
+@dataclass(frozen=True)
+class Draft:
+    """A call that its own process finishes after the commit."""
+
+    call: Signature
+    caller: CallerContext = field(default_factory=CallerContext)
+
+
+def app_marker(app: SignatureApp) -> str:
+    """Return the text by which an app finds its rows. Another app may have another broker."""
+    return f'"{APP_KEY}": {json.dumps(app.main)}'
+
+
+def serialize_call(
+    app: Producer,
+    task: Signature,
+    args: Sequence[Any] = (),
+    kwargs: Mapping[str, Any] | None = None,
+    options: Mapping[str, Any] | None = None,
+) -> tuple[Any, str, Draft | None]:
+    """Return the call's result object, its row's text, and a draft to hold until the commit.
+
+    Raises:
+        TypeError, ValueError: an argument can't be serialized, or an option is wrong.
+        ImproperlyConfigured: there is nothing to call.
+    """
+    call = deepcopy(task).clone(args, kwargs, **(options or {}))
+    countdown = call.options.pop("countdown", None)
+    if countdown is not None:  # count from now, not from when the relay sends it
+        call.options["eta"] = clock.now() + timedelta(seconds=float(countdown))
+    current = current_call.get()
+    if current is not None and not current[1].called_directly:
+        call.options.update(root_id=current[1].root_id, parent_id=current[1].id)
+    result = freeze(call, app, None)
+    if result is None:
+        raise ImproperlyConfigured("an empty chain cannot be called")
+    unsent = UnsentCall(app, is_draft=True)
+    try:
+        batch, key = _build(app, call, unsent)
+    except (TypeError, ValueError):
+        if not unsent.skipped or any(unsent.skipped):
+            raise
+        unsent = UnsentCall(app)  # the task's method may be what makes the arguments storable
+        batch, key = _build(app, call, unsent)
+    stored = {**_as_json(call, is_needed=any(unsent.skipped)), APP_KEY: app.main, ID_KEY: new_id()}
+    stored[DRAFT_KEY if unsent.skipped else MESSAGES_KEY] = encode_batch(batch, key)
+    draft = None
+    if None in unsent.skipped:
+        stored[RESERVED_KEY] = process_tag()
+        draft = own_drafts[stored[ID_KEY]] = Draft(deepcopy(call))
+    _keep_context(stored[ID_KEY], batch)
+    return result, json.dumps(stored), draft
+
+
+def _build(
+    app: Producer, call: Signature, unsent: UnsentCall, **options: object
+) -> tuple[OutgoingBatch, UniqueKey | None]:
+    batch, key = app.build_unsent(call, unsent, options)
+    send_after_publish(batch.messages, after_task_publish.filtered(_is_tracer))
+    return batch, key
+
+
+def _is_tracer(handler: Handler) -> bool:
+    return str(getattr(handler, "__module__", "")).partition(".")[0] in _TRACERS
+
+
+def _as_json(call: Signature, *, is_needed: bool) -> dict[str, Any]:
+    try:
+        encoded = serialization.encode(call, "json")
+        if types := serialization.type_headers(call, encoded):
+            encoded = serialization.encode({**call, **types}, "json")
+        return dict(json.loads(encoded.body))
+    except (TypeError, ValueError):  # the task has another serializer
+        if is_needed:
+            raise
+        return {}
+
+
+def _keep_context(id_: str, batch: OutgoingBatch) -> None:
+    if after_task_publish.receivers:
+        _contexts[id_] = CallerContext(), [outgoing.context for outgoing in batch.messages]
+        if len(_contexts) > CONTEXTS_MAX:
+            _contexts.popitem(last=False)
+
+
+def announce(app: Any, id_: str, messages: Sequence[OutgoingMessage]) -> None:
+    """Send `after_task_publish` for a sent row, in the call's context if this process has it."""
+    signal = after_task_publish.filtered(lambda handler: not _is_tracer(handler))
+    if kept := _contexts.pop(id_, None):
+        caller, contexts = kept
+        pairs = zip(messages, chain(contexts, repeat(None)), strict=False)
+        messages = [outgoing._replace(context=context) for outgoing, context in pairs]
+        caller.run(partial(send_after_publish, messages, signal))
+        return
+    for outgoing in messages if signal.receivers else ():
+        tenant = tenants.is_used() and tenants.from_headers(outgoing.properties.headers or {})
+        with tenants.selected(tenant, app.Task) if tenant else nullcontext():
+            send_after_publish([outgoing], signal)
+
+
+def deserialize_call(text: str, app: SignatureApp) -> Signature:
+    """Return the signature that `serialize_call` stored as `text`."""
+    accept = serialization.content_types(["json"])
+    call = serialization.decode(None, text.encode(), accept)
+    for key in APP_KEY, MESSAGES_KEY, DRAFT_KEY, ID_KEY, RESERVED_KEY:
+        call.pop(key, None)
+    if types := call.pop(TYPES_HEADER, None):
+        call = serialization.decode(None, serialization.encode(call, "json").body, accept, types)
+    return signature(call, app=app)
+
+
+def finish_call(app: Producer, text: str) -> str:
+    """Return a row's text with the finished messages that it lacks."""
+    stored = json.loads(text)
+    stored.pop(RESERVED_KEY, None)
+    drafted = stored.pop(DRAFT_KEY, None)
+    build = partial(_build_final, app, stored.setdefault(ID_KEY, new_id()), drafted)
+    if draft := own_drafts.get(stored[ID_KEY]):
+        stored[MESSAGES_KEY] = draft.caller.run(partial(build, draft.call))
+    elif "task" in stored or not drafted:
+        stored[MESSAGES_KEY] = build(deserialize_call(text, app))
+    else:  # the arguments don't fit JSON, and their process has crashed
+        stored[MESSAGES_KEY] = drafted
+    return json.dumps(stored)
+
+
+def _build_final(app: Producer, id_: str, drafted: str | None, call: Signature) -> str:
+    options = {"add_to_parent": False} if current_call.get() else {}  # the draft has done that
+    batch, key = _build(app, call, UnsentCall(app), **options)
+    if drafted:
+        draft_batch, draft_key = decode_batch(drafted)
+        key = key and (draft_key or key)  # it depends on the tenant, and a header names it
+        draft_headers = _headers_by_task_id(draft_batch)
+        given = call.options.get("headers") or {}  # the task's method may change these
+        for task_id, headers in _headers_by_task_id(batch).items():
+            for name, value in draft_headers.get(task_id, {}).items():
+                if name not in message.PROTOCOL_HEADERS and (name, value) not in given.items():
+                    headers[name] = value
+    if id_ in own_drafts:
+        _keep_context(id_, batch)
+    return encode_batch(batch, key)
+
+
+def _headers_by_task_id(batch: OutgoingBatch) -> dict[object, dict[str, Any]]:
+    tables = (one.properties.headers or {} for one in batch.messages)
+    return {headers["id"]: headers for headers in tables if "id" in headers}

@@ -1,0 +1,193 @@
+"""Sends the rows of an outbox's table, each from one process at a time."""
+
+from __future__ import annotations
+
+import json
+import logging
+import threading
+import time
+from collections.abc import Callable, Generator
+from contextlib import AbstractContextManager, closing, contextmanager
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, NamedTuple, Protocol, TypeAlias
+
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.tasks import states
+from leveret.tasks.calls.producer import Producer
+from leveret.tasks.calls.unique import send_unique
+from leveret.tasks.endpoint.batch import OutgoingMessage, refresh_delays
+from leveret.tasks.exceptions import DuplicateTaskError, OperationalError
+from leveret.tasks.execution.runner import exception_to_dict
+
+from .rows import ID_KEY, MESSAGES_KEY, RESERVED_KEY, announce, finish_call, own_drafts
+from .stored_messages import decode_batch, with_reply_to
+
+log = logging.getLogger("leveret.tasks.outbox")
+
+Columns: TypeAlias = dict[str, str]
+RESERVATION_S: Final = 10.0
+"""How long a sender waits for a caller to finish its draft, before it assumes a crash."""
+RESERVATION_POLL_S: Final = 0.05
+
+
+class Row(NamedTuple):
+    """A pending call."""
+
+    id: int
+    text: str
+
+
+class OutboxTable(Protocol):
+    """The table, as one thread uses it."""
+
+    @property
+    def sqlite_file(self) -> str | None:
+        """The name of the database, if it is SQLite."""
+
+    def oldest(self) -> AbstractContextManager[Row | None]:
+        """Lock the oldest pending row for the block, if the database has row locks."""
+
+    def replace(self, row: Row, change: Callable[[], Columns | None]) -> None:
+        """In one transaction, delete the row, and insert the columns that `change` returns.
+
+        Deleting claims the row: if another sender was first, `change` isn't called.
+        """
+
+
+class OutboxSender:
+    """Sends the calls of one app from one database."""
+
+    def __init__(self, app: Producer) -> None:
+        self._app = app
+        self._memory_lock = threading.Lock()
+        self._awaited: tuple[Row, float] | None = None
+        self._crashed_callers: set[str] = set()
+        self._undeleted: tuple[Row, Columns | None, list[OutgoingMessage]] | None = None
+
+    def send_one(self, table: OutboxTable) -> bool:
+        """Send the oldest pending call, or wait a moment for it. Return False if there is none.
+
+        Raises:
+            OperationalError: the broker didn't confirm the call.
+        """
+        while True:
+            with self._exclusive(table), table.oldest() as row:
+                if row is None:
+                    self._crashed_callers.clear()
+                    return False
+                stored = _parse(row)
+                if MESSAGES_KEY in stored:
+                    sent = self._send_row(table, row, stored[MESSAGES_KEY])
+                    break
+            if self._is_reserved(row, stored):
+                time.sleep(RESERVATION_POLL_S)
+                return True
+            self._finish(table, row)
+        if ID_KEY in stored:
+            announce(self._app, stored[ID_KEY], sent)
+        return True
+
+    def finish_own(self, table: OutboxTable, row: Row) -> None:
+        """Finish a draft right after its commit. If that fails, a sender will do it."""
+        try:
+            self._finish(table, row)
+        except Exception as error:  # noqa: BLE001 - the program's commit has succeeded
+            log.warning("could not prepare a task in the outbox; trying again later: %s", error)
+
+    def _finish(self, table: OutboxTable, row: Row) -> None:
+        # The messages are committed before they are sent, because a second `apply_async` would
+        # find the lock of the first, and drop the call.
+        table.replace(
+            row, partial(_or_error, row, lambda: {"call": finish_call(self._app, row.text)})
+        )
+
+    def _is_reserved(self, row: Row, stored: dict[str, Any]) -> bool:
+        caller = stored.get(RESERVED_KEY)
+        if caller is None or caller in self._crashed_callers:
+            return False
+        if (draft := own_drafts.get(stored[ID_KEY])) and draft.caller.is_current_thread:
+            return False
+        if self._awaited is None or self._awaited[0] != row:
+            self._awaited = row, time.monotonic() + RESERVATION_S
+        if time.monotonic() < self._awaited[1]:
+            return True
+        log.warning(
+            "a process stopped right after its commit, so the outbox runs the apply_async of %s "
+            "without the caller's context. If that method needs it, set apply_after_commit=False",
+            stored.get("task", "a task"),
+        )
+        self._crashed_callers.add(caller)
+        return False
+
+    @contextmanager
+    def _exclusive(self, table: OutboxTable) -> Generator[None]:
+        """Keep other senders from an SQLite table, whose own lock would stop the whole program."""
+        if (file := table.sqlite_file) is None:
+            yield
+        elif Path(file).is_file():
+            import sqlite3  # noqa: PLC0415 - some Pythons lack it
+
+            with closing(sqlite3.connect(f"{Path(file).resolve()}-outbox")) as lock:
+                lock.execute("PRAGMA journal_mode = OFF")
+                lock.execute("BEGIN EXCLUSIVE")  # a file lock that works on every system
+                yield
+        else:
+            with self._memory_lock:
+                yield
+
+    def _send_row(self, table: OutboxTable, row: Row, messages: str) -> list[OutgoingMessage]:
+        sent: list[OutgoingMessage] = []
+        send = partial(_or_error, row, lambda: sent.extend(_send_messages(self._app, messages)))
+        if table.sqlite_file is None:
+            table.replace(row, send)
+            return sent
+        # If the database is busy, only the deletion is repeated.
+        if self._undeleted is None or self._undeleted[0] != row:
+            self._undeleted = row, send(), sent
+        _, columns, messages_sent = self._undeleted
+        table.replace(row, lambda: columns)
+        self._undeleted = None
+        return messages_sent
+
+
+def _parse(row: Row) -> dict[str, Any]:
+    try:
+        return dict(json.loads(row.text))
+    except (TypeError, ValueError):  # `finish_call` fails too, and that error is stored
+        return {}
+
+
+def _or_error(row: Row, step: Callable[[], Columns | None]) -> Columns | None:
+    """Return what `step` returns, or else the columns of a row that can never be sent."""
+    try:
+        return step()
+    except (OperationalError, RuntimeError):  # Python may refuse new threads while it exits
+        raise
+    except Exception as error:
+        log.exception(
+            "could not send a task from the outbox; the task stays in the outbox, and the error "
+            "is stored with it"
+        )
+        return {"call": row.text, "error": repr(error)}
+
+
+def _send_messages(app: Producer, text: str) -> list[OutgoingMessage]:
+    batch, key = decode_batch(text)
+    batch.is_announced = True
+    needs_address = any(one.properties.reply_to == RESULT_STREAM for one in batch.messages)
+    if needs_address and (reply_to := app.reply_to()) and reply_to != RESULT_STREAM:
+        batch.messages = [with_reply_to(one, reply_to) for one in batch.messages]
+    refresh_delays(batch.messages)
+    messages = list(batch.messages)
+    if key is None:
+        app._send(batch)
+        return messages
+    try:
+        send_unique(app, batch, replace(key, raise_on_duplicate=True), app.AsyncResult(key.task_id))
+    except DuplicateTaskError as error:
+        if app.has_results:  # the caller already holds a result for this ID
+            app.keep_result(key.task_id, exception_to_dict(error), states.REVOKED)
+        return []
+    return messages
