@@ -22,12 +22,11 @@ from leveret.consensus import NEWEST_FORMAT
 from leveret.management.http.app import all_routes
 from leveret.management.operations.registry import OPERATIONS
 from tests.support.draw_architecture import UPWARD_IMPORTS
+from tests.support.imports import ROOT, SOURCE_ROOTS, imports, module
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-ROOT = Path(__file__).parents[1]
-SOURCE_ROOTS = [ROOT / "cluster", ROOT / "nodes"]
 PACKAGES = sorted(
     init.parent for root in SOURCE_ROOTS for init in (root / "leveret").glob("*/__init__.py")
 )
@@ -51,49 +50,11 @@ def name(path: Path) -> str:
     return path.relative_to(ROOT).as_posix()
 
 
-def module(path: Path) -> str:
-    """Return the dotted name that `path` is imported by."""
-    root = next(root for root in [*SOURCE_ROOTS, ROOT] if path.is_relative_to(root))
-    parts = path.relative_to(root).with_suffix("").parts
-    return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
-
-
-@cache
-def imports(path: Path, *, for_types: bool = False) -> tuple[str, ...]:
-    """Return each module that `path` imports, also inside functions; for types alone if wanted."""
-    return tuple(_imports(path, for_types=for_types))
-
-
-def _imports(path: Path, *, for_types: bool) -> Iterator[str]:
-    skipped: set[ast.AST] = set()
-    tree = ast.parse(path.read_text(encoding="utf-8"), str(path))
-    for node in ast.walk(tree):
-        if (
-            not for_types
-            and isinstance(node, ast.If)
-            and isinstance(node.test, ast.Name)
-            and node.test.id == "TYPE_CHECKING"
-        ):
-            skipped.update(found for line in node.body for found in ast.walk(line))
-    for node in ast.walk(tree):
-        if node in skipped:
-            continue
-        if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            base = node.module or ""
-            if node.level:
-                parents = [*module(path).split("."), ""] if path.stem == "__init__" else []
-                parents = parents or module(path).split(".")
-                base = ".".join([*parents[: -node.level], base]).rstrip(".")
-            yield base
-            yield from (f"{base}.{alias.name}" for alias in node.names)
-
-
 def top_level(path: Path) -> set[str]:
     return {imported.split(".")[0] for imported in imports(path)}
 
 
+@cache
 def entries() -> set[str]:
     """Return the modules that are imported by their names."""
     texts = [path.read_text(encoding="utf-8") for path in [ROOT / "pyproject.toml", *PRODUCT]]
