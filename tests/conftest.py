@@ -16,6 +16,7 @@ from trio._core import _run as trio_run
 from trio.testing import MockClock
 
 from tests.support import durations, sampling
+from tests.support.nodes import LeveretProcess
 
 # Of the scenarios in these folders, a seeded part also runs in an operated cluster.
 FOLDERS = tuple(
@@ -47,6 +48,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     config.pluginmanager.register(durations)
     config.pluginmanager.register(sampling)
+    LeveretProcess.may_fork = True
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

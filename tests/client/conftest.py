@@ -82,7 +82,7 @@ def cluster() -> FakeCluster:
     return FakeCluster("one", "two")
 
 
-@pytest.fixture(scope="session", params=["node", "cluster", "rabbitmq"])
+@pytest.fixture(scope="module", params=["node", "cluster", "rabbitmq"])
 def target(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Target]:

@@ -47,7 +47,7 @@ class Cluster:
             member.kill()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def running_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     cluster = Cluster(nodes.members(tmp_path_factory.mktemp("cluster")))
     try:

@@ -135,7 +135,7 @@ class Broker:
         return wire
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def broker(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Broker]:
     running = os.environ.get("LEVERET_TEST_URL")
     if running:

@@ -55,7 +55,7 @@ class Cluster:
         return int(found[-1].removeprefix("node-")) - 1
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def _running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     cluster = Cluster(nodes.members(tmp_path_factory.mktemp("cluster")))
     try:

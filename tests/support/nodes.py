@@ -11,11 +11,13 @@ import secrets
 import signal
 import socket
 import subprocess
-import sys
 import time
 from collections import deque
 from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
+
+from tests.support.forking import COMMAND, ForkedProcess, fork_server
 
 START_WITHIN_S = 90.0
 """How long a node may take from its start to its first AMQP answer, on a loaded machine."""
@@ -91,16 +93,19 @@ class LeveretProcess:
     Its output goes to `log`, which grows over restarts. data: the node's folder, if it is one.
     """
 
+    may_fork = False
+    """Tests fork their nodes, to save the imports. Benchmarks measure fresh processes."""
+
     def __init__(
         self, arguments: Sequence[str], ports: Sequence[int], log: Path, *, data: Path | None = None
     ) -> None:
-        self.arguments = [sys.executable, "-m", "leveret.cli.main", *arguments]
+        self.arguments = [*COMMAND, *arguments]
         self.ports = list(ports)
         self.log = log
         self.data = data
         self.environment: dict[str, str] | None = None
         """For the next start; None: that of the tests, without a port for management."""
-        self._process: subprocess.Popen[bytes] | None = None
+        self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
 
     @property
     def pid(self) -> int:
@@ -115,13 +120,20 @@ class LeveretProcess:
     def launch(self) -> None:
         """Start the process without waiting for it: a member alone cannot serve yet."""
         assert self._process is None
+        environment = self.environment or {**os.environ, "LEVERET_MANAGEMENT_LISTEN": ""}
+        if self.may_fork and self.environment is None and self.arguments[:4] == [*COMMAND, "node"]:
+            # Members must agree although their sets have different orders, so each has its server.
+            node_id = dict(pairwise(self.arguments)).get("--id", "1")
+            server = fork_server(node_id)
+            self._process = ForkedProcess(server, self.arguments[3:], environment, self.log)
+            return
         with self.log.open("ab") as log:
             self._process = subprocess.Popen(
                 self.arguments,
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=subprocess.STDOUT,
-                env=self.environment or {**os.environ, "LEVERET_MANAGEMENT_LISTEN": ""},
+                env=environment,
             )
 
     def start(self) -> None:

@@ -10,6 +10,7 @@ import tomllib
 from contextlib import contextmanager
 from io import BytesIO
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from zipfile import ZipFile
 
 import pytest
@@ -34,10 +35,29 @@ WORKER = "import os; os.setsid(); from leveret.cli.main import main; main()"
 
 
 def environment(folder: Path, commit: str = COMMIT) -> dict[str, str]:
-    """Unpack the program into `folder`; return the environment in which it runs.
+    """Link the program into `folder`; return the environment in which it runs.
 
     Skips the test where the clone does not reach so far back.
     """
+    # All tests share one copy, so that its bytecode is compiled only once.
+    shared = ROOT / "build/released" / commit
+    if not shared.exists():
+        shared.parent.mkdir(parents=True, exist_ok=True)
+        with TemporaryDirectory(dir=shared.parent) as scratch:
+            _unpack(commit, Path(scratch, commit))
+            try:
+                Path(scratch, commit).rename(shared)
+            except OSError:
+                if not shared.exists():  # Otherwise, another test was faster.
+                    raise
+    folder.mkdir(parents=True, exist_ok=True)
+    for root in ("cluster", "nodes"):
+        (folder / root).symlink_to(shared / root)
+    # Before the installed package, whose path is the same for all else.
+    return {**os.environ, "PYTHONPATH": f"{folder / 'cluster'}{os.pathsep}{folder / 'nodes'}"}
+
+
+def _unpack(commit: str, folder: Path) -> None:
     command = ["git", "archive", "--format=zip", "-0", commit, "cluster", "nodes", "pyproject.toml"]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
@@ -47,8 +67,6 @@ def environment(folder: Path, commit: str = COMMIT) -> dict[str, str]:
     version = tomllib.loads((folder / "pyproject.toml").read_text())["project"]["version"]
     (info := folder / "nodes" / f"leveret-{version}.dist-info").mkdir(exist_ok=True)
     (info / "METADATA").write_text(f"Name: leveret\nVersion: {version}\n")
-    # Before the installed package, whose path is the same for all else.
-    return {**os.environ, "PYTHONPATH": f"{folder / 'cluster'}{os.pathsep}{folder / 'nodes'}"}
 
 
 @contextmanager
