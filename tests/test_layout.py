@@ -167,7 +167,8 @@ def test_queues_compare_the_clusters_format_in_one_module() -> None:
     versions = re.compile(r"leveret\.transport\.(Format|NEWEST_FORMAT|formats)")
     found = {path.name for path in QUEUES if any(map(versions.match, imports(path)))}
     # `last_messages` asks what the release of one peer knows, and not what the cluster has agreed.
-    assert found == {"queue_format.py", "last_messages.py"}
+    # `commands` only declares first formats.
+    assert found == {"queue_format.py", "last_messages.py", "commands.py"}
 
 
 def test_queues_name_no_header_or_queue_of_tasks_workflows_or_mqtt() -> None:

@@ -806,7 +806,9 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "retry-not-delayed": Mutation(
         "a retry is due at once",
         SourceEdit(
-            _REPLICATED_PACKAGE + "machine:ShardMachine._retry", "origin[2] + delay_ms", "origin[2]"
+            _REPLICATED_PACKAGE + "machine:ShardMachine._retry",
+            "origin[2] + command.delay_ms",
+            "origin[2]",
         ),
         simulator="model",
         needs="retry",

@@ -10,7 +10,7 @@ from leveret.amqp.events import Ack
 from leveret.amqp.fields import encode_table
 from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.messages import GetCounts
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import read_attributes
 from leveret.catalog import CatalogMachine
@@ -69,7 +69,7 @@ async def test_what_is_said_of_a_deleted_queue_is_passed_over() -> None:
         await node.change(DeleteQueue("/", "q", uid))
 
         node.links.says(2, uid, "count", 5)
-        node.links.says(2, uid, "apply", 6, machine.drop_queue(uid))
+        node.links.says(2, uid, "apply", 6, commands.Drop(uid).encode())
         await wait_all_tasks_blocked()
 
         assert replies(node) == [("applied", 6, "gone")]
@@ -185,7 +185,7 @@ async def test_acknowledgements_to_a_far_queue_are_told_again_after_a_break() ->
         await wait_all_tasks_blocked()
 
         settles = [body for body in replies(node) if body[0] == "apply"]
-        assert [machine.settle(uid, [(1, 1)])] == [body[2] for body in settles]
+        assert [commands.settle(uid, [(1, 1)])] == [body[2] for body in settles]
         attached = [body for body in replies(node) if body[0] == "attach"]
         assert [()] == [body[-1] for body in attached]
 
@@ -248,7 +248,7 @@ def one_message(node: Lab) -> bytes:
     features = QueueFeatures(message_ttl_ms=500)
     records = [encode_record(encode_route("", "q"), Properties().encode(1), b"x")]
     lives = read_attributes(records, features)
-    return machine.enqueue_with_attributes(
+    return commands.enqueue_with_attributes(
         node.queue("q").uid, records, [PublisherRange("", 0, 1)], lives
     )
 

@@ -10,7 +10,7 @@ import trio
 
 from leveret.amqp.delivery import encode_record, encode_route
 from leveret.broker.queues.leader import dead_letterer
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.admission import Intake
 from leveret.broker.queues.replicated.message_attributes import mark_delay_elapsed
 from leveret.broker.tracing.fingerprints import sample_hash
@@ -274,14 +274,18 @@ async def test_a_message_that_races_with_the_deletion_is_kept_or_refused(
 
 
 async def test_a_seal_survives_snapshots_and_any_delay() -> None:
-    shard, seal = machine.ShardMachine(), machine.set_intake(1, Intake.SEALED)
-    reopen, late = machine.set_intake(1, Intake.OPEN), machine.enqueue_deduplicated(1, [], [])
-    for day, command in enumerate([seal, reopen, *map(machine.drop_queue, (1, 1, 2))], 1):
+    shard, seal = machine.ShardMachine(), commands.SetIntake(1, Intake.SEALED).encode()
+    reopen, late = (
+        commands.SetIntake(1, Intake.OPEN).encode(),
+        commands.enqueue_deduplicated(1, [], []),
+    )
+    drops = [commands.Drop(uid).encode() for uid in (1, 1, 2)]
+    for day, command in enumerate([seal, reopen, *drops], 1):
         shard.apply(day, day * 86_400_000, command, 0)
         shard.restore(shard.snapshot())
         assert machine.GONE == shard.apply(day, day * 86_400_000, bytes(late), 0)
-    shard.apply(9, 0, bytes(machine.enqueue(3, [b"kept"])), 0)
-    assert machine.STALE == shard.apply(10, 0, machine.set_intake(3, Intake.SEALED), 0)
+    shard.apply(9, 0, bytes(commands.enqueue(3, [b"kept"])), 0)
+    assert machine.STALE == shard.apply(10, 0, commands.SetIntake(3, Intake.SEALED).encode(), 0)
 
 
 async def test_due_messages_that_wait_for_room_can_be_listed_and_cancelled() -> None:

@@ -10,7 +10,7 @@ import trio
 from chaos.simulation.survivors import SurvivorClients, make_body, simulate_survivors
 from chaos.simulation.world import run_simulated_cluster
 from leveret.amqp.delivery import Record
-from leveret.broker.queues.replicated import machine, stream_commands
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.live_parts import rescue_parts
 from leveret.broker.queues.replicated.message_attributes import MessageAttributes
 from leveret.consensus import NEWEST_FORMAT
@@ -179,7 +179,7 @@ def test_a_sparse_entry_returns_the_original_bytes_or_refuses() -> None:
 
 def test_a_chunk_keeps_its_messages_and_filter_values() -> None:
     shard, data = machine.ShardMachine(), b"\0\0\0\1a\0\0\0\1b"
-    command = stream_commands.append_chunk(
+    command = commands.append_chunk(
         7, [data], entries=2, messages=2, crc=zlib.crc32(data), values=["x", None]
     )
     shard.apply(5, 0, command, 0)
@@ -196,10 +196,12 @@ def test_a_chunk_keeps_its_messages_and_filter_values() -> None:
 def test_a_move_into_a_queue_that_was_already_listed_ends_the_scan() -> None:
     shard = machine.ShardMachine()
     for uid in (1, 2):
-        shard.apply(uid, 0, machine.enqueue(uid, [b"a"]), 0)
+        shard.apply(uid, 0, commands.enqueue(uid, [b"a"]), 0)
     scan = shard.live_parts()
     next(scan)
-    move = machine.move_fenced(2, 0, [(1, 1)], 1, MessageAttributes(), (None, None))
+    move = commands.Move(
+        2, 0, commands.to_bounds([(1, 1)]), 1, MessageAttributes().to_wire(), (None, None)
+    ).encode()
 
     assert ("done", 1) == shard.apply(3, 0, move, 0)
     with pytest.raises(StateChanged):

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, cast
 
 from leveret.transport import Format
 
-from .queues.replicated import machine
+from .queues.replicated import commands
 from .queues.replicated.labels import FORGOTTEN, LabelMaker, Span, add_span, span_index
 
 if TYPE_CHECKING:
@@ -40,7 +40,9 @@ class MessageLabels:
                 add_span(self._spans, stop, FORGOTTEN)
             else:
                 self._is_fetching = True
-                command = machine.label(self._uid, self._current_label(), self._known_stop)
+                command = commands.Label(
+                    self._uid, self._current_label(), self._known_stop
+                ).encode()
                 on_reply = partial(self._on_reply, stop, on_fetched)
                 services.logs.log_for(queue).submit(command, on_reply)
         return stop <= self._known_stop

@@ -10,7 +10,7 @@ from leveret.amqp import Properties, encode_record, encode_route
 from leveret.amqp.fields import encode_table
 from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.queue import QueueActor
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from leveret.catalog import commands as c
 from leveret.catalog.commands import ClearPolicy, DeclareQueue, SetPolicy
 from tests.broker.node_lab import Lab, lab
@@ -28,7 +28,7 @@ def declare(name: str, *, durable: bool = True, **arguments: int) -> DeclareQueu
 def fill(node: Lab, name: str, count: int) -> None:
     """Have messages in a queue, as a node finds them at its start."""
     record = encode_record(encode_route("", name), Properties().encode(1), b"x")
-    command = bytes(machine.enqueue(node.queue(name).uid, [record] * count))
+    command = bytes(commands.enqueue(node.queue(name).uid, [record] * count))
     node.shard_group.entries.append(command)
     node.shard_machine.apply(len(node.shard_group.entries), 0, command, 0)
     node.shard_machine.take_effects()

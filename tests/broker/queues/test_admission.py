@@ -17,7 +17,7 @@ from leveret.amqp import spec
 from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.properties import Properties
 from leveret.broker.queues.features import QueueFeatures
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.admission import MessageKind, Presumed
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import read_attributes, read_kinds
@@ -38,12 +38,12 @@ def publish(
     records = [encode_record(encode_route("", "q"), header, bytes(10))] * count
     ranges, attributes = [PublisherRange(publisher, 0, count)], read_attributes(records, FEATURES)
     kinds = read_kinds(records, FEATURES)
-    return apply(shard, machine.admit(UID, records, ranges, attributes, (2, 100), kinds, term))
+    return apply(shard, commands.admit(UID, records, ranges, attributes, (2, 100), kinds, term))
 
 
 def with_credit(credit: int) -> machine.ShardMachine:
     shard = machine.ShardMachine()
-    apply(shard, machine.report_room(UID, 0, 0, credit, Presumed(), 1))
+    apply(shard, commands.ReportRoom(UID, 0, 0, credit, Presumed(), 1).encode())
     return shard
 
 
@@ -54,7 +54,7 @@ def test_a_burst_gets_the_credit_of_the_consumers_and_the_room_of_the_queue() ->
 def test_removing_held_messages_makes_no_room_for_more_bytes() -> None:
     shard = with_credit(3)
     publish(shard, 5)
-    apply(shard, machine.settle(UID, [(1, 3)]))
+    apply(shard, commands.settle(UID, [(1, 3)]))
     queue = shard.queues[UID]
 
     assert queue.body_bytes - queue.exempt_bytes == 20
@@ -64,7 +64,7 @@ def test_a_repeated_move_recognizes_the_messages_that_have_filled_the_queue() ->
     shard = with_credit(0)
     records = [encode_record(encode_route("", "q"), Properties().encode(10), bytes(10))] * 3
     fields = UID, records, [PublisherRange("move 2", 1, 4)], read_attributes(records, FEATURES)
-    move = machine.admit(*fields, (2, 100), [MessageKind.MOVED] * 3, 1)
+    move = commands.admit(*fields, (2, 100), [MessageKind.MOVED] * 3, 1)
 
     assert apply(shard, move) == apply(shard, move) == ("refused", (2,))
 
@@ -82,7 +82,7 @@ def test_an_ordered_group_uses_the_credit_for_one_message_only() -> None:
 def test_a_report_that_is_overtaken_by_a_burst_does_not_hand_out_its_credit_again() -> None:
     shard = with_credit(3)
     publish(shard, 3)
-    apply(shard, machine.report_room(UID, 0, 0, 4, Presumed(), 1))
+    apply(shard, commands.ReportRoom(UID, 0, 0, 4, Presumed(), 1).encode())
 
     assert publish(shard, 4) == ("refused", (3,))
 
@@ -97,7 +97,7 @@ def test_a_full_queue_confirms_a_message_that_it_has_stored_before() -> None:
 def test_a_replica_from_a_snapshot_judges_like_the_others() -> None:
     shard, restored = with_credit(2), machine.ShardMachine()
     publish(shard, 1)
-    apply(shard, machine.settle(UID, [(1, 1)]))
+    apply(shard, commands.settle(UID, [(1, 1)]))
     restored.restore(shard.snapshot())
 
     assert restored.queues[UID].exempt_bytes == shard.queues[UID].exempt_bytes
@@ -117,7 +117,7 @@ def lines_to_drop(count: int) -> int:
     sys.settrace(trace)
     try:
         for uid in range(count):
-            apply(shard, machine.drop_queue(uid))
+            apply(shard, commands.Drop(uid).encode())
     finally:
         sys.settrace(before)
     return lines
@@ -130,9 +130,9 @@ def test_deleting_ten_times_as_many_queues_takes_ten_times_the_work() -> None:
 def test_a_queue_that_was_dropped_twice_is_remembered_from_the_second_time_on() -> None:
     shard, ttl_ms = machine.ShardMachine(), machine.TOMBSTONE_TTL_MS
     for uid, at_ms in ((1, 0), (2, 0), (1, ttl_ms)):
-        apply(shard, machine.drop_queue(uid), at_ms)
+        apply(shard, commands.Drop(uid).encode(), at_ms)
     shard.restore(shard.snapshot())
-    apply(shard, machine.drop_queue(3), ttl_ms + 1)
+    apply(shard, commands.Drop(3).encode(), ttl_ms + 1)
 
     assert shard.tombstones.keys() == {1, 3}
 

@@ -14,6 +14,7 @@ from leveret.broker.publishing.publisher_sequence import (
     PublisherSequence,
     parse_publisher_sequence,
 )
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.deduplication import (
     PUBLISHER_IDLE_MAX_MS,
     PUBLISHERS_MAX,
@@ -28,10 +29,6 @@ from leveret.broker.queues.replicated.machine import (
     OK,
     Enqueued,
     ShardMachine,
-    drop_queue,
-    enqueue,
-    enqueue_deduplicated,
-    settle,
 )
 from leveret.storage import NewerFormat
 
@@ -43,7 +40,7 @@ def command(*runs: tuple[str, int, int], mark: str = "") -> bytes:
     records = [
         f"{publisher}{first + i}{mark}".encode() for publisher, first, n in runs for i in range(n)
     ]
-    return enqueue_deduplicated(
+    return commands.enqueue_deduplicated(
         UID, records, [PublisherRange(p, first, first + n) for p, first, n in runs]
     )
 
@@ -154,7 +151,7 @@ def test_resent_messages_are_stored_once_across_settlements_and_snapshots(
             machine = copy
             continue
         if isinstance(step, tuple):
-            log.append(settle(UID, [(step[0], step[0] + step[1])]))
+            log.append(commands.settle(UID, [(step[0], step[0] + step[1])]))
             gone |= set(range(step[0], step[0] + step[1] + 1)) & set(range(1, len(stored) + 1))
             machine.apply(len(log), len(log), log[-1], 0)
             machine.take_effects()
@@ -180,18 +177,18 @@ def test_resent_messages_are_stored_once_across_settlements_and_snapshots(
 def test_deduplication_outlasts_the_messages_but_not_the_queue() -> None:
     machine = ShardMachine()
     machine.apply(1, 0, command(("a", 1, 3)), 0)
-    machine.apply(2, 0, settle(UID, [(1, 3)]), 0)
+    machine.apply(2, 0, commands.settle(UID, [(1, 3)]), 0)
 
     assert machine.apply(3, 0, command(("a", 1, 3)), 0) == OK
 
     assert machine.queues[UID].live_count == 0
-    machine.apply(4, 0, drop_queue(UID), 0)
+    machine.apply(4, 0, commands.Drop(UID).encode(), 0)
     assert machine.apply(5, 0, command(("a", 1, 3)), 0) == GONE
 
 
 def test_an_enqueue_is_refused_if_its_sequence_ranges_do_not_match_its_messages() -> None:
     machine = ShardMachine()
-    wrong = enqueue_deduplicated(UID, [b"x", b"y"], [PublisherRange("a", 1, 4)])
+    wrong = commands.enqueue_deduplicated(UID, [b"x", b"y"], [PublisherRange("a", 1, 4)])
 
     assert machine.apply(1, 0, wrong, 0) == INVALID
     assert machine.take_effects() == []
@@ -199,7 +196,7 @@ def test_an_enqueue_is_refused_if_its_sequence_ranges_do_not_match_its_messages(
 
 def test_a_snapshot_without_publishers_keeps_version_1() -> None:
     machine = ShardMachine()
-    machine.apply(1, 0, enqueue(UID, [b"x"]), 0)
+    machine.apply(1, 0, commands.enqueue(UID, [b"x"]), 0)
     version, _, [queue] = msgpack.unpackb(machine.snapshot())
     assert (version, len(queue)) == (1, 4)
 

@@ -11,7 +11,7 @@ from leveret.broker.queues.features import (
 from leveret.broker.queues.leader.consumer import Consumer
 from leveret.broker.queues.leader.dispatch import Dispatcher
 from leveret.broker.queues.leader.tracker import MessageTracker
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
 
@@ -40,23 +40,23 @@ class Replica:
 
 def test_the_wait_grows_with_each_return_up_to_the_most() -> None:
     replica = Replica()
-    replica.apply(machine.enqueue(7, [b"a", b"b"]), at_ms=0)
+    replica.apply(commands.enqueue(7, [b"a", b"b"]), at_ms=0)
 
     for at_ms, due_ms in [(1_000, 1_100), (2_000, 2_200), (3_000, 3_250), (4_000, 4_250)]:
-        replica.apply(machine.count_requeue(7, [(2, 2)], RETRY), at_ms=at_ms)
+        replica.apply(commands.count_requeue(7, [(2, 2)], RETRY), at_ms=at_ms)
         assert replica.state.attribute("due", 2) == due_ms
     assert replica.state.attribute("due", 1) == 0
 
-    replica.apply(machine.count_requeue(7, [(1, 1)]), at_ms=5_000)
+    replica.apply(commands.count_requeue(7, [(1, 1)]), at_ms=5_000)
     assert replica.state.attribute("due", 1) == 0
     assert replica.state.requeue_counts == {1: 1, 2: 4}
 
 
 def test_without_a_most_the_wait_grows_on() -> None:
     replica = Replica()
-    replica.apply(machine.enqueue(7, [b"a"]), at_ms=0)
+    replica.apply(commands.enqueue(7, [b"a"]), at_ms=0)
     for _ in range(5):
-        replica.apply(machine.count_requeue(7, [(1, 1)], DelayedRetry("all", 100, None)), at_ms=0)
+        replica.apply(commands.count_requeue(7, [(1, 1)], DelayedRetry("all", 100, None)), at_ms=0)
 
     assert replica.state.attribute("due", 1) == 500
 
@@ -66,12 +66,12 @@ def test_no_wait_is_longer_than_what_its_end_is_kept_in() -> None:
     arguments = {"x-delayed-retry-type": "all", "x-delayed-retry-min": 2**63 - 1}
     features = resolve_features(arguments, vhost="/", name="q", auto_delete=False)
     replica = Replica()
-    replica.apply(machine.enqueue(7, [b"a", b"b"]), at_ms=0)
+    replica.apply(commands.enqueue(7, [b"a", b"b"]), at_ms=0)
     for _ in range(3):
-        replica.apply(machine.count_requeue(7, [(1, 1)], features.delayed_retry), at_ms=1_000)
+        replica.apply(commands.count_requeue(7, [(1, 1)], features.delayed_retry), at_ms=1_000)
         # As earlier versions wrote it.
         replica.apply(
-            machine.count_requeue(7, [(2, 2)], DelayedRetry("all", 2**63 - 1, None)), at_ms=0
+            commands.count_requeue(7, [(2, 2)], DelayedRetry("all", 2**63 - 1, None)), at_ms=0
         )
 
     assert replica.state.attribute("due", 1) == 1_000 + RETRY_DELAY_MAX_MS
@@ -80,9 +80,9 @@ def test_no_wait_is_longer_than_what_its_end_is_kept_in() -> None:
 
 def test_a_new_leader_lets_the_message_wait_on_and_marks_it() -> None:
     replica, other = Replica(), Replica()
-    replica.apply(machine.enqueue(7, [b"a", b"b"]), at_ms=0)
-    replica.apply(machine.advance_watermark(7, 100), at_ms=0)
-    replica.apply(machine.count_requeue(7, [(1, 1)], RETRY), at_ms=1_000)
+    replica.apply(commands.enqueue(7, [b"a", b"b"]), at_ms=0)
+    replica.apply(commands.AdvanceWatermark(7, 100).encode(), at_ms=0)
+    replica.apply(commands.count_requeue(7, [(1, 1)], RETRY), at_ms=1_000)
     other.machine.restore(replica.machine.snapshot())
 
     dispatcher = Dispatcher(

@@ -16,7 +16,7 @@ from leveret.broker.queues.actions.message_groups import PurgeGroup
 from leveret.broker.queues.features import DelayedRetry, GroupSettings, QueueFeatures
 from leveret.broker.queues.group_headers import GroupOptions, read_group, read_options
 from leveret.broker.queues.leader import groups, order
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from tests.broker.alone import NODE
 from tests.support.broker.queue_model import CONSUMER, PREFETCH, UID, GroupLab
 
@@ -68,7 +68,7 @@ def test_grouped_deliveries_agree_with_the_model(steps, limit, retries, prioriti
             lab.change_leader()
         elif step == "pause":
             paused ^= {name}
-            lab.submit(machine.set_groups(UID, {name.encode(): name in paused}), id)
+            lab.submit(commands.SetGroups(UID, [(name.encode(), name in paused)]).encode(), id)
             lab.apply()
         lab.run(20 * value * (step == "wait"))
         delivered, lab.delivered = lab.delivered, []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.key_index import BUCKET_COUNT
 from leveret.broker.queues.replicated.machine import ShardMachine
@@ -27,15 +27,27 @@ def test_the_index_finds_every_live_message_once(hashes: list[int], data: st.Dat
     sequences = list(range(1, count + 1))
     some = st.sampled_from(sequences)
     indexed, removed, expired = data.draw(some), data.draw(st.sets(some)), data.draw(some) - 1
-    commands = [
-        machine.enqueue_stream(UID, [b"x"] * count, [PublisherRange("", 0, count)]),
-        machine.index_keys(UID, indexed + 1, by_hash(hashes, sequences[:indexed])),
+    encoded = [
+        commands.enqueue_stream(UID, [b"x"] * count, [PublisherRange("", 0, count)]),
+        commands.IndexKeys(
+            UID,
+            indexed + 1,
+            [pair for pair in by_hash(hashes, sequences[:indexed]).items() if pair[1]],
+        ).encode(),
         # A new leader may repeat what its predecessor has indexed.
-        machine.index_keys(UID, count + 1, by_hash(hashes, sequences)),
-        machine.remove_keyed(UID, by_hash(hashes, list(removed))),
-        machine.settle(UID, [(1, expired)]),
+        commands.IndexKeys(
+            UID, count + 1, [pair for pair in by_hash(hashes, sequences).items() if pair[1]]
+        ).encode(),
+        commands.RemoveKeyed(
+            UID,
+            [
+                (key_hash, sorted(sequences))
+                for key_hash, sequences in by_hash(hashes, list(removed)).items()
+            ],
+        ).encode(),
+        commands.settle(UID, [(1, expired)]),
     ]
-    for index, command in enumerate(commands, 1):
+    for index, command in enumerate(encoded, 1):
         assert machine.OK == shard.apply(index, 0, command, 0)
     restored = ShardMachine()
     restored.restore(shard.snapshot())

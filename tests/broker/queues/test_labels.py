@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from leveret.broker.queues.replicated import labels, machine
+from leveret.broker.queues.replicated import commands, labels, machine
 
 UID = 7
 
@@ -17,20 +17,20 @@ def apply(shard: machine.ShardMachine, command: object) -> object:
 @given(st.lists(st.sampled_from(["enqueue", "a", "b", "settle", "snapshot"]), max_size=30))
 def test_labels_agree_with_a_model_through_removals_and_snapshots(steps: list[str]) -> None:
     shard, model = machine.ShardMachine(), {1: None}
-    apply(shard, machine.enqueue(UID, [b"x"]))
+    apply(shard, commands.enqueue(UID, [b"x"]))
     for step in steps:
         if step == "enqueue":
             model[shard.queues[UID].next_sequence] = None
-            apply(shard, machine.enqueue(UID, [b"x"]))
+            apply(shard, commands.enqueue(UID, [b"x"]))
         elif step == "settle" and model:
             first = min(model)
             del model[first]
-            apply(shard, machine.settle(UID, [(first, first)]))
+            apply(shard, commands.settle(UID, [(first, first)]))
         elif step == "snapshot":
             shard.restore(shard.snapshot())
         elif step in {"a", "b"}:
             model = {sequence: label or step for sequence, label in model.items()}
-            _, spans = apply(shard, machine.label(UID, step, 0))
+            _, spans = apply(shard, commands.Label(UID, step, 0).encode())
             assert {one: spans[labels.span_index(spans, one)][1] for one in model} == model
             assert len(spans) <= len(model)
 

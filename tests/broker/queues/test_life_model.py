@@ -15,7 +15,7 @@ from leveret.amqp.properties import Properties
 from leveret.broker.queues import protocol
 from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.leader.dead_letterer import IN_FLIGHT_MAX
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from tests.broker.alone import NODE
 from tests.support.broker.queue_model import CONSUMER, PREFETCH, UID, Lab
 
@@ -182,7 +182,7 @@ def test_a_queue_leader_agrees_with_the_model(
                     lab.lead.handle_message(NODE, protocol.Reject(CONSUMER, [sequence]))
                 else:
                     lab.lead.handle_message(NODE, protocol.ReleaseSettled([sequence]))
-                    lab.submit(machine.settle(UID, [(sequence, sequence)]), lab.replies.append)
+                    lab.submit(commands.settle(UID, [(sequence, sequence)]), lab.replies.append)
                 lab.turn()
         model.turn(lab.clock_ms)
 
@@ -204,7 +204,7 @@ def test_dead_letters_in_flight_are_limited_and_stay_in_order() -> None:
         encode_record(encode_route("", "q"), Properties().encode(4), b"%04d" % number)
         for number in range(count)
     ]
-    lab.submit(machine.enqueue(UID, records), lab.replies.append)
+    lab.submit(commands.enqueue(UID, records), lab.replies.append)
     lab.lead.handle_message(NODE, protocol.AdjustPrefetch(CONSUMER, 1, True))
 
     lab.apply()
@@ -220,7 +220,7 @@ def test_pending_dead_letters_are_dropped_when_the_dead_letter_exchange_is_unset
     lab.lead.handle_message(NODE, protocol.AdjustPrefetch(CONSUMER, 1, True))
     count = IN_FLIGHT_MAX + 5
     record = encode_record(encode_route("", "q"), Properties().encode(1), b"1")
-    lab.submit(machine.enqueue(UID, [record] * count), lab.replies.append)
+    lab.submit(commands.enqueue(UID, [record] * count), lab.replies.append)
     lab.turn()
     lab.lead.set_features(QueueFeatures(name="q", dead_letter_exchange="dead", max_length=0))
     lab.lead.flush()
@@ -275,7 +275,7 @@ def test_a_request_right_after_publishes_sees_no_message_over_max_length(
         encode_record(encode_route("", "q"), Properties().encode(1), body)
         for body in (b"1", b"2", b"3")
     ]
-    lab.submit(machine.enqueue(UID, records), lab.replies.append)
+    lab.submit(commands.enqueue(UID, records), lab.replies.append)
     lab.apply()
 
     lab.answers.clear()

@@ -1,6 +1,6 @@
 """A log entry stays alive while any message lies in it."""
 
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.message_attributes import MessageAttributes
 
@@ -13,10 +13,17 @@ def test_a_move_that_puts_older_messages_behind_newer_ones_keeps_both_entries():
         return shard.apply(index, index, bytes(command), 0)
 
     for uid in (1, 2):
-        apply(machine.enqueue(uid, [b"x"] * 20))
+        apply(commands.enqueue(uid, [b"x"] * 20))
     for uid in (2, 1):
-        _, token, _ = apply(machine.acquire_fencing_token(uid, None))
-        move = machine.move_fenced(uid, token, [(1, 20)], 3, MessageAttributes(), (None, None))
+        _, token, _ = apply(commands.Fence(uid, None).encode())
+        move = commands.Move(
+            uid,
+            token,
+            commands.to_bounds([(1, 20)]),
+            3,
+            MessageAttributes().to_wire(),
+            (None, None),
+        ).encode()
         assert apply(move) == ("done", 20)
 
     assert sorted(set(shard.live_entries())) == [1, 2]

@@ -17,7 +17,7 @@ from leveret.amqp.method import Method
 from leveret.broker.queues.leader.tracker import MessageTracker
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.protocol import LinkMessage
-from leveret.broker.queues.replicated import machine, ranges
+from leveret.broker.queues.replicated import commands, ranges
 from leveret.client import connect
 from leveret.testing import broker
 from tests.broker.node_lab import Client, Lab, lab
@@ -25,7 +25,7 @@ from tests.broker.queue_cluster import UID, Cluster
 from tests.support.links import carried
 
 COUNT = 3 * STEP_MESSAGES_MAX + 10
-ENDINGS = {machine.SETTLE, machine.PURGE, machine.COUNT_REQUEUE}
+ENDINGS = {commands.Settle.op_code, commands.Purge.op_code, commands.CountRequeue.op_code}
 ITEMS_MAX = 131_072
 """Elements of a list that a node of the first release takes over a link."""
 

@@ -7,7 +7,7 @@ from array import array
 from hypothesis import given
 from hypothesis import strategies as st
 
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.state import MESSAGES_PER_BLOCK, QueueState
@@ -46,8 +46,15 @@ def test_live_messages_without_a_body_size_are_measured_only_once(
 def test_measured_body_sizes_survive_a_snapshot() -> None:
     replica, restored = ShardMachine(), ShardMachine()
     count = MESSAGES_PER_BLOCK + 10
-    replica.apply(1, 0, machine.enqueue(UID, [b"message"] * count), 0)
-    replica.apply(2, 0, machine.record_body_sizes(UID, 5, array("I", [3] * MESSAGES_PER_BLOCK)), 0)
+    replica.apply(1, 0, commands.enqueue(UID, [b"message"] * count), 0)
+    replica.apply(
+        2,
+        0,
+        commands.Measure(
+            UID, 5, commands.pack_sizes(array("I", [3] * MESSAGES_PER_BLOCK))
+        ).encode(),
+        0,
+    )
 
     restored.restore(replica.snapshot())
 
@@ -65,11 +72,11 @@ def test_measured_body_sizes_survive_a_snapshot() -> None:
 
 def test_body_sizes_of_removed_messages_are_ignored() -> None:
     replica = ShardMachine()
-    measure = machine.record_body_sizes(UID, 1, array("I", [3, 3]))
+    measure = commands.Measure(UID, 1, commands.pack_sizes(array("I", [3, 3]))).encode()
     assert replica.apply(1, 0, measure, 0) == machine.GONE
 
-    replica.apply(2, 0, machine.enqueue(UID, [b"m"]), 0)
-    replica.apply(3, 0, machine.settle(UID, [(1, 1)]), 0)
+    replica.apply(2, 0, commands.enqueue(UID, [b"m"]), 0)
+    replica.apply(3, 0, commands.settle(UID, [(1, 1)]), 0)
     before = replica.snapshot()
     assert replica.apply(4, 0, measure, 0) == machine.OK
     assert replica.snapshot() == before

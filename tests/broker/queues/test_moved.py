@@ -17,7 +17,7 @@ from leveret.broker.queues.actions import move
 from leveret.broker.queues.actions.action import LeaderAction
 from leveret.broker.queues.actions.move import MoveMessages, MoveResult, MoveSelection
 from leveret.broker.queues.queue_format import QueueFormat
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.message_attributes import (
     MessageAttributes,
@@ -99,7 +99,7 @@ async def test_a_move_interrupted_by_a_crash_stores_each_message_once(
     async with lab() as node:
         node.services.queue_context.format = QueueFormat(lambda: Format.LABELS - (not is_labelled))
         await with_messages(node, 3)
-        stop_after(node, machine.FENCE, monkeypatch)
+        stop_after(node, commands.Fence.op_code, monkeypatch)
         begin(node, "elsewhere")
         await wait_all_tasks_blocked()
         # They are stored there, and their end here is on its way.
@@ -132,7 +132,7 @@ async def test_a_delayed_message_stays_delayed_after_a_failed_move_and_a_crash(
         method = spec.BasicPublish(exchange="", routing_key="source")
         client.send(client.own.send_content(1, method, properties, b"x"))
         await wait_all_tasks_blocked()
-        stop_after(node, machine.FENCE, monkeypatch)
+        stop_after(node, commands.Fence.op_code, monkeypatch)
         action = MoveMessages(
             node.queue("elsewhere").uid, 2, MoveSelection([1, 2]), random_bytes=os.urandom
         )
@@ -148,7 +148,7 @@ async def test_a_delayed_message_stays_delayed_after_a_failed_move_and_a_crash(
             move,
             "_publish_and_settle",
             lambda lead, to, numbered, done, hold, label: lead.submit(
-                machine.release_fence(lead.uid, hold), lambda _: done(0)
+                commands.Unfence(lead.uid, hold).encode(), lambda _: done(0)
             ),
         )
         await wait_all_tasks_blocked()
@@ -165,8 +165,8 @@ async def test_a_delayed_message_stays_delayed_after_a_failed_move_and_a_crash(
 
 def shard_with(source: int, target: int) -> ShardMachine:
     shard = ShardMachine()
-    shard.apply(1, 0, machine.enqueue(1, [record(b"%d" % n) for n in range(source)]), 0)
-    shard.apply(2, 0, machine.enqueue(2, [record(b"t")] * target), 0)
+    shard.apply(1, 0, commands.enqueue(1, [record(b"%d" % n) for n in range(source)]), 0)
+    shard.apply(2, 0, commands.enqueue(2, [record(b"t")] * target), 0)
     return shard
 
 
@@ -186,15 +186,20 @@ def lives(count: int) -> MessageAttributes:
 
 def test_one_entry_takes_messages_out_of_one_queue_and_puts_them_into_the_other() -> None:
     shard = shard_with(4, 1)
-    shard.apply(3, 0, machine.settle(1, [(2, 2)]), 0)
+    shard.apply(3, 0, commands.settle(1, [(2, 2)]), 0)
     places = [shard.queues[1].locate(sequence) for sequence in (1, 3)]
     (_, number, _) = cast(
-        "tuple[str, int, int]", shard.apply(4, 0, machine.acquire_fencing_token(1, None), 0)
+        "tuple[str, int, int]", shard.apply(4, 0, commands.Fence(1, None).encode(), 0)
     )
     shard.take_effects()
 
     reply = shard.apply(
-        5, 0, machine.move_fenced(1, number, [(1, 3)], 2, lives(3), (None, None)), 0
+        5,
+        0,
+        commands.Move(
+            1, number, commands.to_bounds([(1, 3)]), 2, lives(3).to_wire(), (None, None)
+        ).encode(),
+        0,
     )
 
     assert ("done", 2) == reply
@@ -207,9 +212,14 @@ def test_one_entry_takes_messages_out_of_one_queue_and_puts_them_into_the_other(
 @pytest.mark.parametrize("limit", [(3, None), (None, 2)], ids=["messages", "bytes"])
 def test_a_move_stops_at_the_limit(limit: tuple[int | None, int | None]) -> None:
     shard = shard_with(4, 1)
-    shard.apply(3, 0, machine.acquire_fencing_token(1, None), 0)
+    shard.apply(3, 0, commands.Fence(1, None).encode(), 0)
 
-    reply = shard.apply(4, 0, machine.move_fenced(1, 1, [(1, 4)], 2, lives(4), limit), 0)
+    reply = shard.apply(
+        4,
+        0,
+        commands.Move(1, 1, commands.to_bounds([(1, 4)]), 2, lives(4).to_wire(), limit).encode(),
+        0,
+    )
 
     assert ("done", 2) == reply
     assert (2, 3) == (shard.queues[1].live_count, shard.queues[2].live_count)
@@ -217,10 +227,12 @@ def test_a_move_stops_at_the_limit(limit: tuple[int | None, int | None]) -> None
 
 def test_a_move_with_a_stale_fencing_token_does_nothing() -> None:
     shard = shard_with(2, 1)
-    shard.apply(3, 0, machine.acquire_fencing_token(1, None), 0)
-    shard.apply(4, 0, machine.acquire_fencing_token(1, None), 0)
+    shard.apply(3, 0, commands.Fence(1, None).encode(), 0)
+    shard.apply(4, 0, commands.Fence(1, None).encode(), 0)
 
-    command = machine.move_fenced(1, 1, [(1, 2)], 2, lives(2), (None, None))
+    command = commands.Move(
+        1, 1, commands.to_bounds([(1, 2)]), 2, lives(2).to_wire(), (None, None)
+    ).encode()
 
     assert machine.STALE == shard.apply(5, 0, command, 0)
     assert (2, 1) == (shard.queues[1].live_count, shard.queues[2].live_count)
@@ -228,10 +240,12 @@ def test_a_move_with_a_stale_fencing_token_does_nothing() -> None:
 
 def test_a_move_to_a_queue_that_was_deleted_does_nothing() -> None:
     shard = shard_with(2, 1)
-    shard.apply(3, 0, machine.acquire_fencing_token(1, None), 0)
-    shard.apply(4, 0, machine.drop_queue(2), 0)
+    shard.apply(3, 0, commands.Fence(1, None).encode(), 0)
+    shard.apply(4, 0, commands.Drop(2).encode(), 0)
 
-    command = machine.move_fenced(1, 1, [(1, 2)], 2, lives(2), (None, None))
+    command = commands.Move(
+        1, 1, commands.to_bounds([(1, 2)]), 2, lives(2).to_wire(), (None, None)
+    ).encode()
 
     assert machine.DESTINATION_GONE == shard.apply(5, 0, command, 0)
     assert 2 == shard.queues[1].live_count
@@ -240,10 +254,8 @@ def test_a_move_to_a_queue_that_was_deleted_does_nothing() -> None:
 def test_pending_moves_are_numbered_consecutively_and_survive_a_snapshot() -> None:
     shard, copy = shard_with(5, 1), ShardMachine()
 
-    assert ("held", 1, 0) == shard.apply(
-        3, 0, machine.acquire_fencing_token(1, (2, [1, 2, 4, 4])), 0
-    )
-    assert ("held", 2, 3) == shard.apply(4, 0, machine.acquire_fencing_token(1, (2, [5, 5])), 0)
+    assert ("held", 1, 0) == shard.apply(3, 0, commands.Fence(1, (2, [1, 2, 4, 4])).encode(), 0)
+    assert ("held", 2, 3) == shard.apply(4, 0, commands.Fence(1, (2, [5, 5])).encode(), 0)
     copy.restore(shard.snapshot())
 
     assert (4, (2, 3, (5, 5))) == (copy.queues[1].moved_count, copy.queues[1].move_intent)

@@ -4,27 +4,27 @@ import msgpack
 from hypothesis import given
 from hypothesis import strategies as st
 
-from leveret.broker.queues.replicated import machine, owners
+from leveret.broker.queues.replicated import commands, machine, owners
 
 NUMBERS = st.integers(0, 3)
 COMMANDS = st.one_of(
     st.builds(
-        machine.claim,
+        lambda *fields: commands.Claim(*fields).encode(),
         st.just(1),
         st.sampled_from(["", "k", "l"]),
         st.sampled_from("ab"),
         st.none() | NUMBERS,
     ),
-    st.builds(machine.renew_owner, st.just(1), NUMBERS),
-    st.builds(machine.release_owner, st.just(1), NUMBERS),
-    st.just(machine.evict_owner(1)),
+    st.builds(lambda *fields: commands.RenewOwner(*fields).encode(), st.just(1), NUMBERS),
+    st.builds(lambda *fields: commands.ReleaseOwner(*fields).encode(), st.just(1), NUMBERS),
+    st.just(commands.EvictOwner(1).encode()),
 )
 
 
 @given(st.lists(COMMANDS))
-def test_a_replica_that_restores_snapshots_gives_the_same_replies(commands):
+def test_a_replica_that_restores_snapshots_gives_the_same_replies(encoded):
     running, restored = machine.ShardMachine(), machine.ShardMachine()
-    for index, command in enumerate(commands, 1):
+    for index, command in enumerate(encoded, 1):
         assert running.apply(index, index, command, 0) == restored.apply(index, index, command, 0)
         restored.restore(restored.snapshot())
 
@@ -36,8 +36,8 @@ def test_the_key_limit_evicts_the_oldest_key_but_not_the_queues_owner(monkeypatc
     monkeypatch.setattr(owners, "KEYS_MAX", 2)
     shard = machine.ShardMachine()
     for key in "", "k", "l", "k", "m":
-        shard.apply(1, 0, machine.claim(1, key, "a", 0), 0)
-    shard.apply(1, 0, machine.claim(1, "only checked", "", None), 0)
+        shard.apply(1, 0, commands.Claim(1, key, "a", 0).encode(), 0)
+    shard.apply(1, 0, commands.Claim(1, "only checked", "", None).encode(), 0)
 
     assert ["k", "m"] == list(shard.queues[1].owners.of_keys)
-    assert machine.STALE == shard.apply(1, 0, machine.claim(1, "", "b", None), 0)
+    assert machine.STALE == shard.apply(1, 0, commands.Claim(1, "", "b", None).encode(), 0)

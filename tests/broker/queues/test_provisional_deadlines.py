@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import MessageAttributes
 
@@ -14,12 +14,14 @@ UID, NOW_MS, TTL_MS = 1, 1000, 6000
 def enqueue(shard: machine.ShardMachine, id_: bytes, number: int) -> None:
     attributes, ranges = MessageAttributes(), [PublisherRange("p", number, number + 1)]
     attributes.ttls.append(TTL_MS + 1)
-    command = machine.admit(UID, [b"x"], ranges, attributes, None, None, 0, (id_, TTL_MS))
+    command = commands.admit(UID, [b"x"], ranges, attributes, None, None, 0, (id_, TTL_MS))
     assert machine.OK == shard.apply(1, NOW_MS, command, 0)
 
 
 def finalize(shard: machine.ShardMachine, id_: bytes, ttl_ms: int | None) -> None:
-    assert machine.OK == shard.apply(2, NOW_MS, machine.finalize_deadlines(UID, [id_], ttl_ms), 0)
+    assert machine.OK == shard.apply(
+        2, NOW_MS, commands.FinalizeDeadlines(UID, [id_], ttl_ms).encode(), 0
+    )
 
 
 @pytest.mark.parametrize(("ttl_ms", "deadline_ms"), [(None, 0), (9000, 10_000), (0, 7000)])

@@ -14,7 +14,7 @@ from leveret.broker.queues.actions.action import LeaderAction, NotLeader
 from leveret.broker.queues.actions.operator_actions import CancelDelayed, LeaderBusy, SetPaused
 from leveret.broker.queues.actions.peek import PeekMessages
 from leveret.broker.queues.messages import LeaderTimerFired
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.machine import ShardMachine
 from tests.broker.queue_cluster import UID, Cluster, Node
 
@@ -224,8 +224,8 @@ def test_a_paused_queue_delivers_nothing_whoever_leads_it_until_it_is_resumed(
 
 def test_pauses_and_holds_are_in_a_snapshot() -> None:
     shard, copy = ShardMachine(), ShardMachine()
-    shard.apply(1, 0, machine.pause(UID, is_paused=True), 0)
-    shard.apply(2, 0, machine.acquire_fencing_token(UID, (9, [1, 4])), 0)
+    shard.apply(1, 0, commands.Pause(UID, is_paused=True).encode(), 0)
+    shard.apply(2, 0, commands.Fence(UID, (9, [1, 4])).encode(), 0)
     copy.restore(shard.snapshot())
 
     state = copy.queues[UID]
@@ -240,6 +240,6 @@ def test_pauses_and_holds_are_in_a_snapshot() -> None:
 
 def test_a_shard_without_actions_has_a_snapshot_that_earlier_versions_read() -> None:
     shard = ShardMachine()
-    shard.apply(1, 0, machine.enqueue(UID, [b"one"]), 0)
+    shard.apply(1, 0, commands.enqueue(UID, [b"one"]), 0)
 
     assert shard.snapshot()[1] < 4

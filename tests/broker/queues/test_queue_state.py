@@ -9,10 +9,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from leveret.actors.pacing import run_at_once
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
 from leveret.broker.queues.replicated.machine import (
-    DROP,
     GONE,
     INVALID,
     OK,
@@ -21,10 +20,6 @@ from leveret.broker.queues.replicated.machine import (
     Settled,
     ShardMachine,
     WatermarkAdvanced,
-    advance_watermark,
-    drop_queue,
-    enqueue,
-    settle,
 )
 from leveret.broker.queues.replicated.state import MESSAGES_PER_BLOCK, QueueState
 
@@ -100,7 +95,7 @@ def test_a_million_messages_cost_few_bytes_each() -> None:
 def test_messages_lie_where_the_command_put_them() -> None:
     machine = ShardMachine()
     records = [b"first", b"second message", b""]
-    command = enqueue(9, records)
+    command = commands.enqueue(9, records)
     entry = b"some header" + command
 
     assert machine.apply(5, 0, command, len(b"some header")) == OK
@@ -111,10 +106,10 @@ def test_messages_lie_where_the_command_put_them() -> None:
 
 def test_effects_tell_what_changed_once() -> None:
     machine = ShardMachine()
-    machine.apply(1, 0, enqueue(9, [b"a", b"b", b"c"]), 0)
-    machine.apply(2, 0, settle(9, [(2, 2), (2, 3), (90, 99)]), 0)
-    machine.apply(3, 0, settle(9, [(2, 3)]), 0)
-    machine.apply(4, 0, advance_watermark(9, 50), 0)
+    machine.apply(1, 0, commands.enqueue(9, [b"a", b"b", b"c"]), 0)
+    machine.apply(2, 0, commands.settle(9, [(2, 2), (2, 3), (90, 99)]), 0)
+    machine.apply(3, 0, commands.settle(9, [(2, 3)]), 0)
+    machine.apply(4, 0, commands.AdvanceWatermark(9, 50).encode(), 0)
 
     enqueued, settled, marked = machine.take_effects()
 
@@ -129,19 +124,19 @@ def test_effects_tell_what_changed_once() -> None:
 
 def test_a_dropped_queue_is_not_brought_back_by_a_late_message() -> None:
     machine = ShardMachine()
-    machine.apply(1, 1_000, enqueue(9, [b"a"]), 0)
-    assert machine.apply(2, 1_000, drop_queue(9), 0) == 1
+    machine.apply(1, 1_000, commands.enqueue(9, [b"a"]), 0)
+    assert machine.apply(2, 1_000, commands.Drop(9).encode(), 0) == 1
 
-    assert machine.apply(3, 2_000, enqueue(9, [b"late"]), 0) == GONE
-    assert machine.apply(4, 2_000, advance_watermark(9, 5), 0) == GONE
-    assert machine.apply(5, 2_000, settle(9, [(1, 1)]), 0) == GONE
+    assert machine.apply(3, 2_000, commands.enqueue(9, [b"late"]), 0) == GONE
+    assert machine.apply(4, 2_000, commands.AdvanceWatermark(9, 5).encode(), 0) == GONE
+    assert machine.apply(5, 2_000, commands.settle(9, [(1, 1)]), 0) == GONE
     assert 9 not in machine.queues
-    machine.apply(6, 1_001 + TOMBSTONE_TTL_MS, drop_queue(10), 0)
+    machine.apply(6, 1_001 + TOMBSTONE_TTL_MS, commands.Drop(10).encode(), 0)
     assert list(machine.tombstones) == [10]
 
 
 def test_a_command_of_a_later_program_is_refused_not_raised() -> None:
-    head = msgpack.packb((DROP + 50, 9))
+    head = msgpack.packb((commands.Drop.op_code + 50, 9))
 
     assert ShardMachine().apply(1, 0, len(head).to_bytes(4, "little") + head, 0) == INVALID
 
@@ -151,11 +146,15 @@ def test_a_snapshot_rebuilds_an_equal_machine(steps: list[tuple[int, int, int]])
     machine = ShardMachine()
     for index, (uid, kind, number) in enumerate(steps, 1):
         if kind < 20:
-            command = enqueue(uid, [b"x" * number] * (kind + 1))
+            command = commands.enqueue(uid, [b"x" * number] * (kind + 1))
         elif kind < 38:
-            command = settle(uid, [(number, number + kind)])
+            command = commands.settle(uid, [(number, number + kind)])
         else:
-            command = advance_watermark(uid, number) if kind < 40 else drop_queue(uid)
+            command = (
+                commands.AdvanceWatermark(uid, number).encode()
+                if kind < 40
+                else commands.Drop(uid).encode()
+            )
         machine.apply(index, index, command, 0)
     copy = ShardMachine()
 
@@ -179,11 +178,11 @@ def test_survivors_do_not_keep_the_index_of_their_neighbours() -> None:
 
 def test_a_purge_counts_each_message_once_through_repeats_and_snapshots() -> None:
     shard = machine.ShardMachine()
-    shard.apply(1, 0, bytes(machine.enqueue(7, [b"x"] * 99)), 0)
+    shard.apply(1, 0, bytes(commands.enqueue(7, [b"x"] * 99)), 0)
 
     def purge(low: int, high: int, purge_id: str) -> object:
         shard.restore(shard.snapshot())
-        return shard.apply(2, 0, machine.settle(7, [(low, high)], purge_id), 0)
+        return shard.apply(2, 0, commands.settle(7, [(low, high)], purge_id), 0)
 
     assert [purge(1, 3, "a"), purge(2, 5, "b"), purge(1, 6, "a")] == [3, 2, 4]
     assert not any(purge(1, 6, f"empty {number}") for number in range(50))

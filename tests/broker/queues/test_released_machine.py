@@ -13,6 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated import machine as m
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import MessageAttributes
@@ -51,21 +52,30 @@ def draw(rng: Random, index: int) -> bytes:
     retry = rng.choice((None, SimpleNamespace(min_ms=5, max_ms=rng.choice((None, 20)))))
     moved = sum(high - low + 1 for low, high in ranges)
     choices = (
-        lambda: m.enqueue(uid, records),
-        lambda: m.enqueue_deduplicated(uid, records, origins),
-        lambda: m.enqueue_stream(uid, records, origins),
-        lambda: m.enqueue_with_attributes(uid, records, origins, lives(rng, len(records)), limit),
-        lambda: m.settle(uid, ranges),
-        lambda: m.count_requeue(uid, ranges, retry),
-        lambda: m.exempt_from_limit(uid, rng.randint(0, 3), 9),
-        lambda: m.pause(uid, is_paused=rng.random() < 0.5),
-        lambda: m.acquire_fencing_token(uid, rng.choice((None, (other, [low, low + 3])))),
-        lambda: m.release_fence(uid, hold),
-        lambda: m.remove_fenced(uid, hold, ranges),
-        lambda: m.move_fenced(uid, hold, ranges, other, lives(rng, moved), limit or (None, None)),
-        lambda: m.advance_watermark(uid, rng.randint(1, 90)),
-        lambda: m.record_body_sizes(uid, low, array("I", [4, 0, 6])),
-        lambda: m.drop_queue(uid),
+        lambda: commands.enqueue(uid, records),
+        lambda: commands.enqueue_deduplicated(uid, records, origins),
+        lambda: commands.enqueue_stream(uid, records, origins),
+        lambda: commands.enqueue_with_attributes(
+            uid, records, origins, lives(rng, len(records)), limit
+        ),
+        lambda: commands.settle(uid, ranges),
+        lambda: commands.count_requeue(uid, ranges, retry),
+        lambda: commands.Exempt(uid, rng.randint(0, 3), 9).encode(),
+        lambda: commands.Pause(uid, is_paused=rng.random() < 0.5).encode(),
+        lambda: commands.Fence(uid, rng.choice((None, (other, [low, low + 3])))).encode(),
+        lambda: commands.Unfence(uid, hold).encode(),
+        lambda: commands.Cancel(uid, hold, commands.to_bounds(ranges)).encode(),
+        lambda: commands.Move(
+            uid,
+            hold,
+            commands.to_bounds(ranges),
+            other,
+            lives(rng, moved).to_wire(),
+            limit or (None, None),
+        ).encode(),
+        lambda: commands.AdvanceWatermark(uid, rng.randint(1, 90)).encode(),
+        lambda: commands.Measure(uid, low, commands.pack_sizes(array("I", [4, 0, 6]))).encode(),
+        lambda: commands.Drop(uid).encode(),
     )
     weights = (4, 4, 1, 6, 5, 4, 1, 1, 3, 1, 2, 2, 3, 1, 0.2)
     return rng.choices(choices, weights)[0]()

@@ -7,7 +7,7 @@ import pytest
 from leveret.amqp import spec
 from leveret.amqp.events import ContentReceived
 from leveret.amqp.method import Method
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from tests.broker.node_lab import Client, Lab, lab
 
 CLOSE = spec.ChannelClose(reply_code=200, reply_text="", class_id=0, method_id=0)
@@ -110,7 +110,7 @@ async def test_a_get_behind_a_return_of_what_is_gone_by_then_finds_nothing() -> 
         client.says(1, spec.BasicGet(queue="q"))
         await client.hears()
         pending = node.shard_group._pending
-        pending.insert(0, (machine.settle(node.queue("q").uid, [(1, 1)]), lambda _: None))
+        pending.insert(0, (commands.settle(node.queue("q").uid, [(1, 1)]), lambda _: None))
         node.shard_group.release()
 
         assert [spec.BasicGetEmpty] == [type(method) for method in await client.hears_methods()]

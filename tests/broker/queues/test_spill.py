@@ -13,7 +13,7 @@ from leveret.amqp import Ack, spec
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.logs.spill import FOLDER, SPILL_BYTES_MIN, SpillStore
 from leveret.broker.queues.logs.transient import LocalTransientLog
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.ranges import to_ranges
 from tests.support.node.restarts import A, body, connected, consume, play, start, stop
 
@@ -43,12 +43,12 @@ def test_memory_is_bounded_and_the_files_follow_the_live_messages(seed: int) -> 
             records = [
                 rng.randbytes(rng.choice((50, 900, 9000))) for _ in range(rng.randint(1, 30))
             ]
-            log.submit(machine.enqueue(7, records), id)
+            log.submit(commands.enqueue(7, records), id)
             model.update(enumerate(records, log.queue_state(7).next_sequence - len(records)))
         else:
             count = int(len(model) * rng.choice((0.1, 0.4, 0.95, 1)))
             gone = rng.choice((list(model)[:count], rng.sample(list(model), count)))
-            log.submit(machine.settle(7, to_ranges(gone)), id)
+            log.submit(commands.settle(7, to_ranges(gone)), id)
             for sequence in gone:
                 del model[sequence]
             assert model == contents(log)
@@ -69,7 +69,7 @@ def test_messages_stay_in_memory_while_the_disk_is_full(free_bytes_min: int) -> 
     records = [bytes([number]) * 50_000 for number in range(60)]
     for number, record in enumerate(records):
         disk.faults.capacity_bytes = BUDGET if number < 20 else None
-        log.submit(machine.enqueue(7, [record]), id)
+        log.submit(commands.enqueue(7, [record]), id)
         assert number >= 20 or not disk.list(FOLDER)
 
     assert records == list(contents(log).values())

@@ -14,7 +14,7 @@ from leveret.broker.queues.logs.transient import (
     RemoteTransientLog,
 )
 from leveret.broker.queues.protocol import ApplyCommand
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.machine import Effect, Enqueued, Settled
 from leveret.consensus import Durability
 
@@ -25,7 +25,7 @@ def test_the_home_applies_at_once_and_tells_reply_then_effects() -> None:
         7, 1, on_applied=lambda effects: told.extend(type(e) for e in effects), now_ms=int
     )
 
-    log.submit(machine.enqueue(7, [b"a", b"bc"]), told.append)
+    log.submit(commands.enqueue(7, [b"a", b"bc"]), told.append)
 
     assert told == ["ok", Enqueued]
     state = log.queue_state(7)
@@ -38,10 +38,10 @@ def test_the_home_applies_at_once_and_tells_reply_then_effects() -> None:
 
 def test_entries_without_live_messages_are_swept() -> None:
     log = LocalTransientLog(7, 1, on_applied=lambda effects: None, now_ms=int)
-    log.submit(machine.enqueue(7, [b"kept"]), lambda _: None)
+    log.submit(commands.enqueue(7, [b"kept"]), lambda _: None)
     for number in range(2, 2 * SWEEP_SLACK_ENTRIES):
-        log.submit(machine.enqueue(7, [b"x"]), lambda _: None)
-        log.submit(machine.settle(7, [(number, number)]), lambda _: None)
+        log.submit(commands.enqueue(7, [b"x"]), lambda _: None)
+        log.submit(commands.settle(7, [(number, number)]), lambda _: None)
 
     assert len(log._entries) <= SWEEP_SLACK_ENTRIES + 2
     state = log.queue_state(7)
@@ -56,9 +56,9 @@ def test_what_is_dead_is_swept_before_it_is_more_than_what_lives() -> None:
     body = bytes(1 << 20)
     live = 6
     for number in range(1, 101):
-        log.submit(machine.enqueue(7, [body]), lambda _: None)
+        log.submit(commands.enqueue(7, [body]), lambda _: None)
         if number > live:
-            log.submit(machine.settle(7, [(number - live, number - live)]), lambda _: None)
+            log.submit(commands.settle(7, [(number - live, number - live)]), lambda _: None)
         live_bytes = (live + 1) * len(body)
         assert log.entry_bytes <= 2 * live_bytes + SWEEP_SLACK_BYTES + len(body) + 10_000
 
@@ -70,9 +70,9 @@ def test_what_is_consumed_is_swept_though_nothing_comes_any_more() -> None:
     log = LocalTransientLog(7, 1, on_applied=lambda effects: None, now_ms=int)
     count, body = 60, bytes(1 << 20)
     for _ in range(count):
-        log.submit(machine.enqueue(7, [body]), lambda _: None)
+        log.submit(commands.enqueue(7, [body]), lambda _: None)
     for number in range(1, count + 1):
-        log.submit(machine.settle(7, [(number, number)]), lambda _: None)
+        log.submit(commands.settle(7, [(number, number)]), lambda _: None)
 
     assert log.entry_bytes <= SWEEP_SLACK_BYTES + 10_000
 
@@ -80,13 +80,13 @@ def test_what_is_consumed_is_swept_though_nothing_comes_any_more() -> None:
 def test_large_entries_are_swept_when_the_last_small_message_in_them_is_gone() -> None:
     log = LocalTransientLog(7, 1, on_applied=lambda effects: None, now_ms=int)
     for _ in range(20):
-        log.submit(machine.enqueue(7, [bytes(1 << 20), b"small"]), lambda _: None)
+        log.submit(commands.enqueue(7, [bytes(1 << 20), b"small"]), lambda _: None)
     for number in range(1, 41, 2):
-        log.submit(machine.settle(7, [(number, number)]), lambda _: None)
+        log.submit(commands.settle(7, [(number, number)]), lambda _: None)
     assert log.entry_bytes > 20 << 20
 
     for number in range(2, 41, 2):
-        log.submit(machine.settle(7, [(number, number)]), lambda _: None)
+        log.submit(commands.settle(7, [(number, number)]), lambda _: None)
 
     assert log.entry_bytes <= SWEEP_SLACK_BYTES + 10_000
 
@@ -96,8 +96,8 @@ def test_a_submission_from_within_done_is_applied_in_order() -> None:
     log = LocalTransientLog(7, 1, on_applied=seen.extend, now_ms=int)
 
     log.submit(
-        machine.enqueue(7, [b"a"]),
-        lambda _: log.submit(machine.settle(7, [(1, 1)]), lambda _: None),
+        commands.enqueue(7, [b"a"]),
+        lambda _: log.submit(commands.settle(7, [(1, 1)]), lambda _: None),
     )
 
     state = log.queue_state(7)

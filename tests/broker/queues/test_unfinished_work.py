@@ -14,7 +14,7 @@ from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.interfaces import MoveDestination
 from leveret.broker.queues.leader import tracker
 from leveret.broker.queues.leader.dead_letterer import RETRY_DELAY_MS
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from tests.broker.alone import NODE
 from tests.support.broker.queue_model import CONSUMER, UID, GroupLab, Lab
 
@@ -70,7 +70,7 @@ def test_a_move_during_the_scan_finds_the_ready_message(scanning):
 def test_a_count_is_exact_while_the_effect_of_a_removal_is_in_the_mailbox():
     lab = GroupLab()
     lab.put("abc")
-    lab.machine.apply(99, lab.clock_ms, machine.settle(UID, [(2, 2)]), 0)
+    lab.machine.apply(99, lab.clock_ms, commands.settle(UID, [(2, 2)]), 0)
 
     lab.lead.handle_message(NODE, protocol.GetCounts(9))
 

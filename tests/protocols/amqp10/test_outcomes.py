@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.client import connect
 from leveret.protocols.amqp10.link_credit import LinkCreditAllocator
 from leveret.protocols.amqp10.performatives import (
@@ -139,7 +139,7 @@ async def test_notes_stay_out_of_the_log_until_all_nodes_know_them(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(Format, "ANNOTATIONS", 99)
-    monkeypatch.delattr(machine, "annotate")
+    monkeypatch.delattr(commands, "Annotate")
     async with cluster(1) as nodes:
         await declare(nodes, QUORUM)
         client = await receiving(nodes)
@@ -151,9 +151,9 @@ async def test_notes_stay_out_of_the_log_until_all_nodes_know_them(
 
 def test_a_snapshot_has_the_notes_of_live_messages_only() -> None:
     shard, copy = machine.ShardMachine(), machine.ShardMachine()
-    shard.apply(1, 0, machine.enqueue(7, [b"a", b"b"]), 0)
-    shard.apply(2, 0, machine.annotate(7, {1: b"one", 2: b"two", 3: b"none"}), 0)
-    shard.apply(3, 0, machine.settle(7, [(1, 1)]), 0)
+    shard.apply(1, 0, commands.enqueue(7, [b"a", b"b"]), 0)
+    shard.apply(2, 0, commands.Annotate(7, [(1, b"one"), (2, b"two"), (3, b"none")]).encode(), 0)
+    shard.apply(3, 0, commands.settle(7, [(1, 1)]), 0)
 
     copy.restore(shard.snapshot())
 

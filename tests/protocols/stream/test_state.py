@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.leader.chunk_unpacker import ChunkCursor, ChunkUnpacker
-from leveret.broker.queues.replicated import machine, stream_commands, stream_state
+from leveret.broker.queues.replicated import commands, machine, stream_state
 from leveret.broker.queues.replicated.chunks import StoredChunk
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.state import QueueState
@@ -68,7 +68,7 @@ def test_chunks_and_single_messages_form_one_sequence(steps) -> None:
             count = sum(map(len, contents.values()))
             facts = {"entries": len(entries), "messages": count, "crc": codec.checksum(entries)}
             log.apply_command(
-                stream_commands.append_chunk(UID, entries, **facts, reference=reference, ids=ids)
+                commands.append_chunk(UID, entries, **facts, reference=reference, ids=ids)
             )
             last = highest.get(reference, -1) if reference else -1
             highest[reference] = max(last, *what)
@@ -76,11 +76,11 @@ def test_chunks_and_single_messages_form_one_sequence(steps) -> None:
                 parts.append(new)
         elif kind == "single":
             log.apply_command(
-                machine.enqueue_stream(UID, [b"single"] * what, [PublisherRange("", 0, what)])
+                commands.enqueue_stream(UID, [b"single"] * what, [PublisherRange("", 0, what)])
             )
             parts += [[b"single"]] * what
         elif removed := sum(map(len, parts[:what])):
-            log.apply_command(machine.settle(UID, [(first, first + removed - 1)]))
+            log.apply_command(commands.settle(UID, [(first, first + removed - 1)]))
             parts, first = parts[what:], first + removed
         state = log.machine.queues.get(UID)
         if state is None:
@@ -101,13 +101,11 @@ def test_chunks_and_single_messages_form_one_sequence(steps) -> None:
 
 def test_older_programs_can_read_snapshots_until_the_protocol_writes_something() -> None:
     log = Log()
-    log.apply_command(machine.enqueue_stream(UID, [b"single"], [PublisherRange("", 0, 1)]))
-    log.apply_command(stream_commands.encode_command(stream_commands.QUERY, UID, "reader"))
+    log.apply_command(commands.enqueue_stream(UID, [b"single"], [PublisherRange("", 0, 1)]))
+    log.apply_command(commands.Query(UID, "reader").encode())
     assert 5 == msgpack.unpackb(log.machine.snapshot())[0]
 
-    log.apply_command(
-        stream_commands.encode_command(stream_commands.STORE_OFFSET, UID, "reader", 0)
-    )
+    log.apply_command(commands.StoreOffset(UID, "reader", 0).encode())
 
     assert 6 == msgpack.unpackb(log.machine.snapshot())[0]
 
@@ -115,7 +113,7 @@ def test_older_programs_can_read_snapshots_until_the_protocol_writes_something()
 def test_a_group_survives_a_snapshot_and_ends_with_its_last_member() -> None:
     log, first, second = Log(), (1, 1, 1), (2, 1, 1)
     for member in (first, second):
-        log.apply_command(stream_commands.encode_command(stream_commands.JOIN, UID, "g", member, 1))
+        log.apply_command(commands.Join(UID, "g", member, 1).encode())
     group = log.machine.queues[UID].stream.groups["g"]
     assert (first, second, {UID}) == (
         group.active,
@@ -124,7 +122,7 @@ def test_a_group_survives_a_snapshot_and_ends_with_its_last_member() -> None:
     )
 
     for member in (first, first, second):
-        log.apply_command(stream_commands.encode_command(stream_commands.LEAVE, UID, "g", member))
+        log.apply_command(commands.Leave(UID, "g", member).encode())
 
     assert ({}, set()) == (log.machine.queues[UID].stream.groups, log.machine.streams_with_groups)
 
@@ -134,8 +132,6 @@ def test_the_name_that_was_written_least_recently_is_forgotten(monkeypatch) -> N
     log = Log()
 
     for name in "abac":
-        log.apply_command(
-            stream_commands.encode_command(stream_commands.STORE_OFFSET, UID, name, 1)
-        )
+        log.apply_command(commands.StoreOffset(UID, name, 1).encode())
 
     assert ["a", "c"] == list(log.machine.queues[UID].stream.offsets)

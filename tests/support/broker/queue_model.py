@@ -17,7 +17,7 @@ from leveret.broker.queues.interfaces import TimerHandle
 from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.queue import QueueMessage
 from leveret.broker.queues.queue_format import QueueFormat
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import read_attributes
 from leveret.transport import Format
@@ -51,7 +51,7 @@ class Lab(Alone):
         """Sequence and message number of what the consumer holds, in order."""
         self.requests = 0
         self.answers: list[protocol.LeaderReply | protocol.ConsumerNotice] = []
-        self.submit(machine.advance_watermark(UID, FAR_MARK), self.replies.append)
+        self.submit(commands.AdvanceWatermark(UID, FAR_MARK).encode(), self.replies.append)
         self.lead = self.new_lead()
         self.turn()
 
@@ -139,7 +139,7 @@ class Lab(Alone):
                 self.ended.append((int(Record(letter.records[0]).body), letter.reason))
                 assert letter.sequence is not None
                 at = letter.sequence
-                self.submit(machine.settle(UID, [(at, at)]), self.replies.append)
+                self.submit(commands.settle(UID, [(at, at)]), self.replies.append)
                 self.lead.dead_letterer.on_complete(letter)
             if not self.pending and not self.letters:
                 return
@@ -172,7 +172,7 @@ class Lab(Alone):
         )
         header = properties.encode(len(body))
         records = [encode_record(encode_route("", "q"), header, body)]
-        command = machine.enqueue_with_attributes(
+        command = commands.enqueue_with_attributes(
             UID,
             records,
             [PublisherRange("", 0, 1)],
@@ -224,7 +224,7 @@ class GroupLab(Lab):
             records.append(encode_record(encode_route("", "q"), properties.encode(len(body)), body))
         ranges = [PublisherRange("", 0, len(records))]
         attributes = read_attributes(records, self.features)
-        self.submit(machine.enqueue_with_attributes(UID, records, ranges, attributes), id)
+        self.submit(commands.enqueue_with_attributes(UID, records, ranges, attributes), id)
         self.run()
 
     def run(self, pass_ms: int = 0) -> None:
@@ -236,7 +236,7 @@ class GroupLab(Lab):
     def ack(self, at: int = 0) -> int:
         sequence, _ = self.held.pop(at)
         self.lead.release_acked(NODE, [sequence])
-        self.submit(machine.settle(UID, [(sequence, sequence)]), id)
+        self.submit(commands.settle(UID, [(sequence, sequence)]), id)
         self.run()
         return sequence
 

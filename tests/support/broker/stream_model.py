@@ -13,7 +13,7 @@ from leveret.broker.queues.leader.stream_leader import StreamLeader
 from leveret.broker.queues.messages import StartPosition
 from leveret.broker.queues.queue import QueueMessage
 from leveret.broker.queues.queue_format import QueueFormat
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.consensus import NEWEST_FORMAT
 from tests.broker.alone import NODE, Alone
@@ -81,7 +81,7 @@ class Lab(Alone):
     def publish(self, sizes: Sequence[int]) -> None:
         records = [b"x" * size for size in sizes]
         self.pending.append(
-            machine.enqueue_stream(UID, records, [PublisherRange("", 0, len(sizes))])
+            commands.enqueue_stream(UID, records, [PublisherRange("", 0, len(sizes))])
         )
         self.turn()
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.amqp import errors
 from leveret.amqp.owners import OWNER, Fence, KeyClaim
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.owners import WHOLE_QUEUE
 from leveret.transport import Format
 
@@ -83,10 +83,10 @@ class OwnerChecks:
         if queue is not None and services.supports_format(Format.OWNERS):
             submit = services.logs.log_for(queue).submit
             if isinstance(owner, KeyClaim):
-                submit(machine.claim(queue.uid, owner.key, owner.name, None), on_reply)
+                submit(commands.Claim(queue.uid, owner.key, owner.name, None).encode(), on_reply)
                 return
             if queue.uid == owner.queue_id:
-                submit(machine.renew_owner(queue.uid, owner.number), on_reply)
+                submit(commands.RenewOwner(queue.uid, owner.number).encode(), on_reply)
                 return
         if is_catalog_current:
             on_reply(machine.GONE)

@@ -25,7 +25,7 @@ from .leader.dead_letterer import on_queue_full
 from .logs.transient import RemoteTransientLog
 from .messages import ResumeWork
 from .provisional_ttl import PROVISIONAL_TTL_MIN_MS, DeadlineFinalizer
-from .replicated import machine
+from .replicated import commands, machine
 from .replicated.admission import Kinds, MessageKind
 from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, DROP_OUTCOMES
 from .replicated.incoming import PublisherRange
@@ -245,30 +245,30 @@ class EnqueueBatcher:
             durability, on_stored = early, self._on_transient_applied
             own = read_attributes(records, features, margin_ms) if has_attributes else None
             admission = limit and (limit, self._read_kinds(records, batches[0]))
-            command = machine.enqueue_transient(self._uid, records, self._log.term, own, admission)
+            command = commands.enqueue_transient(self._uid, records, self._log.term, own, admission)
         elif features.bound and limit and self._context.format.can_enqueue_bounded:
             own = None if features.stream else read_attributes(records, features, margin_ms)
-            command = machine.enqueue_bounded(
+            command = commands.enqueue_bounded(
                 self._uid, records, publisher_ranges(batches), own, limit
             )
         elif features.stream is not None:
-            command = machine.enqueue_stream(self._uid, records, publisher_ranges(batches))
+            command = commands.enqueue_stream(self._uid, records, publisher_ranges(batches))
         elif has_attributes:
             attributes = read_attributes(records, features, margin_ms)
             fields = self._uid, records, publisher_ranges(batches), attributes
             if limit is None and provisional:
-                command = machine.admit(*fields, None, None, 0, provisional)
+                command = commands.admit(*fields, None, None, 0, provisional)
             elif limit is None or not self._context.format.has_admission:
-                command = machine.enqueue_with_attributes(*fields, limit)
+                command = commands.enqueue_with_attributes(*fields, limit)
             else:
                 kinds = self._read_kinds(records, batches[0])
                 if limit[1] is not None and self.gate is not None:
                     kinds = keep_order(kinds, batches, limit)
-                command = machine.admit(*fields, limit, kinds, self._log.term, provisional)
+                command = commands.admit(*fields, limit, kinds, self._log.term, provisional)
         elif is_deduplicated:
-            command = machine.enqueue_deduplicated(self._uid, records, publisher_ranges(batches))
+            command = commands.enqueue_deduplicated(self._uid, records, publisher_ranges(batches))
         else:
-            command = machine.enqueue(self._uid, records)
+            command = commands.enqueue(self._uid, records)
         # Skip group commit, which would delay a client that doesn't wait for the disk. Do this only
         # for a few messages, because under load it would produce many small log entries.
         if (is_small and not durability.waits_for_sync) or (
@@ -310,7 +310,7 @@ class EnqueueBatcher:
         if batch.has_attributes or features.needs_message_attributes or limit:
             margin_ms = context.clock_corrections.margin_ms
             attributes = read_attributes(batch.records, features, margin_ms)
-        command = machine.enqueue_as_owner(
+        command = commands.enqueue_as_owner(
             self._uid,
             batch.records,
             publisher_ranges([batch]),
@@ -390,7 +390,9 @@ class EnqueueBatcher:
                     self._warn_about_format()
                 else:
                     self._has_turned_groups_on = True
-                    self._log.submit(machine.set_groups(self._uid, {}), self._on_groups_turned_on)
+                    self._log.submit(
+                        commands.SetGroups(self._uid, []).encode(), self._on_groups_turned_on
+                    )
                 return
 
     def _warn_about_format(self) -> None:
@@ -490,7 +492,7 @@ class EnqueueBatcher:
         self.is_counting = self._context.format.has_balances
         state = self._log.queue_state(self._uid)
         if self.is_counting and self._log.is_durable and not (state and state.vhost):
-            command = machine.set_vhost(self._uid, self.features.vhost)
+            command = commands.SetVhost(self._uid, self.features.vhost).encode()
             self._log.submit(command, lambda _: None, self.features.durability.deferred)
 
     def submit_removals(self, leader: Leader | None) -> None:
@@ -523,7 +525,7 @@ class EnqueueBatcher:
         # No client waits for this. If it is lost with this node, the messages are redelivered.
         has_limit = self.features.publish_limit is not None
         on_removed = leader.track_removal(sequences) if leader and has_limit else lambda _: None
-        command = machine.settle(
+        command = commands.settle(
             self._uid, to_ranges(sequences), "", outcome if self.is_counting else 0
         )
         state = self._log.queue_state(self._uid)

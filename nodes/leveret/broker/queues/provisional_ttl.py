@@ -12,7 +12,7 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from .replicated import machine
+from .replicated.commands import FinalizeDeadlines
 
 if TYPE_CHECKING:
     from .interfaces import QueueActorState, QueueContext, QueueLog, TimerHandle
@@ -54,7 +54,7 @@ class DeadlineFinalizer:
 
     def _on_proven(self, id_: bytes) -> None:
         ttl_ms = self._context.message_ttl_ms(self._uid)
-        self._commands.append(machine.finalize_deadlines(self._uid, [id_], ttl_ms))
+        self._commands.append(FinalizeDeadlines(self._uid, [id_], ttl_ms).encode())
         if self._timer is None:
             self._timer = self._context.after(FINALIZE_DELAY_S, self, None)
 

@@ -71,7 +71,7 @@ from .messages import (
     Settle,
 )
 from .recovery import LeaderRecovery, RecoveryReporter, sort_requests_for_new_leader
-from .replicated import machine
+from .replicated import commands, machine
 from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, REPLACED, REPORTED, outcome_of
 from .replicated.ranges import split_for_peer_message
 
@@ -703,7 +703,7 @@ class QueueActor(Actor[QueueMessage]):
 
         if not self._is_replacing_fence:
             self._is_replacing_fence = True
-            self._log.submit(machine.acquire_fencing_token(self.uid, None), on_fenced)
+            self._log.submit(commands.Fence(self.uid, None).encode(), on_fenced)
 
     def _handle_action(self, action: LeaderAction[Any]) -> None:
         queue_leader = self._current_leader()

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from leveret.transport import Format
 
 from . import protocol
-from .replicated import machine
+from .replicated import commands
 from .replicated.balance import outcome_of
 
 if TYPE_CHECKING:
@@ -39,8 +39,10 @@ class QueueFormat:
         """Return the command that removes messages and, if it can, replies which still existed."""
         version = self._version()
         if version < Format.SETTLE_AND_REPORT:
-            return machine.settle(uid, ranges)
-        return machine.settle_and_report(uid, ranges, outcome if version >= Format.BALANCES else 0)
+            return commands.settle(uid, ranges)
+        return commands.SettleAndReport(
+            uid, commands.to_bounds(ranges), outcome if version >= Format.BALANCES else 0
+        ).encode()
 
     def requeue_type(self) -> type[protocol.Requeue]:
         """Return the message that requeues the deliveries of a consumer with read-ahead."""

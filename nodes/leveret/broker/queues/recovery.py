@@ -24,7 +24,7 @@ from leveret.transport.timing import SILENT_REPORT_TIMEOUT_S
 
 from . import protocol
 from .messages import ReattachTimeout, RecoveryTick, ResumeWork
-from .replicated import machine
+from .replicated import commands
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -119,7 +119,7 @@ class LeaderRecovery:
             self._is_flushing = True
             # Submit an empty command as a barrier, because this node may not yet have applied the
             # acknowledgements that other nodes have.
-            self._log.submit(machine.settle(self._uid, ()), self._on_flushed)
+            self._log.submit(commands.settle(self._uid, ()), self._on_flushed)
         return self._is_flushed
 
     def _on_flushed(self, _: object) -> None:
@@ -229,7 +229,7 @@ class RecoveryReporter:
                 self._report_being_flushed = report_request
                 # The log applies a node's commands in order, so an empty command acts as a barrier.
                 self._log.submit(
-                    machine.settle(self._uid, ()), lambda _: self._on_flushed(report_request)
+                    commands.settle(self._uid, ()), lambda _: self._on_flushed(report_request)
                 )
             return
         if actor_state.recently_rejected:

@@ -22,9 +22,9 @@ import msgpack
 import trio
 
 from leveret.broker.queues.queue_format import QueueFormat
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated import machine as shard
 from leveret.broker.queues.replicated.live_parts import rescue_parts
-from leveret.broker.queues.replicated.stream_commands import APPEND
 from leveret.catalog import CatalogMachine
 from leveret.catalog.model import Queue
 from leveret.consensus import NEWEST_FORMAT, BadEntry, Configuration
@@ -50,26 +50,26 @@ from leveret.storage.sparse import SparseEntry, is_sparse
 from .losses import Losses, find_lost_messages
 
 _ENQUEUE_COMMANDS: Final = {
-    shard.ENQUEUE,
-    shard.ENQUEUE_DEDUPLICATED,
-    shard.ENQUEUE_ATTRIBUTES,
-    shard.ENQUEUE_STREAM,
-    shard.ENQUEUE_TRANSIENT,
-    shard.ADMIT,
+    commands.Enqueue.op_code,
+    commands.EnqueueDeduplicated.op_code,
+    commands.EnqueueWithAttributes.op_code,
+    commands.EnqueueStream.op_code,
+    commands.EnqueueTransient.op_code,
+    commands.Admit.op_code,
 }
 _SKIPPABLE_COMMANDS: Final = {
-    shard.SETTLE,
-    shard.ADVANCE_WATERMARK,
-    shard.COUNT_REQUEUE,
-    shard.EXEMPT,
+    commands.Settle.op_code,
+    commands.AdvanceWatermark.op_code,
+    commands.CountRequeue.op_code,
+    commands.Exempt.op_code,
 }
 """Skipping these commands only causes redeliveries."""
 _SEQUENCE_BASED_COMMANDS: Final = {
-    shard.COUNT_REQUEUE,
-    shard.CANCEL,
-    shard.MOVE,
-    shard.MEASURE,
-    shard.ANNOTATE,
+    commands.CountRequeue.op_code,
+    commands.Cancel.op_code,
+    commands.Move.op_code,
+    commands.Measure.op_code,
+    commands.Annotate.op_code,
 }
 _UIDS_SKIPPED: Final = 1 << 20
 """How many queue uids to skip after a catalog gap, so that no new queue inherits old messages."""
@@ -200,19 +200,19 @@ class _ShardReplay(_GroupReplay):
         operation, uid, *fields = msgpack.unpackb(command[4 : 4 + length])
         if is_damaged and operation in _SKIPPABLE_COMMANDS:
             state = self.machine.queues.get(uid)
-            if operation == shard.ADVANCE_WATERMARK and state and state.speculation:
+            if operation == commands.AdvanceWatermark.op_code and state and state.speculation:
                 self.record_gap()  # The watermark decides the numbers of later messages.
             return
-        if is_damaged and operation != APPEND:
+        if is_damaged and operation != commands.AppendChunk.op_code:
             size = len(command) - 4 - length
             if operation not in _ENQUEUE_COMMANDS or sum(array("I", fields[0])) != size:
                 raise _UnreadableEntry
         if self.gap_after_ms is not None and operation in _SEQUENCE_BASED_COMMANDS:
             return
-        if self.gap_after_ms is not None and operation == shard.SETTLE:
+        if self.gap_after_ms is not None and operation == commands.Settle.op_code:
             last = self._next_sequence_at_gap.get(uid, 1) - 1
             ranges = zip(fields[0][::2], fields[0][1::2], strict=True)
-            command = shard.settle(uid, [(low, min(high, last)) for low, high in ranges])
+            command = commands.settle(uid, [(low, min(high, last)) for low, high in ranges])
         self.machine.apply(index, self.stamp_ms, command, offset)
         self.machine.take_effects()
 

@@ -22,7 +22,7 @@ from leveret.broker.connections.protocol_handler import ProtocolHandler
 from leveret.broker.outside_users import OutsideUser
 from leveret.broker.publishing.batch import ALL_MESSAGES, MESSAGE_OVERHEAD_BYTES
 from leveret.broker.queues.messages import ConsumerFailed, LocalConsumer, StreamPosition
-from leveret.broker.queues.replicated import stream_commands
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.stream_state import GroupMember
 from leveret.broker.stream_arguments import START_AT_SEQUENCE, UNREACHABLE_SEQUENCE
 from leveret.consensus import Durability
@@ -484,9 +484,7 @@ class StreamConnection(OneChannelConnection[None]):
         queue = self._request_handler.topology.lookup(frame.stream)
         if queue is not None:
             fields = queue.uid, frame.reference, frame.offset
-            self.submit(
-                queue, stream_commands.encode_command(stream_commands.STORE_OFFSET, *fields)
-            )
+            self.submit(queue, commands.StoreOffset(*fields).encode())
 
     def _find_pending_update(self, correlation_id: int) -> GroupMembership | None:
         for subscription in self.subscriptions.values():

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from leveret.broker.queues.replicated import stream_commands
+from leveret.broker.queues.replicated import commands
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.commands import Changed, Created, Deleted, Restored
 from leveret.catalog.model import Permission, Policy, Queue
@@ -156,7 +156,7 @@ class StreamHub:
     def _evict(self, shard: Shard, member: tuple[int, str, GroupMember]) -> None:
         identity = self._links.identity(NodeId(member[2].node))
         if shard.is_leader and (identity is None or identity.boot != member[2].boot):
-            leave = stream_commands.encode_command(stream_commands.LEAVE, *member)
+            leave = commands.Leave(*member).encode()
             shard.submit(leave, lambda _: None)
 
     def _absent_members(self, shard: Shard) -> Iterator[tuple[int, str, GroupMember]]:

@@ -8,7 +8,7 @@ from operator import itemgetter, lt
 from struct import unpack
 from typing import TYPE_CHECKING
 
-from leveret.broker.queues.replicated import machine, stream_commands
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.chunks import iter_chunk_entries
 from leveret.consensus import UnknownReply
 
@@ -93,7 +93,7 @@ class StreamPublisher:
                 new = _join_frames([*compress(_split_frame(_join_frames(buffered), 1), is_new)])
                 buffered, ids, messages = [new], new.ids, new.messages
         parts = [frame.entries for frame in buffered]
-        command = stream_commands.append_chunk(
+        command = commands.append_chunk(
             self.queue.uid,
             parts,
             entries=len(ids) // PUBLISHING_ID_BYTES,

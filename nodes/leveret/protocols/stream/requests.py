@@ -12,7 +12,7 @@ from leveret.actors import paced
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import SHORTSTR_MAX
 from leveret.broker.announcements.audit import Origin
-from leveret.broker.queues.replicated import machine, stream_commands
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.stream_commands import QueryResult
 from leveret.consensus import UnknownReply
 
@@ -189,7 +189,7 @@ class StreamRequestHandler:
         The query goes through the Raft log, so that the reply reflects this connection's earlier
         commands.
         """
-        command = stream_commands.encode_command(stream_commands.QUERY, queue.uid, reference)
+        command = commands.Query(queue.uid, reference).encode()
         sender, receiver = trio.open_memory_channel[object](1)
         with trio.move_on_after(REQUEST_TIMEOUT_S):
             reply: object = UnknownReply.REPLY

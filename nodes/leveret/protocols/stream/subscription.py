@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors import is_time_slice_used_up
-from leveret.broker.queues.replicated import stream_commands
+from leveret.broker.queues.replicated import commands
 from leveret.storage import DamagedEntry
 
 from . import codec, frames
@@ -168,11 +168,11 @@ class GroupMembership:
 
     def join(self, partition: int, on_done: Callable[[], None]) -> None:
         """Join the group, and call `on_done` before the first consumer update."""
-        self._submit(stream_commands.JOIN, partition, on_done=on_done)
+        self._submit(commands.Join(*self._fields, partition), on_done=on_done)
 
     def leave(self) -> None:
         """Leave the group."""
-        self._submit(stream_commands.LEAVE)
+        self._submit(commands.Leave(*self._fields))
 
     def reconcile(self) -> bool:
         """Activate or deactivate the subscription to match the state of its consumer group.
@@ -195,7 +195,7 @@ class GroupMembership:
                     subscription.subscription_id, is_active=should_be_active
                 )
             elif not should_be_active:
-                self._submit(stream_commands.STEP_DOWN)
+                self._submit(commands.StepDown(*self._fields))
         return True
 
     def on_update_response(self, spec: OffsetSpec) -> None:
@@ -208,19 +208,19 @@ class GroupMembership:
                 spec = OffsetSpec(OffsetType.OFFSET, self._next_offset)
             self._subscription.start(spec)
         else:
-            self._submit(stream_commands.STEP_DOWN)
+            self._submit(commands.StepDown(*self._fields))
+
+    @property
+    def _fields(self) -> tuple[int, str, GroupMember]:
+        return self._subscription.queue.uid, self._name, self._member
 
     def _submit(
-        self, operation: int, *arguments: int, on_done: Callable[[], None] | None = None
+        self, command: commands.QueueCommand, on_done: Callable[[], None] | None = None
     ) -> None:
         def on_applied(_: object) -> None:
             self._is_submitting = False
             if on_done is not None:
                 on_done()
 
-        queue = self._subscription.queue
-        command = stream_commands.encode_command(
-            operation, queue.uid, self._name, self._member, *arguments
-        )
         self._is_submitting = True
-        self._host.submit(queue, command, on_applied)
+        self._host.submit(self._subscription.queue, command.encode(), on_applied)

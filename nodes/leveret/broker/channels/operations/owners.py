@@ -22,7 +22,7 @@ from leveret.amqp.owners import (
 )
 from leveret.broker.channels.owner_checks import NAME_BYTES_MAX, is_valid_name, parse_owner
 from leveret.broker.queues.messages import ExclusiveUseConflict, GetCounts, QueueGone
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.owners import WHOLE_QUEUE
 from leveret.consensus import Durability
 from leveret.transport import Format
@@ -117,19 +117,19 @@ async def _take(
     if state is None or state.delivery_watermark == 1:
         # A queue's first consumer waits for the watermark, so let the claim share that sync.
         # Without a grace period, it can't disturb an owner.
-        command = machine.claim(queue.uid, WHOLE_QUEUE, claim.name, None)
+        command = commands.Claim(queue.uid, WHOLE_QUEUE, claim.name, None).encode()
         early = _Request(channel, queue, command, Durability.SYNCED_DEFERRED)
         try:
             await attach()
         except ExclusiveUseConflict:
             if number := (await early.answer()).number:
-                _submit_unawaited(channel, queue, machine.release_owner(queue.uid, number))
+                _submit_unawaited(channel, queue, commands.ReleaseOwner(queue.uid, number).encode())
             raise
         answer = await early.answer()
     else:
         await attach()
     if not answer.number:
-        command = machine.claim(queue.uid, WHOLE_QUEUE, claim.name, claim.grace_ms)
+        command = commands.Claim(queue.uid, WHOLE_QUEUE, claim.name, claim.grace_ms).encode()
         answer = await _Request(channel, queue, command).answer()
     if not answer.number:
         raise ExclusiveUseConflict
@@ -139,7 +139,7 @@ async def _take(
 async def _resume(
     channel: ChannelState, queue: Queue, fence: Fence, attach: Callable[[], Awaitable[None]]
 ) -> _Answer:
-    renewal = machine.renew_owner(queue.uid, fence.number)
+    renewal = commands.RenewOwner(queue.uid, fence.number).encode()
     for _ in range(RESUME_ATTEMPTS_MAX if fence.queue_id == queue.uid else 0):
         if not (await _Request(channel, queue, renewal).answer()).number:
             break
@@ -163,7 +163,7 @@ def evict_owner(channel: ChannelState, queue: Queue) -> None:
     state = services.queue_state(queue.uid)
     may_have_owner = not services.logs.is_leader_of(queue) or (state and state.owners)
     if queue.shard and may_have_owner and services.supports_format(Format.OWNERS):
-        _submit_unawaited(channel, queue, machine.evict_owner(queue.uid))
+        _submit_unawaited(channel, queue, commands.EvictOwner(queue.uid).encode())
 
 
 async def release_queue(channel: ChannelState, fence: Fence) -> None:
@@ -177,7 +177,7 @@ def submit_release(channel: ChannelState, fence: Fence) -> None:
     """Like `release_queue`, if the permission is checked and the channel's publishes are stored."""
     queue = lookup_queue(channel, fence.queue)
     if queue and queue.uid == fence.queue_id and channel.services.supports_format(Format.OWNERS):
-        _submit_unawaited(channel, queue, machine.release_owner(queue.uid, fence.number))
+        _submit_unawaited(channel, queue, commands.ReleaseOwner(queue.uid, fence.number).encode())
 
 
 async def is_former_owner(channel: ChannelState, owner: Fence | KeyClaim) -> bool:
@@ -196,7 +196,7 @@ async def is_former_owner(channel: ChannelState, owner: Fence | KeyClaim) -> boo
     if queue is None or queue.uid != owner.queue_id:
         return True
     try:
-        request = _Request(channel, queue, machine.renew_owner(queue.uid, owner.number))
+        request = _Request(channel, queue, commands.RenewOwner(queue.uid, owner.number).encode())
         return not (await request.answer()).number
     except QueueGone:
         return True
@@ -214,7 +214,7 @@ async def claim_key(channel: ChannelState, claim: KeyClaim, grace_ms: int | None
     _check_format(channel)
     if (queue := lookup_queue(channel, claim.queue)) is None:
         return 0
-    command = machine.claim(queue.uid, claim.key, claim.name, grace_ms)
+    command = commands.Claim(queue.uid, claim.key, claim.name, grace_ms).encode()
     try:
         return (await _Request(channel, queue, command).answer()).wait_ms
     except QueueGone:

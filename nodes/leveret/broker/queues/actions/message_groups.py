@@ -9,7 +9,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from leveret.broker.queues.messages import QueueGone
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.storage import DamagedEntry
 
 from .action import LeaderAction, NotLeader
@@ -98,7 +98,7 @@ class SetGroupPaused(LeaderAction[bool]):
         elif groups.is_paused(self._name) == self._is_paused:
             self.reply(False)
         else:
-            command = machine.set_groups(leader.uid, {self._name: self._is_paused})
+            command = commands.SetGroups(leader.uid, [(self._name, self._is_paused)]).encode()
             leader.submit(command, self._on_applied)
 
     def _on_applied(self, reply: object) -> None:

@@ -24,7 +24,7 @@ from leveret.broker.consumer_delays import clear_consumer_delay, is_delayed_by_c
 from leveret.broker.queues.group_headers import FIRST_HEADER, turns_groups_on
 from leveret.broker.queues.messages import QueueGone
 from leveret.broker.queues.move_batch import MoveBatch
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.message_attributes import (
     mark_delay_elapsed,
     read_attributes,
@@ -211,26 +211,26 @@ class _MoveTask:
             self._sequences = [s for s in self._sequences if leader.state.locate(s) is not None]
         records = [bytes(leader.read_record(location)) for location in located]
         if leader.state.paused_groups is not None and any(map(turns_groups_on, records)):
-            leader.submit(machine.set_groups(self._destination.uid, {}), lambda _: None)
+            leader.submit(commands.SetGroups(self._destination.uid, []).encode(), lambda _: None)
         attributes = read_attributes(records, features)
         attributes.clear_delays()
         attributes.add_margin(leader.clock_margin_ms)
         limit = (features.max_length, features.max_length_bytes)
         if self._destination.uid == leader.uid:
             limit = (None, None)  # the queue's length doesn't change
-        command = machine.move_fenced(
+        command = commands.Move(
             leader.uid,
             fencing_token,
-            to_ranges(self._sequences),
+            commands.to_bounds(to_ranges(self._sequences)),
             self._destination.uid,
-            attributes,
+            attributes.to_wire(),
             limit,
             leader.outcome("moved", "forwarded"),
-        )
+        ).encode()
         replies: list[object] = []
         leader.submit(command, replies.append)
         leader.submit(
-            machine.release_fence(leader.uid, fencing_token),
+            commands.Unfence(leader.uid, fencing_token).encode(),
             lambda _: self._on_moved_within_shard(replies[0]),
         )
 
@@ -322,7 +322,7 @@ class ResumeMove(LeaderAction[None]):
 
                 _publish_and_settle(leader, destination, numbered, done, fencing_token, label=label)
                 return
-        leader.submit(machine.release_fence(leader.uid, fencing_token), lambda _: None)
+        leader.submit(commands.Unfence(leader.uid, fencing_token).encode(), lambda _: None)
 
 
 def _restores_routes(leader: QueueLeader, destination: MoveDestination) -> bool:
@@ -420,9 +420,9 @@ def _publish_and_settle(
             on_done(None)
             return
         moved = leader.outcome("moved", "forwarded")
-        leader.submit(machine.settle(leader.uid, to_ranges(stored), outcome=moved), lambda _: None)
+        leader.submit(commands.settle(leader.uid, to_ranges(stored), outcome=moved), lambda _: None)
         leader.submit(
-            machine.release_fence(leader.uid, fencing_token), lambda _: on_done(len(stored))
+            commands.Unfence(leader.uid, fencing_token).encode(), lambda _: on_done(len(stored))
         )
 
     located = [
@@ -442,7 +442,7 @@ def _publish_and_settle(
         batch.stays_in_queue = destination.uid == leader.uid
         batches[batch] = [sequence for _, sequence, _ in group]
     if not batches:
-        leader.submit(machine.release_fence(leader.uid, fencing_token), lambda _: on_done(0))
+        leader.submit(commands.Unfence(leader.uid, fencing_token).encode(), lambda _: on_done(0))
     for batch in list(batches):
         if not tell(destination.ref, batch):
             batch.on_queue_deleted()

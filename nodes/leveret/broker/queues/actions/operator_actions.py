@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final
 
 from leveret.broker.queues.messages import QueueGone
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.balance import outcome_of
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.storage import DamagedEntry
@@ -60,7 +60,7 @@ class SetPaused(LeaderAction[bool]):
             else:
                 self.fail(QueueGone())
 
-        leader.submit(machine.pause(leader.uid, is_paused=self._is_paused), done)
+        leader.submit(commands.Pause(leader.uid, is_paused=self._is_paused).encode(), done)
 
 
 class CancelDelayed(LeaderAction[int]):
@@ -145,12 +145,15 @@ def _remove_messages(leader: QueueLeader, chosen: Sequence[int], action: LeaderA
 
     def on_fenced(fencing_token: int, _: int) -> None:
         leader.submit(
-            machine.remove_fenced(
-                leader.uid, fencing_token, to_ranges(chosen), leader.outcome("cancelled")
-            ),
+            commands.Cancel(
+                leader.uid,
+                fencing_token,
+                commands.to_bounds(to_ranges(chosen)),
+                leader.outcome("cancelled"),
+            ).encode(),
             on_removed,
         )
-        leader.submit(machine.release_fence(leader.uid, fencing_token), lambda _: None)
+        leader.submit(commands.Unfence(leader.uid, fencing_token).encode(), lambda _: None)
 
     def on_removed(reply: object) -> None:
         leader.is_running_action = False
@@ -168,7 +171,7 @@ def acquire_fencing_token(
     leader: QueueLeader,
     on_acquired: Callable[[int, int], None],
     on_error: Callable[[Exception], None],
-    pending_move: machine.PendingMove | None = None,
+    pending_move: commands.PendingMove | None = None,
 ) -> None:
     """Acquire a fencing token and call `on_acquired`, or `on_error` if leadership is lost.
 
@@ -189,4 +192,4 @@ def acquire_fencing_token(
                 leader.is_running_action = False
                 on_error(QueueGone() if reply == machine.GONE else NotLeader())
 
-    leader.submit(machine.acquire_fencing_token(leader.uid, pending_move), on_reply)
+    leader.submit(commands.Fence(leader.uid, pending_move).encode(), on_reply)

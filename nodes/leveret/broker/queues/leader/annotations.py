@@ -13,7 +13,7 @@ from leveret.amqp.delivery import Record, with_header
 from leveret.amqp.editing import ATTEMPTS_HEADER, HEADER_BYTES_MAX, HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long, decode_value, join_table, split_table
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
@@ -68,7 +68,9 @@ class MessageAnnotations:
             )
         self.recent_notes |= notes
         if notes and self._context.format.has_annotations:
-            self._log.submit(machine.annotate(state.uid, notes), lambda _: None)
+            self._log.submit(
+                commands.Annotate(state.uid, list(notes.items())).encode(), lambda _: None
+            )
 
     def on_settled(self, ranges: Iterable[Range]) -> None:
         """Forget the annotations of messages that were removed."""

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from leveret.broker.queues.features import DELAY_QUEUE_EXPIRES_MS
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.admission import Intake
 from leveret.transport.timing import AUTO_DELETE_GRACE_S
 
@@ -132,7 +132,7 @@ class AutoDeleter:
         self._is_needed = self._context.is_delay_queue_needed(self._uid)
         self.deadline_ms = now_ms + DELAY_QUEUE_EXPIRES_MS
         if (state and state.intake == Intake.SEALED) or not (was_needed or self._is_needed):
-            self._log.submit(machine.set_intake(self._uid, Intake.SEALED), on_reply)
+            self._log.submit(commands.SetIntake(self._uid, Intake.SEALED).encode(), on_reply)
 
     def _delete_if_unchanged(self, features: QueueFeatures, last_used_ms: int) -> None:
         is_unused = last_used_ms == self.last_used_ms and not self._dispatcher.subscribed_count

@@ -26,7 +26,7 @@ from leveret.broker.queues.dead_letters import DeadLetter, DeadLetterReason
 from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.interfaces import QueueActorState, QueueContext, QueueLog, read_record
 from leveret.broker.queues.messages import LeaderEvent, ResumeWork
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.admission import Intake
 from leveret.broker.queues.replicated.balance import outcome_of
 from leveret.broker.queues.replicated.incoming import exceeds
@@ -142,7 +142,9 @@ class DeadLetterer:
             and self._context.format.has_intake
         ):
             self._is_setting_intake = True
-            self._log.submit(machine.set_intake(self._state.uid, intake), self._on_intake_set)
+            self._log.submit(
+                commands.SetIntake(self._state.uid, intake).encode(), self._on_intake_set
+            )
 
     def _on_intake_set(self, reply: object) -> None:
         self._is_setting_intake = reply == machine.GONE
@@ -256,7 +258,9 @@ class DeadLetterer:
         unmarked, self._unmarked = self._unmarked, {}
         for time_ms, reason in REASON_BY_DEADLINE.items():
             if ranges := to_ranges(one for one, why in unmarked.items() if why == reason):
-                command = machine.set_deadline(self._state.uid, ranges, time_ms)
+                command = commands.SetDeadline(
+                    self._state.uid, commands.to_bounds(ranges), time_ms
+                ).encode()
                 self._log.submit(command, lambda _: None)
 
     def _is_idle(self, sequence: int) -> bool:

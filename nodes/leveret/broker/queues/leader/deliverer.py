@@ -19,7 +19,7 @@ from leveret.broker.queues import protocol
 from leveret.broker.queues.group_headers import FENCING_TOKEN_HEADER
 from leveret.broker.queues.interfaces import removal_durability
 from leveret.broker.queues.messages import ResumeWork
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED
 from leveret.broker.queues.replicated.message_attributes import mark_delay_elapsed, restore_delay
 
@@ -133,7 +133,9 @@ class Deliverer:
             watermark, cleared = messages.order.next_watermark()
             if messages.ready.uncleared:
                 cleared += messages.order.due_to_clear(messages.timers.due_soon(messages.now_ms))
-            command = machine.advance_watermark(messages.state.uid, watermark, cleared)
+            command = commands.AdvanceWatermark(
+                messages.state.uid, watermark, cleared or None
+            ).encode()
             self._log.submit(command, lambda _: None)
         if on_applied is not None:
             self._watermark_callbacks.append(on_applied)
@@ -142,9 +144,9 @@ class Deliverer:
         """Let the log know that from now on, delayed messages are cleared before their delivery."""
         if not self._has_set_due_watermark:
             self._has_set_due_watermark = True
-            command = machine.advance_due_watermark(
+            command = commands.AdvanceDueWatermark(
                 self._messages.state.uid, self._log.now_ms() + 1
-            )
+            ).encode()
             self._log.submit(command, lambda _: None)
 
     def on_watermark_applied(self, *, is_leader: bool) -> None:

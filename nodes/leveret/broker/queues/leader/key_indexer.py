@@ -29,7 +29,7 @@ from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties, raw_correlation_id
 from leveret.broker.queues.messages import ResumeWork
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.key_index import BUCKET_COUNT, hash_key
 from leveret.broker.queues.replicated.state import Location, QueueState
 from leveret.broker.stream_keys import DELETE_HEADER
@@ -472,14 +472,20 @@ class KeyIndexer:
     def _close_removals(self) -> None:
         if self._removed:
             removed, self._removed, self._removed_count = self._removed, {}, 0
-            command = machine.remove_keyed(self._state.uid, removed, self.outcome)
+            command = commands.RemoveKeyed(
+                self._state.uid,
+                [(key_hash, sorted(sequences)) for key_hash, sequences in removed.items()],
+                self.outcome,
+            ).encode()
             sequences = [one for of_hash in removed.values() for one in of_hash]
             self._pending.append(_PendingCommand(command, self._last_entry, {}, sequences))
 
     def _close_batch(self) -> None:
         # The removals go first, because no leader reads an indexed tombstone again.
         self._close_removals()
-        command = machine.index_keys(self._state.uid, self.next_sequence, self._added)
+        command = commands.IndexKeys(
+            self._state.uid, self.next_sequence, [pair for pair in self._added.items() if pair[1]]
+        ).encode()
         self._pending.append(_PendingCommand(command, self._last_entry, self._added, []))
         self._added, self._batch_count, self._batch_bytes = {}, 0, 0
 

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp.delivery import Record
 from leveret.broker.queues.interfaces import QueueContext, QueueLog, read_record
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.admission import Presumed
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.consensus import Durability
@@ -91,7 +91,9 @@ class BodySizeMeasurer:
         self._next_sequence = first + len(sizes)
         self._is_command_pending = True
         on_applied = partial(self._on_applied, range(first, self._next_sequence))
-        self._log.submit(machine.record_body_sizes(self._uid, first, sizes), on_applied)
+        self._log.submit(
+            commands.Measure(self._uid, first, commands.pack_sizes(sizes)).encode(), on_applied
+        )
 
     def _on_applied(self, sequences: range, _: object) -> None:
         self._is_command_pending = False
@@ -158,9 +160,9 @@ class LimitExemption:
         ):
             self._pending_update, self._removed_since_update = report, 0
             command = (
-                machine.exempt_from_limit(self._uid, report.exempt_count, body_bytes)
+                commands.Exempt(self._uid, report.exempt_count, body_bytes).encode()
                 if credit is None
-                else machine.report_room(self._uid, *report, self._log.term)
+                else commands.ReportRoom(self._uid, *report, self._log.term).encode()
             )
             # Only another node's publishes could overtake a report that waits for the next entry.
             durability = Durability.SYNCED if self._context.peers() else Durability.SYNCED_DEFERRED

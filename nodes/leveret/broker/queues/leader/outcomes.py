@@ -18,7 +18,7 @@ from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.move_batch import FailedCopy, MoveBatch
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.balance import outcome_of
 from leveret.broker.queues.replicated.deduplication import RANGES_PER_PUBLISHER_MAX
 from leveret.broker.queues.replicated.ranges import to_ranges
@@ -106,7 +106,9 @@ class OutcomeHandler:
 
     def _retry(self, withdrawn: Sequence[int], delay_ms: int, retry: RetryState) -> None:
         delay_ms = delay_ms and delay_ms + self._context.clock_corrections.margin_ms
-        command = machine.retry(self._messages.state.uid, to_ranges(withdrawn), delay_ms, retry)
+        command = commands.Retry(
+            self._messages.state.uid, commands.to_bounds(to_ranges(withdrawn)), delay_ms, retry
+        ).encode()
         on_applied = partial(self._on_retry_applied, withdrawn, retry)
         self.pending_count += 1
         if retry.is_reserved:

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from leveret.broker.queues.interfaces import read_record
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED, DROP_OUTCOMES, outcome_of
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.storage import DamagedEntry
@@ -145,7 +145,7 @@ class Settler:
             self.report_drop(outcome, sequences[0], len(sequences))
         self._is_counting = self._is_counting or self._context.format.has_balances
         ranges, features = to_ranges(sequences), self._messages.features
-        command = machine.settle(self._uid, ranges, purge_id, outcome if self._is_counting else 0)
+        command = commands.settle(self._uid, ranges, purge_id, outcome if self._is_counting else 0)
         done = self._messages.mark_removing(ranges) if outcome == AUTO_ACKNOWLEDGED else _ignore
         if features.publish_limit is not None:
             done = self.limit_exemption.track_removal(sequences, done)
@@ -171,7 +171,7 @@ class Settler:
             self.prepare_removal_trace(sequences).report("purged")
             durability = self._messages.features.durability
             outcome = self._context.format.outcome("purged")
-            command = machine.settle(self._uid, ranges, purge_id, outcome)
+            command = commands.settle(self._uid, ranges, purge_id, outcome)
             self._log.submit(command, self._messages.mark_removing(ranges), durability)
         return count
 
@@ -264,7 +264,7 @@ class Settler:
             # That may belong to an earlier copy of this request.
             if any(counts) or (purge_id and self._messages.state.live_count):
                 self._log.submit(
-                    machine.settle(self._uid, (), purge_id),
+                    commands.settle(self._uid, (), purge_id),
                     lambda total: reply(total if isinstance(total, int) else sum(counts)),
                 )
             else:

@@ -25,7 +25,7 @@ from leveret.actors.pacing import STEP_BYTES_MAX, STEP_MESSAGES_MAX, STEP_ROWS_M
 from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.messages import LeaderTimerFired, RestartLeader, ResumeWork
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.stream_arguments import UNREACHABLE_SEQUENCE
 from leveret.consensus import Durability
@@ -501,7 +501,7 @@ class StreamLeader(Leader):
 
     def _truncate(self, span: tuple[int, int], retention: Retention) -> None:
         if retention == self._retention:
-            command = machine.settle(self.uid, [span], outcome=self.outcome("retention"))
+            command = commands.settle(self.uid, [span], outcome=self.outcome("retention"))
             self._log.submit(
                 command, partial(self._count_unread, *span), Durability.SYNCED_DEFERRED
             )
@@ -561,7 +561,7 @@ class StreamLeader(Leader):
         if count:
             ranges = [(state.first_sequence, state.next_sequence - 1)]
             self._log.submit(
-                machine.settle(self.uid, ranges, message.purge_id, self.outcome("purged")), reply
+                commands.settle(self.uid, ranges, message.purge_id, self.outcome("purged")), reply
             )
         else:
             reply(state.purge_count(message.purge_id))

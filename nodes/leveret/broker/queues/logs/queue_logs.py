@@ -9,13 +9,13 @@ from leveret.actors import Latch, current_turn
 from leveret.broker.queues.interfaces import QueueLog
 from leveret.broker.queues.leases import LapseBarrier
 from leveret.broker.queues.protocol import ApplyCommand, CommandApplied
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.balance import Totals
 from leveret.broker.queues.replicated.machine import (
     GONE,
     OK,
     Effect,
     ShardMachine,
-    advance_watermark,
 )
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import Queue
@@ -134,7 +134,9 @@ class QueueLogs:
     def probe(self, queue: Queue) -> Latch:
         """Submit a no-op. The latch opens when the queue answers or is deleted."""
         answered = Latch()
-        self.log_for(queue).submit(advance_watermark(queue.uid, 0), lambda _: answered.open())
+        self.log_for(queue).submit(
+            commands.AdvanceWatermark(queue.uid, 0).encode(), lambda _: answered.open()
+        )
         return answered
 
     def may_be_lost(self, queue: Queue) -> bool:

@@ -11,7 +11,7 @@ from typing import Protocol
 from leveret.actors.pacing import PacedQueue
 from leveret.broker.publishing.deferral import PublishDeferrer
 from leveret.broker.queues.leases import LapseBarrier
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.balance import Totals
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.model import CatalogModel
@@ -251,12 +251,14 @@ class Shard:
     def drop_queue(self, uid: int, vhost: str = "") -> None:
         """Remove a deleted queue's messages, if this node leads the shard."""
         if self.is_leader:
-            self.submit(machine.drop_queue(uid, vhost), _ignore, Durability.SYNCED_DEFERRED)
+            self.submit(commands.Drop(uid, vhost).encode(), _ignore, Durability.SYNCED_DEFERRED)
 
     def forget_vhost(self, vhost: str) -> None:
         """Forget the totals of a deleted virtual host, if this node leads the shard."""
         if self.is_leader:
-            self.submit(machine.forget_vhost(vhost), _ignore, Durability.SYNCED_DEFERRED)
+            self.submit(
+                commands.ForgetVhost(0, vhost).encode(), _ignore, Durability.SYNCED_DEFERRED
+            )
 
     def deleted_totals(self, vhost: str) -> Totals:
         """Return the totals of a virtual host's deleted queues."""

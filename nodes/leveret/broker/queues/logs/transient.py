@@ -14,14 +14,13 @@ from typing import Final
 
 from leveret.broker.queues.interfaces import UNREACHABLE
 from leveret.broker.queues.protocol import ApplyCommand
+from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.balance import outcome_of
 from leveret.broker.queues.replicated.machine import (
     GONE,
     OK,
     Effect,
     ShardMachine,
-    advance_watermark,
-    settle,
 )
 from leveret.broker.queues.replicated.state import QueueState, Range
 from leveret.consensus import Command, Durability, LogDates
@@ -162,7 +161,9 @@ class LocalTransientLog:
             self._spilled.close()
 
     def _discard(self, ranges: list[Range]) -> None:
-        self.submit(settle(self._uid, ranges, outcome=outcome_of("damaged")), lambda _: None)
+        self.submit(
+            commands.settle(self._uid, ranges, outcome=outcome_of("damaged")), lambda _: None
+        )
 
     def _report_memory(self) -> None:
         self._reported_bytes = self.entry_bytes
@@ -247,7 +248,7 @@ class RemoteTransientLog:
         self._in_doubt_callbacks: list[Callable[[object], None]] = []
         """The callbacks of commands that were sent on a link that broke, and may or may not have
         arrived."""
-        self._probe_command = advance_watermark(uid, 0)
+        self._probe_command = commands.AdvanceWatermark(uid, 0).encode()
         """A no-op command whose reply shows whether the queue still exists."""
         self._last_command_id = 0
         self.leader: int | None = home if is_up else None

@@ -11,7 +11,7 @@ import msgspec
 import trio
 
 from leveret.broker.queues.queue_format import QueueFormat
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
@@ -147,7 +147,7 @@ async def repair_local_node(
         if is_agreed:
             damaged = QueueFormat(lambda: context.catalog.model.format).outcome("damaged")
             for one in found:
-                group.submit(machine.settle(one.uid, one.ranges, outcome=damaged), lambda _: None)
+                group.submit(commands.settle(one.uid, one.ranges, outcome=damaged), lambda _: None)
             applied = trio.Event()
             group.call_after_pending_applied(applied.set)
             with trio.move_on_after(RPC_TIMEOUT_S / 2):

@@ -1,0 +1,729 @@
+"""Declares the commands of the queues' logs. `machine` applies them. No I/O.
+
+A stored command is the `<I` length of its head, the head, and any raw bytes. The head is a
+MessagePack array of the op code (`tag`) and the fields. Trailing defaults are left out, so older
+nodes can apply a command as long as its newer fields are unused.
+
+A released command never changes. Spec: docs/internals/formats.md.
+"""
+
+from __future__ import annotations
+
+import struct
+import sys
+from array import array
+from collections.abc import Callable, Iterable, Sequence
+from enum import Enum, auto
+from itertools import chain
+from typing import Any, ClassVar, Final, TypeVar
+
+import msgpack
+import msgspec
+from msgspec import UNSET, UnsetType
+from msgspec.structs import astuple
+
+from leveret.broker.queues.features import DelayedRetry, LengthLimit
+from leveret.consensus import Command, join_lazily
+from leveret.transport import Format
+
+from .admission import Kinds
+from .chunks import AllowedUserId
+from .incoming import PublisherRange
+from .message_attributes import MessageAttributes
+from .state import Range
+
+Bounds = Sequence[int]
+"""Inclusive ranges of sequence numbers, as a flat list: [first, last, …]. See `to_bounds`."""
+PendingMove = tuple[int, Bounds] | tuple[int, Bounds, str]
+"""The uid of a destination queue, the messages being moved there, and from format 7 on a label."""
+
+HEAD_LENGTH: Final = struct.Struct("<I")
+_pack: Final = msgspec.msgpack.Encoder().encode
+
+
+class Waits(Enum):
+    """Which of a queue's deliveries wait for the sync of a command."""
+
+    NOTHING = auto()
+    """Losing the command wouldn't affect a message that was deliverable before."""
+    NEW_MESSAGES = auto()
+    ALL_DELIVERIES = auto()
+
+
+class QueueCommand(msgspec.Struct, array_like=True, gc=False):
+    """The head of a command for queue `uid`.
+
+    Decoding doesn't check or convert the fields, and every array becomes a plain tuple.
+    An `outcome` says why messages are removed (see `balance`), and needs format 8.
+    """
+
+    op_code: ClassVar[int]
+    first_format: ClassVar[int]
+    waits: ClassVar[Waits]
+    creates_queue: ClassVar[bool]
+    """Whether the command creates the state of a queue that has none yet."""
+    head_slice: ClassVar[slice]
+    """Where the fields are in a decoded head."""
+
+    uid: int
+
+    def encode(self) -> bytes:
+        """Return the stored form, without any raw bytes."""
+        defaults = self.__struct_defaults__
+        if defaults and (fields := astuple(self))[-1] == defaults[-1]:
+            count = len(fields)
+            for default in defaults[::-1]:
+                if fields[count - 1] != default:
+                    break
+                count -= 1
+            head = _pack((self.op_code,) + fields[:count])  # noqa: RUF005 - faster
+        else:
+            head = _pack(self)
+        return HEAD_LENGTH.pack(len(head)) + head
+
+
+COMMANDS: Final[dict[int, type[QueueCommand]]] = {}
+"""All commands, by op code."""
+
+_C = TypeVar("_C", bound=QueueCommand)
+
+
+def _declare(
+    first_format: int, waits: Waits, *, creates_queue: bool = False, allows_extra: bool = False
+) -> Callable[[type[_C]], type[_C]]:
+    """Register a command. allows_extra: surplus fields are ignored instead of being an error."""
+
+    def register(kind: type[_C]) -> type[_C]:
+        op_code = kind.__struct_config__.tag
+        assert isinstance(op_code, int)
+        assert op_code not in COMMANDS, f"op code {op_code} is already in use"
+        kind.op_code = op_code
+        kind.first_format = first_format
+        kind.waits = waits
+        kind.creates_queue = creates_queue
+        kind.head_slice = slice(1, 1 + len(kind.__struct_fields__) if allows_extra else None)
+        COMMANDS[op_code] = kind
+        return kind
+
+    return register
+
+
+def read_head(command: bytes | memoryview) -> tuple[tuple[Any, ...], int]:
+    """Return the op code and fields of a stored command, and the offset of its raw bytes."""
+    stop = HEAD_LENGTH.size + HEAD_LENGTH.unpack_from(command)[0]
+    return msgpack.unpackb(command[HEAD_LENGTH.size : stop], use_list=False), stop
+
+
+# Adding messages
+
+
+class AddMessages(QueueCommand):
+    """A command whose raw bytes are messages with these `sizes` (see `pack_sizes`)."""
+
+    sizes: bytes
+
+
+class AddChecked(AddMessages):
+    """A command that appends the messages that aren't duplicates, and that fit."""
+
+    publishers: Sequence[str]
+    """The publisher "" isn't deduplicated."""
+    origins: Sequence[int]
+    """A flat list of (index into `publishers`, first number, count)."""
+    attributes: Sequence[bytes] | None = None
+    """TTLs, delays, priorities and body sizes (see `message_attributes`)."""
+    limit: LengthLimit | None = None
+    kinds: Kinds | None = None
+    term: int = 0
+    counts_all: bool = False
+    """Whether exempt messages count toward the limit, too. Needs format 8."""
+    provisional: tuple[bytes, int] | None = None
+    """A unique ID and the messages' unproven TTL (see `provisional_ttl`). Needs format 9."""
+
+
+@_declare(1, Waits.NEW_MESSAGES, creates_queue=True)
+class Enqueue(AddMessages, tag=1):
+    """Append messages."""
+
+
+@_declare(1, Waits.NEW_MESSAGES, creates_queue=True)
+class EnqueueDeduplicated(AddChecked, tag=5):
+    """Append messages, skipping duplicates."""
+
+
+@_declare(1, Waits.NEW_MESSAGES, creates_queue=True)
+class EnqueueWithAttributes(AddChecked, tag=6):
+    """Append messages until the limit is reached. Reply ("full", count) unless all fit."""
+
+
+@_declare(1, Waits.NEW_MESSAGES, creates_queue=True)
+class EnqueueStream(AddChecked, tag=13):
+    """Append messages to a stream, and record their arrival time."""
+
+
+@_declare(Format.ADMISSION, Waits.NEW_MESSAGES, creates_queue=True)
+class Admit(AddChecked, tag=37):
+    """Judge each message by itself (see `admission`). Reply OK or ("refused", positions)."""
+
+
+@_declare(Format.TRANSIENT_MESSAGES, Waits.NOTHING, creates_queue=True)
+class EnqueueTransient(AddMessages, tag=59):
+    """Append messages that may be delivered before their sync (see `speculation`).
+
+    With `publishers`, it has the fields and replies of `Admit`.
+    """
+
+    submitted_term: int
+    publishers: Sequence[str] | UnsetType = UNSET
+    origins: Sequence[int] | UnsetType = UNSET
+    attributes: Sequence[bytes] | None = None
+    limit: LengthLimit | None = None
+    kinds: Kinds | None = None
+    term: int = 0
+    counts_all: bool = False
+    provisional: tuple[bytes, int] | None = None
+
+
+# Delivering and removing messages
+
+
+@_declare(1, Waits.NOTHING, creates_queue=True)
+class AdvanceWatermark(QueueCommand, tag=3):
+    """Permit the delivery of the messages below `sequence`."""
+
+    sequence: int
+    cleared: Sequence[int] | None = None
+    """Later messages that may be delivered, too, once this is synced. Needs format 6."""
+
+
+@_declare(Format.DUE_WATERMARK, Waits.ALL_DELIVERIES)
+class AdvanceDueWatermark(QueueCommand, tag=39):
+    """Permit the delivery of delayed messages that are due before `time_ms`."""
+
+    time_ms: int
+
+
+@_declare(1, Waits.NOTHING)
+class Settle(QueueCommand, tag=2):
+    """Remove acknowledged or dropped messages."""
+
+    bounds: Bounds
+    outcome: int = 0
+
+
+@_declare(Format.SETTLE_AND_REPORT, Waits.NOTHING)
+class SettleAndReport(QueueCommand, tag=33):
+    """Remove messages. Reply ("taken", bounds) with those that still existed."""
+
+    bounds: Bounds
+    outcome: int = 0
+
+
+@_declare(Format.PURGE, Waits.ALL_DELIVERIES)
+class Purge(QueueCommand, tag=49):
+    """Remove messages. Reply how many all commands with this `purge_id` have removed."""
+
+    bounds: Bounds
+    purge_id: str
+    outcome: int = 0
+
+
+@_declare(1, Waits.ALL_DELIVERIES)
+class CountRequeue(QueueCommand, tag=7):
+    """Count a requeue of messages, and delay each by `min_ms` per requeue, up to `max_ms`."""
+
+    bounds: Bounds
+    min_ms: int | None = None
+    max_ms: int | None = None
+
+
+@_declare(Format.OUTCOMES, Waits.NOTHING)
+class Retry(QueueCommand, tag=61):
+    """Deliver messages again after a delay. They no longer expire."""
+
+    bounds: Bounds
+    delay_ms: int
+    state: tuple[int, bytes, bool]
+    """A `RetryState`."""
+
+
+@_declare(Format.SET_DEADLINE, Waits.ALL_DELIVERIES)
+class SetDeadline(QueueCommand, tag=45):
+    """Replace the expiry time of messages."""
+
+    bounds: Bounds
+    time_ms: int
+
+
+@_declare(Format.PROVISIONAL_DEADLINES, Waits.NOTHING)
+class FinalizeDeadlines(QueueCommand, tag=60):
+    """Make provisional deadlines final. Postpone those from a shorter TTL; None clears them."""
+
+    ids: Sequence[bytes]
+    ttl_ms: int | None
+
+
+@_declare(Format.ANNOTATIONS, Waits.ALL_DELIVERIES)
+class Annotate(QueueCommand, tag=32):
+    """Replace the encoded annotations of messages, given by their sequence numbers."""
+
+    notes: Sequence[tuple[int, bytes]]
+
+
+@_declare(Format.LABELS, Waits.ALL_DELIVERIES)
+class Label(QueueCommand, tag=48):
+    """Label all messages that have no label. Reply ("labels", spans from message `first` on)."""
+
+    text: str
+    first: int
+
+
+# Length limits
+
+
+@_declare(1, Waits.NOTHING)
+class Exempt(QueueCommand, tag=8):
+    """Set how much of the queue doesn't count toward its limit."""
+
+    count: int
+    body_bytes: int
+
+
+@_declare(Format.ADMISSION, Waits.NOTHING, creates_queue=True)
+class ReportRoom(QueueCommand, tag=38):
+    """Like `Exempt`, with the consumers' credit and the `Presumed` that the leader has seen."""
+
+    count: int
+    body_bytes: int
+    credit: int
+    seen: tuple[int, int, int]
+    term: int
+
+
+@_declare(Format.INTAKE, Waits.ALL_DELIVERIES, creates_queue=True)
+class SetIntake(QueueCommand, tag=58):
+    """Open, block or seal the queue (see `Intake`). Reply STALE if that isn't possible."""
+
+    intake: int
+
+
+@_declare(1, Waits.ALL_DELIVERIES)
+class Measure(QueueCommand, tag=15):
+    """Record the unknown body sizes of the messages from `first` on (see `pack_sizes`)."""
+
+    first: int
+    body_sizes: bytes
+
+
+# Operator actions
+
+
+@_declare(1, Waits.ALL_DELIVERIES, creates_queue=True)
+class Pause(QueueCommand, tag=9):
+    """Pause or resume deliveries."""
+
+    is_paused: bool
+
+
+@_declare(Format.MESSAGE_GROUPS, Waits.ALL_DELIVERIES, creates_queue=True)
+class SetGroups(QueueCommand, tag=36):
+    """Turn message groups on, and pause (True) or resume the named groups."""
+
+    changes: Sequence[tuple[bytes, bool]]
+
+
+@_declare(1, Waits.ALL_DELIVERIES, creates_queue=True)
+class Fence(QueueCommand, tag=10):
+    """Issue a new fencing token. Reply ("held", token, number of messages moved earlier)."""
+
+    pending_move: PendingMove | None
+    """A move that the next leader must finish. None keeps the recorded move."""
+
+
+@_declare(1, Waits.ALL_DELIVERIES, creates_queue=True)
+class Unfence(QueueCommand, tag=11):
+    """Release a fencing token."""
+
+    token: int
+
+
+@_declare(1, Waits.ALL_DELIVERIES, creates_queue=True)
+class Cancel(QueueCommand, tag=12):
+    """Remove messages if the fencing token is current. Reply ("done", count)."""
+
+    token: int
+    bounds: Bounds
+    outcome: int = 0
+
+
+@_declare(1, Waits.ALL_DELIVERIES, creates_queue=True)
+class Move(QueueCommand, tag=14):
+    """Like `Cancel`, and append the messages to another queue of the shard until it is full."""
+
+    token: int
+    bounds: Bounds
+    destination: int
+    attributes: Sequence[bytes]
+    """The attributes that the messages will have in `destination`."""
+    limit: LengthLimit
+    outcome: int = 0
+
+
+# Deleting queues
+
+
+@_declare(1, Waits.NOTHING)
+class Drop(QueueCommand, tag=4):
+    """Remove a deleted queue with its messages."""
+
+    vhost: str = ""
+    """As in `SetVhost`. Needs format 8."""
+
+
+@_declare(Format.BALANCES, Waits.NOTHING)
+class SetVhost(QueueCommand, tag=56):
+    """Name the virtual host that inherits the queue's totals."""
+
+    vhost: str
+
+
+@_declare(Format.BALANCES, Waits.NOTHING, allows_extra=True)
+class ForgetVhost(QueueCommand, tag=57):
+    """Forget the totals of a deleted virtual host. `uid` is 0."""
+
+    vhost: str
+
+
+# Owners. A command with a `number` gets the reply STALE unless it is the owner's.
+
+
+@_declare(Format.OWNERS, Waits.NOTHING, creates_queue=True)
+class Claim(QueueCommand, tag=70):
+    """Make `name` the owner of `key`. Without a name, only check that the key has no owner.
+
+    Reply ("owner", number, takeovers, recent takeovers), ("wait", ms) during the grace period, or
+    STALE.
+    """
+
+    key: str
+    name: str
+    grace_ms: int | None
+
+
+@_declare(Format.OWNERS, Waits.ALL_DELIVERIES)
+class RenewOwner(QueueCommand, tag=71):
+    """End any contest for the queue. Reply like a granted `Claim`."""
+
+    number: int
+
+
+@_declare(Format.OWNERS, Waits.ALL_DELIVERIES)
+class ReleaseOwner(QueueCommand, tag=72):
+    """Give up the queue."""
+
+    number: int
+
+
+@_declare(Format.OWNERS, Waits.ALL_DELIVERIES)
+class EvictOwner(QueueCommand, tag=73):
+    """Take the queue from whoever owns it."""
+
+
+@_declare(Format.OWNERS, Waits.NEW_MESSAGES)
+class EnqueueAsOwner(AddMessages, tag=74):
+    """Like `EnqueueWithAttributes`, for the queue's owner."""
+
+    number: int
+    publishers: Sequence[str]
+    origins: Sequence[int]
+    attributes: Sequence[bytes] | None = None
+    limit: LengthLimit | None = None
+    kinds: Kinds | None = None
+    term: int = 0
+    counts_all: bool = False
+    provisional: tuple[bytes, int] | None = None
+
+
+# Streams
+
+
+@_declare(Format.STREAM_KEYS, Waits.ALL_DELIVERIES, creates_queue=True)
+class IndexKeys(QueueCommand, tag=34):
+    """Extend the key index to the messages before `stop`."""
+
+    stop: int
+    added: Sequence[tuple[int, Sequence[int]]]
+    """Ascending sequence numbers, by the hash of their key."""
+
+
+@_declare(Format.STREAM_KEYS, Waits.ALL_DELIVERIES, creates_queue=True)
+class RemoveKeyed(QueueCommand, tag=35):
+    """Remove messages, given as in `IndexKeys`, from the stream and its key index."""
+
+    removed: Sequence[tuple[int, Sequence[int]]]
+    outcome: int = 0
+
+
+@_declare(Format.STREAM_COMMANDS, Waits.ALL_DELIVERIES, creates_queue=True)
+class AppendChunk(QueueCommand, tag=16):
+    """Append the chunk in the raw bytes (see `chunks`), skipping duplicate entries."""
+
+    entries: int
+    messages: int
+    size: int
+    """The total size of the entries."""
+    crc: int
+    reference: str
+    ids: bytes
+    """The entries' ascending IDs as `>Q`, if the publisher has a `reference`."""
+
+
+@_declare(Format.STREAM_COMMANDS, Waits.ALL_DELIVERIES, creates_queue=True, allows_extra=True)
+class StoreOffset(QueueCommand, tag=17):
+    """Store a consumer's offset."""
+
+    reference: str
+    offset: int
+
+
+@_declare(Format.STREAM_COMMANDS, Waits.NOTHING, allows_extra=True)
+class Query(QueueCommand, tag=18):
+    """Change nothing, and reply a `QueryResult`."""
+
+    reference: str
+
+
+@_declare(Format.STREAM_COMMANDS, Waits.ALL_DELIVERIES, creates_queue=True, allows_extra=True)
+class Join(QueueCommand, tag=19):
+    """Add a `GroupMember` to a consumer group."""
+
+    name: str
+    member: tuple[int, int, int]
+    partition: int
+
+
+@_declare(Format.STREAM_COMMANDS, Waits.ALL_DELIVERIES, creates_queue=True, allows_extra=True)
+class StepDown(QueueCommand, tag=20):
+    """Record that the active member of a consumer group has stopped reading."""
+
+    name: str
+    member: tuple[int, int, int]
+
+
+@_declare(Format.STREAM_COMMANDS, Waits.ALL_DELIVERIES, creates_queue=True, allows_extra=True)
+class Leave(QueueCommand, tag=21):
+    """Remove a member from a consumer group."""
+
+    name: str
+    member: tuple[int, int, int]
+
+
+# Encoding the commands that have raw bytes or several forms
+
+
+def enqueue(uid: int, records: Sequence[bytes]) -> Command:
+    """Return the command that appends `records` to queue `uid`."""
+    head = Enqueue(uid, pack_sizes(map(len, records)))
+    return _with_records(head, records, field_count=2)
+
+
+def enqueue_deduplicated(
+    uid: int, records: Sequence[bytes], publisher_ranges: Iterable[PublisherRange]
+) -> Command:
+    """Return the command that appends `records` to queue `uid`, skipping duplicates.
+
+    publisher_ranges: the records' publishers and sequence numbers, in order. Records without a
+        publisher are always appended.
+    """
+    head = EnqueueDeduplicated(uid, *_describe(records, publisher_ranges))
+    return _with_records(head, records, field_count=4)
+
+
+def enqueue_stream(
+    uid: int, records: Sequence[bytes], publisher_ranges: Iterable[PublisherRange]
+) -> Command:
+    """Return the command that appends `records` to stream `uid`, skipping duplicates."""
+    head = EnqueueStream(uid, *_describe(records, publisher_ranges))
+    return _with_records(head, records, field_count=4)
+
+
+def enqueue_with_attributes(
+    uid: int,
+    records: Sequence[bytes],
+    publisher_ranges: Iterable[PublisherRange],
+    attributes: MessageAttributes,
+    limit: LengthLimit | None = None,
+) -> Command:
+    """Return the command that appends new `records` with attributes, up to a limit.
+
+    limit: None if the queue accepts any number of messages.
+    """
+    head = EnqueueWithAttributes(
+        uid, *_describe(records, publisher_ranges), attributes.to_wire(), limit
+    )
+    return _with_records(head, records, field_count=6)
+
+
+def enqueue_bounded(
+    uid: int,
+    records: Sequence[bytes],
+    publisher_ranges: Iterable[PublisherRange],
+    attributes: MessageAttributes | None,
+    bound: LengthLimit,
+) -> Command:
+    """Return the command that appends `records` until all stored messages reach `bound`.
+
+    attributes: None for a stream.
+    """
+    fields = uid, *_describe(records, publisher_ranges)
+    if attributes is None:
+        head = EnqueueStream(*fields, limit=bound, counts_all=True)
+        return _with_records(head, records, field_count=9)
+    head = EnqueueWithAttributes(*fields, attributes.to_wire(), bound, counts_all=True)
+    return _with_records(head, records, field_count=9)
+
+
+def admit(
+    uid: int,
+    records: Sequence[bytes],
+    publisher_ranges: Iterable[PublisherRange],
+    attributes: MessageAttributes,
+    limit: LengthLimit | None,
+    kinds: Kinds | None,
+    term: int,
+    provisional: tuple[bytes, int] | None = None,
+) -> Command:
+    """Return the command that appends those of `records` that fit.
+
+    provisional: a unique ID and the TTL of all these messages, if that TTL isn't proven yet.
+    """
+    described = _describe(records, publisher_ranges)
+    head = Admit(uid, *described, attributes.to_wire(), limit, kinds, term, provisional=provisional)
+    return _with_records(head, records, field_count=10 if provisional else 8)
+
+
+def enqueue_transient(
+    uid: int,
+    records: Sequence[bytes],
+    term: int,
+    attributes: MessageAttributes | None = None,
+    admission: tuple[LengthLimit, Kinds] | None = None,
+) -> Command:
+    """Return the command that appends `records`, which may be delivered before their sync."""
+    if attributes is None:
+        head = EnqueueTransient(uid, pack_sizes(map(len, records)), term)
+        return _with_records(head, records, field_count=3)
+    sizes, publishers, origins = _describe(records, [PublisherRange("", 0, len(records))])
+    limit, kinds = admission or (None, None)
+    head = EnqueueTransient(
+        uid, sizes, term, publishers, origins, attributes.to_wire(), limit, kinds, term
+    )
+    return _with_records(head, records, field_count=9)
+
+
+def enqueue_as_owner(
+    uid: int,
+    records: Sequence[bytes],
+    publisher_ranges: Iterable[PublisherRange],
+    attributes: MessageAttributes | None,
+    limit: LengthLimit | None,
+    *,
+    number: int,
+    is_bound: bool,
+) -> Command:
+    """Return the command that appends `records` if `number` is that of the queue's owner.
+
+    is_bound: all stored messages count toward the limit, as in `enqueue_bounded`.
+    """
+    sizes, publishers, origins = _describe(records, publisher_ranges)
+    wire = None if attributes is None else attributes.to_wire()
+    head = EnqueueAsOwner(uid, sizes, number, publishers, origins, wire, limit, counts_all=is_bound)
+    return _with_records(head, records, field_count=10)
+
+
+def append_chunk(
+    uid: int,
+    parts: Sequence[bytes],
+    *,
+    entries: int,
+    messages: int,
+    crc: int,
+    reference: str = "",
+    ids: bytes = b"",
+    values: Sequence[str | None] = (),
+    sender: AllowedUserId = False,
+) -> bytes:
+    """Return the command that appends a chunk, skipping duplicate entries.
+
+    parts: the bytes of the chunk's entries, in any number of pieces.
+    """
+    head = AppendChunk(uid, entries, messages, sum(map(len, parts)), crc, reference, ids)
+    trailer = _pack([sender, *(values or [None] * entries)])
+    return b"".join((head.encode(), *parts, trailer))
+
+
+def settle(uid: int, ranges: Iterable[Range], purge_id: str = "", outcome: int = 0) -> bytes:
+    """Return the command that removes the messages in `ranges`.
+
+    purge_id: the purge that counts them, if any. The reply is then its count so far.
+    """
+    bounds = [*chain.from_iterable(ranges)]
+    if purge_id:
+        return Purge(uid, bounds, purge_id, outcome).encode()
+    return Settle(uid, bounds, outcome).encode()
+
+
+def count_requeue(
+    uid: int, ranges: Iterable[Range], retry: DelayedRetry | None = None, margin_ms: int = 0
+) -> bytes:
+    """Return the command that counts a requeue of the messages in `ranges`.
+
+    retry: the delay before their redelivery, or None. It is lengthened by `margin_ms`.
+    """
+    wait = () if retry is None else [ms and ms + margin_ms for ms in (retry.min_ms, retry.max_ms)]
+    return CountRequeue(uid, to_bounds(ranges), *wait).encode()
+
+
+def to_bounds(ranges: Iterable[Range]) -> Bounds:
+    """Flatten ranges."""
+    return [*chain.from_iterable(ranges)]
+
+
+def from_bounds(bounds: Bounds) -> list[Range]:
+    """Reverse `to_bounds`."""
+    return list(zip(bounds[::2], bounds[1::2], strict=True))
+
+
+def pack_sizes(sizes: Iterable[int]) -> bytes:
+    """Encode sizes as little-endian u32."""
+    packed = array("I", [*sizes])  # An array is built faster from a list.
+    if sys.byteorder == "big":
+        packed.byteswap()
+    return packed.tobytes()
+
+
+def unpack_sizes(packed: bytes) -> array[int]:
+    """Reverse `pack_sizes`."""
+    sizes = array("I")
+    sizes.frombytes(packed)
+    if sys.byteorder == "big":
+        sizes.byteswap()
+    return sizes
+
+
+def _describe(
+    records: Sequence[bytes], publisher_ranges: Iterable[PublisherRange]
+) -> tuple[bytes, list[str], list[int]]:
+    """Return the fields `sizes`, `publishers` and `origins`."""
+    indexes: dict[str, int] = {}
+    origins: list[int] = []
+    for publisher, first, stop in publisher_ranges:
+        origins += indexes.setdefault(publisher, len(indexes)), first, stop - first
+    return pack_sizes(map(len, records)), list(indexes), origins
+
+
+def _with_records(command: AddMessages, records: Sequence[bytes], field_count: int) -> Command:
+    """Encode the first `field_count` fields, because searching for defaults would be slower."""
+    head = _pack((command.op_code,) + astuple(command)[:field_count])  # noqa: RUF005 - faster
+    parts = HEAD_LENGTH.pack(len(head)), head, *records
+    return join_lazily(parts, sum(map(len, parts)))
