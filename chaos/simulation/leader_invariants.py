@@ -31,6 +31,8 @@ def leader_invariants_checked(failures: list[str]) -> Iterator[None]:
         ):
             try:
                 leader.check_invariants()
+                if rest is None and not actor.ref.queued:
+                    leader.check_idle()
                 if leader.messages.groups is not None and not actor.ref.queued:
                     leader.messages.groups.check_turns()
             except AssertionError as error:

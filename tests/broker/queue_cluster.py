@@ -235,6 +235,8 @@ class Node:
         self.actor.flush()
         if isinstance(leader := self.actor._current_leader(), QueueLeader):
             leader.check_invariants()
+            if not self.mailbox.queue:
+                leader.check_idle()
 
     def crash(self) -> None:
         """Restart the actor, as its supervisor does."""

@@ -713,17 +713,14 @@ class QueueActor(Actor[QueueMessage]):
             self._deferred_actions.append(action)
         elif queue_leader is None:
             action.fail(NotLeader())
-        elif queue_leader.hold_for_submitted(partial(self._resume_action, action, queue_leader)):
-            self._deferred_actions.append(action)
         else:
-            self._run_action(action, queue_leader)
-
-    def _resume_action(self, action: LeaderAction[Any], queue_leader: Leader) -> None:
-        if action in self._deferred_actions:
-            self._deferred_actions.remove(action)
-            self._run_action(action, queue_leader)
+            self._deferred_actions.append(action)  # in case the leader changes first
+            queue_leader.start_action(partial(self._run_action, action, queue_leader))
 
     def _run_action(self, action: LeaderAction[Any], queue_leader: Leader) -> None:
+        if action not in self._deferred_actions:
+            return
+        self._deferred_actions.remove(action)
         try:
             action.run(queue_leader)
         except DamagedEntry as error:

@@ -7,14 +7,13 @@ from contextlib import nullcontext
 from typing import TYPE_CHECKING
 
 from leveret.actors import tell
-from leveret.broker.queues.logs.shard import Shard
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.replicated.balance import Fate, Reason
 
 from .delivery_sender import DeliverySender
 from .incremental import WakeTimer
 from .rule_check import RuleCheck
-from .submitted import WAIT_MAX_MS, SubmittedMessages
+from .submitted import SubmittedMessages
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Sequence
@@ -69,7 +68,7 @@ class Leader(ABC):
             reply_locally=reply_locally,
         )
         self._timer = WakeTimer(context, ref)
-        self._submitted: SubmittedMessages | None = None
+        self._submitted = SubmittedMessages(log)
         self.rule_check = RuleCheck(uid, features, context, ref)
         self.leader_epoch, self.term = log.leader_epoch, log.term
         self.trusted_handoff_term: int | None = None
@@ -189,14 +188,11 @@ class Leader(ABC):
 
     def on_submitted(self, node: int, boot: int, counts: Sequence[tuple[int, int]]) -> None:
         """Note the messages that a node has submitted. See `protocol.CountSubmitted`."""
-        if self._submitted is None:
-            assert isinstance(self._log, Shard)
-            self._submitted = SubmittedMessages(self._log, self._timer)
         self._submitted.reports[node] = boot, counts
 
-    def hold_for_submitted(self, request: Callable[[], None], within_ms: int = WAIT_MAX_MS) -> bool:
-        """Call `request` once those messages have arrived. Return False if there are none."""
-        return self._submitted is not None and self._submitted.hold(request, within_ms)
+    def start_action(self, run: Callable[[], None]) -> None:
+        """Run an operator's action, once it would miss no earlier message."""
+        run()
 
     def count_unready(self) -> dict[str, int]:
         """Return the numbers of the messages that aren't ready, by state."""

@@ -28,7 +28,7 @@ from .delivery_sender import read_records
 from .windows import WatermarkScaler
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Iterator, Sequence
 
     from leveret.actors import Ref
     from leveret.broker.queues.interfaces import QueueContext, QueueLog
@@ -71,10 +71,8 @@ class Deliverer:
         """Whether a command that advances the delivery watermark is pending in the log."""
         self._watermark_scaler = WatermarkScaler()
         self._has_set_due_watermark = False
-        self._watermark_callbacks: list[Callable[[], None]] = []
-        self.deferred_requests: list[Callable[[], None]] = []
-        """The requests, such as basic.get, that wait until read-ahead messages have been
-        recalled, and the leader isn't busy."""
+        self.watermark_count = 0
+        """How often the log has advanced the watermark under this leader."""
 
     def dispatch(self) -> None:
         """Send ready messages to the consumers that have room, unless the queue is paused."""
@@ -89,9 +87,7 @@ class Deliverer:
             self._sender.deliver(consumer, deliveries, partial(self.read_batch, consumer))
             if dispatcher.is_crowded:
                 dispatcher.park_if_busy(consumer)
-        if dispatcher.has_more_to_dispatch or (
-            self.deferred_requests and not self.is_advancing_watermark
-        ):
+        if dispatcher.has_more_to_dispatch:
             tell(self._ref, ResumeWork())
         if dropped:
             # A limited group's next message waits for the removal, so that can't be deferred.
@@ -112,18 +108,8 @@ class Deliverer:
         ) and dispatcher.subscribed_count:
             self.advance_watermark()
 
-    def call_after_recall(self, callback: Callable[[], None]) -> None:
-        """Call `callback` as soon as all read-ahead messages have been recalled."""
-        if self._read_ahead.recall():
-            self.deferred_requests.append(callback)
-        else:
-            callback()
-
-    def advance_watermark(self, on_applied: Callable[[], None] | None = None) -> None:
-        """Submit a command that advances the delivery watermark, unless one is already pending.
-
-        on_applied: called when the log has applied the new watermark.
-        """
+    def advance_watermark(self) -> None:
+        """Submit a command that advances the delivery watermark, unless one is already pending."""
         if not self.is_advancing_watermark:
             self.is_advancing_watermark = True
             messages = self._messages
@@ -137,8 +123,6 @@ class Deliverer:
                 messages.state.uid, watermark, cleared or None
             ).encode()
             self._log.submit(command, lambda _: None)
-        if on_applied is not None:
-            self._watermark_callbacks.append(on_applied)
 
     def set_due_watermark(self) -> None:
         """Let the log know that from now on, delayed messages are cleared before their delivery."""
@@ -149,15 +133,12 @@ class Deliverer:
             ).encode()
             self._log.submit(command, lambda _: None)
 
-    def on_watermark_applied(self, *, is_leader: bool) -> None:
-        """Resume the requests that waited for the watermark, which the log has now applied."""
+    def on_watermark_applied(self) -> None:
+        """Note that the log has applied the new watermark."""
         self.is_advancing_watermark = False
         self._watermark_scaler.on_applied(self._log.now_ms())
         self._messages.order.on_watermark_applied()
-        waiting, self._watermark_callbacks = self._watermark_callbacks, []
-        # If there is a new leader, the clients send their requests to it again.
-        for resume in waiting if is_leader else ():
-            resume()
+        self.watermark_count += 1
 
     def read_batch(self, consumer: Consumer, deliveries: Sequence[Delivery]) -> DeliveryBatch:
         """Return the sequence numbers, redelivered flags and records to send.

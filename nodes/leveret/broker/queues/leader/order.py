@@ -137,6 +137,12 @@ class ArrivalOrder:
         fresh = range(max(ready.cursor, self.awaited), ready.state.next_sequence)
         return islice(chain(returned, fresh), count)
 
+    def take_is_skipping(self) -> bool:
+        """Return whether the last search stopped early and must be continued, and forget it."""
+        is_skipping = self.is_skipping
+        self.is_skipping = False
+        return is_skipping
+
     def should_advance_watermark(self, *, soon: bool = False) -> bool:
         """Return whether deliveries are about to reach the delivery watermark."""
         ready = self._ready

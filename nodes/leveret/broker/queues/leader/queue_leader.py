@@ -10,6 +10,7 @@ dispatch    chooses the consumer for each ready message
 deliverer   reads the messages and sends them
 settler     drops, dead-letters and purges messages
 outcomes    retries, expires and keeps messages for their consumers
+waiting     holds the requests that can't be answered yet
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.provisional_ttl import orphaned_at_ms
-from leveret.broker.queues.replicated import machine
+from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED
 from leveret.broker.queues.replicated.labels import LabelMaker
 from leveret.broker.queues.replicated.ranges import split_for_peer_message, to_ranges
@@ -45,8 +46,8 @@ from .read_ahead import ReadAhead
 from .requeue_sample import RequeueSample
 from .settler import Settler
 from .single_active import REATTACH_GRACE_MS
-from .submitted import PEEK_WAIT_MAX_MS
 from .tracker import MessageTracker
+from .waiting import Kind, Wait, WaitingRequests
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
@@ -65,7 +66,11 @@ DEFERRING_BACKLOG_MIN: Final = 1_000
 POLLING_MS: Final = 1_000
 """How long after a basic.get its client counts as a consumer that may wait for messages."""
 
-_COUNTS_OF_DECLARATIONS: Final = (protocol.GetCounts, protocol.CountSubmitted)
+_COUNT_KINDS: Final = {
+    protocol.GetCounts: Kind.DECLARE,
+    protocol.CountSubmitted: Kind.DECLARE,
+    protocol.CountWaiting: Kind.DELETE,
+}
 _deadline_of: Final = attrgetter("deadline_ms")
 
 
@@ -78,7 +83,6 @@ class QueueLeader(Leader):
         "_body_measurer",
         "_claimed_sequences",
         "_deliverer",
-        "_gets_awaiting_acks",
         "_has_replicated_state",
         "_is_expiry_unknown",
         "_is_finalizing",
@@ -89,13 +93,13 @@ class QueueLeader(Leader):
         "_overflow",
         "_pending_revocations",
         "_read_ahead",
-        "_requeue_waiters",
         "_requeues_before_successor",
         "_resume",
         "_state",
         "_step_pacer",
         "_timed_parts",
         "_timeouts",
+        "_waiting",
         "auto_deleter",
         "dead_letterer",
         "dispatcher",
@@ -167,14 +171,18 @@ class QueueLeader(Leader):
         self.incremental_work = IncrementalWork()
         """Long jobs, such as a purge, that run in steps so that other queues aren't blocked."""
         self._step_pacer: StepPacer | None = None
-        self._requeue_waiters: list[Callable[[], None]] | None = None
-        """The callbacks that wait for the latest requeue, or None once the log has counted it."""
+        self._waiting = WaitingRequests(
+            self.messages,
+            self._submitted,
+            deliverer=self._deliverer,
+            read_ahead=self._read_ahead,
+            timer=self._timer,
+            now_ms=log.now_ms,
+        )
         self._requeues_before_successor = 0
         """The number of pending requeues that the next consumer must wait for."""
         self._claimed_sequences: dict[ConsumerKey, list[int]] = {}
         """The unacknowledged messages reported for consumers whose `Attach` hasn't arrived yet."""
-        self._gets_awaiting_acks: list[tuple[list[int], Callable[[], None]]] = []
-        """The basic.get requests that wait until the log has removed some acknowledged messages."""
         self._lapses = context.lapses
         self._unfinished_claims = 0
         """The consumers whose messages still look ready. These must not expire or overflow."""
@@ -245,7 +253,7 @@ class QueueLeader(Leader):
     def is_idle(self) -> bool:
         """Whether the queue has no consumers, pending work or timers."""
         has_work = self.is_running_action or self.is_busy or self.messages.has_attributes
-        has_work = has_work or bool(self.rule_check.actions)
+        has_work = has_work or bool(self.rule_check.actions or self._waiting.requests)
         has_work = has_work or bool(self.outcomes and self.outcomes.pending_count)
         return not (has_work or self.dispatcher.consumers or self._features.has_idle_expiry)
 
@@ -260,7 +268,7 @@ class QueueLeader(Leader):
             or messages.selections
             or self._features.limit is not None
             or self.incremental_work.pending_jobs
-            or self._deliverer.deferred_requests
+            or self._waiting.requests
         )
 
     @property
@@ -313,6 +321,19 @@ class QueueLeader(Leader):
         self.messages.check_invariants(consumers, has_all=not self.incremental_work.pending_jobs)
         self.dispatcher.check_invariants()
 
+    def check_idle(self) -> None:
+        """Raise `AssertionError` if work is left over. Call it if the actor's mailbox is empty."""
+        if self._waiting.requests and not self.is_busy:
+            self._waiting.check_idle()
+
+    def longest_wait(self) -> tuple[int, str] | None:
+        """Return the date since which the oldest request has waited, and what it waits for."""
+        if not self._waiting.requests:
+            return None
+        request = self._waiting.requests[0]
+        reason = self._busy_reason() if request.needs[0] is Wait.LEADER else ""
+        return self.date_of(request.since_ms), reason or request.needs[0].value
+
     def on_applied(self, effects: Iterable[machine.Effect]) -> None:
         """Handle the effects of commands that the log has applied."""
         if not self._has_replicated_state:
@@ -323,7 +344,7 @@ class QueueLeader(Leader):
                 if self._annotations.recent_notes:
                     self._annotations.on_settled(effect.ranges)
             elif isinstance(effect, machine.WatermarkAdvanced):
-                self._deliverer.on_watermark_applied(is_leader=self.is_current)
+                self._deliverer.on_watermark_applied()
             elif self.messages.groups is not None and isinstance(effect, machine.GroupPauseChanged):
                 self.messages.groups.on_pause_changed(effect.name)
         if self._features.drops_head and self.is_current:
@@ -357,23 +378,14 @@ class QueueLeader(Leader):
             self._read_ahead.update(
                 now_ms, is_allowed=not has_attributes and features.limit is None
             )
-        if self._gets_awaiting_acks:
-            self._resume_gets()
-        if not self.is_busy:
-            if gets := self._deliverer.deferred_requests:
-                self._deliverer.deferred_requests = []
-                for get in gets:
-                    get()
-                if has_attributes:  # They may have requeued expired messages.
-                    self._expire_and_scan(now_ms)
+        is_busy = bool(self._busy_reason())
+        if self._waiting.requests and self._resume_requests(now_ms, is_busy=is_busy):
+            is_busy = self.is_busy
+            has_attributes = messages.has_attributes
+        if not is_busy:
             self._deliverer.dispatch()
         if has_attributes or features.limit is not None or self._state.intake:
             self._enforce_limits(now_ms)
-        if self._submitted is not None and self._submitted.waiters:
-            if not self._has_replicated_state:
-                self._adopt_state()
-            for request in self._submitted.take_due(now_ms):
-                self.defer_while_busy(request)
         # If messages are dropped or skipped, the cursor doesn't show how fast the consumers are.
         skips_messages = has_attributes or features.drops_head or messages.selections
         if (
@@ -389,8 +401,20 @@ class QueueLeader(Leader):
         deadline_ms = min(map(_deadline_of, self._timed_parts))
         if has_attributes or deadline_ms < self._timer.due_ms or deadline_ms <= now_ms:
             self._run_timers(now_ms)
-        if self.incremental_work.pending_jobs or messages.is_catching_up:
+        if (
+            self.incremental_work.pending_jobs
+            or messages.is_catching_up
+            or (self._waiting.requests and self._waiting.can_resume(is_busy=self.is_busy))
+        ):
             self.schedule_flush()
+
+    def _resume_requests(self, now_ms: int, *, is_busy: bool) -> bool:
+        if not self._has_replicated_state:  # The first command's effects may be in the mailbox.
+            self._adopt_state()
+        has_run = self._waiting.resume(is_busy=is_busy)
+        if has_run and self.messages.has_attributes:  # They may have requeued expired messages.
+            self._expire_and_scan(now_ms)
+        return has_run
 
     def _expire_and_scan(self, now_ms: int) -> None:
         if not (self._unfinished_claims or self._claimed_sequences):
@@ -399,7 +423,9 @@ class QueueLeader(Leader):
         if self.messages.timers.reserved and self._is_releasing_retries:
             # The command tells later leaders that these are due.
             ranges = to_ranges(self.messages.release_reserved())
-            command = machine.retry(self.uid, ranges, 0, RetryState(0))
+            command = commands.Retry(
+                self.uid, commands.to_bounds(ranges), 0, RetryState(0)
+            ).encode()
             self._log.submit(command, lambda _: None, self._features.durability)
             self.schedule_flush()
 
@@ -414,7 +440,7 @@ class QueueLeader(Leader):
         self.settler.dead_letter_or_drop(self.messages.fire_timers(now_ms), "expired")
 
     def _finalize_deadlines(self, ids: list[bytes]) -> None:
-        command = machine.finalize_deadlines(self.uid, ids, self._features.message_ttl_ms)
+        command = commands.FinalizeDeadlines(self.uid, ids, self._features.message_ttl_ms).encode()
         self._log.submit(command, self._on_finalized, self._features.durability)
 
     def _on_finalized(self, _: object) -> None:
@@ -480,19 +506,25 @@ class QueueLeader(Leader):
     @property
     def is_busy(self) -> bool:
         """Whether pending work must finish before any message is delivered."""
-        return (
-            bool(self.incremental_work.pending_jobs or self._claimed_sequences)
-            or self._requeues_before_successor > 0
-            or self.messages.is_catching_up
-            or (self._may_read_ahead and self._read_ahead.is_recalling)
-            or self._pending_revocations > 0
-            or self._is_expiry_unknown
-            or (
-                self._lapses.is_watching
-                and self._lapse_barrier is not None
-                and self._lapse_barrier.must_wait(self._resume)
-            )
-        )
+        return bool(self._busy_reason())
+
+    def _busy_reason(self) -> str:
+        """Return what all deliveries wait for, or ""."""
+        if self.incremental_work.pending_jobs or self.messages.is_catching_up:
+            return Wait.LEADER.value
+        if self._claimed_sequences or self._pending_revocations:
+            return "other nodes to report or give up their deliveries"
+        if self._requeues_before_successor:
+            return Wait.REQUEUES.value
+        if self._may_read_ahead and self._read_ahead.is_recalling:
+            return Wait.RECALL.value
+        if self._is_expiry_unknown or (
+            self._lapses.is_watching
+            and self._lapse_barrier is not None
+            and self._lapse_barrier.must_wait(self._resume)
+        ):
+            return "an answer from a majority of the nodes"
+        return ""
 
     def scan_new_messages(self) -> None:
         """Bring the tracker up to date with the delays, TTLs and priorities of new messages."""
@@ -529,21 +561,18 @@ class QueueLeader(Leader):
         if delivered and (self._features.tracks_delivery_count or retry is not None):
             taken = self.messages.start_settling(consumer, sequences)
             if taken:
-                self._requeue_waiters = []
-                self._log.submit(
-                    machine.count_requeue(self.uid, to_ranges(taken), retry, self.clock_margin_ms),
-                    partial(self._on_requeue_applied, taken, self._requeue_waiters),
-                )
                 # A consumer that takes over the whole queue must get these messages first.
                 has_successor = failed and (
                     self._features.single_active_consumer or not self.dispatcher.subscribed_count
                 )
                 # A requeue in several steps must look like a single one.
-                if self._requeue_waiters is not None and (
-                    has_successor or self.incremental_work.pending_jobs
-                ):
-                    self._requeues_before_successor += 1
-                    self._requeue_waiters.append(self._release_successor)
+                is_blocking = bool(has_successor or self.incremental_work.pending_jobs)
+                self._requeues_before_successor += is_blocking
+                self._waiting.submitted_requeues += 1
+                self._log.submit(
+                    commands.count_requeue(self.uid, to_ranges(taken), retry, self.clock_margin_ms),
+                    partial(self._on_requeue_applied, taken, is_blocking=is_blocking),
+                )
         else:
             self.messages.requeue(consumer, sequences, delivered=delivered)
 
@@ -552,11 +581,8 @@ class QueueLeader(Leader):
         if sequences:
             self.incremental_work.run(partial(self._requeue, consumer, delivered=True), sequences)
 
-    def _release_successor(self) -> None:
-        self._requeues_before_successor -= 1
-
     def _on_requeue_applied(
-        self, sequences: Sequence[int], waiters: list[Callable[[], None]], _: object
+        self, sequences: Sequence[int], _: object, *, is_blocking: bool
     ) -> None:
         """Make requeued messages ready, now that the log has updated their delivery counts.
 
@@ -564,24 +590,13 @@ class QueueLeader(Leader):
         perhaps after the messages were delivered again.
         """
 
-        def resume_waiters() -> None:
-            if waiters is self._requeue_waiters:
-                self._requeue_waiters = None
-            for resume in waiters:
-                resume()
+        def on_finished() -> None:
+            self._requeues_before_successor -= is_blocking
+            self._waiting.finished_requeues += 1
 
         if self.is_current:
-            self.incremental_work.run(self.settler.finish_requeue, sequences, resume_waiters)
+            self.incremental_work.run(self.settler.finish_requeue, sequences, on_finished)
             self.schedule_flush()
-
-    def _call_when_returned(self, request: Callable[[], None]) -> None:
-        """Call `request` once the requeued and the read-ahead messages are ready again."""
-        if self._requeue_waiters is not None:
-            self._requeue_waiters.append(partial(self._deliverer.call_after_recall, request))
-        elif self._may_read_ahead:
-            self._deliverer.call_after_recall(request)
-        else:
-            request()
 
     def _run_timers(self, now_ms: int) -> None:
         """Run the background work that is due, and set the timer for the next deadline."""
@@ -617,7 +632,7 @@ class QueueLeader(Leader):
         now_ms = messages.now_ms = self._log.now_ms()
         if (has_attributes := messages.has_attributes) and not messages.is_catching_up:
             self._expire_and_scan(now_ms)
-        if self.dispatcher.subscribed_count and not self.is_busy:
+        if self.dispatcher.subscribed_count and not self._busy_reason():
             self._deliverer.dispatch()
         if has_attributes or self._features.drops_head:
             self._enforce_limits(now_ms)
@@ -652,9 +667,13 @@ class QueueLeader(Leader):
         """Report a damaged log entry to the queue's actor from outside that actor."""
         tell(self._ref, error)
 
+    def start_action(self, run: Callable[[], None]) -> None:
+        """Run an operator's action, once it would miss no earlier message."""
+        self._waiting.add(Kind.ACTION, run)
+
     def defer_while_busy(self, request: Callable[[], None]) -> None:
         """Call `request` in the next flush in which this leader isn't busy."""
-        self._deliverer.deferred_requests.append(request)
+        self._waiting.add(Kind.NEXT_STEP, request)
         self.schedule_flush()
 
     def read_entry(self, index: int) -> EntryView:
@@ -693,20 +712,14 @@ class QueueLeader(Leader):
             case protocol.Get():
                 self.polled_ms = self.auto_deleter.last_used_ms = self._log.now_ms()
                 holder = consumer or self._add_get_consumer(node, message)
-                get = partial(self._handle_get, holder, message.request)
-                if self._submitted and not self.messages.ready_count and self._with_submitted(0):
-                    self._call_after_submitted(partial(self._call_when_returned, get))
-                else:
-                    self._call_when_returned(get)
+                self._waiting.add(Kind.GET, partial(self._handle_get, holder, message.request))
             case protocol.GetCounts():
                 if isinstance(message, protocol.CountSubmitted):
                     self.on_submitted(node, message.boot, message.counts)
-                count = partial(self._count_after_requeues, node, message)
-                if type(message) in _COUNTS_OF_DECLARATIONS:
+                kind = _COUNT_KINDS.get(type(message), Kind.PEEK)
+                if kind is Kind.DECLARE:
                     self.auto_deleter.last_used_ms = self._log.now_ms()
-                    count()
-                elif not self.hold_for_submitted(count, PEEK_WAIT_MAX_MS):
-                    count()
+                self._waiting.add(kind, partial(self._handle_count, node, message))
             case protocol.DeliveriesWritten() if consumer:
                 if consumer.attachment == message.attachment:
                     self.dispatcher.on_written(consumer, message.count, message.size_bytes)
@@ -715,7 +728,7 @@ class QueueLeader(Leader):
             case protocol.RequeueInOrder() if consumer:
                 consumer.deferred_requeues += message.sequences
                 self._read_ahead.recall_before_requeue(consumer, message)
-                self._deliverer.call_after_recall(partial(self._requeue_deferred, consumer))
+                self._waiting.add(Kind.REQUEUE, partial(self._requeue_deferred, consumer))
             case protocol.Release() if consumer:
                 release = partial(self.messages.release, consumer, marks=message.delivered)
                 self.incremental_work.run(release, message.sequences)
@@ -750,7 +763,7 @@ class QueueLeader(Leader):
                 self._remove_consumer(consumer)
             case protocol.Cancel():
                 if consumer and self._is_needed_for_submitted(consumer):
-                    self._call_after_submitted(partial(self._cancel, node, message))
+                    self._waiting.add(Kind.NEEDED_CANCEL, partial(self._cancel, node, message))
                 else:
                     self._cancel(node, message)
             case protocol.Attach():
@@ -770,8 +783,7 @@ class QueueLeader(Leader):
                 self.messages.ready.lower_watermark(message.first_undelivered)
             case protocol.Purge():
                 self.auto_deleter.last_used_ms = self._log.now_ms()
-                purge = partial(self._purge, node, message)
-                self._call_after_submitted(partial(self._call_when_returned, purge))
+                self._waiting.add(Kind.PURGE, partial(self._purge, node, message))
 
     def _handle_outcome(
         self,
@@ -792,14 +804,10 @@ class QueueLeader(Leader):
 
     def _is_needed_for_submitted(self, consumer: Consumer) -> bool:
         """Return whether a count has left out messages that only this consumer has room for."""
-        if self._submitted is None or not (count := self._submitted.count()):
+        if not self._submitted.reports or not (count := self._submitted.count()):
             return False
         idle_credit = self.dispatcher.idle_credit
         return idle_credit(count, without=consumer) < idle_credit(count)
-
-    def _call_after_submitted(self, request: Callable[[], None]) -> None:
-        if not self.hold_for_submitted(request):
-            request()
 
     def _cancel(self, node: int, message: protocol.Cancel) -> None:
         subscribed_before = self.dispatcher.subscribed_count
@@ -808,8 +816,9 @@ class QueueLeader(Leader):
         # Reply only after an auto-delete has finished, and after read-ahead messages are available
         # to other consumers again.
         done = partial(self._sender.send_reply, node, message.request, protocol.Done())
-        self._deliverer.call_after_recall(
-            partial(self.auto_deleter.on_consumer_left, subscribed_before, lambda _: done())
+        self._waiting.add(
+            Kind.CANCEL,
+            partial(self.auto_deleter.on_consumer_left, subscribed_before, lambda _: done()),
         )
 
     def _attach_consumer(self, node: int, message: protocol.Attach) -> None:
@@ -864,12 +873,12 @@ class QueueLeader(Leader):
             )
         done = partial(self._sender.send_reply, node, message.request, protocol.Done())
         ready = self.messages.ready
-        if self._submitted is not None:
-            self._submitted.end_deferral()
+        self._submitted.hurry()
         if ready.count and (ready.uncleared or self.messages.order.should_advance_watermark()):
             # Reply after the watermark has moved: clients expect ready messages right after
             # consume-ok.
-            self._deliverer.advance_watermark(done)
+            self._deliverer.advance_watermark()
+            self._waiting.add(Kind.DELIVERY, done)
         else:
             done()
 
@@ -877,16 +886,9 @@ class QueueLeader(Leader):
         self._unfinished_claims -= 1
         self.dispatcher.park_if_busy(consumer)
 
-    def _count_after_requeues(self, node: int, message: protocol.GetCounts) -> None:
-        if self._requeue_waiters is None:
-            self._handle_count(node, message)
-        else:
-            count = partial(self._handle_count, node, message)
-            self._requeue_waiters.append(partial(self.defer_while_busy, count))
-
     def _with_submitted(self, ready: int) -> int:
         """Add the submitted messages that no consumer has room for to a count of ready ones."""
-        if self._submitted is None or not (count := self._submitted.count()):
+        if not self._submitted.reports or not (count := self._submitted.count()):
             return ready
         if self.dispatcher.subscribed_count and not (ready or self.messages.selections):
             count -= self.dispatcher.idle_credit(count)
@@ -900,7 +902,7 @@ class QueueLeader(Leader):
         if not (is_in_doubt or self.is_count_current):
             self._dispatch_before_request()
         if is_in_doubt or self._is_count_outdated:
-            self._deliverer.deferred_requests.append(partial(self._handle_count, node, message))
+            self._waiting.add(Kind.NEXT_STEP, partial(self._handle_count, node, message))
             return
         ready, unacked = self.messages.ready_count, self.unacked
         ready += self._read_ahead.buffered_count if self._may_read_ahead else 0
@@ -919,9 +921,7 @@ class QueueLeader(Leader):
                 if not self._state.is_paused and (
                     consumer.selection.is_searching or self._deliverer.is_advancing_watermark
                 ):
-                    self._deliverer.deferred_requests.append(
-                        partial(self._handle_count, node, message)
-                    )
+                    self._waiting.add(Kind.NEXT_STEP, partial(self._handle_count, node, message))
                     return
                 ready = len(self.messages.ready.among(consumer.selection.matches))
         clients = self.dispatcher.subscribed_count
@@ -938,15 +938,16 @@ class QueueLeader(Leader):
             self._timeouts.add_consumer(holder, self.polled_ms)
         return holder
 
-    def _handle_get(self, holder: Consumer, request: int, *, awaits_acks: bool = True) -> None:
+    def _handle_get(self, holder: Consumer, request: int, *, is_final: bool = False) -> None:
         key, no_ack = holder.key, holder.no_ack
         if self.dispatcher.consumers.get(key) is not holder:
             return  # The channel closed or reattached while this request was waiting.
         if not (is_drained := self.is_drained):
             self._dispatch_before_request()
-        if self.is_busy or self._is_releasing_retries:
-            self._deliverer.deferred_requests.append(partial(self._handle_get, holder, request))
-        elif is_drained:
+        again = partial(self._handle_get, holder, request, is_final=is_final)
+        if self._busy_reason() or self._is_releasing_retries:
+            self._waiting.add(Kind.NEXT_STEP, again)
+        elif is_drained and not self._submitted.reports:
             self._sender.send_reply(key[0], request, protocol.GetEmpty())
         elif not self._state.is_paused and (delivery := self.messages.order.next_for_get()):
             delivery = self.messages.assign(holder, delivery)
@@ -956,19 +957,20 @@ class QueueLeader(Leader):
             if no_ack:
                 self.settler.drop((delivery.sequence,), AUTO_ACKNOWLEDGED)
             ready = self.messages.ready_count
-            ready = self._with_submitted(ready) if self._submitted else ready
+            ready = self._with_submitted(ready) if self._submitted.reports else ready
             got = protocol.GetOk(delivery.sequence, is_redelivered, record, ready)
             self._sender.send_reply(key[0], request, got)
-        elif self.messages.order.is_skipping and not self._state.is_paused:
-            self.messages.order.is_skipping = False
-            self._deliverer.deferred_requests.append(partial(self._handle_get, holder, request))
-            self.schedule_flush()
+        elif not self._state.is_paused and self.messages.order.take_is_skipping():
+            self.defer_while_busy(again)
         elif self._waits_for_watermark():
-            self._deliverer.advance_watermark(partial(self._handle_get, holder, request))
-        elif awaits_acks and (acked := self.messages.awaited_removals(key[0])):
-            # A client that has acknowledged a message expects the next one of its group.
-            get = partial(self._handle_get, holder, request, awaits_acks=False)
-            self._gets_awaiting_acks.append((acked, get))
+            self._deliverer.advance_watermark()
+            self._waiting.add(Kind.DELIVERY, again)
+        elif not is_final and (
+            (acked := self.messages.awaited_removals(key[0]))
+            or self._with_submitted(0)
+            or self._submitted.has_uncounted
+        ):
+            self._waiting.add(Kind.EMPTY_GET, partial(again, is_final=True), acked)
         else:
             self._sender.send_reply(key[0], request, protocol.GetEmpty())
 
@@ -980,18 +982,10 @@ class QueueLeader(Leader):
             return self.messages.ready_count > 0
         return groups.has_skipped or groups.next_sequence() is not None
 
-    def _resume_gets(self) -> None:
-        waiting, self._gets_awaiting_acks = self._gets_awaiting_acks, []
-        for acked, get in waiting:
-            if any(map(self.messages.is_acked, acked)):
-                self._gets_awaiting_acks.append((acked, get))
-            else:
-                self._deliverer.deferred_requests.append(get)
-
     def _purge(self, node: int, message: protocol.Purge) -> None:
         self._dispatch_before_request()
         if self._is_count_outdated:
-            self._deliverer.deferred_requests.append(partial(self._purge, node, message))
+            self._waiting.add(Kind.NEXT_STEP, partial(self._purge, node, message))
             return
         reply = partial(self._sender.send_reply, node, message.request)
         self.settler.purge(
@@ -1054,5 +1048,4 @@ class QueueLeader(Leader):
                 self._remove_consumer(consumer)
         self.dispatcher.reattaching.pop(node, None)
         self.messages.on_node_lost(node)
-        if self._submitted is not None:
-            self._submitted.reports.pop(node, None)
+        self._submitted.reports.pop(node, None)

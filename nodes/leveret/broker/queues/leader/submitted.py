@@ -7,77 +7,60 @@ knows each node's last applied batch, so no message counts twice.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, cast
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Mapping, Sequence
 
+    from leveret.broker.queues.interfaces import QueueLog
     from leveret.broker.queues.logs.shard import Shard
-
-    from .incremental import WakeTimer
-
-WAIT_MAX_MS: Final = 5_000
-"""After this time, as on a full disk, a request goes on without the unconfirmed messages."""
-PEEK_WAIT_MAX_MS: Final = 500
-"""The same for monitoring, which must answer especially when a disk hangs."""
-CHECK_INTERVAL_MS: Final = 20
-"""How often waiting requests are checked. A refused command has no effect that wakes the leader."""
-
-
-class _Waiter(NamedTuple):
-    last_batches: dict[int, tuple[int, int]]
-    deadline_ms: int
-    request: Callable[[], None]
 
 
 class SubmittedMessages:
-    """Counts the reported messages that aren't applied yet, and holds requests back for them."""
+    """Counts the reported messages that aren't applied yet."""
 
-    def __init__(self, shard: Shard, timer: WakeTimer) -> None:
-        self._shard = shard
-        self._timer = timer
+    def __init__(self, log: QueueLog) -> None:
+        self._shard = cast("Shard", log)  # Other logs get no reports.
         self.reports: dict[int, tuple[int, Sequence[tuple[int, int]]]] = {}
-        """Each node's boot, and its ascending batches with their numbers of messages."""
-        self.waiters: list[_Waiter] = []
+        """Each node's boot, and its ascending batches with their numbers of messages.
 
-    def count(self) -> int:
-        """Return the number of messages that aren't applied yet, and drop outdated reports."""
-        total = 0
+        0 stands for messages that can't be counted in advance."""
+
+    def _unapplied(self) -> list[tuple[int, tuple[int, int], int]]:
+        """Return each batch's node, position and count, and drop outdated reports."""
+        found = []
         for node, (boot, counts) in list(self.reports.items()):
-            applied, before = self._shard.last_applied_batch(node), total
+            applied = self._shard.last_applied_batch(node)
             for number, count in counts:
                 if (boot, number) > applied:
-                    total += count
-            if total == before:
+                    found.append((node, (boot, number), count))
+            if not found or found[-1][0] != node:
                 del self.reports[node]
-        return total
+        return found
 
-    def hold(self, request: Callable[[], None], within_ms: int) -> bool:
-        """Call `request` after the messages reported so far. Return False if there are none."""
-        if not self.count():
-            return False
-        self.end_deferral()
-        now_ms = self._shard.now_ms()
-        last = {node: (boot, counts[-1][0]) for node, (boot, counts) in self.reports.items()}
-        self.waiters.append(_Waiter(last, now_ms + within_ms, request))
-        self._timer.wake_no_later_than(now_ms + CHECK_INTERVAL_MS, now_ms)
-        return True
+    def count(self) -> int:
+        """Return the number of messages that can be counted in advance."""
+        return sum(count for _, _, count in self._unapplied())
 
-    def end_deferral(self) -> None:
-        """Have this node's deferred messages written now."""
-        self._shard.deferrer.flush()
+    @property
+    def has_uncounted(self) -> bool:
+        """Whether there are others."""
+        return not all(count for _, _, count in self._unapplied())
 
-    def take_due(self, now_ms: int) -> list[Callable[[], None]]:
-        """Remove and return the requests that needn't wait any longer."""
-        waiters, self.waiters, due = self.waiters, [], []
-        for waiter in waiters:
-            if now_ms < waiter.deadline_ms and any(
-                node in self.reports and self._shard.last_applied_batch(node) < last
-                for node, last in waiter.last_batches.items()
-            ):
-                self.waiters.append(waiter)
-            else:
-                due.append(waiter.request)
-        if self.waiters:
-            self._timer.wake_no_later_than(now_ms + CHECK_INTERVAL_MS, now_ms)
-        return due
+    def hurry(self, *, only_uncounted: bool = False) -> dict[int, tuple[int, int]]:
+        """Have the messages written now. Return each node's last batch that has some."""
+        batches = {
+            node: batch
+            for node, batch, count in self._unapplied()
+            if not (only_uncounted and count)
+        }
+        if batches:
+            self._shard.deferrer.flush()
+        return batches
+
+    def is_missing(self, batches: Mapping[int, tuple[int, int]]) -> bool:
+        """Return whether one of these batches is still on its way."""
+        return any(
+            node in self.reports and self._shard.last_applied_batch(node) < batch
+            for node, batch in batches.items()
+        )

@@ -19,7 +19,7 @@ _LEVEL_BY_KIND: Final = {
 }
 _QUEUE_KINDS: Final = (
     *("queue_crashed", "queue_paused", "hanging_task", "endless_retries", "stalled_reader"),
-    *("unknown_task", "backlog", "queue_full", "dropped"),
+    *("queue_waiting", "unknown_task", "backlog", "queue_full", "dropped"),
 )
 """The kinds whose subject is a queue. Each may be the cause of the later ones."""
 _WORKFLOW_KINDS: Final = ("hanging_step", "waiting_runs")

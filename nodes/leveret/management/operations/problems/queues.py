@@ -37,6 +37,7 @@ from .stalls import (
 )
 
 LIMIT_WARNING_SHARE: Final = 0.9
+REQUEST_WAIT_MAX_MS: Final = 2_000
 COUNTED_PER_SEARCH_MAX: Final = 20_000
 TASK_NAMES_MAX: Final = 1_000
 
@@ -71,6 +72,7 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
             note_queue_drops(context, queue, before, balance)
         if is_led and kind != "delayed":
             found += _state_problems(context, queue, state)
+            found += _wait_problems(context, queue)
             if state is unused and not kind and not services.directory.running_leader(uid):
                 continue
             with suppress(StorageError):  # damaged data is a problem of its own
@@ -95,6 +97,16 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
     memory.balances = balances
     memory.contents = {uid: one for uid, one in memory.contents.items() if uid in progress}
     return found
+
+
+def _wait_problems(context: NodeContext, queue: Queue) -> Iterator[Problem]:
+    leader = context.directory.running_leader(queue.uid)
+    if isinstance(leader, QueueLeader) and (wait := leader.longest_wait()):
+        since_ms, reason = wait
+        if context.services.now_ms() - since_ms > REQUEST_WAIT_MAX_MS:
+            text = f'A request to queue "{queue.name}" waits for {reason}.'
+            remedy = "If this lasts, check the disks of the queue's nodes, and their links."
+            yield Problem("queue_waiting", queue.name, text, remedy, queue.vhost, since_ms=since_ms)
 
 
 def _state_problems(context: NodeContext, queue: Queue, state: QueueState) -> Iterator[Problem]:
