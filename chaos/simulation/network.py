@@ -451,16 +451,24 @@ class SimulatedNetwork(trio.abc.SocketFactory):
         if self._scheduled_calls[0][1] == self._scheduled_call_count:
             self._schedule_changed.set()
 
+    @property
+    def next_call_s(self) -> float:
+        """When the next scheduled call is due."""
+        return self._scheduled_calls[0][0] if self._scheduled_calls else float("inf")
+
+    def call_due(self, now_s: float) -> None:
+        """Make the scheduled calls that are due."""
+        calls = self._scheduled_calls
+        while calls and calls[0][0] <= now_s:
+            heapq.heappop(calls)[2]()
+
     async def run(self) -> None:
-        """Deliver segments when they are due, until cancelled."""
-        events = self._scheduled_calls
+        """Deliver segments until cancelled, for a test that has no `VirtualTime`."""
         while True:
             self._schedule_changed = trio.Event()
-            with trio.CancelScope(deadline=events[0][0] if events else float("inf")):
+            with trio.move_on_at(self.next_call_s):
                 await self._schedule_changed.wait()
-            now_s = trio.current_time()
-            while events and events[0][0] <= now_s:
-                heapq.heappop(events)[2]()
+            self.call_due(trio.current_time())
 
     # The simulation calls the following methods to inject faults.
 

@@ -25,9 +25,8 @@ from typing import Any, Final, TypeVar
 
 import trio
 import trio._core._run as trio_run
-from trio._core._run import GLOBAL_RUN_CONTEXT
-from trio.testing import MockClock
 
+from chaos.simulation.clock import VirtualTime
 from chaos.simulation.constants import with_constants
 from chaos.simulation.disk import DiskFaults, SimulatedDisk
 from chaos.simulation.instrumentation import (
@@ -235,7 +234,6 @@ class SimulatedCluster:
         """Switch all hosts on."""
         for host, machine in zip(self.hosts.values(), self.machine_names, strict=False):
             host.machine_name = machine
-        self.nursery.start_soon(self.network.run)
         for host in self.hosts.values():
             self.nursery.start_soon(self._supervise_node, host)
 
@@ -535,26 +533,6 @@ class SimulatedCluster:
         )
 
 
-def _virtual_clock() -> MockClock:
-    """Return a clock that jumps to the next deadline whenever all tasks are blocked.
-
-    The clock is trio's `MockClock` with faster versions of two methods, which saves a tenth of the
-    run time.
-    """
-    clock = MockClock(autojump_threshold=0)
-    now_s = 0.0
-
-    def jump() -> None:
-        nonlocal now_s
-        next_s = GLOBAL_RUN_CONTEXT.runner.deadlines.next_deadline()
-        if now_s < next_s < float("inf"):
-            now_s = next_s
-
-    clock.current_time = lambda: now_s  # type: ignore[method-assign]
-    clock._autojump = jump  # type: ignore[method-assign]  # noqa: SLF001
-    return clock
-
-
 async def _run_without_thread(
     work: Callable[[], T],
     /,
@@ -613,6 +591,7 @@ def run_simulated_cluster(
 ) -> tuple[T, Tracer]:
     """Run `main` with a new simulated cluster. Return its result and the trace of all events."""
     trace, crashes = Tracer(print_trace), list[str]()
+    time = VirtualTime()
 
     async def start(folder: Path) -> T:
         install_pausable_run_queue()
@@ -628,6 +607,7 @@ def run_simulated_cluster(
                 folder=folder,
                 load=load,
             )
+            time.network = world.network
             world.logged_exceptions = crashes
             CURRENT_PROCESS.set(SimulatedProcess("world", "127.0.9.9"))
             try:
@@ -648,7 +628,7 @@ def run_simulated_cluster(
         _capture_logs(print_trace, crashes),
         instrumented(),
     ):
-        result = trio.run(start, Path(folder), clock=_virtual_clock())
+        result = trio.run(start, Path(folder), clock=time.clock)
     return result, trace
 
 
