@@ -8,6 +8,7 @@ import os
 import random
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import cache
@@ -23,6 +24,9 @@ from chaos.simulation.mutations import MUTATIONS, SCRIPTED
 from chaos.simulation.seed_runner import SeedJob, run_job, run_seeds
 
 ROOT: Final = Path(__file__).parents[1]
+SEEDS_FILE: Final = ROOT / "chaos/simulation/mutation_seeds.toml"
+SEARCHED_SEEDS_MAX: Final = 200
+"""At a hit rate of 5 %, so many seeds in a row miss once in 28,000 changes of the code."""
 
 
 def jobs_for(name: str, first_seed: int) -> Iterator[SeedJob]:
@@ -60,6 +64,52 @@ def _problems(job: SeedJob) -> tuple[str, ...]:
     return run_job(job, lambda seed: run_seed(seed).problem).problems
 
 
+def recorded_seeds() -> dict[str, int]:
+    """Return the seed that has last found each mistake."""
+    seeds = tomllib.loads(SEEDS_FILE.read_text(encoding="utf-8"))
+    return {name: seed for name, seed in seeds.items() if name in MUTATIONS}
+
+
+def mistakes_of_ci() -> list[str]:
+    """Return the mistakes for which each run of CI needs a seed.
+
+    Whole nodes take long. Of their mistakes, these are the first for each kind of client, and those
+    with a recorded seed.
+    """
+    chosen: dict[object, str] = {}
+    for name, mutation in MUTATIONS.items():
+        if mutation.simulator in {"engines", "model"}:
+            chosen[name] = name
+        elif mutation.simulator != SCRIPTED:
+            chosen.setdefault((mutation.simulator, mutation.needs), name)
+    return sorted({*chosen.values(), *recorded_seeds()})
+
+
+def search_seed(name: str, *, checks_seed: bool = True) -> int | None:
+    """Return a seed that finds a mistake. Any change may make the recorded one miss."""
+    recorded = next(jobs_for(name, recorded_seeds().get(name, 0)))
+    others = (job for job in jobs_for(name, 0) if job != recorded)
+    for job in itertools.chain([recorded], itertools.islice(others, SEARCHED_SEEDS_MAX)):
+        if find_mistake(job, checks_seed=checks_seed):
+            return job.seed
+    return None
+
+
+def record_seeds(names: list[str], *, processes: int) -> None:
+    """Search for a seed that finds each of these mistakes, and write it to `SEEDS_FILE`."""
+    names = [name for name in names if MUTATIONS[name].simulator != SCRIPTED]
+    for name, seed in zip(names, run_seeds(search_seed, names, processes=processes), strict=True):
+        if seed is None:
+            raise click.ClickException(f"none of {SEARCHED_SEEDS_MAX} seeds finds {name}")
+        print(f"{name:<27}seed {seed}", flush=True)
+        text = "# The seed that finds each mistake. Update: python -m chaos mutations --record\n"
+        for key, value in sorted({**recorded_seeds(), name: seed}.items()):
+            text += f"{key} = {value}\n"
+        draft = SEEDS_FILE.with_suffix(".tmp")  # The workers read the file meanwhile.
+        draft.write_text(text, encoding="utf-8")
+        draft.replace(SEEDS_FILE)
+
+
 def scripted_tests(name: str) -> list[str]:
     """Return the pytest IDs of the tests that plant the mistake `name`, and assert its effect."""
     return [test for test, strings in _tests_with_mistakes().items() if name in strings]
@@ -94,12 +144,14 @@ def run_tests(tests: list[str]) -> bool:
 )
 @click.option("--first-seed", type=int, help="Start at this seed, instead of a random one.")
 @click.option("--no-scripted", is_flag=True, help="Don't run the scripted tests.")
+@click.option("--record", is_flag=True, help="Record the seeds that CI tries first, instead.")
 @click.option("--jobs", default=os.cpu_count() or 1, show_default=True, help="Processes at a time.")
 def mutations(
     only: str,
     runs: int,
     first_seed: int | None,
     no_scripted: bool,  # noqa: FBT001 - click gives it by name
+    record: bool,  # noqa: FBT001
     jobs: int,
 ) -> None:
     """Plant known mistakes one at a time, and measure how many fresh seeds find each.
@@ -110,6 +162,9 @@ def mutations(
     unknown = [name for name in names if name not in MUTATIONS]
     if unknown:
         raise click.BadParameter(f"{', '.join(unknown)}: there are {', '.join(MUTATIONS)}")
+    if record:
+        record_seeds(names if only else mistakes_of_ci(), processes=min(jobs, len(names)))
+        return
     first_seed = random.randrange(10**9) if first_seed is None else first_seed
     missed, not_run = [], []
     for name in names:

@@ -5,12 +5,21 @@ from __future__ import annotations
 import re
 from array import array
 from itertools import islice
+from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
 from trio.testing import MockClock
 
-from chaos.hit_rates import find_mistake, jobs_for, mutations, scripted_tests
+from chaos import hit_rates
+from chaos.hit_rates import (
+    find_mistake,
+    jobs_for,
+    mistakes_of_ci,
+    mutations,
+    scripted_tests,
+    search_seed,
+)
 from chaos.simulation.client import ConnectionLost, SimulationClient
 from chaos.simulation.mutations import (
     MUTATIONS,
@@ -21,6 +30,7 @@ from chaos.simulation.mutations import (
     find_function,
     mutated,
 )
+from chaos.simulation.seed_runner import SeedJob
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.actors.pacing import run_at_once
 from leveret.amqp import spec
@@ -72,20 +82,28 @@ SCRIPTED_MISTAKES = [name for name, one in MUTATIONS.items() if one.simulator ==
 SIMULATED_MISTAKES = [name for name in MUTATIONS if name not in SCRIPTED_MISTAKES]
 
 
-def quick_mistakes() -> list[str]:
-    """Whole nodes take long, so take only the first mistake for each kind of their clients."""
-    chosen: dict[object, str] = {}
-    for name in SIMULATED_MISTAKES:
-        one = MUTATIONS[name]
-        is_quick = one.simulator in {"engines", "model"}
-        chosen.setdefault(name if is_quick else (one.simulator, one.needs), name)
-    return list(chosen.values())
-
-
-@pytest.mark.parametrize("name", quick_mistakes())
+@pytest.mark.parametrize("name", mistakes_of_ci())
 def test_some_seed_finds_the_mistake(name: str) -> None:
-    """At a hit rate of 5 %, 200 seeds in a row miss once in 28,000 changes of the code."""
-    assert any(find_mistake(job, checks_seed=False) for job in islice(jobs_for(name, 0), 200))
+    assert search_seed(name, checks_seed=False) is not None
+
+
+def test_a_search_tries_the_recorded_seed_first_and_records_a_better_one(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def find(job: SeedJob, *, checks_seed: bool) -> bool:
+        tried.append(job.seed)
+        return job.seed == 2
+
+    tried: list[int] = []
+    monkeypatch.setattr(hit_rates, "find_mistake", find)
+    monkeypatch.setattr(hit_rates, "SEEDS_FILE", tmp_path / "seeds.toml")
+    hit_rates.SEEDS_FILE.write_text("no-sync = 5\nremoved = 1\nvote-forgotten = 7\n")
+
+    for _ in range(2):
+        CliRunner().invoke(mutations, ["--record", "--only=vote-forgotten", "--jobs=1"])
+
+    assert tried == [7, 0, 1, 2, 2]
+    assert hit_rates.recorded_seeds() == {"no-sync": 5, "vote-forgotten": 2}
 
 
 @pytest.mark.soak
