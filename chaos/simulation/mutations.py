@@ -447,6 +447,35 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         kinds=("long-lag",),
         needs="skips_lease_waits",
     ),
+    "cc-keys-unproven": Mutation(
+        "a binding that a node has yet to apply is taken for irrelevant to a CC key",
+        SourceEdit(_CATALOG_GUARD_TARGET + "_is_affected", "*batch.cc_keys", ""),
+        kinds=("long-lag",),
+        needs="skips_lease_waits",
+    ),
+    "former-owner-writes": Mutation(
+        "an owner's number stays valid after a takeover",
+        SourceEdit(
+            _REPLICATED_PACKAGE + "owners:Owner.has_number",
+            "number == self.number",
+            "number <= self.number",
+        ),
+        needs="has_owners",
+    ),
+    "key-granted-twice": Mutation(
+        "a claim without a grace period gets a key that has an owner",
+        SourceEdit(_REPLICATED_PACKAGE + "owners:Owner.claim", "return None", "return 0"),
+        needs="has_owners",
+    ),
+    "failed-copies-look-alike": Mutation(
+        "the copies of different failed messages are taken for repeats of one",
+        SourceEdit(
+            _QUEUES_PACKAGE + "leader.outcomes:OutcomeHandler._keep",
+            "crc32(stored, location.entry) * _BLOCK_SIZE + position + 1",
+            "1",
+        ),
+        needs="has_outcomes",
+    ),
     "policy-awaits-slice": Mutation(
         "a queue follows a removed policy until a time slice reaches it",
         SourceEdit(

@@ -19,7 +19,7 @@ from chaos.history import Deliver, History, MessageId, Outcome, Publish
 from chaos.simulation.client import ChannelClosed, ConfirmTracker, ConnectionLost, SimulationClient
 from chaos.simulation.network import Lag
 from chaos.simulation.workload import SimulatedClients
-from leveret.amqp import ContentReceived, Event, MethodReceived, spec
+from leveret.amqp import ContentReceived, Event, MethodReceived, Properties, spec
 from leveret.amqp.fields import Table
 from leveret.broker.queues.provisional_ttl import PROVISIONAL_TTL_MIN_MS
 from leveret.management.operations.configuration import policies
@@ -54,12 +54,19 @@ class _Publisher(ConfirmTracker):
         else:
             await self._client.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
 
-    async def publish(self, exchange: str, key: str, queues: tuple[str, ...]) -> None:
+    async def publish(
+        self, exchange: str, key: str, queues: tuple[str, ...], *, uses_cc: bool
+    ) -> None:
+        """Publish a message. With `uses_cc`, only the header CC names the key."""
+        properties = None
+        if uses_cc:
+            properties = Properties(delivery_mode=2, headers={"CC": [key]})
+            key = "unbound"
         async with self._lock:
             id_ = MessageId(self._name, self._epoch, next(self._numbers))
             self._unconfirmed[id_.number] = id_
             self._history.add(Publish(trio.current_time(), id_, queues))
-            await self._client.publish(exchange, key, json.dumps(id_).encode())
+            await self._client.publish(exchange, key, json.dumps(id_).encode(), properties)
             if self._is_transactional:
                 await self._client.send(spec.TxCommit())
 
@@ -172,9 +179,10 @@ class RouteClients:
 
     async def _publish(self, exchange: str, key: str, *queues: str) -> None:
         """Publish through all nodes. The messages must end up in `queues`."""
+        uses_cc = self._rng.random() < 0.5
         for publisher in [*self._publishers.values()] * self._rng.choice((1, 1, 2)):
             with suppress(ConnectionLost):
-                await publisher.publish(exchange, key, queues)
+                await publisher.publish(exchange, key, queues, uses_cc=uses_cc)
 
     # The changes. If a request fails, it may still take effect, so its change is abandoned.
 

@@ -33,6 +33,8 @@ from chaos.simulation.load import generate_load
 from chaos.simulation.message_groups import GroupClients, uses_message_groups
 from chaos.simulation.network import NetworkConditions
 from chaos.simulation.odd_nodes import OddRun, OddScenario, generate_odd_scenario
+from chaos.simulation.outcomes import OutcomeClients
+from chaos.simulation.owners import OwnerClients
 from chaos.simulation.route_changes import RouteClients
 from chaos.simulation.storage_invariants import StorageInvariants
 from chaos.simulation.stream_keys import StreamKeyClients, uses_stream_keys
@@ -121,14 +123,27 @@ class SimulationPlan:
     @property
     def has_message_groups(self) -> bool:
         """Whether clients of queues with message groups take part."""
-        is_excluded = self.has_written_queue or self.release_installs or self.delays
-        return not is_excluded and uses_message_groups(self.seed)
+        return self._allows_extensions and uses_message_groups(self.seed)
 
     @property
     def has_route_changes(self) -> bool:
         """Whether clients that change bindings and policies take part."""
         is_excluded = self.has_written_queue or self.release_installs
         return bool(self.delays) or (not is_excluded and self.seed % 2 == 1)
+
+    @property
+    def has_owners(self) -> bool:
+        """Whether clients that compete for a queue take part."""
+        return self._allows_extensions and self.seed % 4 == 0
+
+    @property
+    def has_outcomes(self) -> bool:
+        """Whether a consumer that uses every outcome takes part."""
+        return self._allows_extensions and self.seed % 4 == 2
+
+    @property
+    def _allows_extensions(self) -> bool:
+        return not (self.has_written_queue or self.release_installs or self.delays)
 
     @property
     def has_address_changes(self) -> bool:
@@ -426,6 +441,8 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
     stream_protocol = StreamProtocolClients(clients)
     stream_keys = StreamKeyClients(clients)
     groups = GroupClients(clients)
+    owners = OwnerClients(clients)
+    outcomes = OutcomeClients(clients)
     routes = RouteClients(clients, pause_s=1.5, patience_s=2 * RECOVERY_TIMEOUT_S)
     queues = QUEUES if stream is None else (*QUEUES, STREAM)
     if stream is not None:
@@ -451,6 +468,10 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
                 groups.start(publishing=publishing, consuming=consuming)
             if plan.has_route_changes:
                 publishing.start_soon(routes.run)
+            if plan.has_owners:
+                publishing.start_soon(owners.run)
+            if plan.has_outcomes:
+                publishing.start_soon(outcomes.run, consuming)
             problems: list[str] = []
             async with trio.open_nursery() as fault_nursery:
                 fault_nursery.start_soon(Nemesis(world, history).run, list(plan.faults))
@@ -475,6 +496,10 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
             clients.is_publishing = False
         await stream_protocol.check_consumer_group()
         problems += await routes.find_problems()
+        if plan.has_owners:
+            problems += await owners.find_problems()
+        if plan.has_outcomes:
+            problems += await outcomes.find_problems()
         await drain_queues(world, clients, history, stream)
     if problems := problems or [*stream_protocol.problems, *stream_keys.problems]:
         return problems

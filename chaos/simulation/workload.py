@@ -6,11 +6,11 @@ record events in the `History`; the checkers judge them.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from functools import partial
 from random import Random
-from typing import Final
+from typing import Final, TypeVar
 
 import trio
 
@@ -38,8 +38,11 @@ from chaos.workloads.balances import fetch_balances
 from leveret.amqp import ContentReceived, MethodReceived, Properties, spec
 from leveret.amqp.fields import Value
 from leveret.management.operations.queues import listing
+from leveret.management.operations.table import OperationError
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE, OutcomeRequest
 from leveret.transport import Format, NodeId
+
+T = TypeVar("T")
 
 QUEUES: Final = ("q0", "q1")
 SINGLE_CONSUMER_QUEUES: Final = ("q0",)
@@ -59,6 +62,7 @@ ROUTES: Final[tuple[Route, ...]] = (
 CONFIRM_TIMEOUT_S: Final = 4.0
 """A publisher that gets no confirm for this long switches to another node."""
 CONNECT_TIMEOUT_S: Final = 3.0
+REPEAT_TIMEOUT_S: Final = 120.0
 BODY_SIZES: Final = (40, 60, 200, 600, 1500, 5000)
 """Body sizes in bytes, both smaller and larger than a disk sector."""
 
@@ -110,6 +114,48 @@ class SimulatedClients:
                 await trio.sleep(0.1)
             else:
                 return
+
+    async def declare_queues(self, *queues: str) -> None:
+        """Declare durable queues, through any node that answers."""
+
+        async def declare(client: SimulationClient) -> None:
+            for queue in queues:
+                await client.call(spec.QueueDeclare(queue=queue, durable=True), spec.QueueDeclareOk)
+
+        await self._repeat_until_done(declare)
+
+    async def read_and_delete(self, queue: str) -> list[bytes]:
+        """Return the bodies in a queue, once its consumers have gone."""
+
+        async def read(client: SimulationClient) -> list[bytes]:
+            # Unlike a declaration, the balance counts what a lost consumer still holds.
+            found = await self.world.operate(
+                self.world.nodes[0], listing.list_queues, names=[queue]
+            )
+            if not (found.rows and (balance := found.rows[0].balance)):
+                raise ConnectionLost("no leader has answered")
+            await client.call(spec.BasicConsume(queue=queue, exclusive=True), spec.BasicConsumeOk)
+            bodies: list[bytes] = []
+            while len(bodies) < balance.present:
+                event = await client.next_event(within_s=CONFIRM_TIMEOUT_S)
+                if not isinstance(event, ContentReceived):
+                    raise ConnectionLost("no delivery in time")
+                bodies.append(event.body)
+            return bodies
+
+        bodies = await self._repeat_until_done(read)
+        delete = spec.QueueDelete(queue=queue)
+        await self._repeat_until_done(lambda client: client.call(delete, spec.QueueDeleteOk))
+        return bodies
+
+    async def _repeat_until_done(self, work: Callable[[SimulationClient], Awaitable[T]]) -> T:
+        rng = self.world.rng("repeats")
+        with trio.fail_after(REPEAT_TIMEOUT_S):
+            while True:
+                with suppress(ConnectionLost, ChannelClosed, OperationError):
+                    async with self.connected(rng.choice(self.world.nodes)) as client:
+                        return await work(client)
+                await self._reconnect_pause(rng)
 
     @contextmanager
     def on_new_host(self) -> Iterator[None]:
@@ -331,7 +377,11 @@ class Publisher(ConfirmTracker):
         self._unconfirmed[self._last_sequence] = id_
         body = make_body(self._clients.run_id, id_, queues, self._rng.choice(self.body_sizes))
         self._clients.history.add(Publish(trio.current_time(), id_, queues))
-        await self._client.publish(exchange, routing_key, body)
+        if len(queues) > 1 and self._last_sequence % 3 == 0:
+            copies = Properties(delivery_mode=2, headers={"CC": [*queues]})
+            await self._client.publish("", queues[0], body, copies)
+        else:
+            await self._client.publish(exchange, routing_key, body)
 
     async def receive_confirms(self, duration_s: float) -> None:
         """Handle confirms for `duration_s`, and wait for all if too many are outstanding.
