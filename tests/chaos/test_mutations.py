@@ -92,7 +92,7 @@ def test_a_search_tries_the_recorded_seed_first_and_records_a_better_one(
 ) -> None:
     def find(job: SeedJob, *, checks_seed: bool) -> bool:
         tried.append(job.seed)
-        return job.seed == 2
+        return job.seed == 4
 
     tried: list[int] = []
     monkeypatch.setattr(hit_rates, "find_mistake", find)
@@ -102,8 +102,8 @@ def test_a_search_tries_the_recorded_seed_first_and_records_a_better_one(
     for _ in range(2):
         CliRunner().invoke(mutations, ["--record", "--only=vote-forgotten", "--jobs=1"])
 
-    assert tried == [7, 0, 1, 2, 2]
-    assert hit_rates.recorded_seeds() == {"no-sync": 5, "vote-forgotten": 2}
+    assert tried == [7, 0, 4, 4]
+    assert hit_rates.recorded_seeds() == {"no-sync": 5, "vote-forgotten": 4}
 
 
 @pytest.mark.soak
