@@ -342,7 +342,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a publish is confirmed when it is submitted",
         SourceEdit(
             _ENQUEUE_BATCHER_TARGET + "_submit_batches",
-            "self._log.submit(command, stored, durability)",
+            "self.unapplied.submit(command, stored, durability, batches)",
             "self._log.submit(command, lambda _: None)\nself._on_stored(batches, None)",
         ),
         kinds=("kill-leader", "kill-two", "outage", "isolate"),

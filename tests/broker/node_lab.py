@@ -91,6 +91,12 @@ class Group:
     def send_deferred(self) -> None:
         self._work.set()
 
+    def send_now(self, batch: int) -> None:
+        self._work.set()
+
+    def before_send(self, prepare: Callable[[int], bool]) -> None:
+        """Do nothing, because no command waits here."""
+
     def next_batch(self, size_bytes: int) -> tuple[int, int]:
         return 1, len(self.entries) + len(self._pending) + 1
 

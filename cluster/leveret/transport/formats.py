@@ -87,6 +87,7 @@ class Format:
     LINK_HEALTH: Final = 9
     COUNT_SUBMITTED: Final = 9
     PROVISIONAL_DEADLINES: Final = 9
+    REPORT_SUBMITTED: Final = 10
 
     POLICIES_V3: Final = 10
 

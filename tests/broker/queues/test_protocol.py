@@ -73,6 +73,7 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
     (protocol.GetCounts(1), ("count", 1)),
     (protocol.CountSubmitted(1, 2, [(7, 3)]), ("submitted", 1, 2, ((7, 3),))),
     (protocol.PeekCounts(1), ("peek-count", 1)),
+    (protocol.Submitted(2, [(7, 0)]), ("under-way", 2, ((7, 0),))),
     (protocol.Purge(1), ("purge", 1)),
     (protocol.PurgeWithId(1, "2.1.7"), ("purge-id", 1, "2.1.7")),
     (protocol.Deliver(4, 1, [5], [True], [b"m"]), ("deliver", 4, 1, (5,), (True,), (b"m",))),

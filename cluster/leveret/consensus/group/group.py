@@ -173,8 +173,25 @@ class Group(Actor[GroupMessage]):
         self.member.outbox.end_deferral()
         self.wake()
 
-    def next_batch(self, size_bytes: int) -> tuple[int, int] | None:
-        """Return the (boot, sequence) of the batch for the next command, or None if uncertain."""
+    def send_now(self, batch: int) -> None:
+        """Send the commands up to this batch before returning, as far as the leader takes them."""
+        member = self.member
+        if member.outbox.hurry(batch):
+            member.is_hurried = True
+            if self._was_started and not (member.snapshot_installer.is_active or member.is_leaving):
+                member.process_pending_work()
+            else:
+                self.wake()
+
+    def before_send(self, prepare: Callable[[int], bool]) -> None:
+        """Call `prepare` with the number of waiting commands, before any of them is sent.
+
+        If it returns False, the group lets other actors run, and asks again.
+        """
+        self.member.prepare_send = prepare
+
+    def next_batch(self, size_bytes: int) -> tuple[int, int]:
+        """Return the (boot, sequence) of the batch for the next command."""
         return self.member.outbox.next_batch(size_bytes)
 
     def last_applied_batch(self, node: int) -> tuple[int, int]:

@@ -116,6 +116,7 @@ class RaftMember:
         "formats",
         "group_id",
         "holds_proposals",
+        "is_hurried",
         "is_leaving",
         "leader_hint",
         "log",
@@ -123,6 +124,7 @@ class RaftMember:
         "needs_processing",
         "non_members",
         "outbox",
+        "prepare_send",
         "reads",
         "retention",
         "role_listeners",
@@ -179,6 +181,10 @@ class RaftMember:
         self._is_waiting_for_sync = False
         self.holds_proposals = False
         """Whether this leader has batches that it will propose when the running sync ends."""
+        self.prepare_send: Callable[[int], bool] | None = None
+        """See `Group.before_send`."""
+        self.is_hurried = False
+        """Whether the next proposal must not wait for more batches."""
         self.needs_processing = True
         """Whether the next flush must call `process_pending_work`, even if the engine is idle."""
         self.may_need_sync = True
@@ -432,6 +438,13 @@ class RaftMember:
                 and self.outbox.waits_for_idle_disk
             ):
                 self._propose_after_sync()
+            elif (
+                self.prepare_send is not None
+                and self.outbox.can_make_batch
+                and not self.prepare_send(self.outbox.unbatched_count)
+            ):
+                self.needs_processing = True
+                self.wake()
             else:
                 self.outbox.waits_for_idle_disk = True
                 self.needs_processing = not submissions.send_to_leader(
@@ -446,7 +459,10 @@ class RaftMember:
                 and self._sync_progress.is_syncing
                 and submissions.proposals.waits_for_sync
             )
-            if not self.holds_proposals and submissions.propose(engine, self.connected_nodes):
+            if not self.holds_proposals and submissions.propose(
+                engine, self.connected_nodes, force=self.is_hurried
+            ):
+                self.is_hurried = False
                 has_more = engine.advance()
         if self.reads.has_work:
             leader, now_s = self._reachable_leader(), self._now_s()

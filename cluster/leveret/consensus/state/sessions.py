@@ -228,6 +228,9 @@ class CommandOutbox:
         self._required_format = 1
         self._unbatched_commands: deque[tuple[Command, ReplyCallback, bool]] = deque()
         self._unbatched_bytes = 0
+        self.unbatched_count = 0
+        self._newest_sequence = self._newest_count = self._newest_bytes = 0
+        """The batch that will get the newest command, and how full it is."""
         self._has_urgent_command = False
         # The batches have consecutive sequence numbers. Those up to `_sent_sequence` were sent to
         # the current leader.
@@ -236,7 +239,7 @@ class CommandOutbox:
         """The batches that were applied before their commit. Each is stored with the log index that
         must be committed before the batch can be dropped."""
         self._last_sequence = 0
-        self._sent_sequence = 0
+        self._sent_sequence = self._hurried_sequence = 0
         self._last_progress_s = 0.0
         self._latency_s = self._measured_at_s = 0.0
         self.pending_bytes = 0
@@ -265,20 +268,39 @@ class CommandOutbox:
         apply_before_commit = (
             not durability.waits_for_sync and required_format >= Format.SPECULATIVE_APPLY
         )
-        self._unbatched_commands.append((command, on_done, apply_before_commit))
         size = len(command) + COMMAND_HEADER_SIZE
+        if (  # as in `next_batch`
+            not self._unbatched_commands
+            or self._newest_count >= BATCH_COMMANDS_MAX
+            or self._newest_bytes + size > BATCH_BYTES_MAX
+        ):
+            self._newest_sequence += 1
+            self._newest_count = self._newest_bytes = 0
+        self._newest_count += 1
+        self._newest_bytes += size
+        self._unbatched_commands.append((command, on_done, apply_before_commit))
+        self.unbatched_count += 1
         self._unbatched_bytes += size
         self.has_full_batch = self._unbatched_bytes >= FULL_BATCH_BYTES
         self.pending_bytes += size
 
-    def next_batch(self, size_bytes: int) -> tuple[int, int] | None:
-        """Return the (boot, sequence) of the batch for the next command, or None if uncertain."""
-        if (
-            len(self._unbatched_commands) >= BATCH_COMMANDS_MAX
-            or self._unbatched_bytes + size_bytes + COMMAND_HEADER_SIZE > BATCH_BYTES_MAX
-        ):
-            return None
-        return self.boot, self._last_sequence + 1
+    def next_batch(self, size_bytes: int) -> tuple[int, int]:
+        """Return the (boot, sequence) of the batch for the next command."""
+        is_new = (
+            not self._unbatched_commands
+            or self._newest_count >= BATCH_COMMANDS_MAX
+            or self._newest_bytes + size_bytes + COMMAND_HEADER_SIZE > BATCH_BYTES_MAX
+        )
+        return self.boot, self._newest_sequence + is_new
+
+    def hurry(self, sequence: int) -> bool:
+        """Let the batches up to `sequence` wait for nothing. Return False if they were sent."""
+        if sequence <= self._sent_sequence:
+            return False
+        self._hurried_sequence = sequence
+        self.waits_for_idle_disk = False
+        self.end_deferral()
+        return True
 
     def end_deferral(self) -> None:
         """Make the deferred commands due for sending."""
@@ -351,7 +373,10 @@ class CommandOutbox:
         """Whether the queued commands should be made into a batch now."""
         if not self._unbatched_commands or len(self._pending_batches) >= BATCHES_IN_FLIGHT_MAX:
             return False
-        if self._unbatched_bytes >= FULL_BATCH_BYTES:
+        if (
+            self._unbatched_bytes >= FULL_BATCH_BYTES
+            or self._last_sequence < self._hurried_sequence
+        ):
             return True
         if not self._has_urgent_command or (self.is_only_voter and self._pending_batches):
             return False
@@ -380,6 +405,7 @@ class CommandOutbox:
             apply_before_commit &= is_speculative
             size += next_size
         self._unbatched_bytes -= size
+        self.unbatched_count -= len(commands)
         self._has_urgent_command &= bool(self._unbatched_commands)
         self._last_sequence += 1
         body = encode_commands(commands)

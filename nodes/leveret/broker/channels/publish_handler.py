@@ -19,7 +19,7 @@ from leveret.broker.publishing.batch import (
     ChannelIdentity,
     PublishBatch,
 )
-from leveret.broker.publishing.deferral import NO_DEFERRAL, Deferral
+from leveret.broker.publishing.order import ConnectionOrder
 from leveret.broker.queues.dead_letters import adopt_death_history
 from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
 
@@ -35,8 +35,6 @@ from .property_checks import (
 from .shared_prefetch import WaitTimeout
 
 if TYPE_CHECKING:
-    from collections.abc import Sized
-
     from leveret.actors import Ref
     from leveret.broker.clients.counters import ChannelCounts
     from leveret.broker.publishing.publisher_sequence import PublisherSequence
@@ -90,7 +88,6 @@ class PublishHandler:
         "_connection",
         "_counters",
         "_counts",
-        "_deferral",
         "_delivery_handler",
         "_epoch",
         "_flow",
@@ -99,6 +96,7 @@ class PublishHandler:
         "_is_timer_set",
         "_last_batch",
         "_markers",
+        "_may_defer",
         "_oldest_at_timer_start",
         "_open_route",
         "_owner_checks",
@@ -111,12 +109,12 @@ class PublishHandler:
         "_services",
         "_target_queue",
         "_transaction",
-        "_unacked",
         "_vhost",
         "awaited_tag",
         "confirms",
         "in_flight",
         "open_batch",
+        "order",
     )
 
     def __init__(
@@ -127,7 +125,6 @@ class PublishHandler:
         *,
         publisher_sequence: PublisherSequence | None,
         delivery_handler: DeliveryHandler,
-        unacked: Sized,
         transaction: Transaction,
         counts: ChannelCounts,
     ) -> None:
@@ -148,8 +145,9 @@ class PublishHandler:
         self._publisher_sequence = publisher_sequence
         self._target_queue = connection.session.target_queue
         self._delivery_handler = delivery_handler
-        self._unacked = unacked
-        self._deferral: Deferral | None = None
+        self.order = connection.session.publish_order or ConnectionOrder(self._services.logs.order)
+        connection.session.publish_order = self.order
+        self._may_defer = False
         self._transaction = transaction
         self.confirms: ConfirmTracker | None = None
         """The tracker of publisher confirms, or None until the client sends confirm.select."""
@@ -285,7 +283,9 @@ class PublishHandler:
             or mandatory != batch.mandatory
             or owner != batch.claim
         ):
-            if batch is not None:
+            if confirms is None and self.order.open_batches:
+                self.order.flush()
+            elif batch is not None:
                 self.flush_batch()
             if self._transaction.is_selected:
                 self._flow.check_transaction_limit()
@@ -301,6 +301,7 @@ class PublishHandler:
                 publisher_sequence=None if confirms is None else self._publisher_sequence,
             )
             batch.claim = owner
+            self.order.open_batches[self.flush_batch] = None
             if self._services.firehose.traced_vhosts:
                 batch.firehose_origin = firehose_origin(self._connection, self._channel)
         if confirms is not None:
@@ -356,6 +357,7 @@ class PublishHandler:
         batch, self.open_batch = self.open_batch, None
         if batch is None:
             return
+        del self.order.open_batches[self.flush_batch]
         if self._transaction.is_selected:
             batch.needs_verification = True
             self._transaction.batches.append(batch)
@@ -379,11 +381,10 @@ class PublishHandler:
         self.in_flight += count
         if batch.needs_response:
             self._pending_response_count += count
+        self.order.add(batch)
         if self.confirms is None and not self._transaction.is_selected:
-            # A lone message is often followed by a close. And an ack shouldn't reach the disk
-            # before the message that its consumer has forwarded.
-            batch.deferral = self._deferral if self._deferral and not self._unacked else NO_DEFERRAL
-            self._deferral = self._deferral or Deferral()
+            batch.may_defer = self._may_defer  # A lone message is often followed by a close.
+            self._may_defer = True
         counters.published += count
         self._counts.published += count
         if not self._has_published:
@@ -405,8 +406,10 @@ class PublishHandler:
             batch.is_sent = True
             if not tell(actor, batch):
                 batch.reject()
-        elif batch.mandatory and batch.deferral and batch.queue_count:  # It won't be returned.
-            batch.needs_response = False
+        elif (
+            batch.mandatory and batch.queue_count and self.confirms is None and not batch.is_awaited
+        ):
+            batch.needs_response = False  # It won't be returned.
             self._pending_response_count -= len(batch.records)
 
     def on_batch_complete(self, batch: PublishBatch) -> None:
@@ -487,9 +490,9 @@ class PublishHandler:
 
     def end_deferral(self) -> None:
         """Have the channel's publishes written now, because the client waits for them."""
-        if self._deferral is not None:
-            self._deferral.end()
-            self._deferral = None
+        if self._may_defer:
+            self._may_defer = False
+            self.order.logs.end_deferral()
 
     @property
     def is_handed_off(self) -> bool:

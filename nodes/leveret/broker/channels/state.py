@@ -67,7 +67,6 @@ class ChannelState:
             epoch,
             publisher_sequence=publisher_sequence,
             delivery_handler=self.delivery_handler,
-            unacked=self.ack_handler.unacked,
             transaction=self.transaction,
             counts=self.counts,
         )

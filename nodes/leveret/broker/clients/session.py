@@ -10,6 +10,7 @@ from leveret.amqp.fields import Long, Value
 from leveret.broker.announcements.audit import Origin
 from leveret.broker.announcements.event_exchange import USER_HEADER
 from leveret.broker.outside_users import OutsideUser
+from leveret.broker.publishing.order import ConnectionOrder
 
 _NUMBER_BITS: Final = 32
 """The low bits of `Session.queue_owner`, which hold the connection number."""
@@ -58,6 +59,8 @@ class Session:
         self.connected_at_ms = 0
         """The time of the login, in milliseconds since 1970."""
         self.sent_bytes = 0
+        self.publish_order: ConnectionOrder | None = None
+        """Shared by the client's channels, and created by the first."""
         self.is_link = False
         """Whether the client is one of this node's shovels or federation links, and has no user."""
         self.target_queue: str | None = None

@@ -15,8 +15,8 @@ if TYPE_CHECKING:
     from leveret.actors import Ref
 
     from .budget import InFlightBudget
-    from .deferral import Deferral
     from .lag import ConsumerLag
+    from .order import ConnectionOrder
     from .publisher_sequence import PublisherSequence
 
 ALL_MESSAGES: Final = 1 << 62
@@ -65,7 +65,6 @@ class PublishBatch:
         "charge_copies",
         "claim",
         "connection",
-        "deferral",
         "durability",
         "epoch",
         "exchange",
@@ -83,10 +82,13 @@ class PublishBatch:
         "is_sent",
         "lag",
         "mandatory",
+        "may_defer",
         "needs_response",
         "needs_verification",
         "next_batch",
+        "number",
         "on_routed",
+        "order",
         "pending_queue_count",
         "publisher_sequence",
         "queue_count",
@@ -178,8 +180,11 @@ class PublishBatch:
         """The durability required before the confirm is sent.
 
         It becomes `SYNCED` if any destination queue uses that mode."""
-        self.deferral: Deferral | None = None
-        """Set for a client's batch that gets neither a confirm nor a commit."""
+        self.may_defer = False
+        """Whether the batch may wait for others, to share a log entry with them."""
+        self.order: ConnectionOrder | None = None
+        """Set for a client's batch, along with its number among all of this node."""
+        self.number = 0
         self.has_attributes = False
         """Whether some message has an expiration or a delay."""
         self.cc_keys: tuple[str, ...] = ()
@@ -265,7 +270,7 @@ class PublishBatch:
             batch.is_forwarded = self.is_forwarded
             batch.is_awaited = self.is_awaited
             batch.cc_keys = self.cc_keys
-            batch.deferral = self.deferral
+            batch.may_defer = self.may_defer
             batch.firehose_origin = self.firehose_origin
             batch.sender = self.sender
             batch.is_always_traced = self.is_always_traced
@@ -274,6 +279,8 @@ class PublishBatch:
             if batch.budget is not None:
                 batch.flow_bytes = batch.budget_bytes = batch.cost_bytes
             batches.append(batch)
+        if kind is None and self.order is not None:
+            self.order.replace(self, batches)
         return batches
 
     def copy_for_queue(self, queue: str) -> PublishBatch:
@@ -345,6 +352,8 @@ class PublishBatch:
         if self.budget is not None:
             self.budget.release(self.budget_bytes)
             self.budget = None
+        if self.order is not None:
+            self.order.remove(self)
         tell(self.connection, self)
 
     def on_queue_deleted(self) -> None:

@@ -31,7 +31,7 @@ from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, DROP_OUTCOMES
 from .replicated.incoming import PublisherRange
 from .replicated.message_attributes import read_attributes, read_kinds
 from .replicated.ranges import to_ranges
-from .unconfirmed import UnconfirmedPublishes
+from .unapplied import UnappliedPublishes
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Container, Iterable
@@ -94,13 +94,18 @@ class EnqueueBatcher:
         self._held_count = 0
         """How many of the pending publishes the gate has held in this flush."""
         self._has_warned_about_format = False
-        self._unconfirmed: UnconfirmedPublishes | None = None
+        self.unapplied = UnappliedPublishes(uid, log, context, actor_state)
 
     def submit_publishes(self) -> None:
         """Submit all pending publishes to the log."""
         batches: list[PublishBatch] = []
         size = self._held_count = 0
         incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
+        for batch in incoming:
+            if (order := batch.order) is not None and batch in order.logs.in_transit:
+                del order.logs.in_transit[batch]
+                if batch.queue_count == 1:
+                    order.batches[batch] = self._uid
         features = self.features
         needs_proof = features.has_ttl_policy and self._context.may_be_outdated(self._uid, features)
         self._unproven_ttl_ms = self._provisional_ttl_ms(incoming) if needs_proof else 0
@@ -205,7 +210,7 @@ class EnqueueBatcher:
     def _submit_batches(self, batches: list[PublishBatch]) -> None:
         features = self.features
         records: list[bytes] = []
-        is_deduplicated = is_always_traced = has_unconfirmed = False
+        is_deduplicated = is_always_traced = False
         limit = features.limit if batches[0].is_queue_move else features.publish_limit
         if limit is None and features.drops_head and self._may_be_blocked():
             limit = _UNLESS_BLOCKED
@@ -220,7 +225,6 @@ class EnqueueBatcher:
         has_attributes = features.needs_message_attributes or limit is not None
         for batch in batches:
             records += batch.records
-            has_unconfirmed = has_unconfirmed or not batch.needs_response
             is_deduplicated = is_deduplicated or batch.publisher_sequence is not None
             has_attributes = has_attributes or batch.has_attributes
             is_always_traced = is_always_traced or batch.is_always_traced
@@ -276,12 +280,6 @@ class EnqueueBatcher:
         ):
             durability = durability.immediate
         stored = partial(on_stored, batches, limit=limit)
-        unconfirmed = self._unconfirmed if has_unconfirmed else None
-        if has_unconfirmed and unconfirmed is None:
-            unconfirmed = UnconfirmedPublishes(
-                self._uid, self._log, self._context, self._actor_state
-            )
-            self._unconfirmed = unconfirmed
         cannot_be_refused = limit is None and not batches[0].is_queue_move
         if (
             isinstance(self._log, RemoteTransientLog)
@@ -289,13 +287,9 @@ class EnqueueBatcher:
             and any(batch.queue_count > 1 for batch in batches)
             and batches[0].may_confirm_early
         ):
-            self._log.submit_fan_out(
-                command, unconfirmed.track_uncounted(stored) if unconfirmed else stored
-            )
-        elif unconfirmed:
-            unconfirmed.submit(command, stored, durability, batches)
+            self._log.submit_fan_out(command, stored)
         else:
-            self._log.submit(command, stored, durability)
+            self.unapplied.submit(command, stored, durability, batches)
 
     def _submit_as_owner(self, batch: PublishBatch, fence: Fence) -> None:
         context, features = self._context, self.features
@@ -320,7 +314,8 @@ class EnqueueBatcher:
             is_bound=bool(features.bound),
         )
         # With a limit, a lost reply counts as a refusal.
-        self._log.submit(command, partial(self._on_stored, [batch], limit=limit or _UNLESS_BLOCKED))
+        stored = partial(self._on_stored, [batch], limit=limit or _UNLESS_BLOCKED)
+        self.unapplied.submit(command, stored, Durability.SYNCED, [batch])
 
     def _transient_durability(
         self, batches: list[PublishBatch], records: list[bytes]
@@ -335,6 +330,10 @@ class EnqueueBatcher:
             or not self._context.format.can_enqueue_transient
         ):
             return None
+        durable_count = self._context.sync_barrier.durable_count
+        for batch in batches:
+            if batch.order and not batch.order.is_first(batch, self._uid, durable_count):
+                return None
         # Every later leader must know that messages may be lost, so the first one is committed.
         return Durability.WRITTEN if state.speculation else Durability.SYNCED_IMMEDIATE
 

@@ -12,7 +12,7 @@ from .features import DEFAULT_FEATURES
 
 if TYPE_CHECKING:
     from collections import Counter
-    from collections.abc import Callable, Collection, Iterable, Sequence
+    from collections.abc import Callable, Collection, Iterable
 
     from leveret.actors import Ref
     from leveret.actors.timers import Receiver
@@ -295,9 +295,6 @@ class LeaderStatus(Protocol):
     def can_defer_publishes(self) -> bool:
         """Whether no consumer would get a new message soon."""
 
-    def on_submitted(self, node: int, boot: int, counts: Sequence[tuple[int, int]]) -> None:
-        """Note the messages that a node has submitted. See `protocol.CountSubmitted`."""
-
     def count_unready(self) -> dict[str, int]:
         """Return the numbers of the messages that aren't ready, by state."""
 
@@ -306,15 +303,27 @@ class LeaderStatus(Protocol):
         """Whether the queue has no consumers, pending work or timers."""
 
 
-class UnconfirmedCounts:
-    """The publishes without confirms that this node has submitted, but not applied."""
+class UnappliedCounts:
+    """The publishes that this node has submitted but not applied, by its batch of commands."""
+
+    __slots__ = (
+        "boot",
+        "counts",
+        "last_batch",
+        "last_unconfirmed_batch",
+        "uncounted",
+        "unexamined",
+    )
 
     def __init__(self) -> None:
         self.boot = 0
+        self.last_batch = self.last_unconfirmed_batch = 0
+        """The last batch with any publishes, and with some that need no response, or 0."""
+        self.unexamined: dict[int, list[PublishBatch]] = {}
         self.counts: dict[int, int] = {}
-        """The numbers of messages that the queue will take, by this boot's batch of commands."""
-        self.uncounted_commands = 0
-        """The number of commands whose effect on the counts only the log can decide."""
+        """The numbers of messages that the queue will take."""
+        self.uncounted: set[int] = set()
+        """The batches whose effect on the counts only the log can decide."""
 
 
 class QueueActorState:
@@ -324,8 +333,7 @@ class QueueActorState:
         self.features = DEFAULT_FEATURES
         """The actor adopts a new value before it handles its next message."""
         self.pending_publishes: list[PublishBatch] = []
-        self.unconfirmed: UnconfirmedCounts | None = None
-        """Created for the first publish that needs no confirm."""
+        self.unapplied = UnappliedCounts()
         self.pending_removals: defaultdict[int, list[int]] = defaultdict(list)
         """The messages whose removal this node has yet to submit, by outcome."""
         self.consumers: dict[int, LocalConsumer] = {}

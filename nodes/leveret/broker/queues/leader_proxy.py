@@ -139,10 +139,6 @@ class LeaderProxy:
             if not request.id and self._context.format.has_purge_ids:
                 # The time keeps IDs unique across restarts, which reset the numbers.
                 request.id = f"{self._node}.{number}.{self._context.now_ms()}"
-        elif request.is_use and (own := self._actor_state.unconfirmed) and own.counts:
-            counts = list(own.counts.items())
-            self._send_to_leader(protocol.CountSubmitted(number, own.boot, counts))
-            return
         elif self._log.leader != self._node:  # an older leader knows fewer kinds of request
             request.includes_waiting, request.is_use = self._context.format.count_options(
                 includes_waiting=request.includes_waiting, is_use=request.is_use

@@ -331,6 +331,16 @@ class CountSubmitted(GetCounts, frozen=True, tag="submitted"):
     counts: Sequence[tuple[int, int]]
 
 
+class Submitted(_WireMessage, frozen=True, tag="under-way"):
+    """Reports the same as `CountSubmitted`, for later requests. Needs format 10.
+
+    A count of 0 stands for messages that can't be counted in advance.
+    """
+
+    boot: int
+    counts: Sequence[tuple[int, int]]
+
+
 class PeekCounts(GetCounts, frozen=True, tag="peek-count"):
     """Requests the queue's counts for somebody who only looks."""
 
@@ -395,6 +405,7 @@ ToLeader = (
     | RequeueWithReceipt
     | Release
     | ClaimHeld
+    | Submitted
     | EnableReadAhead
     | StreamFilterValues
     | SeenByClient

@@ -44,6 +44,7 @@ from .leader.queue_leader import QueueLeader
 from .leader.stream_leader import StreamLeader
 from .leader_handoff import LeaderHandoff
 from .leader_proxy import LeaderProxy
+from .logs.shard import Shard
 from .messages import (
     Attach,
     Cancel,
@@ -116,6 +117,10 @@ _MESSAGES_WITHOUT_FLUSH: Final = frozenset(
     (PublishBatch, Settle, CommandsApplied, PeerMessage, Get, GetCounts)
 )
 """The messages that need a flush of the leader only in some cases, or never."""
+_SEES_PUBLISHES: Final = (protocol.Get, protocol.GetCounts, protocol.Purge, protocol.Attach)
+"""The requests for which the leader must know of the publishes that are under way."""
+_REMOVES_AT_LEADER: Final = (protocol.Reject, protocol.Expire, protocol.Fail)
+"""The acknowledgements that reach the log through the leader, not through this node."""
 _ONLY_SETTLED: Final = frozenset((machine.Settled,))
 
 
@@ -264,6 +269,8 @@ class QueueActor(Actor[QueueMessage]):
                 elif message.follows_publishes and self._would_miss_publishes(message):
                     message.fail(PublishesPending())
                 else:
+                    if self._actor_state.pending_publishes:
+                        self._submit_publishes()
                     self._proxy.forward_request(message)
             case ConfirmedSettle():
                 self._settle_confirmed(message)
@@ -398,14 +405,28 @@ class QueueActor(Actor[QueueMessage]):
 
     def _would_miss_publishes(self, request: object) -> bool:
         """Return whether a request must wait until this node's unconfirmed publishes are stored."""
-        state, is_count = self._actor_state, type(request) is GetCounts
-        if state.pending_publishes and is_count and self._log.is_durable:
+        if self._actor_state.pending_publishes and self._log.is_durable:
             self._submit_publishes()
-        if state.pending_publishes or (own := state.unconfirmed) is None:
-            return bool(state.pending_publishes)
-        if own.uncounted_commands or self._features.stream:
+        if self._actor_state.pending_publishes:
             return True
-        return bool(own.counts) and not is_count
+        return self._batcher.unapplied.would_be_missed(is_count=type(request) is GetCounts)
+
+    def _report_publishes(self, queue_leader: Leader) -> None:
+        """Let the leader on this node know of all publishes that this actor has received."""
+        if self._actor_state.pending_publishes:
+            self._submit_publishes()
+        if self._actor_state.unapplied.last_batch:
+            report = self._batcher.unapplied.report()
+            queue_leader.on_submitted(self._context.node, report.boot, report.counts)
+
+    def _report_to_peer(self, leader: int, request: protocol.ToLeader) -> protocol.ToLeader:
+        """Let another node's leader know of them before a request. Return the request to send."""
+        report = self._batcher.unapplied.report()
+        if type(request) is protocol.GetCounts and self._context.format.can_count_submitted:
+            return protocol.CountSubmitted(request.request, report.boot, report.counts)
+        if self._context.format.can_report_submitted:
+            self._context.send_to_peer(leader, self.uid, report)
+        return request
 
     async def _finish_in_slices(self, steps: Steps[None]) -> None:
         """Let other actors run between the steps. This actor's messages wait until the end."""
@@ -504,6 +525,10 @@ class QueueActor(Actor[QueueMessage]):
         if leader == self._context.node:
             self._handle_as_leader(leader, body)
         elif leader is not None:
+            if isinstance(body, _REMOVES_AT_LEADER) and isinstance(self._log, Shard):
+                self._log.order.end_deferral()
+            elif self._actor_state.unapplied.last_batch and isinstance(body, _SEES_PUBLISHES):
+                body = self._report_to_peer(leader, body)
             self._context.send_to_peer(leader, self.uid, body, is_urgent=is_urgent)
 
     def _check_for_lost_link(self) -> None:
@@ -540,6 +565,9 @@ class QueueActor(Actor[QueueMessage]):
             case protocol.Get() | protocol.GetCounts():
                 self._flush_unless_drained()  # A get may take the last message.
                 self._handle_as_leader(node, body)
+                return
+            case protocol.Submitted() if self._leader is not None:
+                self._leader.on_submitted(node, body.boot, body.counts)
                 return
             case protocol.Reply():
                 self._proxy.on_reply(body.request, body.answer)
@@ -715,6 +743,7 @@ class QueueActor(Actor[QueueMessage]):
             action.fail(NotLeader())
         else:
             self._deferred_actions.append(action)  # in case the leader changes first
+            self._report_publishes(queue_leader)
             queue_leader.start_action(partial(self._run_action, action, queue_leader))
 
     def _run_action(self, action: LeaderAction[Any], queue_leader: Leader) -> None:
@@ -735,6 +764,10 @@ class QueueActor(Actor[QueueMessage]):
         """
         queue_leader = self._current_leader()
         if queue_leader is not None:
+            state = self._actor_state
+            has_publishes = state.unapplied.last_batch or state.pending_publishes
+            if has_publishes and isinstance(body, _SEES_PUBLISHES):
+                self._report_publishes(queue_leader)
             queue_leader.handle_message(node, body)
         elif self._log.leader == self._context.node and not self._is_deleted:
             self._requests_awaiting_leader.append((node, body))

@@ -134,6 +134,11 @@ class QueueFormat:
         return self._version() >= Format.COUNT_SUBMITTED
 
     @property
+    def can_report_submitted(self) -> bool:
+        """Whether a leader can be told of those messages without a request for counts."""
+        return self._version() >= Format.REPORT_SUBMITTED
+
+    @property
     def has_owners(self) -> bool:
         """Whether the log can refuse the commands of a queue's former owner."""
         return self._version() >= Format.OWNERS

@@ -96,7 +96,8 @@ class Amqp091Channel(Channel):
             self.pipeline = Pipeline()
             return
         self._request_type = type(method)
-        self.publish_handler.flush_batch()
+        if self.publish_handler.order.open_batches:
+            self.publish_handler.order.flush()
         self._handle_method(method)
 
     def _report_error(self, error: errors.AmqpError) -> None:

@@ -54,6 +54,7 @@ def _count_ahead(channel: ChannelState, queue: Queue, asked: spec.QueueDeclare) 
         asked.nowait
         or channel.services.logs.is_leader_of(queue)
         or not channel.publish_handler.is_handed_off
+        or channel.services.logs.order.has_unrouted
     ):
         return None
     # A declaration that will be refused must not keep the queue from expiring.

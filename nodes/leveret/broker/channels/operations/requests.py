@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, TypeVar, cast
 import trio
 
 from leveret.actors import ActorStopped, Latch, current_turn
+from leveret.actors.eager import require_task
 from leveret.amqp import errors
 from leveret.broker.announcements.event_exchange import (
     EVENT_EXCHANGES,
@@ -240,6 +241,8 @@ async def request_from_leader(
             if not await channel.publish_handler.wait_stored(within_s):
                 raise trio.TooSlowError  # noqa: TRY301 - both waits end in the same error
             within_s = max(deadline_s - trio.current_time(), 0)
+        if (order := channel.services.logs.order).in_transit and order.has_unrouted:
+            await require_task()  # Their exchanges get a turn first.
         ref = channel.services.directory.queue(queue.uid)
         if ref is None or channel.is_closed:
             raise QueueGone

@@ -187,7 +187,7 @@ class Leader(ABC):
         return False
 
     def on_submitted(self, node: int, boot: int, counts: Sequence[tuple[int, int]]) -> None:
-        """Note the messages that a node has submitted. See `protocol.CountSubmitted`."""
+        """Note the messages that a node has submitted. See `protocol.Submitted`."""
         self._submitted.reports[node] = boot, counts
 
     def start_action(self, run: Callable[[], None]) -> None:

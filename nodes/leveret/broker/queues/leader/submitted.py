@@ -55,7 +55,7 @@ class SubmittedMessages:
             if not (only_uncounted and count)
         }
         if batches:
-            self._shard.deferrer.flush()
+            self._shard.order.end_deferral()
         return batches
 
     def is_missing(self, batches: Mapping[int, tuple[int, int]]) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from functools import partial
 
 from leveret.actors import Latch, current_turn
+from leveret.broker.publishing.order import LogOrder
 from leveret.broker.queues.interfaces import QueueLog
 from leveret.broker.queues.leases import LapseBarrier
 from leveret.broker.queues.protocol import ApplyCommand, CommandApplied
@@ -56,6 +57,7 @@ class QueueLogs:
         self._now_ms = now_ms
         self._spill_store = spill_store
         self._catalog_barrier = catalog_barrier
+        self.order = LogOrder()
         self.shards: dict[int, Shard] = {}
         self._transient_logs: dict[int, LocalTransientLog | RemoteTransientLog] = {}
         """The logs of the transient queues that this node has used, by uid."""
@@ -73,6 +75,7 @@ class QueueLogs:
             on_role_changed=partial(self._on_role_changed, shard_number),
             lapses=self._links.delivery_leases.lapses,
             catalog_barrier=self._catalog_barrier,
+            order=self.order,
         )
 
     def on_role_change(self, listener: Callable[[int, Shard], None]) -> None:
@@ -107,10 +110,14 @@ class QueueLogs:
         return RemoteTransientLog(
             queue.uid,
             queue.home,
-            lambda node, command: self._send(node, queue.uid, command),
+            partial(self._send_command, queue.uid),
             is_up=queue.home in self._links.up_nodes,
             is_overdue=lambda: queue.home in self._links.overdue_nodes | self._links.slow_nodes,
         )
+
+    def _send_command(self, uid: int, node: int, command: ApplyCommand) -> bool:
+        self.order.end_deferral()  # An acknowledgement outlives this node there.
+        return self._send(node, uid, command)
 
     def is_home_node(self, queue: Queue) -> bool:
         """Return whether this node stores the transient queue and hasn't restarted since."""

@@ -9,7 +9,7 @@ from itertools import filterfalse
 from typing import Protocol
 
 from leveret.actors.pacing import PacedQueue
-from leveret.broker.publishing.deferral import PublishDeferrer
+from leveret.broker.publishing.order import LogOrder
 from leveret.broker.queues.leases import LapseBarrier
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.balance import Totals
@@ -66,8 +66,14 @@ class ReplicatedGroup(Protocol):
     def send_deferred(self) -> None:
         """Let the deferred commands wait no longer."""
 
-    def next_batch(self, size_bytes: int) -> tuple[int, int] | None:
-        """Return the (boot, sequence) of the batch for the next command, or None if uncertain."""
+    def send_now(self, batch: int) -> None:
+        """Send the commands up to this batch, before returning."""
+
+    def before_send(self, prepare: Callable[[int], bool]) -> None:
+        """Send commands only after `prepare` has returned True for their number."""
+
+    def next_batch(self, size_bytes: int) -> tuple[int, int]:
+        """Return the (boot, sequence) of the batch for the next command."""
 
     def last_applied_batch(self, node: int) -> tuple[int, int]:
         """Return the (boot, sequence) of the last batch from `node` that this node has applied."""
@@ -118,6 +124,7 @@ class Shard:
         on_role_changed: Callable[[Shard], None],
         lapses: LapseCounter,
         catalog_barrier: LapseBarrier,
+        order: LogOrder,
     ) -> None:
         """Serve queues from `group`, which drives `shard_machine`.
 
@@ -131,7 +138,9 @@ class Shard:
         self.dates = group.dates
         self.next_batch, self.last_applied_batch = group.next_batch, group.last_applied_batch
         self.send_deferred = group.send_deferred
-        self.deferrer = PublishDeferrer(group.send_deferred)
+        self.send_now = group.send_now
+        self.order = order
+        group.before_send(partial(order.prepare_send, self))
         self._machine = shard_machine
         self._on_effects = on_applied
         self._on_role_changed = on_role_changed
