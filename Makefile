@@ -8,9 +8,7 @@ BIN := $(VENV)/bin
 unexport PYTHONDONTWRITEBYTECODE
 # Run one test file at a time on each core.
 SHARED := -n auto --dist loadfile
-# Cluster tests that run in real time. They mostly wait, so two files run at a time.
-CLUSTERS := tests/chaos tests/foreign tests/cluster
-# Long tests with a simulated clock. They run at idle priority.
+# Long tests with a simulated clock. `make soak` runs them at idle priority.
 SIMULATED := tests/chaos/test_simulation.py tests/chaos/test_mutations.py tests/chaos/test_model.py \
 	tests/consensus/test_simulation.py tests/consensus/test_idle_groups.py
 # The other files whose soak tests have a simulated clock.
@@ -22,12 +20,16 @@ IDLE := $(if $(shell command -v chrt),chrt --idle 0,nice -n 19)
 PYTEST = -m pytest -q $(REPORT)
 SLOWEST := --durations=15
 SOAK := -o faulthandler_timeout=0 --soak -m soak
-# Many tests wait, so there is one more worker than cores.
-CROWDED := -n $$(($$(nproc) + 1)) --dist loadfile
-# `make check` runs the tests of the layout.
-NOT_LAYOUT := --ignore=tests/test_layout.py
-ALL_TESTS := --background clusters --background simulated packages
+# tests/support/scheduling.py puts the longest files first. `make check` tests the layout.
+SCHEDULED := --dist loadfile --no-loadscope-reorder --ignore=tests/test_layout.py $(SLOWEST)
+# Many tests wait, above all the slow ones, so there are more workers than cores.
+QUICK_WORKERS := -n $$(($$(nproc) + 1))
+SLOW_WORKERS := -n $$((2 * $$(nproc)))
+MEASUREMENTS := build/costs
+BASE := main
 NEWER := 3.12 3.13 3.14
+# A Python is missing if it isn't on the PATH, or is only a shim that doesn't run.
+MISSING = $(shell for version in $(NEWER); do python$$version -c '' 2> /dev/null || echo $$version; done)
 # Tests that newer Pythons skip: real processes, third-party clients and long simulations.
 NOT_NEWER := tests/conformance tests/cluster tests/foreign tests/chaos/test_real_cluster.py \
 	tests/chaos/test_simulation.py tests/chaos/test_mutations.py tests/chaos/test_model.py \
@@ -39,14 +41,15 @@ QUICK := tests/actors tests/catalog tests/cli tests/storage tests/testing tests/
 	--ignore=tests/cli/test_chaos.py --ignore=tests/testing/test_plugin.py
 # Folders whose tests need npm packages.
 NODE := docs/examples/amqplib tests/management/page
+CLIENTS := $(VENV)/.proton $(NODE:%=%/node_modules/.installed)
 
 .DEFAULT_GOAL := help
-.PHONY: help cluster unit test test-slow durations soak soak-tests soak-simulated check chaos \
-	bench docs site release upgrade lint unit-tests not-slow packages clusters simulated \
-	quick quick-oldest client-oldest
+.PHONY: help cluster unit test test-changed test-slow ci costs soak soak-tests soak-simulated \
+	check chaos bench docs site release upgrade lint unit-tests not-slow changed slow all-tests \
+	coverage quick quick-oldest client-oldest
 
 help: ## list the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-10s %s\n", $$1, $$2 }'
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
 
 cluster: ## start a demo cluster of three nodes on this machine; pass options by ARGS="..."
 	@.ci/prepare --node $(VENV)
@@ -55,20 +58,36 @@ cluster: ## start a demo cluster of three nodes on this machine; pass options by
 unit: $(VENV)/.installed ## lints, and the quick tests of every package
 	@$(BIN)/python .ci/stages.py lint unit-tests
 
-test: $(VENV)/.installed ## in five minutes: check, the quick tests, some seeds, and a real failover
+test: $(VENV)/.installed ## in four minutes: check, the quick tests, some seeds, and a real failover
 	@$(BIN)/python .ci/stages.py --background check not-slow \
 		--note 'The slow tests were left out. To run them: make test-slow'
 
-test-slow: $(VENV)/.installed ## the slow tests, the site, and old dependencies
-	@MARKS=slow $(BIN)/python .ci/stages.py $(ALL_TESTS) site quick-oldest client-oldest
+test-changed: $(VENV)/.installed ## the same, and the slow tests that cover what has changed since BASE=main
+	@$(BIN)/python .ci/stages.py --background check changed
 
-durations: $(VENV)/.installed ## run all tests, and record the slow ones in tests/slow.toml
-	rm -rf build/durations
-	CI=true TEST_DURATIONS=$(CURDIR)/build/durations $(BIN)/python .ci/stages.py $(ALL_TESTS)
-	$(BIN)/python -m tests.support.durations build/durations
+test-slow: $(VENV)/.installed ## the slow tests, the site, and old dependencies
+	@$(BIN)/python .ci/stages.py --background site,quick-oldest,client-oldest slow
+
+# CI=true seeds all randomness, so that results are reproducible; see tests/conftest.py.
+ci: $(VENV)/.installed ## in half an hour: test and test-slow in one schedule, measuring each test
+	@CI=true $(BIN)/python .ci/stages.py --background check,site,quick-oldest,client-oldest all-tests
+
+costs: $(VENV)/.installed ## record the last measurements in tests/costs.toml; or measure TESTS="PATH..."
+ifdef TESTS
+	rm -rf $(MEASUREMENTS)
+	CI=true $(BIN)/python $(PYTEST) --measure=$(MEASUREMENTS) $(TESTS)
+endif
+	$(BIN)/python -m tests.support.costs $(MEASUREMENTS)
+
+coverage: $(VENV)/.installed ## list the branches of cluster/ and the queues that no test reaches; choose tests by TESTS="..."
+	$(BIN)/coverage run $(PYTEST) \
+		$(or $(TESTS),$(addprefix tests/,actors broker catalog consensus node storage transport))
+	$(BIN)/coverage report
 
 soak: $(VENV)/.installed ## for hours: all seeds and variants, RabbitMQ 4.2 from the PATH, newer Pythons
-	@$(BIN)/python .ci/stages.py --background soak-simulated soak-tests $(NEWER:%=unit-%)
+	@$(BIN)/python .ci/stages.py --background soak-simulated soak-tests \
+		$(addprefix unit-,$(filter-out $(MISSING),$(NEWER))) \
+		$(if $(MISSING),--note 'NOT TESTED because they are not on the PATH: $(MISSING:%=python%)')
 
 soak-tests: $(VENV)/.installed docs/examples/amqplib/node_modules/.installed
 	$(BIN)/python $(PYTEST) $(SHARED) $(SLOWEST) $(SOAK) \
@@ -79,9 +98,10 @@ soak-simulated: $(VENV)/.installed
 	$(IDLE) $(BIN)/python $(PYTEST) -n auto --dist worksteal $(SLOWEST) $(SOAK) \
 		$(SIMULATED) $(SIMULATED_SOAK)
 
-check: lint ## what needs no broker: format, lints, types, import rules, layout
+check: lint ## what needs no broker: format, lints, types, import rules, layout, budgets of tests
 	$(BIN)/mypy --strict cluster nodes chaos
 	$(BIN)/python $(PYTEST) tests/test_layout.py
+	$(BIN)/python -m tests.support.costs
 
 lint: $(VENV)/.installed
 	$(BIN)/ruff format --check .
@@ -90,26 +110,20 @@ lint: $(VENV)/.installed
 	$(BIN)/python .ci/check_pins.py .ci/requirements.txt $(VENV)
 
 unit-tests: $(VENV)/.installed
-	$(BIN)/python $(PYTEST) $(CROWDED) $(NOT_LAYOUT) -m 'not slow and not smoke'
+	$(BIN)/python $(PYTEST) $(QUICK_WORKERS) $(SCHEDULED) -m 'not slow and not smoke'
 
-not-slow: $(VENV)/.proton $(NODE:%=%/node_modules/.installed)
-	$(BIN)/python $(PYTEST) $(CROWDED) $(NOT_LAYOUT) $(SLOWEST) -m 'not slow'
+not-slow: $(CLIENTS)
+	$(BIN)/python $(PYTEST) $(QUICK_WORKERS) $(SCHEDULED) -m 'not slow'
 
-# This target and the next two run all tests, or those that MARKS selects.
-# These tests yield to the clusters.
-packages: $(VENV)/.proton $(NODE:%=%/node_modules/.installed)
-	nice -n 5 $(BIN)/python $(PYTEST) $(CROWDED) $(NOT_LAYOUT) $(SLOWEST) -m '$(MARKS)' \
-		$(CLUSTERS:%=--ignore=%) $(SIMULATED:%=--ignore=%)
+changed: $(CLIENTS)
+	$(BIN)/python $(PYTEST) $(QUICK_WORKERS) $(SCHEDULED) --changed-since='$(BASE)'
 
-# In this order, the longest files come first.
-clusters: $(VENV)/.installed
-	$(BIN)/python $(PYTEST) -n 2 --dist loadfile --no-loadscope-reorder $(SLOWEST) $(CLUSTERS) \
-		-m '$(MARKS)' $(SIMULATED:%=--ignore=%)
+slow: $(CLIENTS)
+	$(BIN)/python $(PYTEST) $(SLOW_WORKERS) $(SCHEDULED) -m slow
 
-# These tests limit their own CPU time. They may wait long for the CPU, so the timeout is off.
-simulated: $(VENV)/.installed
-	$(IDLE) $(BIN)/python $(PYTEST) -n auto --dist worksteal $(SLOWEST) -o faulthandler_timeout=0 \
-		-m '$(MARKS)' $(SIMULATED)
+all-tests: $(CLIENTS)
+	rm -rf $(MEASUREMENTS)
+	$(BIN)/python $(PYTEST) $(SLOW_WORKERS) $(SCHEDULED) --measure=$(MEASUREMENTS)
 
 # Only the command `mutations` runs tests, and needs their packages.
 chaos: ## faults against a cluster; pass options by ARGS="..."
@@ -149,7 +163,7 @@ quick: $(VENV)/.installed
 
 # Test each package with the oldest dependency versions that it declares.
 quick-oldest: $(VENV)/oldest/.installed
-	PYTHONPATH=$(<D) $(BIN)/python $(PYTEST) $(SHARED) $(QUICK)
+	PYTHONPATH=$(<D) $(BIN)/python $(PYTEST) $(QUICK) -m 'not slow'
 
 client-oldest: $(VENV)/oldest-client/.installed
 	OLDEST_CLIENT=$(abspath $(<D)) $(BIN)/python $(PYTEST) tests/test_package.py -k client_package
@@ -163,18 +177,13 @@ $(VENV)/oldest-client/.installed: nodes/leveret-client/pyproject.toml $(VENV)/.i
 define INSTALL_OLDEST
 rm -rf $(@D)
 sed -n '/^dependencies/,/^]/s/^ *"\([^>"]*\)>=\([0-9.]*\).*/\1==\2/p' $< > $(@D).txt
-$(BIN)/python -m pip install --quiet --no-deps --target $(@D) --requirement $(@D).txt
+$(BIN)/python -m pip install --quiet --no-compile --no-deps --target $(@D) --requirement $(@D).txt
 touch $@
 endef
 
-# Skip a Python version that isn't on the PATH, or is only a shim that doesn't run.
 unit-3.%:
-	@if python3.$* -c '' 2>/dev/null; then \
-		.ci/prepare .venv-3.$* python3.$* && .venv-3.$*/bin/python $(PYTEST) $(SHARED) tests \
-			$(NOT_NEWER:%=--ignore=%); \
-	else \
-		echo "Python 3.$* isn't installed, so it isn't tested"; \
-	fi
+	.ci/prepare .venv-3.$* python3.$*
+	.venv-3.$*/bin/python $(PYTEST) $(SHARED) tests $(NOT_NEWER:%=--ignore=%)
 
 # Proton has no wheel. Without a C compiler and OpenSSL's headers, its tests are skipped.
 $(VENV)/.proton: | $(VENV)/.installed
@@ -191,7 +200,8 @@ $(VENV)/.installed: pyproject.toml .ci/requirements.txt .ci/prepare .ci/compile.
 .venv-site/.installed: .ci/requirements-site.txt | $(VENV)/.installed
 	@echo "Installing the site generator into $(@D)"
 	$(BIN)/python -m venv $(@D)
-	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps --requirement $<
+	$(@D)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile --no-deps \
+		--requirement $<
 	touch $@
 
 # This never fails: without Node.js, the tests that need it are skipped with a reason.

@@ -3,13 +3,14 @@
     python .ci/stages.py [--background TARGET,TARGET...]... [--note TEXT] TARGET...
 
 Each list of background targets runs in parallel with the others, and its output is shown last.
-The summary says what was skipped and why, and its last line counts all tests.
-The exit code is 1 if any target failed.
+The summary has the time of each target, and what was skipped and why.
+Its last line counts all tests. The exit code is 1 if any target failed.
 """
 
 from __future__ import annotations
 
 import argparse
+import os
 import signal
 import subprocess
 import sys
@@ -24,8 +25,11 @@ from xml.etree import ElementTree as ET
 
 
 class Result(NamedTuple):
-    """How many tests of a target passed, what failed, and what was skipped."""
+    """How many tests of a target passed, what failed, what was skipped, and how long it took."""
 
+    target: str
+    real_s: float
+    cpu_s: float
     passed: int
     failures: list[str]
     skips: list[str]
@@ -44,7 +48,11 @@ def run_target(target: str, folder: Path, output: TextIO) -> Result:
     """Run a target, whose pytest writes a report into `folder`."""
     report = folder / f"{target}.xml"
     command = ["make", "--no-print-directory", target, f"REPORT=--junitxml={report}"]
-    code = subprocess.run(command, stdout=output, stderr=output, check=False).returncode
+    start = datetime.now(UTC)
+    with subprocess.Popen(command, stdout=output, stderr=output) as process:
+        _, status, usage = os.wait4(process.pid, 0)
+        code = process.returncode = os.waitstatus_to_exitcode(status)
+    real_s = (datetime.now(UTC) - start).total_seconds()
     if code == -signal.SIGINT:  # Only the main thread gets the exception by itself.
         raise KeyboardInterrupt
     passed, failures, skips = 0, [], []
@@ -59,7 +67,7 @@ def run_target(target: str, folder: Path, output: TextIO) -> Result:
                 passed += 1
     if code and not failures:  # a linter failed, or pytest itself
         failures.append(f"{target}: see the output of `make {target}` above")
-    return Result(passed, failures, skips)
+    return Result(target, real_s, usage.ru_utime + usage.ru_stime, passed, failures, skips)
 
 
 def main() -> int:
@@ -104,6 +112,8 @@ def main() -> int:
     failures = [failure for result in results for failure in result.failures]
     skips = Counter(skip for result in results for skip in result.skips)
     announce("done")
+    for result in results:
+        print(f"{result.target:16}{result.real_s:6.0f} s real {result.cpu_s:6.0f} s CPU")
     for skip, count in sorted(skips.items()):
         print(f"SKIPPED {count} in {skip}")
     if options.note:

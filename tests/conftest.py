@@ -15,7 +15,7 @@ from hypothesis.internal.conjecture import providers
 from trio._core import _run as trio_run
 from trio.testing import MockClock
 
-from tests.support import durations, sampling
+from tests.support import changes, measuring, sampling, scheduling
 from tests.support.nodes import LeveretProcess
 
 # Of the scenarios in these folders, a seeded part also runs in an operated cluster.
@@ -43,11 +43,15 @@ if "CI" in os.environ:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--soak", action="store_true", help="also run the tests marked `soak`")
+    parser.addoption("--measure", metavar="FOLDER", help="log the cost of each test there")
+    parser.addoption(
+        "--changed-since", metavar="COMMIT", help="run slow tests only if they cover a changed file"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.pluginmanager.register(durations)
-    config.pluginmanager.register(sampling)
+    for plugin in (changes, measuring, sampling, scheduling):
+        config.pluginmanager.register(plugin)
     LeveretProcess.may_fork = True
 
 

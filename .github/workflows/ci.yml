@@ -12,7 +12,7 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 150
+    timeout-minutes: 90
     container:
       image: debian:12
       # Chaos tests create namespaces, killed workers leave orphans, and Chromium shares memory.

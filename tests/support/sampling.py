@@ -6,7 +6,7 @@ from collections import Counter, defaultdict
 
 import pytest
 
-from tests.support.durations import function_of
+from tests.support.scheduling import function_of
 
 
 @pytest.hookimpl(tryfirst=True)  # before `-m` selects
