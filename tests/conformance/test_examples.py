@@ -14,6 +14,7 @@ import pytest
 
 from tests.conformance.conftest import Broker
 from tests.support import nodes
+from tests.support.forking import CLIENTS, fork_server
 from tests.support.programs import Program
 
 EXAMPLES = Path(__file__).parents[2] / "docs" / "examples"
@@ -61,6 +62,7 @@ def run(request: pytest.FixtureRequest, broker: Broker) -> Iterator[Run]:
     folder = EXAMPLES / str(request.param)
     if request.param in {"leveret", "pika"}:
         command, suffix = [sys.executable], ".py"
+        server = fork_server(CLIENTS)
     else:
         node = shutil.which("node")
         if node is None:
@@ -68,13 +70,16 @@ def run(request: pytest.FixtureRequest, broker: Broker) -> Iterator[Run]:
         if not (folder / "node_modules" / "amqplib").is_dir():
             pytest.skip("amqplib is not installed: run npm install in docs/examples/amqplib")
         command, suffix = [node], ".js"
+        server = None
     environment = dict(os.environ, AMQP_URL=broker.url)
     forget_examples(broker)
     with ExitStack() as running:
 
         def start(example: str, *arguments: str) -> Program:
             script = folder / f"{example}{suffix}"
-            program = Program([*command, script, *arguments], environment=environment)
+            program = Program(
+                [*command, script, *arguments], environment=environment, server=server
+            )
             return running.enter_context(program)
 
         yield start

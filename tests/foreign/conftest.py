@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import gc
 import json
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.support import nodes, waiting
+from tests.support.cluster.ctl import ctl
 from tests.support.nodes import LeveretProcess
 
 WITHIN_S = 90.0
@@ -41,13 +40,13 @@ class Cluster:
 
     def leader_of(self, queue: str) -> int:
         """Return the place of the node that leads a queue, when there is one."""
-        command = [sys.executable, "-m", "leveret.cli.main", "ctl", "list_queues"]
-        command += ["name", "leader", "--json", "--data-dir", str(self.members[1].data)]
+        options = ["name", "leader", "--json", "--data-dir", str(self.members[1].data)]
         found: list[str] = []
 
         def is_led() -> bool:
-            listed = subprocess.run(command, capture_output=True, check=True, timeout=60).stdout
-            leaders = {row["name"]: row["leader"] for row in json.loads(listed)}
+            listed = ctl("list_queues", *options)
+            listed.check_returncode()
+            leaders = {row["name"]: row["leader"] for row in json.loads(listed.stdout)}
             found.append(str(leaders.get(queue)))
             return found[-1].startswith("node-")
 

@@ -1,6 +1,7 @@
-"""Forks `leveret` commands from a process that has already imported them.
+"""Forks Python programs from a process that has already imported what they need.
 
-Imports are four fifths of the time that a node takes to start. The fork server of
+Imports are four fifths of the time that a node takes to start. Tests of the start itself use fresh
+processes. So do workers, for which the order of imports matters. The fork server of
 `multiprocessing` doesn't fit: a process has only one, and it imports the main module in each child.
 """
 
@@ -8,7 +9,6 @@ from __future__ import annotations
 
 import atexit
 import gc
-import importlib
 import json
 import os
 import runpy
@@ -20,19 +20,28 @@ import time
 from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
+from tempfile import TemporaryFile
+from typing import IO
 
-MAIN = "leveret.cli.main"
-COMMAND = [sys.executable, "-m", MAIN]
-PRELOADED = ("leveret.cli.node", "leveret.server.application", "leveret.server.environment")
+NODE = """
+import leveret.cli.node, leveret.server.application, leveret.server.environment
+"""
+CTL = """
+from leveret.cli.ctl.command import commands_by_subject
+commands_by_subject()
+"""
+CLIENTS = """
+import leveret.client, pika
+"""
 
 
 class ForkServer:
     """A process that forks and reaps children on request. It ends when its input is closed."""
 
-    def __init__(self) -> None:
+    def __init__(self, imports: str) -> None:
         self._lock = threading.Lock()
         self._process = subprocess.Popen(
-            [sys.executable, "-P", __file__],
+            [sys.executable, "-P", __file__, imports],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -41,30 +50,39 @@ class ForkServer:
 
     def call(self, *request: object) -> int | None:
         with self._lock:
-            print(json.dumps(request), file=self._process.stdin, flush=True)
-            return json.loads(self._process.stdout.readline())
+            line = json.dumps(request)
+            print(line, file=self._process.stdin, flush=True)
+            for reply in self._process.stdout:
+                answered, result = json.loads(reply)
+                if answered == line:  # Ctrl-C may have left an earlier reply unread.
+                    return result
+        raise ChildProcessError("the fork server has ended")
 
 
 @cache
-def fork_server(_key: object) -> ForkServer:
-    """Return the server for a key. Its children all hash strings with the same seed."""
-    return ForkServer()
+def fork_server(imports: str, _key: object = None) -> ForkServer:
+    """Return a server that has run this code. Each key has its own, with its own hash seed."""
+    return ForkServer(imports)
 
 
 class ForkedProcess:
-    """A `leveret` command that appends its output to a file. The methods are those of `Popen`."""
+    """A `python -m MODULE` or `python SCRIPT`, with the arguments and methods of `Popen`."""
 
     def __init__(
         self,
         server: ForkServer,
-        arguments: Sequence[str],
-        environment: Mapping[str, str],
-        log: Path,
+        args: Sequence[str | Path],
+        *,
+        stdout: IO,
+        stderr: IO,
+        env: Mapping[str, str] | None = None,
+        cwd: Path | None = None,
     ) -> None:
-        log.touch()
         self._server = server
-        self.args = list(map(str, arguments))
-        self.pid = server.call("fork", self.args, dict(environment), str(Path.cwd()), str(log))
+        self.args = list(map(str, args))
+        outputs = [f"/proc/{os.getpid()}/fd/{file.fileno()}" for file in (stdout, stderr)]
+        folder = str(cwd or Path.cwd())
+        self.pid = server.call("fork", outputs, self.args[1:], dict(env or os.environ), folder)
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
@@ -88,41 +106,69 @@ class ForkedProcess:
         self.send_signal(signal.SIGKILL)
 
 
-def _serve() -> None:
-    for module in PRELOADED:
-        importlib.import_module(module)
+def run_forked(
+    imports: str, args: Sequence[str], *, timeout: float
+) -> subprocess.CompletedProcess[str]:
+    """Run a program to its end, and capture its output."""
+    with TemporaryFile("r") as stdout, TemporaryFile("r") as stderr:
+        process = ForkedProcess(fork_server(imports), args, stdout=stdout, stderr=stderr)
+        try:
+            code = process.wait(timeout)
+        finally:
+            process.kill()
+        return subprocess.CompletedProcess(args, code, stdout.read(), stderr.read())
+
+
+def _serve(imports: str) -> None:
+    exec(imports, {})
     gc.freeze()  # A collection in a child would copy all pages.
     # Ctrl-C ends the children, and the tests then still ask for their exit codes.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     exit_codes: dict[int, int | None] = {}
     for line in sys.stdin:
         match json.loads(line):
-            case ["fork", *details]:
-                if (pid := os.fork()) == 0:
-                    _run_command(*details)
+            case ["fork", outputs, *details]:
+                if (pid := _fork(*outputs)) == 0:
+                    _run_program(*details)
                     return
                 exit_codes[pid] = None
-                print(pid, flush=True)
+                result = pid
             case ["poll", pid]:
                 if exit_codes[pid] is None and (ended := os.waitpid(pid, os.WNOHANG))[0]:
                     exit_codes[pid] = os.waitstatus_to_exitcode(ended[1])
-                print(json.dumps(exit_codes[pid]), flush=True)
+                result = exit_codes[pid]
+        print(json.dumps([line.rstrip(), result]), flush=True)
     for pid, code in exit_codes.items():
         if code is None:
             os.kill(pid, signal.SIGKILL)
 
 
-def _run_command(arguments: list[str], environment: dict[str, str], folder: str, log: str) -> None:
+def _fork(stdout: str, stderr: str) -> int:
+    with (
+        Path(os.devnull).open("rb") as nothing,
+        Path(stdout).open("ab") as output,
+        Path(stderr).open("ab") as errors,
+    ):
+        if (pid := os.fork()) == 0:
+            for descriptor, file in enumerate((nothing, output, errors)):
+                os.dup2(file.fileno(), descriptor)
+    return pid
+
+
+def _run_program(arguments: list[str], environment: dict[str, str], folder: str) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     os.chdir(folder)
     os.environ.clear()
     os.environ.update(environment)
-    with Path(os.devnull).open("rb") as nothing, Path(log).open("ab") as output:
-        for descriptor, file in enumerate((nothing, output, output)):
-            os.dup2(file.fileno(), descriptor)
-    sys.argv[1:] = arguments
-    runpy.run_module(MAIN, run_name="__main__")
+    if arguments[0] == "-m":
+        sys.argv = arguments[1:]
+        sys.path.insert(0, folder)
+        runpy.run_module(arguments[1], run_name="__main__", alter_sys=True)
+    else:
+        sys.argv = arguments
+        sys.path.insert(0, str(Path(arguments[0]).parent))
+        runpy.run_path(arguments[0], run_name="__main__")
 
 
 if __name__ == "__main__":
-    _serve()
+    _serve(sys.argv[1])

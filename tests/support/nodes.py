@@ -11,14 +11,17 @@ import secrets
 import signal
 import socket
 import subprocess
+import sys
 import time
 from collections import deque
 from collections.abc import Sequence
+from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
-from tests.support.forking import COMMAND, ForkedProcess, fork_server
+from tests.support.forking import NODE, ForkedProcess, fork_server
 
+COMMAND = (sys.executable, "-m", "leveret.cli.main")
 START_WITHIN_S = 90.0
 """How long a node may take from its start to its first AMQP answer, on a loaded machine."""
 STOP_WITHIN_S = 30.0
@@ -121,20 +124,13 @@ class LeveretProcess:
         """Start the process without waiting for it: a member alone cannot serve yet."""
         assert self._process is None
         environment = self.environment or {**os.environ, "LEVERET_MANAGEMENT_LISTEN": ""}
+        start = partial(subprocess.Popen, stdin=subprocess.DEVNULL)
         if self.may_fork and self.environment is None and self.arguments[:4] == [*COMMAND, "node"]:
             # Members must agree although their sets have different orders, so each has its server.
             node_id = dict(pairwise(self.arguments)).get("--id", "1")
-            server = fork_server(node_id)
-            self._process = ForkedProcess(server, self.arguments[3:], environment, self.log)
-            return
+            start = partial(ForkedProcess, fork_server(NODE, node_id))
         with self.log.open("ab") as log:
-            self._process = subprocess.Popen(
-                self.arguments,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=subprocess.STDOUT,
-                env=environment,
-            )
+            self._process = start(self.arguments, stdout=log, stderr=log, env=environment)
 
     def start(self) -> None:
         """Start the process and wait until every port answers AMQP.

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import os
 import queue
 import signal
 import subprocess
 import threading
 import time
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Self
 
+from tests.support.forking import ForkedProcess, ForkServer
 from tests.support.waiting import WITHIN_S
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -31,26 +34,24 @@ class Program:
         *,
         cwd: Path | None = None,
         environment: Mapping[str, str] | None = None,
+        server: ForkServer | None = None,
     ) -> None:
         self.lines: list[str] = []
         """Every line that was waited for or passed over, in order."""
-        self._process = subprocess.Popen(
-            [str(argument) for argument in arguments],
-            cwd=cwd,
-            env=environment,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-            bufsize=1,
-        )
+        start = partial(subprocess.Popen, stdin=subprocess.DEVNULL)
+        if server is not None:
+            start = partial(ForkedProcess, server)
+        reading_end, writing_end = os.pipe()
+        self._output = os.fdopen(reading_end)
+        with os.fdopen(writing_end, "w") as pipe:
+            command = list(map(str, arguments))
+            self._process = start(command, cwd=cwd, env=environment, stdout=pipe, stderr=pipe)
         self._arrived: queue.Queue[str | None] = queue.Queue()
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
     def _read(self) -> None:
-        assert self._process.stdout is not None
-        for line in self._process.stdout:
+        for line in self._output:
             self._arrived.put(line.rstrip("\n"))
         self._arrived.put(None)
 
@@ -67,8 +68,7 @@ class Program:
             self._process.kill()
         self._process.wait()
         self._reader.join(5)
-        if self._process.stdout is not None:
-            self._process.stdout.close()
+        self._output.close()
 
     def wait_for(self, text: str, *, within_s: float = WITHIN_S) -> str:
         """Return the next line that contains `text`.
@@ -99,7 +99,7 @@ class Program:
             code = self._process.wait(within_s)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"still running after {within_s} s: {self.lines}") from None
-        while (line := self._arrived.get(timeout=5)) is not None:
+        while (line := self._arrived.get(timeout=WITHIN_S)) is not None:
             self.lines.append(line)
         self._arrived.put(None)
         return code

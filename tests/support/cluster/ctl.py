@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from pathlib import Path
 
-from tests.support.nodes import LeveretProcess
+from tests.support.forking import CTL, run_forked
+from tests.support.nodes import COMMAND, LeveretProcess
+from tests.support.waiting import WITHIN_S
 
 
 def data_of(member: LeveretProcess) -> Path:
@@ -14,10 +15,4 @@ def data_of(member: LeveretProcess) -> Path:
 
 
 def ctl(*arguments: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "leveret.cli.main", "ctl", *arguments],
-        capture_output=True,
-        text=True,
-        timeout=30,
-        check=False,
-    )
+    return run_forked(CTL, [*COMMAND, "ctl", *arguments], timeout=WITHIN_S)
