@@ -5,6 +5,8 @@ from __future__ import annotations
 import logging
 from urllib.parse import quote
 
+from leveret.management.http.ctl import _matching_endpoint
+from leveret.management.http.routing import PATH_PARAMETER
 from leveret.management.operations.registry import OPERATIONS
 from tests.support.http_api import managed
 from tests.support.management.routes import GROUPS, NAMES, ROWS, USERS, peopled
@@ -74,3 +76,18 @@ async def test_only_changes_are_logged_and_they_name_the_user(autojump_clock, ca
 
     assert ("guest", "add_vhost") == (entry["user"], entry["action"])
     assert 1 == caplog.text.count("made a change")
+
+
+def test_a_request_counts_as_the_route_that_has_its_fixed_arguments() -> None:
+    """The route decides which user tag is needed, and whether the request is a change."""
+    routes = [
+        (operation, variant.fixed_arguments, variant.http[0])
+        for operation in OPERATIONS.values()
+        for variant in operation.variants
+        if variant.fixed_arguments and variant.http
+    ]
+    assert any(endpoint.endswith("/discard") for *_, endpoint in routes)
+
+    for operation, fixed_arguments, endpoint in routes:
+        names = dict.fromkeys(PATH_PARAMETER.findall(endpoint), "x")
+        assert endpoint == _matching_endpoint(operation, {**names, **fixed_arguments})

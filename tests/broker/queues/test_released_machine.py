@@ -1,7 +1,7 @@
-"""Commands of the first release give the same replies and state for ever, octet by octet.
+"""Released commands give the same replies and state forever, byte for byte.
 
-The digests are those of its program. Another one means that nodes of two versions part: a change
-of what a command does is a new command (`docs/internals/formats.md`).
+The digests come from those releases. Another digest means that nodes of two versions diverge. A
+change of what a command does is a new command (`docs/internals/formats.md`).
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated import machine as m
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import MessageAttributes
+from tests.support.broker.generated_commands import RAW_BYTES, history
 
 RELEASED = {
     0: "c70c8959f62a25ea",
@@ -98,3 +99,20 @@ def digest_of(seed: int) -> str:
 @pytest.mark.parametrize("seed", RELEASED)
 def test_a_shard_does_what_the_first_release_does(seed: int) -> None:
     assert RELEASED[seed] == digest_of(seed)
+
+
+def digest_of_format(version: int) -> str:
+    """Hash the commands' bytes, their replies, the state, and what waits for their sync."""
+    digest = hashlib.blake2b(digest_size=8)
+    for seed in range(8):
+        shard = m.ShardMachine()
+        for index, command in enumerate(history(seed, version), 1):
+            stored = command.encode() + RAW_BYTES
+            reply = shard.apply(index, 1000 + index, stored, 0)
+            waits = [(queue.synced_entry, queue.changed_entry) for queue in shard.queues.values()]
+            digest.update(stored + repr((reply, waits)).encode() + shard.snapshot())
+    return digest.hexdigest()
+
+
+def test_all_commands_of_format_9_do_what_release_1_2_does() -> None:
+    assert "98d1aee2f9474cdc" == digest_of_format(9)

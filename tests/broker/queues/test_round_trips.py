@@ -1,0 +1,51 @@
+"""Whatever a declared command does to a shard survives a snapshot."""
+
+from __future__ import annotations
+
+from leveret.actors.pacing import run_at_once
+from leveret.broker.queues.replicated import commands
+from leveret.broker.queues.replicated.machine import ShardMachine
+from leveret.transport.formats import NEWEST_FORMAT
+from tests.support.broker.generated_commands import RAW_BYTES, history
+from tests.support.round_trips import contents
+
+SEEDS = range(12)
+UNSTORED = {
+    "_move_count",
+    "attribute_names",
+    "changed_entry",
+    "duplicate_count",
+    "previous_watermark",
+    "synced_entry",
+    "transient_entry",
+    "watermark_entry",
+}
+
+
+def test_every_command_has_an_effect_that_survives_a_snapshot() -> None:
+    without_effect = set(commands.COMMANDS.values())
+    for seed in SEEDS:
+        original = ShardMachine()
+        restored = ShardMachine()
+        before = original.snapshot()
+        for index, command in enumerate(history(seed, NEWEST_FORMAT), 1):
+            entry = index, 1000 + index, command.encode() + RAW_BYTES, 0
+            where = f"seed {seed}: {command}"
+            had_state = command.uid in original.queues
+            in_progress = original.snapshot_in_steps()
+            next(in_progress)
+
+            assert original.apply(*entry) == restored.apply(*entry), where
+            assert original.take_effects() == restored.take_effects(), where
+            assert before == run_at_once(in_progress)[1], where
+            after = original.snapshot()
+            assert after == restored.snapshot(), where
+            if had_state and after != before:
+                without_effect.discard(type(command))
+            before = after
+            restored = ShardMachine()
+            restored.restore(after)
+            original.term = restored.term = 1 + index // 70
+            assert contents(original, UNSTORED) == contents(restored, UNSTORED), where
+
+    assert {commands.Query} == without_effect, "no seed applies these; see `generated_commands`"

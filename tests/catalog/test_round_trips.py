@@ -1,0 +1,71 @@
+"""Whatever a declared command does to the catalog survives a snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from random import Random
+
+from leveret.catalog import commands
+from leveret.catalog.machine import CatalogMachine
+from leveret.catalog.model import PasswordHash
+from leveret.catalog.wills import ConnectionId
+from leveret.transport.formats import NEWEST_FORMAT
+from tests.support.round_trips import contents, draw
+
+SEEDS = range(2 * NEWEST_FORMAT)
+KINDS = commands._COMMAND_TYPES
+PASSWORD = PasswordHash("sha256", b"salt", b"hash")
+CHOICES = {
+    "vhost": ["/", "/", "a"],
+    "type": ["topic", "x-delayed-message"],
+    "source": ["a", "amq.topic", "amq.topic"],
+    "routing_key": ["a"],
+    "arguments": [bytes(4)],
+    "boot": [1, 1, 1, 2],
+    "password": [PASSWORD],
+    "old": [PASSWORD],
+    "format": [NEWEST_FORMAT],
+    "command": [commands.encode(commands.AddVirtualHost("a"))],
+    "client": [("/", "a"), ("a", "a")],
+    "connection": [ConnectionId(1, 1, 1), ConnectionId(2, 1, 1)],
+}
+UNSTORED = {"policy_version", "_key"}
+
+
+def history(seed: int) -> Iterator[commands.AnyCommand]:
+    """Yield the commands that one of the formats allows, and after an upgrade all of them."""
+    rng = Random(seed)
+    yield draw(rng, commands.Bootstrap, CHOICES)
+    yield commands.RegisterNode(1, "first", (), 1)
+    for version in 1 + seed % NEWEST_FORMAT, NEWEST_FORMAT:
+        if version > 1:
+            yield draw(rng, commands.UpgradeFormat, {"format": [version]})
+        for kind in rng.sample(2 * KINDS, 2 * len(KINDS)):
+            command = draw(rng, kind, CHOICES)
+            if command.required_format <= version:
+                yield command
+
+
+def test_every_command_has_an_effect_that_survives_a_snapshot() -> None:
+    without_effect = set(KINDS)
+    for seed in SEEDS:
+        original = CatalogMachine()
+        restored = CatalogMachine()
+        before = original.snapshot()
+        for command in history(seed):
+            entry = 0, 0, commands.encode(command), 0
+            where = f"seed {seed}: {command}"
+
+            assert original.apply(*entry) == restored.apply(*entry), where
+            assert original.take_events() == restored.take_events(), where
+            after = original.snapshot()
+            assert after == restored.snapshot(), where
+            if after != before:
+                without_effect.discard(type(command))
+            before = after
+            restored = CatalogMachine()
+            restored.restore(after)
+            restored.take_events()
+            assert contents(original.model, UNSTORED) == contents(restored.model, UNSTORED), where
+
+    assert not without_effect, "no seed applies these commands; add CHOICES for their fields"

@@ -1,0 +1,84 @@
+"""Random logs of a shard, drawn from the declarations of its commands."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from random import Random
+
+import msgpack
+
+from leveret.broker.queues.replicated import commands
+from leveret.broker.queues.replicated.admission import Intake, MessageKind
+from leveret.broker.queues.replicated.balance import ACKNOWLEDGED, REPLACED
+from leveret.broker.queues.replicated.message_attributes import MessageAttributes
+from tests.support.round_trips import draw
+
+MESSAGE = b"\0\0\0\1m"
+"""It is also a valid entry of a chunk. Commands add or name two messages at a time."""
+RAW_BYTES = 2 * MESSAGE + msgpack.packb([False, None, None])
+QUEUE, OTHER_QUEUE, STREAM = 1, 2, 3
+FOR_STREAMS = {
+    commands.EnqueueStream,
+    commands.IndexKeys,
+    commands.RemoveKeyed,
+    commands.AppendChunk,
+    commands.StoreOffset,
+    commands.Query,
+    commands.Join,
+    commands.StepDown,
+    commands.Leave,
+}
+FOR_BOTH = {commands.Drop, commands.SetVhost, commands.Pause}
+
+
+def history(seed: int, newest_format: int) -> Iterator[commands.QueueCommand]:
+    """Yield each command up to this format several times. Store each with `RAW_BYTES`."""
+    rng = Random(seed)
+    kinds = [
+        kind for _, kind in sorted(commands.COMMANDS.items()) if kind.first_format <= newest_format
+    ]
+    kinds.remove(commands.Drop)  # It comes late, because it makes the other commands fail.
+    kinds += [kind for kind in kinds if kind is commands.Claim] * 3  # so that owners compete
+    rounds = [kind for _ in range(4) for kind in rng.sample(kinds, len(kinds))]
+    rounds.insert(-len(kinds), commands.Drop)
+    for kind in rounds:
+        uids = [QUEUE, QUEUE, QUEUE, OTHER_QUEUE]
+        if kind in FOR_STREAMS:
+            uids = [STREAM]
+        elif kind in FOR_BOTH:
+            uids.append(STREAM)
+        yield draw(rng, kind, _choices(rng, rng.choice(uids)))
+
+
+def _choices(rng: Random, uid: int) -> dict[str, list[object]]:
+    first = rng.randint(1, 8)
+    attributes = MessageAttributes()
+    for column in attributes.ttls, attributes.delays, attributes.priorities, attributes.body_sizes:
+        column.extend(rng.choices((0, 2), k=2))
+    return {
+        "uid": [uid],
+        "destination": [QUEUE if uid == OTHER_QUEUE else OTHER_QUEUE],
+        "bounds": [(first, first + 1)],
+        "pending_move": [None, (9, (first, first + 1)), (9, (first, first), "label")],
+        "sizes": [commands.pack_sizes([len(MESSAGE)] * 2)],
+        "Measure.body_sizes": [commands.pack_sizes([1, 1])],
+        "publishers": [("",), ("a",)],
+        "origins": [(0, first, 2)],
+        "attributes": [attributes.to_wire()],
+        "limit": [(None, None), (8, None), (None, 20)],
+        "kinds": [None, rng.choices([*MessageKind, (1, 1)], k=2)],
+        "seen": [(0, 0, 0)],
+        "outcome": [0, ACKNOWLEDGED, REPLACED],
+        "intake": [Intake.OPEN, *Intake],
+        "grace_ms": [None, 0, 50, 50],
+        "Claim.name": ["a", "b"],
+        "key": ["", "", "a"],
+        "added": [[(1, (1,)), (2, (2,))]],
+        "removed": [[(1, (1,))], [(2, (2,))]],
+        "member": [(1, 1, 1), (2, 1, 1)],
+        "partition": [1],
+        "entries": [2],
+        "messages": [2],
+        "size": [2 * len(MESSAGE)],
+        "AppendChunk.ids": [first.to_bytes(8) + (first + 1).to_bytes(8)],
+    }
