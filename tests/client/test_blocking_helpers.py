@@ -331,8 +331,8 @@ def test_what_does_not_end_in_time_goes_on_but_its_message_returns(
     assert has_ended.wait(WITHIN_S)
 
 
-def test_a_message_that_waits_for_its_next_attempt_returns_at_the_end(
-    connection: Connection, channel: Channel
+def test_a_message_that_waits_for_its_next_attempt_waits_on_after_the_end(
+    connection: Connection, channel: Channel, leveret_drops
 ) -> None:
     def handle(value: object, message: Message) -> None:
         if value == "last":
@@ -344,7 +344,8 @@ def test_a_message_that_waits_for_its_next_attempt_returns_at_the_end(
     ours = consumer(connection, handle, concurrency=1, retry=Retry(delay_s=3_600))
     ours.run()
 
-    assert left(channel) == [b'"bad"']
+    leveret_drops.expect("purged", "q")
+    assert (left(channel), channel.purge_queue("q")) == ([], 1)
     assert (ours.statistics().held, ours.statistics().retried) == (0, 0)
 
 

@@ -147,6 +147,7 @@ async def test_a_restricted_consumer_drops_nothing_from_a_queue_that_others_decl
     async with consuming(await restricted_url(here, write), always_fail, retry=Retry(2)):
         await trio.sleep(10)
 
+    await trio.sleep(Retry.delay_max_s)
     assert await count(channel, "q") == 1
     assert "set keep_failed=False" in caplog.text
 
@@ -162,6 +163,7 @@ async def test_a_restricted_consumer_drops_nothing_from_a_queue_that_it_declares
         with trio.move_on_after(10):
             await Consumer(connection, "q", always_fail, retry=Retry(2)).run()
 
+    await trio.sleep(Retry.delay_max_s)
     assert await count(channel, "q") == 1
 
 
@@ -182,9 +184,7 @@ async def test_no_message_passes_a_retry_with_a_prefetch_of_one(any_broker, here
 
 
 @pytest.mark.parametrize("arguments", [{}, {"x-max-priority": 3}, {"x-group-limit": 1}])
-async def test_a_retry_is_unacknowledged_until_its_consumer_stops(
-    any_broker, here, channel, arguments
-):
+async def test_a_waiting_retry_is_unacknowledged(any_broker, here, channel, arguments):
     await channel.declare_queue("q", arguments=arguments)
     await channel.publish(b"a", "q", headers={"x-message-group": "g"})
     async with consuming(here.cluster.url, always_fail, retry=SLOW_RETRY):
@@ -193,11 +193,12 @@ async def test_a_retry_is_unacknowledged_until_its_consumer_stops(
 
     assert (queue["messages"], queue["messages_unacknowledged"]) == (1, 1)
     assert queue["balance"]["present_by_state"] == {"unacknowledged": 1}
+    await trio.sleep(600)
     assert await count(channel, "q") == 1
     assert (await channel.get("q")).body == b"a"
 
 
-async def test_a_retry_waits_through_leader_changes_until_its_consumer_stops(autojump_clock):
+async def test_a_retry_waits_through_leader_changes_and_its_consumers_stop(autojump_clock):
     async with managed(3) as here:
         async with connect(here.cluster.urls[1]) as connection, connection.channel() as channel:
             await channel.declare_queue("q")
@@ -212,7 +213,7 @@ async def test_a_retry_waits_through_leader_changes_until_its_consumer_stops(aut
         left = await here.api.get("/api/queues/%2F/q")
 
     assert consumer.statistics().failed == 1
-    assert (waiting["messages_unacknowledged"], left["messages_ready"]) == (1, 1)
+    assert (waiting["messages_unacknowledged"], left["messages_ready"]) == (1, 0)
 
 
 async def test_a_reader_cannot_write_to_another_queue_by_failing(here, channel):
@@ -270,7 +271,7 @@ async def test_a_retry_waits_in_its_queue_and_needs_no_permission(here, channel)
     await channel.declare_queue("q")
     for _ in range(3):
         await channel.publish(b"", "q", properties=Properties(user_id="guest"))
-    for expected in [0, 0, 0], [1, 1, 1]:  # The consumer restarts every 4 s.
+    for expected in [0, 0, 0], [], [1, 1, 1]:  # The consumer restarts every 4 s.
         seen.clear()
         async with consuming(url, handle, concurrency=1, held_max=1, retry=Retry(5, 10, jitter=0)):
             await trio.sleep(4)

@@ -88,6 +88,7 @@ class Format:
     COUNT_SUBMITTED: Final = 9
     PROVISIONAL_DEADLINES: Final = 9
     REPORT_SUBMITTED: Final = 10
+    ORDINARY_RETRIES: Final = 10
 
     POLICIES_V3: Final = 10
 

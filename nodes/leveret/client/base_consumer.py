@@ -369,9 +369,7 @@ class BaseConsumer(Generic[C, H]):
         holds = self._concurrency + self._held_max == 1
         if message in self._unconfirmed:
             delay_s = _UNKEPT_DELAY_MIN_S
-        elif not holds and await outcomes.retry(
-            channel, message, delay_s, attempt, is_reserved=True
-        ):
+        elif not holds and await outcomes.retry(channel, message, delay_s, attempt):
             with self._lock:
                 heapq.heappush(self._due_times, due_s)
                 self._count_due_retries()
@@ -421,6 +419,7 @@ class BaseConsumer(Generic[C, H]):
             publish=self._publish,
             # A dead letter has the count with which it was last delivered.
             attempt=Attempt(failures - 1, self._handler_name, summary),
+            retry_delay_s=self._retry.delay(failures, self._rng),
         )
         with self._lock:
             self._dead_lettered += 1

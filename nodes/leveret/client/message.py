@@ -57,7 +57,7 @@ class Message(DecodableMessage):
             >>> async def discard(message: Message) -> bool:
             ...     return await message.reject()
         """
-        return self._settle(refuse=True, requeue=requeue)
+        return self._settle(refuse=True, requeue=requeue, is_failure=True)
 
     async def release(self) -> bool:
         """Give back a message that you haven't started to work on.

@@ -82,26 +82,18 @@ def describe_failure(task: str, error: object, traceback: str, **details: object
 
 
 async def retry(
-    channel: AnyChannel,
-    message: BaseMessage,
-    delay_s: float,
-    attempt: Attempt | None = None,
-    *,
-    is_reserved: bool = False,
+    channel: AnyChannel, message: BaseMessage, delay_s: float, attempt: Attempt | None = None
 ) -> bool:
     """Have the queue deliver a message again after a delay. Without `attempt`, only postpone it.
 
     Return False if the broker can't do that. The caller then still holds the message.
-
-    is_reserved: it counts as unacknowledged, and waits only while its queue has a consumer.
     """
-    delay_ms = math.ceil(min(max(0, delay_s * 1000), wire.DELAY_MAX_MS))
     request = OutcomeRequest(
         message.delivery_tag,
         "retry",
         *_within_limits(attempt),
-        delay=delay_ms,
-        reserved=is_reserved,
+        delay=_delay_ms(delay_s),
+        ordinary=True,
     )
     return await _request_outcome(channel, message, request) == Answer.SETTLED
 
@@ -156,12 +148,14 @@ async def fail_into(
     dead_letter: DeadLetter,
     publish: fallback.Publish,
     attempt: Attempt | None = None,
+    retry_delay_s: float | None = None,
 ) -> None:
     """End a message that has failed for good. If its delivery is lost, the next one decides.
 
     keep_in: a copy goes to the first of these queues that the user may use. Without any, the
         message is rejected.
     attempt: for the headers of a dead letter.
+    retry_delay_s: if the queue's copy is refused, the message is retried after this time.
 
     Raises:
         ClientError, ValueError: it can't be kept, so the caller still holds it.
@@ -171,6 +165,8 @@ async def fail_into(
         message.delivery_tag,
         "failed",
         *_within_limits(attempt),
+        delay=_delay_ms(retry_delay_s or 0),
+        ordinary=retry_delay_s is not None,
         keep_in=keep_in[0] if keep_in else "",
         headers=dict(properties.headers or {}) if keep_in else {},
         dead_letter=dead_letter,
@@ -228,6 +224,10 @@ def _with_failure(original: Properties, failure: str) -> Properties:
     properties = original.copy()
     properties.headers = {**(original.headers or {}), FAILURE_HEADER: failure}
     return properties
+
+
+def _delay_ms(delay_s: float) -> int:
+    return math.ceil(min(max(0, delay_s * 1000), wire.DELAY_MAX_MS))
 
 
 def _within_limits(attempt: Attempt | None) -> Attempt:

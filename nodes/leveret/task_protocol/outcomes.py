@@ -47,6 +47,7 @@ class OutcomeRequest:
     eta: str = ""
     delay: int = 0
     reserved: bool = False
+    ordinary: bool = False
     acknowledged_in: str = ""
     """For "replaced": the message's queue, if the consumer has acknowledged it already."""
     keep_in: str = ""
@@ -60,6 +61,7 @@ class OutcomeRequest:
         checks = {
             "x-attempts": 0 <= self.attempts <= ATTEMPTS_MAX,
             "x-delay": 0 <= self.delay <= DELAY_MAX_MS,
+            "x-reserved": not self.ordinary,
             "x-eta": _ETA.fullmatch(self.eta),
         }
         for name, value in self.to_arguments().items():

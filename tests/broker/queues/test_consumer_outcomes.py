@@ -15,6 +15,7 @@ from leveret.broker.queues.features import GroupSettings, QueueFeatures
 from leveret.broker.queues.leader.outcomes import KEEP_RETRY_DELAY_MS
 from leveret.broker.queues.move_batch import FailedCopy
 from leveret.client import Properties, connect, outcomes
+from leveret.task_protocol.outcomes import OUTCOME_QUEUE, OutcomeRequest
 from tests.broker.alone import NODE
 from tests.support.broker.queue_model import CONSUMER, GroupLab, Lab
 from tests.support.http_api import managed
@@ -37,6 +38,14 @@ def retry(lab, delay_ms=1000, attempts=1, consumer=CONSUMER):
     sequence, _ = lab.held.pop(0)
     lab.lead.handle_message(NODE, protocol.Retry(consumer, [sequence], delay_ms, attempts, "", ""))
     wait(lab)
+
+
+async def raw_retry(channel, message, delay_s, attempts, **fields):
+    """Ask for a retry that isn't ordinary, as release 1.2.0 does."""
+    request = OutcomeRequest(
+        message.delivery_tag, "retry", attempts, delay=delay_s * 1000, **fields
+    )
+    await channel.declare_queue(OUTCOME_QUEUE, passive=True, arguments=request.to_arguments())
 
 
 @pytest.mark.parametrize("is_durable", [True, False])
@@ -154,7 +163,7 @@ async def test_retries_and_kept_messages_outlive_their_expiration_and_a_crash(au
             short = Properties(expiration="5000", delivery_mode=2)
             for body in b"again", b"bad":
                 await channel.publish(body, "order.paid", exchange="amq.topic", properties=short)
-            assert await outcomes.retry(channel, await channel.get("q"), 30, outcomes.Attempt(3))
+            await raw_retry(channel, await channel.get("q"), 30, 3)
             await outcomes.fail(channel, "q", await channel.get("q"), "{}")
         await trio.sleep(1)
         await here.cluster.kill(1)
@@ -196,7 +205,7 @@ async def test_a_moved_retry_keeps_its_attempts_and_does_not_expire(
         for name in "q", "other":
             await channel.declare_queue(name)
         await channel.publish(b"", "q", properties=Properties(expiration="5000"))
-        await outcomes.retry(channel, await channel.get("q"), 600, outcomes.Attempt(3, eta=eta))
+        await raw_retry(channel, await channel.get("q"), 600, 3, eta=eta)
         await trio.sleep(1)
 
         move = {"destination": destination, "sequences": [1]}
@@ -215,11 +224,25 @@ async def test_a_purge_removes_retries_once_their_consumer_has_stopped(nodes, au
         async with one.channel() as consuming:
             deliveries = consuming.consume("q")
             first, second = await anext(deliveries), await anext(deliveries)
-            await outcomes.retry(consuming, first, 30, outcomes.Attempt(1), is_reserved=True)
+            await raw_retry(consuming, first, 30, 1, reserved=True)
             await trio.sleep(1)
             assert await channel.purge_queue("q") == 0
-            await outcomes.retry(consuming, second, 30, outcomes.Attempt(1), is_reserved=True)
+            await raw_retry(consuming, second, 30, 1, reserved=True)
 
         assert await channel.purge_queue("q") == 2
         await trio.sleep(60)
         assert await channel.get("q") is None
+
+
+def test_an_ordinary_retry_expires_after_a_snapshot():
+    lab = filled(1, message_ttl_ms=500)
+    lab.held.clear()
+    lab.lead.handle_message(NODE, protocol.OrdinaryRetry(CONSUMER, [1], 1000, 1, "", ""))
+    wait(lab)
+
+    lab.machine.restore(lab.machine.snapshot())
+    lab.lead = lab.new_lead()
+    assert lab.lead.count_unready()["unacknowledged"] == 1
+    wait(lab, 9000)
+
+    assert (lab.delivered, lab.lead.state.live_count) == ([1], 0)

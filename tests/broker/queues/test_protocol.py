@@ -36,6 +36,15 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
     (protocol.CountWaiting(1), ("waiting", 1)),
     (protocol.CountMatches(1, 4), ("matches", 1, 4)),
     (protocol.Retry(4, [5], 9, 1, "n", "e", b"1"), ("retry", 4, (5,), 9, 1, "n", "e", b"1", False)),
+    (
+        protocol.OrdinaryRetry(4, [5], 9, 1, "n", "e"),
+        ("ordinary retry", 4, (5,), 9, 1, "n", "e", b"", False),
+    ),
+    (
+        protocol.FailOrRetry(4, [5], "q", b"t", True, 9, 2),
+        ("fail or retry", 4, (5,), "q", b"t", True, 9, 2),
+    ),
+    (protocol.MarkFailed(4, [5]), ("mark failed", 4, (5,))),
     (protocol.Replaced(4, [5], 1, "n", "e"), ("replaced", 4, (5,), 1, "n", "e")),
     (protocol.Expire(4, [5]), ("expire", 4, (5,))),
     (protocol.Reported(4, [5]), ("failure reported", 4, (5,))),

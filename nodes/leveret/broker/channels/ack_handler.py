@@ -14,6 +14,8 @@ from leveret.broker.clients.counters import ChannelCounts
 from leveret.broker.publishing.batch import ChannelIdentity
 from leveret.broker.queues.messages import Detach, LocalConsumer, Settle
 from leveret.broker.queues.protocol import (
+    MarkFailed,
+    OrdinaryRetry,
     Outcome,
     Reject,
     Release,
@@ -38,6 +40,7 @@ ASSUMED_PREFETCH: Final = 4_000
 
 _TRACE_EVENTS: Final[dict[type, EventKind]] = {
     Retry: "requeued",
+    OrdinaryRetry: "requeued",
     Replaced: "acknowledged",
     Reported: "acknowledged",
 }
@@ -252,7 +255,7 @@ class AckHandler:
 
     def _check_outcome(self, outcome: AckOutcome, messages: Iterable[UnackedMessage]) -> None:
         """Raise an error for a nack or reject on a stream, which can't requeue or dead-letter."""
-        if outcome in ("reject", "requeue"):
+        if outcome in ("reject", "requeue", "failed requeue"):
             self._raise_if_from_stream("basic.nack and basic.reject", messages)
 
     def _raise_if_from_stream(self, operation: str, messages: Iterable[UnackedMessage]) -> None:
@@ -291,7 +294,9 @@ class AckHandler:
             if uid not in self._recorder.untraced_queues:
                 kind: EventKind = "rejected" if outcome == "reject" else "requeued"
                 self._recorder.on_settled(uid, self.client_identity, kind, sequences)
-            if outcome == "requeue":
+            if outcome == "failed requeue":
+                send_to_queue(self._connection, uid, MarkFailed(consumer.number, sequences))
+            if outcome in ("requeue", "failed requeue"):
                 send_to_queue(
                     self._connection, uid, Requeue(consumer.number, sequences, delivered=True)
                 )

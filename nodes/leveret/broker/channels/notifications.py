@@ -14,6 +14,7 @@ from leveret.broker.queues.protocol import (
     AdjustPrefetch,
     Annotate,
     DeliveriesWritten,
+    MarkFailed,
     Outcome,
     Reject,
     Requeue,
@@ -32,6 +33,7 @@ MessageToQueue = (
     | Detach
     | Settle
     | ConfirmedSettle
+    | MarkFailed
     | Outcome
     | Reject
     | Requeue

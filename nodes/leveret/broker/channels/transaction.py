@@ -15,7 +15,9 @@ if TYPE_CHECKING:
     from .unacked import UnackedMessage
 
 
-AckOutcome = Literal["ack", "auto ack", "reject", "requeue", "release", "marked release"]
+AckOutcome = Literal[
+    "ack", "auto ack", "reject", "requeue", "failed requeue", "release", "marked release"
+]
 """How the client settles a delivered message."""
 
 

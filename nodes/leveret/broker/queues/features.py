@@ -60,8 +60,8 @@ class DelayedRetry:
     type: RetryType
     """Which redeliveries are delayed.
 
-    "failed" means that the consumer disconnected or timed out, "returned" that it requeued the
-    message, and "all" covers both."""
+    "failed" means that the consumer disconnected, timed out or reported a failure, "returned" that
+    it requeued the message in any way, and "all" covers both."""
     min_ms: int
     """The delay before the first redelivery. The delay grows with each further redelivery."""
     max_ms: int

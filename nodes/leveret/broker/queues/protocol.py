@@ -99,6 +99,13 @@ class Reject(_WireMessage, frozen=True, tag="reject"):
     sequences: Sequence[int]
 
 
+class MarkFailed(_WireMessage, frozen=True, tag="mark failed"):
+    """Says that the `Requeue` which follows for these messages is due to a failure."""
+
+    consumer: int
+    sequences: Sequence[int]
+
+
 class Annotate(_WireMessage, frozen=True, tag="annotate"):
     """Asks the leader to add headers to messages that are about to be requeued or rejected."""
 
@@ -126,6 +133,10 @@ class Retry(_WireMessage, frozen=True, tag="retry"):
     error: str
     headers: bytes = b""
     is_reserved: bool = False
+
+
+class OrdinaryRetry(Retry, frozen=True, tag="ordinary retry"):
+    """A `Retry` after which the messages obey their queue's TTL and limits. Needs format 10."""
 
 
 class Replaced(_WireMessage, frozen=True, tag="replaced"):
@@ -160,6 +171,13 @@ class Fail(_WireMessage, frozen=True, tag="fail"):
     keep_in: str
     headers: bytes
     then_reject: bool
+
+
+class FailOrRetry(Fail, frozen=True, tag="fail or retry"):
+    """A `Fail` that becomes an `OrdinaryRetry` if the copy is refused. Needs format 10."""
+
+    delay_ms: int
+    attempts: int
 
 
 class Reported(_WireMessage, frozen=True, tag="failure reported"):
@@ -393,7 +411,14 @@ LeaderRequest = (
 """The messages to which the leader sends a reply."""
 
 FromChannel = (
-    DeliveriesWritten | StreamCredit | Requeue | Reject | Annotate | AdjustPrefetch | Outcome
+    DeliveriesWritten
+    | StreamCredit
+    | Requeue
+    | Reject
+    | Annotate
+    | MarkFailed
+    | AdjustPrefetch
+    | Outcome
 )
 """The messages that a channel sends to its queue's actor, which passes them on to the leader."""
 
@@ -404,6 +429,8 @@ ToLeader = (
     | RequeueInOrder
     | RequeueWithReceipt
     | Release
+    | OrdinaryRetry
+    | FailOrRetry
     | ClaimHeld
     | Submitted
     | EnableReadAhead
@@ -422,7 +449,7 @@ LeaderOutcome = Retry | Expire | Fail
 NO_CONSUMER: Final = -1
 """Marks a `LeaderOutcome` that a node repeats to a new leader, like `RecentlyRejected`."""
 
-ListsSequences = ReleaseSettled | StreamCredit | Reject | Annotate | SeenByClient
+ListsSequences = ReleaseSettled | StreamCredit | Reject | Annotate | MarkFailed | SeenByClient
 """Messages whose `sequences` may have to be split over several messages."""
 
 # Messages from the leader

@@ -281,6 +281,9 @@ class QueueActor(Actor[QueueMessage]):
                 self._proxy.report_slow_consumers()
             case protocol.StreamCredit() | protocol.Annotate():
                 self._send_in_parts(message)
+            case protocol.MarkFailed():
+                if (retry := self._features.delayed_retry) and retry.type == "failed":
+                    self._send_in_parts(message)
             case protocol.Reject():
                 self._reject(message)
                 self._proxy.deliver_buffered(message.consumer, message.sequences)

@@ -272,8 +272,8 @@ SETTINGS: Final = (
         "delayed-retry-type",
         "`disabled`, `all`, `failed`, `returned`",
         "Delays the messages that a consumer gives back with `basic.nack`, `basic.reject` or "
-        "`basic.recover` (`returned`), those whose consumer disconnects or times out (`failed`), "
-        "or both (`all`). You must also set `x-delayed-retry-min`.",
+        "`basic.recover` (`returned`), those whose consumer disconnects, times out or uses "
+        "`basic.reject` (`failed`), or both (`all`). You must also set `x-delayed-retry-min`.",
         Argument(
             str,
             checks.choice(_RETRY_TYPES, "invalid_delayed_retry_type"),

@@ -58,7 +58,7 @@ class Message(DecodableMessage):
             ...     return message.reject()
         """
         with self._settlements.wire.lock, self._settlements.wire.guard:
-            return self._settle(refuse=True, requeue=requeue)
+            return self._settle(refuse=True, requeue=requeue, is_failure=True)
 
     def release(self) -> bool:
         """Give back a message that you haven't started to work on.

@@ -102,6 +102,7 @@ class BaseMessage(Delivery):
         refuse: bool = False,
         requeue: bool = True,
         release: Release | None = None,
+        is_failure: bool = False,
     ) -> bool:
         """Acknowledge or reject without batching.
 
@@ -116,7 +117,12 @@ class BaseMessage(Delivery):
             self._settlements.stale_count += 1
             return False
         self._settlements.settle(
-            self.delivery_tag, multiple=multiple, refuse=refuse, requeue=requeue, release=release
+            self.delivery_tag,
+            multiple=multiple,
+            refuse=refuse,
+            requeue=requeue,
+            release=release,
+            is_failure=is_failure,
         )
         return True
 

@@ -170,6 +170,7 @@ class Settlements:
         refuse: bool,
         requeue: bool,
         release: Release | None = None,
+        is_failure: bool = False,
     ) -> None:
         """Settle a delivery with its own frame, after flushing the earlier acks."""
         transaction = self._transaction
@@ -182,6 +183,7 @@ class Settlements:
                     refuse=refuse,
                     requeue=requeue,
                     release=release,
+                    is_failure=is_failure,
                 )
             )
             return
@@ -195,7 +197,12 @@ class Settlements:
             method = kind(delivery_tag=tag | spec.RELEASE_BIT, requeue=True)
         elif not refuse:
             method = spec.BasicAck(delivery_tag=tag, multiple=multiple)
-        elif multiple or release:  # RabbitMQ 4.3 counts a reject as a failure, but not a nack.
+        # A reject is a failure, and a nack isn't. RabbitMQ 4.3 limits only the failed deliveries.
+        elif (
+            multiple
+            or release
+            or (requeue and not is_failure and self.wire.capabilities.is_leveret)
+        ):
             method = spec.BasicNack(delivery_tag=tag, multiple=multiple, requeue=requeue)
         else:
             method = spec.BasicReject(delivery_tag=tag, requeue=requeue)

@@ -122,6 +122,8 @@ class Amqp091Channel(Channel):
             case spec.BasicNack() | spec.BasicReject():
                 multiple = isinstance(method, spec.BasicNack) and method.multiple
                 outcome: AckOutcome = "requeue" if method.requeue else "reject"
+                if method.requeue and isinstance(method, spec.BasicReject):
+                    outcome = "failed requeue"
                 tags = [(method.delivery_tag, multiple)]
                 if rest := self.ack_handler.settle(tags, outcome, STEP_MESSAGES_MAX):
                     self._continue_later(self.ack_handler.settle_in_steps(rest, outcome))

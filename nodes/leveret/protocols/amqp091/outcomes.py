@@ -67,9 +67,8 @@ def settle(channel: ChannelState, arguments: Table) -> Answer:
             return Answer.DECLINED  # Or a task that outlasts the timeout never uses up its retries.
         case "retry":
             headers = encode_table(request.task_headers()) if request.eta else b""
-            retry = protocol.Retry(
-                consumer, held, request.delay, *attempt, headers, request.reserved
-            )
+            kind = protocol.OrdinaryRetry if _is_ordinary(channel, request) else protocol.Retry
+            retry = kind(consumer, held, request.delay, *attempt, headers, request.reserved)
             acks.settle_with(tag, retry)
         case "replaced":
             acks.settle_with(tag, protocol.Replaced(consumer, held, *attempt))
@@ -80,6 +79,10 @@ def settle(channel: ChannelState, arguments: Table) -> Answer:
         case "failed":
             return _fail(channel, unacked, request)
     return Answer.SETTLED
+
+
+def _is_ordinary(channel: ChannelState, request: OutcomeRequest) -> bool:
+    return request.ordinary and channel.services.supports_format(Format.ORDINARY_RETRIES)
 
 
 def _count_retry(channel: ChannelState, name: str, attempt: tuple[int, str, str]) -> None:
@@ -127,7 +130,11 @@ def _fail(channel: ChannelState, unacked: UnackedMessage, request: OutcomeReques
         send_to_queue(channel.connection, unacked.uid, note)
     if keeps:
         headers = encode_table(outcomes.headers_for_copy(request.headers))
-        keep = protocol.Fail(*held, request.keep_in, headers, then_reject=fate != _NO_EXCHANGE)
+        fields = *held, request.keep_in, headers, fate != _NO_EXCHANGE
+        keep = protocol.Fail(*fields)
+        if _is_ordinary(channel, request):
+            attempts = min(request.attempts + 1, outcomes.ATTEMPTS_MAX)
+            keep = protocol.FailOrRetry(*fields, request.delay, attempts)
         acks.settle_with(request.delivery_tag, keep)
     else:
         acks.settle([(request.delivery_tag, False)], "reject")

@@ -39,7 +39,7 @@ class Outcome(NamedTuple):
 
 
 RELEASED: Final = Outcome("requeue", -1)
-FAILED: Final = Outcome("requeue")
+FAILED: Final = Outcome("failed requeue")
 
 
 def parse_outcome(state: object) -> Outcome:
@@ -62,7 +62,7 @@ def parse_outcome(state: object) -> Outcome:
             )
             if state.undeliverable_here:
                 return Outcome("reject", failures, headers)
-            return Outcome("requeue", failures - 1, headers)
+            return Outcome("failed requeue" if failures else "requeue", failures - 1, headers)
     raise Amqp10Error(
         INVALID_FIELD, f"Unrecognised state in DISPOSITION: {state!r:.300}", scope="session"
     )

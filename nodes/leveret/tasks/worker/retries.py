@@ -14,6 +14,7 @@ from leveret.client import outcomes
 from leveret.task_protocol import clock
 from leveret.tasks.calls.message_groups import GROUP_FIRST_HEADER
 from leveret.tasks.calls.options import PROPERTY_OPTIONS
+from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.protocol import message
 
 from .delays import BLOCKING_DELAY_STEP_MS
@@ -42,6 +43,8 @@ async def retry_in_place(
         return False
     if len(messages) != 1 or attempt.request.earlier_retries:
         return False
+    if KEY_HEADER in delivery.headers:
+        return False  # A purge would remove it unseen, and its key would block new calls.
     [successor] = messages
     headers: dict[str, Any] = successor.properties.headers or {}
     try:

@@ -451,7 +451,7 @@ def _publish_and_settle(
 def _read_for_move(
     leader: QueueLeader, destination: MoveDestination, sequence: int, location: Location
 ) -> bytes:
-    """Return a message as its new queue stores it. A retry keeps its attempts, and can't expire."""
+    """Return a message as its new queue stores it. A retry keeps its attempts."""
     stored: bytes | memoryview = leader.read_record(location)
     is_retry = sequence in leader.state.retries
     cancels_eta = _cancels_eta(leader, destination, sequence)
@@ -463,7 +463,7 @@ def _read_for_move(
             editor = HeaderEditor((record := Record(stored)).header)
             if cancels_eta:
                 clear_consumer_delay(editor)
-            if is_retry:
+            if is_retry and not leader.state.is_ordinary_retry(sequence):
                 editor.discard_property("expiration")
             if keeps_turn:
                 editor[FIRST_HEADER] = True

@@ -43,6 +43,7 @@ class Consumer:
         "default_timeout_ms",
         "deferred_requeues",
         "exclusive",
+        "failed_requeues",
         "held_messages",
         "is_parked",
         "key",
@@ -121,6 +122,8 @@ class Consumer:
         detaches."""
         self.deferred_requeues: list[int] = []
         """The held messages that the client has requeued, and that wait for a recall."""
+        self.failed_requeues: set[int] | None = None
+        """The held messages that the client is about to requeue because they have failed."""
 
     @property
     def read_ahead_count(self) -> int:

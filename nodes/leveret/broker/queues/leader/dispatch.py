@@ -148,6 +148,11 @@ class Dispatcher:
                     return enough
         return max(credit, 0)
 
+    def has_new_active_consumer(self) -> bool:
+        """Return whether a single active consumer has taken over since the last call."""
+        self._eligible_consumers()  # This chooses it.
+        return self.single_active.take_activation()
+
     def has_exclusive_consumer(self) -> bool:
         """Return whether the queue has an exclusive consumer."""
         only = self.only_consumer

@@ -21,8 +21,10 @@ from leveret.broker.queues.move_batch import FailedCopy, MoveBatch
 from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.balance import outcome_of
 from leveret.broker.queues.replicated.deduplication import RANGES_PER_PUBLISHER_MAX
+from leveret.broker.queues.replicated.message_attributes import read_attributes
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import RetryState
+from leveret.storage import DamagedEntry
 
 from .consumer import Consumer
 from .retry_streaks import RetryStreak, RetryStreaks
@@ -34,11 +36,12 @@ if TYPE_CHECKING:
     from leveret.broker.queues.interfaces import QueueContext, QueueLog
     from leveret.broker.queues.messages import LeaderEvent
 
+    from .rule_check import RuleCheck
     from .settler import Settler
     from .tracker import MessageTracker
 
 KEEP_RETRY_DELAY_MS: Final = 1_000
-"""When a failed message is delivered again, if its copy couldn't be stored."""
+"""How long a failed message waits at least, if its copy couldn't be stored."""
 
 _BLOCK_SIZE: Final = RANGES_PER_PUBLISHER_MAX // 2
 
@@ -50,6 +53,7 @@ class OutcomeHandler:
         self,
         messages: MessageTracker,
         settler: Settler,
+        rule_check: RuleCheck,
         *,
         log: QueueLog,
         context: QueueContext,
@@ -58,6 +62,7 @@ class OutcomeHandler:
         self.has_expired_any = False
         self._messages = messages
         self._settler = settler
+        self._rule_check = rule_check
         self._log = log
         self._leader_epoch = log.leader_epoch
         self._context = context
@@ -86,7 +91,10 @@ class OutcomeHandler:
                 self._settler.drop_expired(taken)
             else:
                 self.streaks.record(messages.state, outcome, self._context.now_ms())
-                retry = RetryState(outcome.attempts, outcome.headers, outcome.is_reserved)
+                is_ordinary = isinstance(outcome, protocol.OrdinaryRetry)
+                retry = RetryState(
+                    outcome.attempts, outcome.headers, outcome.is_reserved, is_ordinary
+                )
                 self._retry(taken, outcome.delay_ms, retry)
 
     def handle_repeated(self, outcome: protocol.LeaderOutcome, sequences: Sequence[int]) -> None:
@@ -106,8 +114,15 @@ class OutcomeHandler:
 
     def _retry(self, withdrawn: Sequence[int], delay_ms: int, retry: RetryState) -> None:
         delay_ms = delay_ms and delay_ms + self._context.clock_corrections.margin_ms
+        if retry.is_ordinary:
+            for sequence in withdrawn:
+                self._start_ordinary_retry(sequence, delay_ms, retry)
+            return
         command = commands.Retry(
-            self._messages.state.uid, commands.to_bounds(to_ranges(withdrawn)), delay_ms, retry
+            self._messages.state.uid,
+            commands.to_bounds(to_ranges(withdrawn)),
+            delay_ms,
+            retry.in_format_9(),
         ).encode()
         on_applied = partial(self._on_retry_applied, withdrawn, retry)
         self.pending_count += 1
@@ -123,6 +138,43 @@ class OutcomeHandler:
             sequences, is_new_attempt=bool(retry.headers), is_reserved=retry.is_reserved
         )
         tell(self._ref, ResumeWork())
+
+    def _start_ordinary_retry(self, sequence: int, delay_ms: int, retry: RetryState) -> None:
+        self.pending_count += 1
+        self._messages.start_retry(sequence, retry)
+        store = partial(self._store_ordinary_retry, sequence, delay_ms, retry)
+        if self._messages.features.message_ttl_ms is None:
+            store()
+        else:  # An operator may just have lifted that TTL.
+            self._rule_check.run(store)
+
+    def _store_ordinary_retry(self, sequence: int, delay_ms: int, retry: RetryState) -> None:
+        messages = self._messages
+        old_deadline_ms = messages.state.attribute("deadline", sequence)
+        ttl_ms = None
+        if old_deadline_ms or messages.features.message_ttl_ms is not None:
+            ttl_ms = self._read_ttl_ms(sequence)
+
+        def on_applied(reply: object) -> None:
+            messages.on_deadline_replaced(sequence, old_deadline_ms)
+            is_purged = sequence not in messages.waiting_retries.sizes
+            self._on_retry_applied(() if is_purged else (sequence,), retry, reply)
+
+        command = commands.OrdinaryRetry(
+            messages.state.uid, sequence, delay_ms, ttl_ms, retry.attempts, retry.headers
+        ).encode()
+        self._log.submit(command, on_applied, messages.features.durability)
+
+    def _read_ttl_ms(self, sequence: int) -> int | None:
+        """Return the TTL that a message would get if it arrived now."""
+        features = self._messages.features
+        if (location := self._messages.state.locate(sequence)) is None:
+            return None
+        try:
+            record = bytes(read_record(self._log, location))
+        except DamagedEntry:  # Its next delivery starts the repair.
+            return features.message_ttl_ms
+        return read_attributes([record], features).ttl_ms(0)
 
     def _keep(self, sequence: int, outcome: protocol.Fail) -> None:
         """Send a copy of a failed message to the queue that keeps it."""
@@ -150,12 +202,19 @@ class OutcomeHandler:
             return
         if withdrawn := self._messages.withdraw_settling((sequence,)):
             if not copy.accepted_count:
-                self._retry(withdrawn, KEEP_RETRY_DELAY_MS, RetryState(0))
+                self._retry_unkept(withdrawn, outcome)
             elif outcome.then_reject and self._messages.features.dead_letter_exchange is not None:
                 self._settler.dead_letter_or_drop(withdrawn, "rejected")
             else:
                 self._settler.drop(withdrawn, outcome_of("failed", "forwarded"))
         tell(self._ref, ResumeWork())
+
+    def _retry_unkept(self, withdrawn: Sequence[int], outcome: protocol.Fail) -> None:
+        if isinstance(outcome, protocol.FailOrRetry):
+            retry = RetryState(outcome.attempts, is_ordinary=True)
+            self._retry(withdrawn, max(outcome.delay_ms, KEEP_RETRY_DELAY_MS), retry)
+        else:
+            self._retry(withdrawn, KEEP_RETRY_DELAY_MS, RetryState(0))
 
 
 def _lasting_copy(record: Record, outcome: protocol.Fail) -> bytes | None:

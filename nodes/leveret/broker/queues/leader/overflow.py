@@ -42,7 +42,7 @@ class Overflow:
         """
         messages = self._messages
         count_max, bytes_max = messages.features.max_length, messages.features.max_length_bytes
-        retries = messages.ready_retries()
+        retries = messages.exempt_retries()
         count = -math.inf if count_max is None else messages.ready_count - len(retries) - count_max
         size = -math.inf if bytes_max is None else messages.ready_bytes - bytes_max
         if size > 0:

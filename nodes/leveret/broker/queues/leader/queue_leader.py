@@ -286,25 +286,31 @@ class QueueLeader(Leader):
     @property
     def reserved_count(self) -> int:
         """The number of waiting retries that count as unacknowledged."""
+        return self._releasable_count + self.messages.waiting_retries.unacknowledged_count
+
+    @property
+    def _releasable_count(self) -> int:
+        """The number of retries that wait only while the queue has a consumer."""
         reserving = 0 if self.outcomes is None else self.outcomes.reserving_count
         return len(self.messages.timers.reserved) + reserving
 
     @property
     def _delayed_count(self) -> int:
-        return len(self.messages.timers.delayed) - len(self.messages.timers.reserved)
+        timers, retries = self.messages.timers, self.messages.waiting_retries
+        return len(timers.delayed) - len(timers.reserved) - retries.stored_unacknowledged_count
 
     @property
     def _is_releasing_retries(self) -> bool:
         """Whether reserved retries are about to be ready, because no consumer is left."""
         return (
-            self.reserved_count > 0
+            self._releasable_count > 0
             and not self.dispatcher.subscribed_count
             and self._log.now_ms() >= self._expects_consumers_until_ms
         )
 
     def count_unready(self) -> dict[str, int]:
         """Return the numbers of the messages that aren't ready, by state."""
-        releasing = self.reserved_count if self._is_releasing_retries else 0
+        releasing = self._releasable_count if self._is_releasing_retries else 0
         counts = {
             "unacknowledged": self.unacked - releasing,
             "delayed": self._delayed_count + releasing,
@@ -420,11 +426,15 @@ class QueueLeader(Leader):
         if not (self._unfinished_claims or self._claimed_sequences):
             self._expire(now_ms)
         self.messages.scan_new_messages(now_ms)
+        if self._features.single_active_consumer:
+            due = self.messages.timers.due_retries
+            if due and self.dispatcher.has_new_active_consumer():  # It starts with the oldest.
+                self.incremental_work.run(self.messages.release_out_of_turn, list(due))
         if self.messages.timers.reserved and self._is_releasing_retries:
             # The command tells later leaders that these are due.
             ranges = to_ranges(self.messages.release_reserved())
             command = commands.Retry(
-                self.uid, commands.to_bounds(ranges), 0, RetryState(0)
+                self.uid, commands.to_bounds(ranges), 0, RetryState(0).in_format_9()
             ).encode()
             self._log.submit(command, lambda _: None, self._features.durability)
             self.schedule_flush()
@@ -500,6 +510,7 @@ class QueueLeader(Leader):
         return (
             self.is_busy
             or self.dispatcher.has_more_to_dispatch
+            or bool(self.messages.timers.due_retries)
             or (self._deliverer.is_advancing_watermark and self._waits_for_watermark())
         ) and self.dispatcher.idle_credit(1) > 0
 
@@ -553,6 +564,12 @@ class QueueLeader(Leader):
         self, consumer: Consumer, sequences: Sequence[int], *, delivered: bool, failed: bool = False
     ) -> None:
         """Requeue messages that a consumer returned, or held when it failed."""
+        if consumer.failed_requeues and (
+            marked := consumer.failed_requeues.intersection(sequences)
+        ):
+            consumer.failed_requeues -= marked
+            self._requeue(consumer, sorted(marked), delivered=delivered, failed=True)
+            sequences = [sequence for sequence in sequences if sequence not in marked]
         if delivered:
             self.requeue_sample.record(self._state, sequences)
         retry = self._features.delayed_retry
@@ -745,6 +762,9 @@ class QueueLeader(Leader):
                 self._handle_outcome(node, consumer, message)
             case protocol.RecentlyRejected():
                 self.incremental_work.run(self.settler.reject_ready, message.sequences)
+            case protocol.MarkFailed() if consumer:
+                consumer.failed_requeues = consumer.failed_requeues or set()
+                consumer.failed_requeues.update(message.sequences)
             case protocol.Annotate():
                 self.incremental_work.run(partial(self._annotate, node, message), message.sequences)
             case protocol.ClaimHeld():
@@ -792,7 +812,12 @@ class QueueLeader(Leader):
         outcome: protocol.LeaderOutcome | protocol.Replaced,
     ) -> None:
         handler = self.outcomes = self.outcomes or OutcomeHandler(
-            self.messages, self.settler, log=self._log, context=self._context, ref=self._ref
+            self.messages,
+            self.settler,
+            self.rule_check,
+            log=self._log,
+            context=self._context,
+            ref=self._ref,
         )
         if isinstance(outcome, protocol.Replaced):  # Its node submits the removal, as for an ack.
             handler.streaks.record(self._state, outcome, self._context.now_ms())

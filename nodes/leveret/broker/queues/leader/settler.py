@@ -209,7 +209,9 @@ class Settler:
             self.limit_exemption.being_removed,
         )
         kept, kept_bytes = self.dead_letterer.retained_size
-        retries = messages.ready_retries()
+        kept += len(messages.waiting_retries.sizes)
+        kept_bytes += messages.waiting_retries.body_bytes
+        retries = messages.exempt_retries()
         body_bytes = 0
         if messages.features.max_length_bytes is not None:
             body_bytes = messages.unready_bytes(without=being_removed) - kept_bytes
@@ -226,15 +228,17 @@ class Settler:
         select: Callable[[Sequence[int]], Sequence[int]] = list,
         purge_id: str = "",
     ) -> None:
-        """Remove the ready messages and waiting dead letters, or the ready and delayed in `only`.
+        """Remove the ready messages, and the waiting ordinary retries and dead letters.
 
         Call `reply` with the count once that is stored.
 
+        only: remove the ready and delayed ones among these messages instead.
         select: turns each slice of `only` into ascending sequence numbers.
         purge_id: lets the log count the messages, including those that earlier leaders removed.
         """
         counts: list[int] = []
         state = self._messages.state
+        waiting_retries = self._messages.waiting_retries.sizes
         stop = self._first_reusable_sequence() if state.speculation else state.next_sequence
         has_uncommitted = stop < state.next_sequence  # These count as published after the purge.
 
@@ -251,6 +255,12 @@ class Settler:
             ready = self._messages.ready.among(sequences)
             delayed = list(filter(self._messages.is_delayed, sequences)) if only else []
             self._messages.withdraw(removed := sorted(ready + delayed) if delayed else ready)
+            remove_withdrawn(removed)
+
+        def remove_retries(sequences: Sequence[int]) -> None:
+            # Some may have become due since the purge began.
+            due = self._messages.ready.among(sequences)
+            self._messages.withdraw(removed := sorted({*due, *waiting_retries.keys() & sequences}))
             remove_withdrawn(removed)
 
         def remove_withdrawn(sequences: Sequence[int]) -> None:
@@ -273,6 +283,7 @@ class Settler:
         returned, fresh = self._messages.ready.purge_candidates() if only is None else ((), only)
         if only is None:
             incremental_work.run(remove_withdrawn, self.dead_letterer.take_waiting())
+            incremental_work.run(remove_retries, [s for s in waiting_retries if s < stop])
         incremental_work.run(remove, returned)
         incremental_work.run(remove, fresh, on_done)
 

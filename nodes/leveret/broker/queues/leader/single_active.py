@@ -30,6 +30,7 @@ class SingleActiveConsumer:
         self.active: Consumer | None = None
         self._changed_consumers: list[Consumer] = []
         self._last_activation_stamp = 0
+        self._has_activated = False
 
     def choose_active(self, waiting: Iterable[Consumer], now_ms: int) -> Consumer | None:
         """Return the consumer that may get messages now, or None.
@@ -72,8 +73,14 @@ class SingleActiveConsumer:
         changed, self._changed_consumers = self._changed_consumers, []
         return changed
 
+    def take_activation(self) -> bool:
+        """Return whether a consumer has become active since the last call."""
+        has_activated, self._has_activated = self._has_activated, False
+        return has_activated
+
     def _activate(self, consumer: Consumer, now_ms: int) -> Consumer:
         self.active = consumer
+        self._has_activated = True
         self._last_activation_stamp = consumer.activation_stamp = max(
             self._last_activation_stamp + 1, consumer.activation_stamp + 1, now_ms
         )

@@ -140,6 +140,7 @@ class MessageTimers:
                 heappush(delays, due_ms << RANK_SHIFT | sequence)
             elif sequence in self.state.retries:
                 self._due_retries[sequence] = None
+                yield sequence, False
             else:
                 self._delayed.remove(sequence)
                 yield sequence, False

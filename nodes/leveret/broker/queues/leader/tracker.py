@@ -8,7 +8,7 @@ actor, each live message is in exactly one `MessageState`, as `check_invariants`
 |-----------------------|------------|-----------------------------------------------|
 | ready                 | delayed    | `scan_new_messages`                           |
 | delayed               | ready      | `fire_timers`, `release_due_retries`          |
-| delayed               | ready      | `release_reserved`                            |
+| delayed               | ready      | `release_reserved`, `release_out_of_turn`     |
 | ready                 | held       | `assign`, `assign_fresh_batch`, `claim_held`  |
 | ready                 | removing   | `take_in_bulk`, then `mark_removing`          |
 | ready                 | removing   | assigning without acks, then `mark_removing`  |
@@ -37,12 +37,14 @@ from typing import TYPE_CHECKING
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.broker.queues.features import DEFAULT_FEATURES, GroupSettings
 from leveret.broker.queues.queue_format import FIRST_FORMAT, QueueFormat
+from leveret.broker.queues.replicated.incoming import exceeds
 
 from .groups import GroupScheduler
 from .limits import BodySizes
 from .order import ArrivalOrder, GroupOrder, PriorityOrder
 from .ready import ReadyMessages
 from .timers import NEW_MESSAGE_GRACE_MS, MessageTimers
+from .waiting_retries import WaitingRetries
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -50,7 +52,7 @@ if TYPE_CHECKING:
 
     from leveret.broker.queues.features import QueueFeatures
     from leveret.broker.queues.interfaces import QueueLog
-    from leveret.broker.queues.replicated.state import QueueState, Range
+    from leveret.broker.queues.replicated.state import QueueState, Range, RetryState
 
     from .consumer import Consumer, Delivery
 
@@ -98,6 +100,7 @@ class MessageTracker:
         self.selections = self.ready.selections
         self.is_ready: Callable[[int], bool] = self.ready.is_ready
         self.timers = MessageTimers(state, queue_format)
+        self.waiting_retries = WaitingRetries()
         self.groups: GroupScheduler | None = None
         self.order = self._choose_order()
         self._scanned_until = 1
@@ -123,6 +126,8 @@ class MessageTracker:
         self._new_attempts: set[int] = set()
         """The delayed retries that won't be flagged as redelivered."""
         self._ready_retries: set[int] = set()
+        self._exempt_retries: set[int] = set()
+        """The ready retries that aren't ordinary."""
         self._deliveries_before_retries = 0
         """How many more deliveries it takes until the due retries have their next turn."""
         self._without_expiry_timer: set[int] = set()
@@ -163,6 +168,8 @@ class MessageTracker:
 
     def on_measured(self, sequences: range) -> None:
         """Read these messages' body sizes from the replicated state again."""
+        for sequence in self.waiting_retries.sizes.keys() & sequences:
+            self.waiting_retries.set_size(sequence, self.state.attribute("body", sequence))
         if (sizes := self._unready_sizes) is not None:
             sizes.remove(sequences)
             sizes.add(s for s in sequences if not self.is_ready(s) and self.state.is_live(s))
@@ -185,7 +192,7 @@ class MessageTracker:
         for low, high in self._unseen_removals:
             self.ready.stop_counting(removed := range(low, high + 1))
             if self._ready_retries:
-                self._ready_retries.difference_update(removed)
+                self._forget_ready_retries(removed)
             if self._unready_sizes is not None:
                 self._unready_sizes.remove(removed)
         self._unseen_removals.clear()
@@ -245,13 +252,22 @@ class MessageTracker:
         acked = (sequence for sequence, one in self._acked.items() if one.key[0] == node)
         return [sequence for sequence in acked if groups.awaits_removal((sequence,))]
 
-    def ready_retries(self) -> AbstractSet[int]:
-        """Return the ready retries, which don't count toward a length limit."""
+    def exempt_retries(self) -> AbstractSet[int]:
+        """Return the ready retries that don't count toward a length limit."""
         if self._unseen_removals:
             self._see_removals()
         if self.groups is not None and (published := self.groups.ready_retries()):
-            return published | self._ready_retries
-        return self._ready_retries
+            return published | self._exempt_retries
+        return self._exempt_retries
+
+    def _add_ready_retry(self, sequence: int) -> None:
+        self._ready_retries.add(sequence)
+        if not self.state.is_ordinary_retry(sequence):
+            self._exempt_retries.add(sequence)
+
+    def _forget_ready_retries(self, sequences: Collection[int]) -> None:
+        self._ready_retries.difference_update(sequences)
+        self._exempt_retries.difference_update(sequences)
 
     # Delays, expiry and priorities
 
@@ -313,18 +329,30 @@ class MessageTracker:
             if timers.needs_clearing(sequence, due_ms):
                 ready.require_clearing(sequence)
             elif sequence in self.state.retries and ready.is_ready(sequence):
-                self._ready_retries.add(sequence)
+                self._add_ready_retry(sequence)
             return False
         if not ready.is_ready(sequence):  # It's a retry, which `restore_to_delayed` handles.
             self._without_expiry_timer.add(sequence)
             return True
         retries = self.state.retries
         is_reserved = sequence in retries and retries[sequence].is_reserved
-        timers.delay(sequence, due_ms, is_reserved=is_reserved)
         if is_retry:
-            self._start_expiry_timer(sequence)
+            self._without_expiry_timer.add(sequence)
+            self._delay_returned(sequence, is_reserved=is_reserved)
+        else:
+            timers.delay(sequence, due_ms)
         self._take_ready(sequence, was_delivered=False)
         return True
+
+    def _delay_returned(self, sequence: int, *, is_reserved: bool) -> None:
+        """Let a message wait until its due time. An ordinary retry's TTL starts only then."""
+        state = self.state
+        self.timers.delay(sequence, state.attribute("due", sequence), is_reserved=is_reserved)
+        if state.is_ordinary_retry(sequence):
+            size = state.attribute("body", sequence)
+            self.waiting_retries.add(sequence, size, state.retries[sequence], is_stored=True)
+        elif sequence in self._without_expiry_timer:
+            self._start_expiry_timer(sequence)
 
     def _scan_groups(self, now_ms: int) -> None:
         self.now_ms = now_ms
@@ -376,12 +404,21 @@ class MessageTracker:
         They return to the head of the queue. So that they can't starve the other ready messages,
         busy consumers get as many of those before the next turn.
         """
-        if are_consumers_busy and self._deliveries_before_retries > 0 and self.ready_count:
+        must_wait = are_consumers_busy and self._deliveries_before_retries > 0 and self.ready_count
+        if must_wait and not self._may_retries_overflow():
             return False
         due = list(islice(self.timers.due_retries, STEP_MESSAGES_MAX))
         self._release_retries(due)
         self._deliveries_before_retries = len(self._ready_retries) + len(due)
         return True
+
+    def _may_retries_overflow(self) -> bool:
+        """Return whether due retries might escape the length limit by waiting for their turn."""
+        features, waiting = self.features, self.waiting_retries
+        if not (waiting.sizes and features.drops_head and features.limit):
+            return False
+        size = 0 if features.max_length_bytes is None else self.ready_bytes + waiting.body_bytes
+        return exceeds(features.limit, self.ready_count + len(self.timers.due_retries), size)
 
     def release_reserved(self) -> list[int]:
         """Make the next reserved retries ready before their time, and return them."""
@@ -389,20 +426,26 @@ class MessageTracker:
         self._release_retries(reserved)
         return reserved
 
+    def release_out_of_turn(self, sequences: Sequence[int]) -> None:
+        """Make the due retries among these messages ready."""
+        self._release_retries([s for s in sequences if s in self.timers.due_retries])
+
     def _release_retries(self, sequences: Sequence[int]) -> None:
         for sequence in sequences:
             self.timers.cancel_delay(sequence)
             self._make_ready((sequence,), delivered=sequence not in self._new_attempts)
         self._new_attempts.difference_update(sequences)
+        self.waiting_retries.discard(sequences)
 
     def _end_delay(self, sequence: int, now_ms: int) -> None:
         is_retry = sequence in self.state.requeue_counts
-        if not is_retry:
+        if not is_retry or sequence in self._without_expiry_timer:
             due_ms = self.state.attribute("due", sequence)
             self._start_expiry_timer(sequence, is_new=now_ms - due_ms < NEW_MESSAGE_GRACE_MS)
             if self.timers.needs_clearing(sequence, due_ms):
                 self.ready.require_clearing(sequence)
-        self._make_ready((sequence,), delivered=is_retry)
+        if sequence not in self.timers.due_retries:
+            self._make_ready((sequence,), delivered=is_retry)
 
     def _start_expiry_timer(self, sequence: int, *, is_new: bool = False) -> None:
         self._without_expiry_timer.discard(sequence)
@@ -427,7 +470,7 @@ class MessageTracker:
         if self._unready_sizes is not None:
             self._unready_sizes.add(delivery.sequence for delivery in deliveries)
         if self._ready_retries:
-            self._ready_retries.difference_update(delivery.sequence for delivery in deliveries)
+            self._forget_ready_retries([delivery.sequence for delivery in deliveries])
         consumer.newest_delivered = newest
         consumer.unwritten_count += (count := len(deliveries))
         self._deliveries_before_retries -= count
@@ -442,7 +485,7 @@ class MessageTracker:
             self.groups.on_assigned(sequence)
         self._deliveries_before_retries -= 1
         if self._ready_retries:
-            self._ready_retries.discard(sequence)
+            self._forget_ready_retries((sequence,))
         if sequence in ready.returned_undelivered:
             ready.forget_unseen((sequence,))
             # Flag the message as redelivered if it would arrive out of order. Priority queues
@@ -483,7 +526,7 @@ class MessageTracker:
         """Take a ready message out of its turn. If it was delivered, it occupies its group."""
         self.ready.take(sequence)
         if self._ready_retries:
-            self._ready_retries.discard(sequence)
+            self._forget_ready_retries((sequence,))
         if self._unready_sizes is not None:
             self._unready_sizes.add((sequence,))
         if (groups := self.groups) is not None:
@@ -508,6 +551,9 @@ class MessageTracker:
         for sequence in sequences:
             if sequence in self.timers.delayed:
                 self.timers.cancel_delay(sequence)
+                self.waiting_retries.discard((sequence,))
+            elif sequence in self.waiting_retries.sizes:  # Its retry is still being stored.
+                self.waiting_retries.discard((sequence,))
             else:
                 was_delivered = self.groups is not None and self.ready.is_redelivered(sequence)
                 self._take_ready(sequence, was_delivered=was_delivered)
@@ -550,6 +596,16 @@ class MessageTracker:
         self._withdrawn.update(taken)
         self._free_slots(taken)
         return list(taken)
+
+    def start_retry(self, sequence: int, retry: RetryState) -> None:
+        """Count a withdrawn message as an ordinary retry, while that is being stored."""
+        size = self.state.attribute("body", sequence)
+        self.waiting_retries.add(sequence, size, retry, is_stored=False)
+
+    def on_deadline_replaced(self, sequence: int, old_ms: int) -> None:
+        """Note a withdrawn message's new deadline. Its timer finds only a later one by itself."""
+        if 0 < self.state.attribute("deadline", sequence) < (old_ms or math.inf):
+            self._without_expiry_timer.add(sequence)
 
     def start_settling(self, consumer: Consumer, sequences: Iterable[int]) -> list[int]:
         """Take messages from `consumer` while their outcome is stored, and return them."""
@@ -616,10 +672,7 @@ class MessageTracker:
         for sequence in self._take_pending(sequences):
             if is_new_attempt:
                 self._new_attempts.add(sequence)
-            due_ms = self.state.attribute("due", sequence)
-            self.timers.delay(sequence, due_ms, is_reserved=is_reserved)
-            if sequence in self._without_expiry_timer:
-                self._start_expiry_timer(sequence)
+            self._delay_returned(sequence, is_reserved=is_reserved)
             if self.groups is not None:
                 self.groups.on_delayed(sequence)
 
@@ -653,7 +706,7 @@ class MessageTracker:
             was_delivered = delivered or self._held_redelivered.get(sequence, False)
             self.ready.put_back(sequence, delivered=was_delivered)
             if sequence in self.state.retries:
-                self._ready_retries.add(sequence)
+                self._add_ready_retry(sequence)
             if self.groups is not None:
                 self.groups.on_ready(sequence)
 
@@ -675,9 +728,12 @@ class MessageTracker:
                 self._without_expiry_timer,
                 self._new_attempts,
                 self._ready_retries,
+                self._exempt_retries,
             ):
                 if sequences:
                     sequences.difference_update(removed)
+            if self.waiting_retries.sizes:
+                self.waiting_retries.discard(removed)
             self.ready.on_settled(removed)
             if self.state.attribute_names or self.timers.delayed:
                 self.timers.on_settled(removed)
@@ -714,10 +770,13 @@ class MessageTracker:
                 assert self._unready_sizes.sequences <= live - ready, "ready bytes count as unready"
                 sized = (one for one in live - ready if state.attribute("body", one))
                 assert {*sized} <= self._unready_sizes.sequences, "unready bytes count as ready"
-        assert self._ready_retries & live <= ready, "a retry is wrongly exempt from the limit"
+        assert self._ready_retries & live <= ready, "a retry wrongly counts as ready"
+        assert self._exempt_retries <= self._ready_retries, "a retry is wrongly exempt from a limit"
+        waiting = {states[sequence] for sequence in live & self.waiting_retries.sizes.keys()}
+        assert waiting <= {MessageState.DELAYED, MessageState.WITHDRAWN}, "a retry no longer waits"
         # An earlier leader's command can still turn an older message into a retry.
         retries = {one for one in ready & state.retries.keys() if one >= self._first_new}
-        assert retries <= self._ready_retries, "a ready retry counts toward the limit"
+        assert retries <= self._ready_retries, "a ready retry isn't known as one"
         self.ready.check_invariants()
         stop = 0 if self.features.ignores_deadlines else self._scanned_until
         self.timers.check_invariants(s for s, ms, _ in rows if ms and s < stop and s in ready)

@@ -247,6 +247,17 @@ class Retry(QueueCommand, tag=61):
     """A `RetryState`."""
 
 
+@_declare(Format.ORDINARY_RETRIES, Waits.NOTHING)
+class OrdinaryRetry(QueueCommand, tag=62):
+    """Deliver a message again after a delay, with a new delivery count. Its TTL starts then."""
+
+    sequence: int
+    delay_ms: int
+    ttl_ms: int | None
+    attempts: int
+    headers: bytes
+
+
 @_declare(Format.SET_DEADLINE, Waits.ALL_DELIVERIES)
 class SetDeadline(QueueCommand, tag=45):
     """Replace the expiry time of messages."""

@@ -44,11 +44,12 @@ from .speculation import Speculation
 from .state import ProvisionalDeadline, QueueState, Range, RetryState
 from .stream_state import GroupMember, store_reference
 
-SNAPSHOT_VERSION: Final = 11
+SNAPSHOT_VERSION: Final = 12
 """The newest snapshot version. Version 2 added publishers, 3 message attributes, 4 pauses and
 fences, 5 streams, 6 the stream protocol and notes, 7 key indexes, 8 message groups, 9
 labels, the consumers' credit, purge counts and the watermark of delayed messages, 10
-balances, and 11 the state for transient messages, provisional deadlines and owners."""
+balances, 11 the state for transient messages, provisional deadlines and owners, and 12 ordinary
+retries."""
 
 OK: Final = "ok"
 GONE: Final = "gone"
@@ -129,7 +130,7 @@ count_requeue = commands.count_requeue
 
 def retry(uid: int, ranges: Iterable[Range], delay_ms: int, state: RetryState) -> bytes:
     """Return the command that lets messages wait for their next attempt."""
-    return commands.Retry(uid, commands.to_bounds(ranges), delay_ms, state).encode()
+    return commands.Retry(uid, commands.to_bounds(ranges), delay_ms, state.in_format_9()).encode()
 
 
 def finalize_deadlines(uid: int, ids: Sequence[bytes], ttl_ms: int | None) -> bytes:
@@ -428,6 +429,16 @@ class ShardMachine:
                 )
         return OK
 
+    def _ordinary_retry(
+        self, queue: QueueState, origin: _Origin, command: commands.OrdinaryRetry
+    ) -> object:
+        if queue.is_live(command.sequence):
+            due_ms = min(origin[2] + command.delay_ms, TIME_MAX_MS)
+            deadline_ms = 0 if command.ttl_ms is None else min(due_ms + command.ttl_ms, TIME_MAX_MS)
+            retry = RetryState(command.attempts, command.headers, is_ordinary=True)
+            queue.retry(command.sequence, due_ms, retry, deadline_ms)
+        return OK
+
     def _set_deadline(self, queue: QueueState, _: _Origin, command: commands.SetDeadline) -> object:
         for low, high in [
             live for pair in from_bounds(command.bounds) for live in queue.live_ranges(*pair)
@@ -652,6 +663,7 @@ class ShardMachine:
             _handle(commands.Purge, _purge),
             _handle(commands.CountRequeue, _count_requeue),
             _handle(commands.Retry, _retry),
+            _handle(commands.OrdinaryRetry, _ordinary_retry),
             _handle(commands.SetDeadline, _set_deadline),
             _handle(commands.FinalizeDeadlines, _finalize_deadlines),
             _handle(commands.Annotate, _annotate),

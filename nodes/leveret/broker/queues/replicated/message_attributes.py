@@ -70,6 +70,10 @@ class MessageAttributes:
             column.frombytes(data)
         return attributes
 
+    def ttl_ms(self, at: int) -> int | None:
+        """Return the TTL of the message at this position, if it has one."""
+        return None if self.ttls[at] == _NO_DURATION else self.ttls[at] - 1
+
     def clear_delays(self) -> None:
         """Make the messages due at once. A due time tells the leader to negate `x-delay`."""
         self.delays = array("Q", map(bool, self.delays))

@@ -120,6 +120,11 @@ class RetryState(NamedTuple):
     attempts: int
     headers: bytes = b""
     is_reserved: bool = False
+    is_ordinary: bool = False
+
+    def in_format_9(self) -> tuple[int, bytes, bool]:
+        """Return the fields of a retry that isn't ordinary, which older nodes can read."""
+        return self.attempts, self.headers, self.is_reserved
 
 
 class Location(NamedTuple):
@@ -567,17 +572,29 @@ class QueueState:
                 self.keys.sweep(count, self.first_sequence)
         return removed
 
-    def retry(self, sequence: int, due_ms: int, retry: RetryState) -> None:
-        """Delay a live message, and end its TTL. With 0 attempts, it is only postponed."""
+    def retry(self, sequence: int, due_ms: int, retry: RetryState, deadline_ms: int = 0) -> None:
+        """Delay a live message, and replace its deadline. With 0 attempts, it is only postponed."""
         # "due" isn't added to `attribute_names`, or one retry would slow the queue down for good.
         self._store_attribute("due", sequence, due_ms)
-        if self.attribute("deadline", sequence):
+        if deadline_ms:
+            self.set_attribute("deadline", sequence, deadline_ms)
+        elif self.attribute("deadline", sequence):
             self._store_attribute("deadline", sequence, 0)
         self.requeue_counts.setdefault(sequence, 0)  # It has returned, but uses up no limit.
-        self.retries.setdefault(sequence, retry)
+        earlier = self.retries.setdefault(sequence, retry)
         if retry.attempts:
             self.retries[sequence] = retry
             self.outcomes[RETRIED_IN_PLACE] = self.outcomes.get(RETRIED_IN_PLACE, 0) + 1
+            if retry.is_ordinary:
+                self.requeue_counts[sequence] = 0
+        elif earlier.is_ordinary != retry.is_ordinary:
+            self.retries[sequence] = retry._replace(
+                attempts=earlier.attempts, headers=earlier.headers
+            )
+
+    def is_ordinary_retry(self, sequence: int) -> bool:
+        """Return whether a message's latest retry is a `protocol.OrdinaryRetry`."""
+        return sequence in self.retries and self.retries[sequence].is_ordinary
 
     @property
     def may_have_delays(self) -> bool:
@@ -928,7 +945,11 @@ class QueueState:
         if self.owners is not None:
             wire += [*[None] * (_OWNERS_POSITION - len(wire)), self.owners.to_wire()]
         if self.retries:
-            wire += [*[None] * (_RETRIES_POSITION - len(wire)), sorted(self.retries.items())]
+            retries = sorted(
+                (sequence, retry if retry.is_ordinary else retry.in_format_9())
+                for sequence, retry in self.retries.items()
+            )
+            wire += [*[None] * (_RETRIES_POSITION - len(wire)), retries]
         return wire
 
     @classmethod
