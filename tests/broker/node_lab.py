@@ -94,7 +94,7 @@ class Group:
     def send_now(self, batch: int) -> None:
         self._work.set()
 
-    def before_send(self, prepare: Callable[[int], bool]) -> None:
+    def before_send(self, prepare: Callable[[int], bool] | None) -> None:
         """Do nothing, because no command waits here."""
 
     def next_batch(self, size_bytes: int) -> tuple[int, int]:

@@ -183,16 +183,17 @@ class Group(Actor[GroupMessage]):
             else:
                 self.wake()
 
-    def before_send(self, prepare: Callable[[int], bool]) -> None:
+    def before_send(self, prepare: Callable[[int], bool] | None) -> None:
         """Call `prepare` with the number of waiting commands, before any of them is sent.
 
-        If it returns False, the group lets other actors run, and asks again.
+        If it returns False, the group lets other actors run, and asks again. None ends the calls.
         """
         self.member.prepare_send = prepare
 
-    def next_batch(self, size_bytes: int) -> tuple[int, int]:
-        """Return the (boot, sequence) of the batch for the next command."""
-        return self.member.outbox.next_batch(size_bytes)
+    @property
+    def next_batch(self) -> Callable[[int], tuple[int, int]]:
+        """The function that says which batch, as (boot, sequence), gets a command of some size."""
+        return self.member.outbox.next_batch
 
     def last_applied_batch(self, node: int) -> tuple[int, int]:
         """Return the (boot, sequence) of the last batch from `node` that this node has applied."""

@@ -371,7 +371,8 @@ class CommandOutbox:
     @property
     def can_make_batch(self) -> bool:
         """Whether the queued commands should be made into a batch now."""
-        if not self._unbatched_commands or len(self._pending_batches) >= BATCHES_IN_FLIGHT_MAX:
+        pending = self._pending_batches
+        if not self._unbatched_commands or (pending and len(pending) >= BATCHES_IN_FLIGHT_MAX):
             return False
         if (
             self._unbatched_bytes >= FULL_BATCH_BYTES
@@ -400,12 +401,12 @@ class CommandOutbox:
             if commands and size + next_size > BATCH_BYTES_MAX:
                 break
             self._unbatched_commands.popleft()
+            self.unbatched_count -= 1
             commands.append(command)
             callbacks.append(callback)
             apply_before_commit &= is_speculative
             size += next_size
         self._unbatched_bytes -= size
-        self.unbatched_count -= len(commands)
         self._has_urgent_command &= bool(self._unbatched_commands)
         self._last_sequence += 1
         body = encode_commands(commands)

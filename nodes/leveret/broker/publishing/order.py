@@ -12,6 +12,7 @@ What a request to a queue waits for is in `queues/leader/waiting.py`.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol
 
 from leveret.actors import current_turn
@@ -48,6 +49,9 @@ class OrderedLog(Protocol):
     def send_now(self, batch: int) -> None:
         """Send the commands up to this batch, before returning."""
 
+    def before_send(self, prepare: Callable[[int], bool] | None) -> None:
+        """Send commands only after `prepare` has returned True for their number."""
+
 
 class LogOrder:
     """Decides when a node's unconfirmed publishes go to their logs.
@@ -60,6 +64,8 @@ class LogOrder:
         """The number of the newest batch of publishes."""
         self.in_transit: dict[OrderedBatch, None] = {}
         """The clients' batches that have reached no queue yet."""
+        self.unwatched_logs: list[OrderedLog] = []
+        """The logs that send without asking, until the next unconfirmed publish."""
         self._urgent_number = 0
         self._last_batches: dict[OrderedLog, int] = {}
         """Each log's last batch of commands with such publishes, if it may be unsent."""
@@ -74,14 +80,25 @@ class LogOrder:
         """Whether a request that goes to a queue now could overtake a publish."""
         return not all(batch.is_routed for batch in self.in_transit)
 
+    def watch_logs(self) -> None:
+        """Make all logs ask before they send."""
+        for log in self.unwatched_logs:
+            log.before_send(partial(self._prepare_send, log))
+        self.unwatched_logs = []
+
     def on_submitted(self, log: OrderedLog, batch: int) -> None:
         """Note a command with unconfirmed publishes."""
+        if self.unwatched_logs:
+            self.watch_logs()
         self._last_batches[log] = batch
         self._unsent_counts[log] = self._unsent_counts.get(log, 0) + 1
 
-    def prepare_send(self, log: OrderedLog, command_count: int) -> bool:
+    def _prepare_send(self, log: OrderedLog, command_count: int) -> bool:
         """Send what must precede the commands of `log`. Return False if it must try again."""
-        if not (self._last_batches or self.in_transit or self._postponements):
+        if not (self._last_batches or self.in_transit or self._postponements or self._is_sending):
+            log.before_send(None)
+            self.unwatched_logs.append(log)
+            self._unsent_counts.pop(log, None)
             return True
         if command_count > self._unsent_counts.get(log, 0):
             count = self._postponements.pop(log, 0)
@@ -166,6 +183,8 @@ class ConnectionOrder:
     def add(self, batch: OrderedBatch) -> None:
         """Number a batch that leaves its channel."""
         logs = self.logs
+        if logs.unwatched_logs and not batch.is_awaited:
+            logs.watch_logs()
         batch.order = self
         batch.number = logs.last_number = logs.last_number + 1
         route = batch.exchange, batch.routing_key

@@ -69,11 +69,12 @@ class ReplicatedGroup(Protocol):
     def send_now(self, batch: int) -> None:
         """Send the commands up to this batch, before returning."""
 
-    def before_send(self, prepare: Callable[[int], bool]) -> None:
+    def before_send(self, prepare: Callable[[int], bool] | None) -> None:
         """Send commands only after `prepare` has returned True for their number."""
 
-    def next_batch(self, size_bytes: int) -> tuple[int, int]:
-        """Return the (boot, sequence) of the batch for the next command."""
+    @property
+    def next_batch(self) -> Callable[[int], tuple[int, int]]:
+        """The function that says which batch, as (boot, sequence), gets a command of some size."""
 
     def last_applied_batch(self, node: int) -> tuple[int, int]:
         """Return the (boot, sequence) of the last batch from `node` that this node has applied."""
@@ -140,7 +141,8 @@ class Shard:
         self.send_deferred = group.send_deferred
         self.send_now = group.send_now
         self.order = order
-        group.before_send(partial(order.prepare_send, self))
+        self.before_send = group.before_send
+        order.unwatched_logs.append(self)
         self._machine = shard_machine
         self._on_effects = on_applied
         self._on_role_changed = on_role_changed
