@@ -5,14 +5,22 @@ from __future__ import annotations
 import pytest
 import trio
 
+from chaos.simulation import disk
 from chaos.simulation.client import ChannelClosed
 from chaos.simulation.world import wait_until
 from leveret.amqp import ContentReceived, Properties, spec
 from leveret.management.operations.problems.listing import local_problems
-from tests.node.test_sync_dependencies import PERSISTENT, PLACES, TRANSIENT, simulate
-from tests.node.test_unconfirmed import connect, declare, publish
-from tests.support.node.gray_failures import QUEUE
+from tests.support.node.gray_failures import QUEUE, play
 from tests.support.node.replication import connected, messages, set_syncs, start
+from tests.support.node.unconfirmed import PLACES, connect, declare, publish
+
+TRANSIENT = Properties()
+PERSISTENT = Properties(delivery_mode=2)
+
+
+@pytest.fixture(autouse=True)
+def _cut_no_sync_short(monkeypatch) -> None:
+    monkeypatch.setattr(disk, "SYNC_PENDING_PROBABILITY", 1)
 
 
 async def start_with_two_logs(world) -> None:
@@ -60,7 +68,7 @@ def test_a_crash_keeps_what_another_connection_forwarded_before_a_stored_ack(ans
         assert [b"next"] == await messages(world, node, "in")
         assert [b"x"] * 3 == await messages(world, node, "out")
 
-    simulate(main, nodes=1)
+    play(main, nodes=1)
 
 
 @PLACES
@@ -94,7 +102,7 @@ def test_requests_see_what_their_node_has_read_from_another_connection(nodes, pl
             purged = await other.call(spec.QueuePurge(queue=QUEUE), spec.QueuePurgeOk)
             assert purged.message_count == 3
 
-    simulate(main, nodes=nodes)
+    play(main, nodes=nodes)
 
 
 def test_the_receiver_of_a_notice_finds_the_earlier_rows_through_any_node() -> None:
@@ -116,7 +124,7 @@ def test_the_receiver_of_a_notice_finds_the_earlier_rows_through_any_node() -> N
                 await importer.send(spec.BasicGet(queue=QUEUE, no_ack=True))
                 assert await next_body(importer) == b"row"
 
-    simulate(main)
+    play(main)
 
 
 @pytest.mark.parametrize("pause_s", [0, 0.05])
@@ -136,7 +144,7 @@ def test_a_transient_message_is_not_delivered_before_its_connections_earlier_one
         assert await next_body(notices) == b"done"
         assert await rows.next_event(within_s=0.01)
 
-    simulate(main, nodes=1)
+    play(main, nodes=1)
 
 
 def test_the_list_of_problems_says_what_a_request_waits_for() -> None:
@@ -152,4 +160,4 @@ def test_the_list_of_problems_says_what_a_request_waits_for() -> None:
         texts = [problem.text for problem in await world.operate(leader, local_problems)]
         assert f'A request to queue "{QUEUE}" waits for the log to store earlier messages.' in texts
 
-    simulate(main)
+    play(main)

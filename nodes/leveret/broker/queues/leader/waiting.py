@@ -68,6 +68,8 @@ WAITS: Final[Mapping[Kind, tuple[Wait, ...]]] = {
     Kind.NEXT_STEP: (Wait.LEADER,),
 }
 """What each kind waits for, in this order. Only what was under way at its arrival counts."""
+_AFTER_DELIVERIES: Final = (Kind.NEEDED_CANCEL, Kind.ACTION)
+"""These wait for one more flush, so that consumers get the new messages first."""
 
 
 @dataclass(slots=True)
@@ -158,6 +160,8 @@ class WaitingRequests:
             if request.needs[0] is Wait.RECALL:
                 self._read_ahead.recall()
             if not self._is_blocked(request, is_busy=is_busy):
+                if request.needs[0] is Wait.SUBMITTED and request.kind in _AFTER_DELIVERIES:
+                    is_busy = True
                 request.needs = request.needs[1:]
             elif request.needs[0] not in (Wait.SUBMITTED, Wait.UNCOUNTED):
                 return False
