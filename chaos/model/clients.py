@@ -17,6 +17,7 @@ import trio
 
 from chaos.model.observations import Delivery, Message, Observations, Violation, require
 from chaos.model.steps import REQUESTS, RETRY_DELAY_MS
+from chaos.simulation.network import SimulatedSocket
 from chaos.simulation.world import AMQP_PORT, MQTT_PORT, STOMP_PORT, STREAM_PORT
 from leveret.amqp import (
     Ack,
@@ -134,6 +135,11 @@ class Client(ABC):
         except (OSError, trio.ClosedResourceError) as error:
             raise Disconnected(f"{self.name} can't write") from error
 
+    async def wait_until_read(self) -> None:
+        """Wait until the node has read all that this client has written."""
+        assert isinstance(self._socket, SimulatedSocket)
+        await self._socket.wait_until_read()
+
     async def _read_forever(self) -> None:
         with suppress(OSError, trio.ClosedResourceError, Disconnected):
             while data := await self._socket.recv(1 << 16):
@@ -206,7 +212,7 @@ class Client(ABC):
 
 
 class AmqpClient(Client):
-    """A client of AMQP 0-9-1 with one channel."""
+    """A client of AMQP 0-9-1. It consumes and follows confirms only on its first channel."""
 
     port = AMQP_PORT
 
@@ -227,7 +233,7 @@ class AmqpClient(Client):
         )
         await self.write(self._protocol.send_method(0, start))
         tune = await self.reply(spec.ConnectionTune)
-        tuned = spec.ConnectionTuneOk(channel_max=1, frame_max=tune.frame_max, heartbeat=0)
+        tuned = spec.ConnectionTuneOk(channel_max=2, frame_max=tune.frame_max, heartbeat=0)
         for method in (tuned, spec.ConnectionOpen(virtual_host="/")):
             await self.write(self._protocol.send_method(0, method))
         await self.reply(spec.ConnectionOpenOk)
@@ -236,9 +242,11 @@ class AmqpClient(Client):
     def encode(self, method: Method) -> bytes:
         return self._protocol.send_method(1, method)
 
-    async def call(self, method: Method, kind: type[M], *, after: bytes = b"") -> M:
+    async def call(
+        self, method: Method, kind: type[M], *, after: bytes = b"", channel: int = 1
+    ) -> M:
         """Send a request, in one write with `after`, and return its reply."""
-        await self.write(after + self.encode(method))
+        await self.write(after + self._protocol.send_method(channel, method))
         return await self.reply(kind)
 
     async def subscribe(
@@ -282,16 +290,26 @@ class AmqpClient(Client):
         for message in messages:
             if not self.is_transactional:
                 self._number(message)
-            header = Properties(
-                headers=headers_of(message, self._group_header) or None,
-                delivery_mode=2,
-                priority=message.priority or None,
-                expiration=None if message.ttl_ms is None else str(message.ttl_ms),
-                correlation_id=message.key or None,
-            ).encode(message.size)
-            method = spec.BasicPublish(exchange="", routing_key=queue)
-            data += self._protocol.send_content(1, method, header, body_of(message))
+            data += self.encode_message(spec.BasicPublish(exchange="", routing_key=queue), message)
         return data
+
+    def encode_message(
+        self,
+        method: spec.BasicPublish,
+        message: Message,
+        *,
+        channel: int = 1,
+        is_persistent: bool = True,
+    ) -> bytes:
+        """Return the frames of a message, without expecting a confirm."""
+        header = Properties(
+            headers=headers_of(message, self._group_header) or None,
+            delivery_mode=2 if is_persistent else None,
+            priority=message.priority or None,
+            expiration=None if message.ttl_ms is None else str(message.ttl_ms),
+            correlation_id=message.key or None,
+        ).encode(message.size)
+        return self._protocol.send_content(channel, method, header, body_of(message))
 
     def _receive(self, data: bytes) -> bytes:
         answers = b""

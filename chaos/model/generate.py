@@ -14,6 +14,7 @@ from typing import Any, Final, Literal, TypeVar
 from msgspec.structs import replace
 
 from chaos.model.clients import CLIENTS, MQTT_PREFETCH_MAX
+from chaos.model.generate_order import generate_order_script
 from chaos.model.observations import Message, Settings
 from chaos.model.steps import (
     REQUESTS,
@@ -94,6 +95,8 @@ STREAM_FEATURES: Final[Sequence[Feature]] = (
 
 def generate_script(seed: int, *, with_outcomes: bool = True) -> Script:
     """Return the script for `seed`. Without outcomes, consumers use only AMQP's own answers."""
+    if seed % 7 == 3:
+        return generate_order_script(seed)
     generator = _Generator(seed, uses_requests=with_outcomes and seed % 3 == 0)
     is_stream, is_race = seed % 5 == 4, seed % 5 >= 2
     script = generator.stream_script() if is_stream else generator.queue_script(is_race=is_race)

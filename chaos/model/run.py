@@ -111,7 +111,8 @@ class Run(ABC):
 
     async def _set_up(self) -> None:
         world, script = self._world, self._script
-        world.use_single_shard()
+        if not script.has_two_logs:
+            world.use_single_shard()
         world.has_stream_port = world.has_mqtt_and_stomp_ports = True
         world.start()
         require(await wait_until(lambda: world.are_all_serving, within_s=20), "no node starts")

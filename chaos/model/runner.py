@@ -6,7 +6,8 @@ from collections.abc import Callable
 from typing import Final
 
 from chaos.model.generate import generate_script
-from chaos.model.run import Outcome
+from chaos.model.run import Outcome, Run
+from chaos.model.run_order import OrderRun
 from chaos.model.run_queue import QueueRun
 from chaos.model.run_race import RaceRun
 from chaos.model.run_stream import StreamRun
@@ -40,9 +41,8 @@ def run_script(script: Script, print_trace: Callable[[str], None] | None = None)
     """Run a script in a new simulated cluster."""
 
     async def main(world: SimulatedCluster) -> Outcome:
-        kind = StreamRun if script.is_stream else RaceRun if script.is_race else QueueRun
         with leader_invariants_checked(world.failures):
-            return await kind(script, world).run()
+            return await _kind_of_run(script)(script, world).run()
 
     with with_constants(SMALL_STEPS if script.has_small_steps else {}):
         return run_simulated_cluster(
@@ -54,6 +54,14 @@ def run_script(script: Script, print_trace: Callable[[str], None] | None = None)
             load=BUSY if script.has_small_steps else IDLE,
             print_trace=print_trace,
         )[0]
+
+
+def _kind_of_run(script: Script) -> type[Run]:
+    if script.is_stream:
+        return StreamRun
+    if script.is_about_order:
+        return OrderRun
+    return RaceRun if script.is_race else QueueRun
 
 
 def run_seed(seed: int) -> Outcome:

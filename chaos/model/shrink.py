@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from msgspec.structs import fields, replace
 
 from chaos.model.observations import Message
-from chaos.model.steps import Publish, Script, SetPolicy, Step
+from chaos.model.steps import Export, Publish, Relay, Script, SetPolicy, Step
 
 T = TypeVar("T")
 
@@ -44,6 +44,8 @@ def _simpler_steps(step: Step) -> Iterator[Step]:
     yield from _with_defaults(step)
     if isinstance(step, SetPolicy):
         yield from (SetPolicy(_without(step.definition, name)) for name in step.definition)
+    elif isinstance(step, Relay | Export):
+        yield from (replace(step, sender=sender) for sender in _with_defaults(step.sender))
     elif isinstance(step, Publish):
         yield from (replace(step, messages=part) for part in _shorter(step.messages) if part)
         for name, default in Message._field_defaults.items():

@@ -184,6 +184,58 @@ class Fault(Step, frozen=True):
     after_snapshot: bool = False
 
 
+class Sender(msgspec.Struct, frozen=True, repr_omit_defaults=True):
+    """How a program publishes. It never waits for a confirm.
+
+    on: "same-channel" as its other requests, "other-channel", "other-connection", or a protocol.
+    uses_new_routes: whether its routing keys are new, so that the node has cached no route.
+    joins_writes: whether the messages and the next request share one write.
+    """
+
+    on: str = "same-channel"
+    template: Message = Message(0)
+    is_persistent: bool = True
+    asks_for_confirms: bool = False
+    uses_new_routes: bool = False
+    joins_writes: bool = False
+
+    @property
+    def channel(self) -> int:
+        return 1 if self.on == "same-channel" else 2
+
+
+class Relay(Step, frozen=True):
+    """Copy each delivery to another queue, and then answer it, until all nodes crash.
+
+    via: the consumer's protocol.
+    """
+
+    sender: Sender
+    duration_ms: int
+    via: str = "amqp"
+    answer: str = "ack"
+    prefetch: int = 20
+    other_queue: int = 0
+    node: int = 0
+    cuts_power: bool = False
+
+
+class Export(Step, frozen=True):
+    """Publish rows before each of the requests, which are "get", "count" or "purge".
+
+    notice: a "transient" or "persistent" message to another queue tells an importer to make the
+        request. With "none", the exporter makes it at once.
+    """
+
+    sender: Sender
+    requests: tuple[str, ...]
+    row_count: int = 1
+    notice: str = "none"
+    other_queue: int = 0
+    node: int = 0
+    importer_node: int = 0
+
+
 class Script(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     """A queue or stream, and what happens to it.
 
@@ -205,6 +257,12 @@ class Script(msgspec.Struct, frozen=True, repr_omit_defaults=True):
     has_small_steps: bool = False
     detour_length: int = 0
     seed: int = 0
+    has_two_logs: bool = False
+    has_slow_disks: bool = False
+
+    @property
+    def is_about_order(self) -> bool:
+        return any(isinstance(step, Relay | Export) for step in self.steps)
 
     @property
     def is_stream(self) -> bool:

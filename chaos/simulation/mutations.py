@@ -453,6 +453,41 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         kinds=("long-lag",),
         needs="skips_lease_waits",
     ),
+    "ack-overtakes-publish": Mutation(
+        "an acknowledgement goes to its log while another log defers an earlier publish",
+        SourceEdit(
+            "leveret.broker.publishing.order:LogOrder.prepare_send",
+            "self._send_others(log)",
+            "pass",
+        ),
+        simulator="model",
+        needs="Relay",
+    ),
+    "request-overtakes-publish": Mutation(
+        "a leader answers a request without the publishes that its node has read",
+        SourceEdit(
+            _QUEUES_PACKAGE + "queue:QueueActor._report_publishes",
+            "self._actor_state.unapplied.last_batch",
+            "False",
+        ),
+        simulator="model",
+        needs="Export",
+    ),
+    "remote-leader-not-told": Mutation(
+        "a leader hears nothing of the publishes that another node has read",
+        SourceEdit(
+            _QUEUES_PACKAGE + "queue:QueueActor._report_to_peer",
+            "report = self._batcher.unapplied.report()",
+            "return request",
+        ),
+        SourceEdit(
+            _QUEUES_PACKAGE + "unapplied:UnappliedPublishes._announce",
+            "pending.last_batch > self._announced",
+            "False",
+        ),
+        simulator="model",
+        needs="Export",
+    ),
     "former-owner-writes": Mutation(
         "an owner's number stays valid after a takeover",
         SourceEdit(

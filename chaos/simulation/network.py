@@ -107,9 +107,14 @@ class Pipe:
         """The number of segments in flight that are held up by a partition."""
 
     @property
+    def pending_bytes(self) -> int:
+        """The size of the data that is in flight or unread."""
+        return self._in_flight_bytes + len(self.unread_data)
+
+    @property
     def is_full(self) -> bool:
         """Whether the pipe's window is full, so that the sender must wait."""
-        return self._in_flight_bytes + len(self.unread_data) >= WINDOW_BYTES
+        return self.pending_bytes >= WINDOW_BYTES
 
     @property
     def is_readable(self) -> bool:
@@ -273,6 +278,12 @@ class SimulatedSocket(trio.socket.SocketType):
         self._check_open()
         assert self._outgoing is not None
         if self._outgoing.is_full and not self._outgoing.is_reset:
+            await self._outgoing.waiters.park()
+
+    async def wait_until_read(self) -> None:
+        """Wait until the peer has read all that was sent, which no real socket can tell."""
+        assert self._outgoing is not None
+        while self._outgoing.pending_bytes and not self._outgoing.is_reset:
             await self._outgoing.waiters.park()
 
     def send_now(self, data: Buffer) -> int:
