@@ -19,8 +19,8 @@ from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import NodeVersion
 from leveret.client import ClientError, connect
 from leveret.node.members import upgrades
-from tests.broker.policies.test_skipped_policies import problems, put
 from tests.support import rabbitmq
+from tests.support.broker.policy_api import problems, put
 from tests.support.http_api import managed
 from tests.support.management import survey
 

@@ -3,25 +3,15 @@
 import json
 
 import pytest
-import trio
 
 from leveret.broker.patterns import Pattern
 from leveret.catalog.model import NodeVersion
 from leveret.node.members import upgrades
+from tests.support.broker.policy_api import problems, put
 from tests.support.http_api import managed
 from tests.support.management.requests import ctl
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
-
-
-async def put(api, path, **body):
-    assert (await api.call("PUT", f"/api/{path}", body)).status < 300
-
-
-async def problems(api):
-    await trio.sleep(3)
-    found = await api.get("/api/problems")
-    return {one["subject"]: one for one in found if one["kind"].startswith("policy_")}
 
 
 @pytest.mark.parametrize("is_operator", [False, True])
