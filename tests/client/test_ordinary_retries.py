@@ -9,7 +9,7 @@ from leveret.client import Properties, PublishRefused, Retry, connect, outcomes
 from leveret.tasks import App
 from leveret.testing.tasks import worker
 from leveret.transport.formats import NEWEST_FORMAT, Format
-from tests.client.test_outcome_requests import (
+from tests.support.client.retries import (
     DEAD_LETTERS,
     SLOW_RETRY,
     always_fail,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
 from json import loads
 from unittest.mock import patch
 
@@ -17,11 +16,10 @@ from leveret.tasks import App
 from leveret.testing.disk import MemoryDisk
 from leveret.testing.tasks import worker
 from leveret.transport.formats import NEWEST_FORMAT, Format
+from tests.support.client.retries import DEAD_LETTERS, SLOW_RETRY, always_fail, consuming, count
 from tests.support.http_api import managed
 
 JSON = Properties(content_type="application/json")
-SLOW_RETRY = Retry(delay_s=600, delay_max_s=600)
-DEAD_LETTERS = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
 
 
 @pytest.fixture(params=["current", "held format", "1.1.0", "like RabbitMQ"])
@@ -50,23 +48,6 @@ async def restricted_url(here, write="", configure=""):
     rights = {"configure": configure, "write": write, "read": ".*"}
     await here.api.call("PUT", "/api/permissions/%2F/billing", rights)
     return here.cluster.url.replace("guest:guest", "billing:billing")
-
-
-@asynccontextmanager
-async def consuming(url, handler, **options):
-    async with connect(url) as connection, trio.open_nursery() as nursery:
-        consumer = Consumer(connection, "q", handler, **options)
-        nursery.start_soon(consumer.run)
-        yield consumer
-        consumer.stop()
-
-
-async def always_fail(value, message):
-    raise ConnectionError
-
-
-async def count(channel, queue):
-    return (await channel.declare_queue(queue, passive=True)).message_count
 
 
 async def request_outcome(channel, message, outcome, **fields):
