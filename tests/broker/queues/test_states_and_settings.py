@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from leveret.broker.queues.leader.tracker import MessageState
+from leveret.broker.queues.replicated.state import RetryState
 from leveret.broker.settings.table import ARGUMENTS, SETTINGS
 from leveret.client import connect
 from tests.support.broker.message_states import STATES, SYNC_S, Subject
@@ -244,5 +245,23 @@ def test_each_setting_has_a_trial():
     assert {row.name for row in SETTINGS} == tried
 
 
-def test_each_state_that_a_leader_knows_has_a_trial():
-    assert {None, *MessageState} == {known for _, known in STATES.values()}
+async def test_the_trials_reach_each_state_that_a_leader_knows(autojump_clock):
+    reached = {}
+    retries = []
+    async with node_with(QUORUM) as here:
+        node = here.parts[1]
+        for state in STATES:
+            async with message_in(state, here, QUORUM) as subject:
+                queue = node.catalog.model.queue("/", subject.queue)
+                tracker = node.directory.actor_states[queue.uid].leader.messages
+                found = tracker._unready_by_state() | {MessageState.READY: tracker.ready_count}
+                reached[state] = next(filter(found.get, found), None)
+                retries += tracker.state.retries.values()
+                if state == "deferred":
+                    assert node.services.logs.log_for(queue).order._deferring_logs
+
+    named = {state: known for state, (_, known) in STATES.items()}
+    assert {None, *MessageState} == set(named.values())
+    assert named | {"removing": None} == reached  # That state has ended when its get returns.
+    for field in RetryState._fields:
+        assert {False, True} == {bool(getattr(retry, field)) for retry in retries}, field
