@@ -278,9 +278,11 @@ def test_a_leader_removes_no_uncommitted_message_beyond_the_watermark(is_purge) 
         await trio.sleep(QUICK_S)
         assert (covered_count + 5, 0) == (state.live_count, replicas.groups[SHARD].pending_bytes)
         if is_purge:
-            await client.call(spec.QueuePurge(queue="q"), spec.QueuePurgeOk)
+            await client.send(spec.QueuePurge(queue="q"))
+            await trio.sleep(QUICK_S)
+            assert replicas.groups[SHARD].pending_bytes == 0
         await trio.sleep(3)
-        assert (5 if is_purge else 1) == state.live_count
+        assert (0 if is_purge else 1) == state.live_count
 
     run_simulated_cluster(1, main)  # with its small steps of the watermark
 

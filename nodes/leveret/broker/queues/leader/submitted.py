@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
     from leveret.broker.queues.interfaces import QueueLog
     from leveret.broker.queues.logs.shard import Shard
+    from leveret.broker.queues.replicated.state import QueueState
 
 
 class SubmittedMessages:
@@ -57,6 +58,12 @@ class SubmittedMessages:
         if batches:
             self._shard.order.end_deferral()
         return batches
+
+    def has_uncommitted(self, state: QueueState, stop: int) -> bool:
+        """Return whether a message before `stop` is applied, but may not be removed yet."""
+        if not state.speculation:
+            return False
+        return state.first_reusable_sequence(self._shard.commit_index) < stop
 
     def is_missing(self, batches: Mapping[int, tuple[int, int]]) -> bool:
         """Return whether one of these batches is still on its way."""

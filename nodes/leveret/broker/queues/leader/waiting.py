@@ -28,6 +28,7 @@ class Wait(Enum):
 
     SUBMITTED = "the log to store earlier messages"
     UNCOUNTED = "the log to decide on earlier messages"
+    COMMIT = "the log to commit transient messages"
     REQUEUES = "the log to count requeued messages"
     RECALL = "another node to return prefetched messages"
     ACKS = "the log to remove acknowledged messages"
@@ -59,15 +60,17 @@ WAITS: Final[Mapping[Kind, tuple[Wait, ...]]] = {
     Kind.DECLARE: (Wait.UNCOUNTED, Wait.REQUEUES),  # It counts the other messages in advance.
     Kind.PEEK: (Wait.SUBMITTED, Wait.REQUEUES),
     Kind.DELETE: (Wait.SUBMITTED, Wait.REQUEUES),
-    Kind.PURGE: (Wait.SUBMITTED, Wait.REQUEUES, Wait.RECALL),
+    Kind.PURGE: (Wait.SUBMITTED, Wait.COMMIT, Wait.REQUEUES, Wait.RECALL),
     Kind.NEEDED_CANCEL: (Wait.SUBMITTED,),  # A count has left out what this consumer will take.
     Kind.CANCEL: (Wait.RECALL,),
     Kind.REQUEUE: (Wait.RECALL,),
     Kind.DELIVERY: (Wait.WATERMARK,),
-    Kind.ACTION: (Wait.SUBMITTED,),
+    Kind.ACTION: (Wait.SUBMITTED, Wait.COMMIT),
     Kind.NEXT_STEP: (Wait.LEADER,),
 }
 """What each kind waits for, in this order. Only what was under way at its arrival counts."""
+_POLLED: Final = (Wait.SUBMITTED, Wait.UNCOUNTED, Wait.COMMIT)
+"""A timer checks these, and ends them after a while."""
 _AFTER_DELIVERIES: Final = (Kind.NEEDED_CANCEL, Kind.ACTION)
 """These wait for one more flush, so that consumers get the new messages first."""
 
@@ -82,6 +85,8 @@ class _Request:
     requeue_count: int
     watermark_count: int
     acked: Sequence[int]
+    next_sequence: int = 0
+    """The end of the queue when the wait for the commit began."""
 
 
 class WaitingRequests:
@@ -116,6 +121,7 @@ class WaitingRequests:
         if not (
             batches
             or acked
+            or (self._messages.state.speculation and Wait.COMMIT in needs)
             or self.finished_requeues < self.submitted_requeues
             or kind in (Kind.DELIVERY, Kind.NEXT_STEP)
             or (Wait.RECALL in needs and self._read_ahead.recall())
@@ -159,11 +165,13 @@ class WaitingRequests:
         while request.needs:
             if request.needs[0] is Wait.RECALL:
                 self._read_ahead.recall()
+            elif request.needs[0] is Wait.COMMIT and not request.next_sequence:
+                request.next_sequence = self._messages.state.next_sequence
             if not self._is_blocked(request, is_busy=is_busy):
                 if request.needs[0] is Wait.SUBMITTED and request.kind in _AFTER_DELIVERIES:
                     is_busy = True
                 request.needs = request.needs[1:]
-            elif request.needs[0] not in (Wait.SUBMITTED, Wait.UNCOUNTED):
+            elif request.needs[0] not in _POLLED:
                 return False
             else:
                 now_ms = self._now_ms()
@@ -171,13 +179,15 @@ class WaitingRequests:
                 if now_ms < request.since_ms + limit_ms:
                     self._timer.wake_no_later_than(now_ms + CHECK_INTERVAL_MS, now_ms)
                     return False
-                request.batches = {}
+                request.needs = request.needs[1:]
         return True
 
     def _is_blocked(self, request: _Request, *, is_busy: bool) -> bool:
         match request.needs[0]:
             case Wait.SUBMITTED | Wait.UNCOUNTED:
                 return self._submitted.is_missing(request.batches)
+            case Wait.COMMIT:
+                return self._submitted.has_uncommitted(self._messages.state, request.next_sequence)
             case Wait.REQUEUES:
                 return self.finished_requeues < request.requeue_count
             case Wait.RECALL:
@@ -193,7 +203,7 @@ class WaitingRequests:
         """Raise `AssertionError` if a request could run, although no flush is coming."""
         is_busy = self._deliverer.is_advancing_watermark
         for request in self.requests:
-            if request.needs[0] in (Wait.SUBMITTED, Wait.UNCOUNTED):
+            if request.needs[0] in _POLLED:
                 is_waiting = self._timer.due_ms < float("inf")
             else:
                 is_waiting = self._is_blocked(request, is_busy=is_busy)
