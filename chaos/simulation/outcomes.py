@@ -99,6 +99,7 @@ class OutcomeClients:
         request = OutcomeRequest(tag, _outcome_of(number), attempts=1)
         if request.outcome == "retry":
             request.delay = 300
+            request.ordinary = self._rng.random() < 0.7
             self._retried.add(number)
         else:
             request.keep_in = FAILED_QUEUE if request.outcome == "failed" else ""
