@@ -456,8 +456,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "ack-overtakes-publish": Mutation(
         "an acknowledgement goes to its log while another log defers an earlier publish",
         SourceEdit(
-            "leveret.broker.publishing.order:LogOrder.prepare_send",
-            "self._send_others(log)",
+            "leveret.broker.publishing.order:LogOrder._send_others",
+            "other.send_now(batch)",
             "pass",
         ),
         simulator="model",
@@ -1109,6 +1109,8 @@ def find_function(edit: SourceEdit) -> FunctionType:
     module, _, path = edit.target.partition(":")
     found: object = import_module(module)
     for name in path.split("."):
+        if name not in vars(found):
+            raise StaleEditError(f"there is no {edit.target}")
         found = vars(found)[name]
     if isinstance(found, classmethod):
         found = found.__func__
