@@ -20,11 +20,13 @@ from leveret.consensus.entries import (
 from leveret.consensus.messages import (
     AppendEntries,
     AppendEntriesResponse,
+    EntriesChunk,
     LeadershipTransferRequest,
     Message,
     PreVoteRequest,
     PreVoteResponse,
     ResumeSubmissions,
+    SnapshotChunk,
     StaleTerm,
     SubmitBatch,
     TimeoutNow,
@@ -123,3 +125,17 @@ def test_a_sealed_payload_unpickles_to_a_call_of_the_one_method(payload: bytes) 
 def test_entries_of_impossible_terms_are_refused(entries: tuple[tuple[int, bytes], ...]) -> None:
     with pytest.raises(BadMessage):
         parse(to_wire(0, AppendEntries(2, 1, 1, 1, 0, 0, entries)))
+
+
+@pytest.mark.parametrize(
+    ("message", "reason"),
+    [
+        (AppendEntriesResponse(2, 9, 6, is_success=True, is_reset=True), "contradict"),
+        (SnapshotChunk(5, 1, 1, size=3, offset=2, data=b"ab"), "invalid snapshot chunk"),
+        (SnapshotChunk(5, 1, 1, size=3, offset=0, data=b""), "invalid snapshot chunk"),
+        (EntriesChunk(entries=((1, 1, b"other"),), obsolete_indexes=()), "malformed command"),
+    ],
+)
+def test_a_message_with_impossible_fields_is_refused(message: Message, reason: str) -> None:
+    with pytest.raises(BadMessage, match=reason):
+        parse(to_wire(0, message))

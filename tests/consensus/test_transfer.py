@@ -12,16 +12,16 @@ from hypothesis import strategies as st
 
 from chaos.simulation.memory_journal import MemoryJournal
 from leveret.actors.pacing import run_at_once
-from leveret.consensus import Configuration, SnapshotPosition
-from leveret.consensus.messages import EntriesChunk, FetchEntries, SnapshotChunk
+from leveret.consensus import BadSnapshot, Configuration, SnapshotPosition
+from leveret.consensus.messages import EntriesChunk, FetchEntries, FetchSnapshot, SnapshotChunk
 from leveret.consensus.snapshots.transfer import (
     SnapshotDownload,
     finish_interrupted_install,
     reset_log_to_snapshot,
 )
-from leveret.consensus.state.manifest import SnapshotManifest
+from leveret.consensus.state.manifest import MANIFEST_VERSION, SnapshotManifest
 from leveret.consensus.state.sessions import SessionTable
-from leveret.storage import GroupLog, Snapshot
+from leveret.storage import GroupLog, NewerFormat, Snapshot
 from leveret.transport import NodeId
 
 LEADER = NodeId(1)
@@ -176,3 +176,47 @@ def test_a_crash_at_any_moment_loses_nothing_that_is_committed(
             assert command(entry, truth[entry - 1]) == log.command_at(entry)
         again.sync()
         assert found <= matching(MemoryJournal(again.disk).log(0), truth)
+
+
+def encoded_manifest() -> bytes:
+    members = Configuration({LEADER: 0})
+    return SnapshotManifest(1, members, SessionTable(), array("Q", [2, 3]), b"").encode()
+
+
+def test_repeated_chunks_of_a_snapshot_are_ignored() -> None:
+    download = Receiver([1], [1] * 9, commit=1).install
+    state = encoded_manifest()
+
+    for offset in range(0, len(state), 10):
+        chunk = SnapshotChunk(5, 1, 1, len(state), offset, state[offset : offset + 10])
+        download.receive(chunk)
+        download.receive(chunk)
+
+    assert state == download.result()[1].encode()
+
+
+def test_a_download_starts_over_if_the_sender_has_a_newer_snapshot() -> None:
+    receiver = Receiver([1], [1] * 9, commit=1)
+    receiver.fetch_state(SnapshotPosition(5, 1, 1), [2])
+    assert FetchEntries(5, (2, 4, 5)) == receiver.install.next_request(0)
+
+    receiver.install.receive(EntriesChunk(entries=(), obsolete_indexes=(2, 4, 5)))
+
+    assert FetchSnapshot(0, 0) == receiver.install.next_request(0)
+    receiver.fetch_state(SnapshotPosition(9, 1, 1), [7])
+    assert FetchEntries(9, (7, 8, 9)) == receiver.install.next_request(0)
+
+
+def test_a_truncated_manifest_is_refused() -> None:
+    state = encoded_manifest()
+    for size in range(len(state)):
+        with pytest.raises(BadSnapshot):
+            SnapshotManifest.decode(state[:size])
+
+
+@pytest.mark.parametrize(
+    ("version", "error"), [(0, BadSnapshot), (MANIFEST_VERSION + 1, NewerFormat)]
+)
+def test_a_manifest_of_an_unknown_version_is_refused(version: int, error: type[Exception]) -> None:
+    with pytest.raises(error):
+        SnapshotManifest.decode(bytes([version]) + encoded_manifest()[1:])

@@ -116,3 +116,33 @@ def digest_of_format(version: int) -> str:
 
 def test_all_commands_of_format_9_do_what_release_1_2_does() -> None:
     assert "98d1aee2f9474cdc" == digest_of_format(9)
+
+
+def test_each_way_to_enqueue_stores_its_released_fields() -> None:
+    empty = MessageAttributes()
+    limit = 5, None
+    batch = 7, [b"m"], [PublisherRange("", 0, 1)]
+    origins = ("",), (0, 0, 1)
+    checks = *origins, (b"",) * 4
+    released = {
+        commands.enqueue(7, [b"m"]): (1,),
+        commands.enqueue_deduplicated(*batch): (5, *origins),
+        commands.enqueue_stream(*batch): (13, *origins),
+        commands.enqueue_with_attributes(*batch, empty): (6, *checks, None),
+        commands.enqueue_bounded(*batch, empty, limit): (6, *checks, limit, None, 0, True),
+        commands.enqueue_bounded(*batch, None, limit): (13, *origins, None, limit, None, 0, True),
+        commands.admit(*batch, empty, limit, [0], 3): (37, *checks, limit, (0,), 3),
+        commands.admit(*batch, empty, None, None, 0, (b"id", 9)): (
+            (37, *checks, None, None, 0, False, (b"id", 9))
+        ),
+        commands.enqueue_transient(7, [b"m"], 3): (59, 3),
+        commands.enqueue_transient(7, [b"m"], 3, empty): (59, 3, *checks, None, None, 3),
+        commands.enqueue_as_owner(*batch, empty, None, number=2, is_bound=False): (
+            (74, 2, *checks, None, None, 0, False)
+        ),
+    }
+
+    for stored, (op_code, *fields) in released.items():
+        head, raw_offset = commands.read_head(stored)
+        assert (op_code, 7, b"\1\0\0\0", *fields) == head
+        assert b"m" == stored[raw_offset:]
