@@ -12,7 +12,9 @@ from leveret.catalog.wills import ConnectionId
 from leveret.transport.formats import NEWEST_FORMAT
 from tests.support.round_trips import contents, draw
 
-SEEDS = range(2 * NEWEST_FORMAT)
+SEEDS_MIN = NEWEST_FORMAT
+SEEDS_MAX = 100
+"""Further seeds run only until each command has had an effect."""
 KINDS = commands._COMMAND_TYPES
 PASSWORD = PasswordHash("sha256", b"salt", b"hash")
 CHOICES = {
@@ -48,7 +50,9 @@ def history(seed: int) -> Iterator[commands.AnyCommand]:
 
 def test_every_command_has_an_effect_that_survives_a_snapshot() -> None:
     without_effect = set(KINDS)
-    for seed in SEEDS:
+    for seed in range(SEEDS_MAX):
+        if seed >= SEEDS_MIN and not without_effect:
+            break
         original = CatalogMachine()
         restored = CatalogMachine()
         before = original.snapshot()

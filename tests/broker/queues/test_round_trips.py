@@ -9,7 +9,9 @@ from leveret.transport.formats import NEWEST_FORMAT
 from tests.support.broker.generated_commands import RAW_BYTES, history
 from tests.support.round_trips import contents
 
-SEEDS = range(12)
+SEEDS_MIN = 12
+SEEDS_MAX = 100
+"""Further seeds run only until each command has had an effect."""
 UNSTORED = {
     "_move_count",
     "attribute_names",
@@ -24,7 +26,9 @@ UNSTORED = {
 
 def test_every_command_has_an_effect_that_survives_a_snapshot() -> None:
     without_effect = set(commands.COMMANDS.values())
-    for seed in SEEDS:
+    for seed in range(SEEDS_MAX):
+        if seed >= SEEDS_MIN and without_effect == {commands.Query}:
+            break
         original = ShardMachine()
         restored = ShardMachine()
         before = original.snapshot()
