@@ -5,21 +5,20 @@ Other replicas then adopt this snapshot. When in doubt, a message is kept, and d
 
 * A damaged entry whose structure is intact keeps its place, so that later messages keep their
   numbers. Its own waiting messages are lost.
-* After an entry that can't be decoded (a *gap*), the numbers may be wrong. So acknowledgements of
-  later messages are ignored.
+* After an entry that can't be decoded (a *gap*), the numbers may be wrong. So acknowledgements and
+  other changes of later messages are ignored.
 * The catalog ends at its first gap, because later queues would get the ids of other queues.
 """
 
 from __future__ import annotations
 
-import struct
 from array import array
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 from typing import Final
 
-import msgpack
 import trio
+from msgspec.structs import replace
 
 from leveret.broker.queues.queue_format import QueueFormat
 from leveret.broker.queues.replicated import commands
@@ -49,28 +48,13 @@ from leveret.storage.sparse import SparseEntry, is_sparse
 
 from .losses import Losses, find_lost_messages
 
-_ENQUEUE_COMMANDS: Final = {
-    commands.Enqueue.op_code,
-    commands.EnqueueDeduplicated.op_code,
-    commands.EnqueueWithAttributes.op_code,
-    commands.EnqueueStream.op_code,
-    commands.EnqueueTransient.op_code,
-    commands.Admit.op_code,
-}
 _SKIPPABLE_COMMANDS: Final = {
-    commands.Settle.op_code,
-    commands.AdvanceWatermark.op_code,
-    commands.CountRequeue.op_code,
-    commands.Exempt.op_code,
+    commands.Settle,
+    commands.AdvanceWatermark,
+    commands.CountRequeue,
+    commands.Exempt,
 }
 """Skipping these commands only causes redeliveries."""
-_SEQUENCE_BASED_COMMANDS: Final = {
-    commands.CountRequeue.op_code,
-    commands.Cancel.op_code,
-    commands.Move.op_code,
-    commands.Measure.op_code,
-    commands.Annotate.op_code,
-}
 _UIDS_SKIPPED: Final = 1 << 20
 """How many queue uids to skip after a catalog gap, so that no new queue inherits old messages."""
 _TERMS_PER_NODE: Final = 1024
@@ -196,23 +180,26 @@ class _ShardReplay(_GroupReplay):
         rescue_parts(self.machine.queues, index, entry, self.stamp_ms)
 
     def apply_command(self, index: int, command: bytes, offset: int, *, is_damaged: bool) -> None:
-        (length,) = struct.unpack_from("<I", command)
-        operation, uid, *fields = msgpack.unpackb(command[4 : 4 + length])
-        if is_damaged and operation in _SKIPPABLE_COMMANDS:
-            state = self.machine.queues.get(uid)
-            if operation == commands.AdvanceWatermark.op_code and state and state.speculation:
+        head, raw_offset = commands.read_head(command)
+        kind = commands.COMMANDS[head[0]]
+        if is_damaged and kind in _SKIPPABLE_COMMANDS:
+            state = self.machine.queues.get(head[1])
+            if kind is commands.AdvanceWatermark and state and state.speculation:
                 self.record_gap()  # The watermark decides the numbers of later messages.
             return
-        if is_damaged and operation != commands.AppendChunk.op_code:
-            size = len(command) - 4 - length
-            if operation not in _ENQUEUE_COMMANDS or sum(array("I", fields[0])) != size:
+        decoded = kind(*head[kind.head_slice])
+        if is_damaged and kind is not commands.AppendChunk:
+            if not isinstance(decoded, commands.AddMessages):
                 raise _UnreadableEntry
-        if self.gap_after_ms is not None and operation in _SEQUENCE_BASED_COMMANDS:
-            return
-        if self.gap_after_ms is not None and operation == commands.Settle.op_code:
-            last = self._next_sequence_at_gap.get(uid, 1) - 1
-            ranges = zip(fields[0][::2], fields[0][1::2], strict=True)
-            command = commands.settle(uid, [(low, min(high, last)) for low, high in ranges])
+            if sum(commands.unpack_sizes(decoded.sizes)) != len(command) - raw_offset:
+                raise _UnreadableEntry
+        if self.gap_after_ms is not None and isinstance(decoded, commands.ChangeMessages):
+            if not isinstance(decoded, commands.ChangeRanges):
+                return
+            last = self._next_sequence_at_gap.get(decoded.uid, 1) - 1
+            ranges = commands.from_bounds(decoded.bounds)
+            trusted = [(low, min(high, last)) for low, high in ranges if low <= last]
+            command = replace(decoded, bounds=commands.to_bounds(trusted)).encode()
         self.machine.apply(index, self.stamp_ms, command, offset)
         self.machine.take_effects()
 

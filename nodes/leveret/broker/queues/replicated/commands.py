@@ -187,6 +187,16 @@ class EnqueueTransient(AddMessages, tag=59):
 # Delivering and removing messages
 
 
+class ChangeMessages(QueueCommand):
+    """A command that names stored messages by number. A repair can't trust it after a gap."""
+
+
+class ChangeRanges(ChangeMessages):
+    """A command that does the same to each message in `bounds`, so it can be applied in part."""
+
+    bounds: Bounds
+
+
 @_declare(1, Waits.NOTHING, creates_queue=True)
 class AdvanceWatermark(QueueCommand, tag=3):
     """Permit the delivery of the messages below `sequence`."""
@@ -204,51 +214,46 @@ class AdvanceDueWatermark(QueueCommand, tag=39):
 
 
 @_declare(1, Waits.NOTHING)
-class Settle(QueueCommand, tag=2):
+class Settle(ChangeRanges, tag=2):
     """Remove acknowledged or dropped messages."""
 
-    bounds: Bounds
     outcome: int = 0
 
 
 @_declare(Format.SETTLE_AND_REPORT, Waits.NOTHING)
-class SettleAndReport(QueueCommand, tag=33):
+class SettleAndReport(ChangeRanges, tag=33):
     """Remove messages. Reply ("taken", bounds) with those that still existed."""
 
-    bounds: Bounds
     outcome: int = 0
 
 
 @_declare(Format.PURGE, Waits.ALL_DELIVERIES)
-class Purge(QueueCommand, tag=49):
+class Purge(ChangeRanges, tag=49):
     """Remove messages. Reply how many all commands with this `purge_id` have removed."""
 
-    bounds: Bounds
     purge_id: str
     outcome: int = 0
 
 
 @_declare(1, Waits.ALL_DELIVERIES)
-class CountRequeue(QueueCommand, tag=7):
+class CountRequeue(ChangeRanges, tag=7):
     """Count a requeue of messages, and delay each by `min_ms` per requeue, up to `max_ms`."""
 
-    bounds: Bounds
     min_ms: int | None = None
     max_ms: int | None = None
 
 
 @_declare(Format.OUTCOMES, Waits.NOTHING)
-class Retry(QueueCommand, tag=61):
+class Retry(ChangeRanges, tag=61):
     """Deliver messages again after a delay. They no longer expire."""
 
-    bounds: Bounds
     delay_ms: int
     state: tuple[int, bytes, bool]
     """A `RetryState`."""
 
 
 @_declare(Format.ORDINARY_RETRIES, Waits.NOTHING)
-class OrdinaryRetry(QueueCommand, tag=62):
+class OrdinaryRetry(ChangeMessages, tag=62):
     """Deliver a message again after a delay, with a new delivery count. Its TTL starts then."""
 
     sequence: int
@@ -259,10 +264,9 @@ class OrdinaryRetry(QueueCommand, tag=62):
 
 
 @_declare(Format.SET_DEADLINE, Waits.ALL_DELIVERIES)
-class SetDeadline(QueueCommand, tag=45):
+class SetDeadline(ChangeRanges, tag=45):
     """Replace the expiry time of messages."""
 
-    bounds: Bounds
     time_ms: int
 
 
@@ -275,7 +279,7 @@ class FinalizeDeadlines(QueueCommand, tag=60):
 
 
 @_declare(Format.ANNOTATIONS, Waits.ALL_DELIVERIES)
-class Annotate(QueueCommand, tag=32):
+class Annotate(ChangeMessages, tag=32):
     """Replace the encoded annotations of messages, given by their sequence numbers."""
 
     notes: Sequence[tuple[int, bytes]]
@@ -319,7 +323,7 @@ class SetIntake(QueueCommand, tag=58):
 
 
 @_declare(1, Waits.ALL_DELIVERIES)
-class Measure(QueueCommand, tag=15):
+class Measure(ChangeMessages, tag=15):
     """Record the unknown body sizes of the messages from `first` on (see `pack_sizes`)."""
 
     first: int
@@ -359,7 +363,7 @@ class Unfence(QueueCommand, tag=11):
 
 
 @_declare(1, Waits.ALL_DELIVERIES, creates_queue=True)
-class Cancel(QueueCommand, tag=12):
+class Cancel(ChangeMessages, tag=12):
     """Remove messages if the fencing token is current. Reply ("done", count)."""
 
     token: int
@@ -368,7 +372,7 @@ class Cancel(QueueCommand, tag=12):
 
 
 @_declare(1, Waits.ALL_DELIVERIES, creates_queue=True)
-class Move(QueueCommand, tag=14):
+class Move(ChangeMessages, tag=14):
     """Like `Cancel`, and append the messages to another queue of the shard until it is full."""
 
     token: int
@@ -459,7 +463,7 @@ class EnqueueAsOwner(AddMessages, tag=74):
 
 
 @_declare(Format.STREAM_KEYS, Waits.ALL_DELIVERIES, creates_queue=True)
-class IndexKeys(QueueCommand, tag=34):
+class IndexKeys(ChangeMessages, tag=34):
     """Extend the key index to the messages before `stop`."""
 
     stop: int
@@ -468,7 +472,7 @@ class IndexKeys(QueueCommand, tag=34):
 
 
 @_declare(Format.STREAM_KEYS, Waits.ALL_DELIVERIES, creates_queue=True)
-class RemoveKeyed(QueueCommand, tag=35):
+class RemoveKeyed(ChangeMessages, tag=35):
     """Remove messages, given as in `IndexKeys`, from the stream and its key index."""
 
     removed: Sequence[tuple[int, Sequence[int]]]
@@ -534,8 +538,9 @@ class Leave(QueueCommand, tag=21):
 
 def enqueue(uid: int, records: Sequence[bytes]) -> Command:
     """Return the command that appends `records` to queue `uid`."""
-    head = Enqueue(uid, pack_sizes(map(len, records)))
-    return _with_records(head, records, field_count=2)
+    lengths = [*map(len, records)]
+    head = Enqueue(uid, pack_sizes(lengths))
+    return _with_records(head, records, lengths, field_count=2)
 
 
 def enqueue_deduplicated(
@@ -546,16 +551,18 @@ def enqueue_deduplicated(
     publisher_ranges: the records' publishers and sequence numbers, in order. Records without a
         publisher are always appended.
     """
-    head = EnqueueDeduplicated(uid, *_describe(records, publisher_ranges))
-    return _with_records(head, records, field_count=4)
+    lengths = [*map(len, records)]
+    head = EnqueueDeduplicated(uid, *_describe(lengths, publisher_ranges))
+    return _with_records(head, records, lengths, field_count=4)
 
 
 def enqueue_stream(
     uid: int, records: Sequence[bytes], publisher_ranges: Iterable[PublisherRange]
 ) -> Command:
     """Return the command that appends `records` to stream `uid`, skipping duplicates."""
-    head = EnqueueStream(uid, *_describe(records, publisher_ranges))
-    return _with_records(head, records, field_count=4)
+    lengths = [*map(len, records)]
+    head = EnqueueStream(uid, *_describe(lengths, publisher_ranges))
+    return _with_records(head, records, lengths, field_count=4)
 
 
 def enqueue_with_attributes(
@@ -569,10 +576,11 @@ def enqueue_with_attributes(
 
     limit: None if the queue accepts any number of messages.
     """
+    lengths = [*map(len, records)]
     head = EnqueueWithAttributes(
-        uid, *_describe(records, publisher_ranges), attributes.to_wire(), limit
+        uid, *_describe(lengths, publisher_ranges), attributes.to_wire(), limit
     )
-    return _with_records(head, records, field_count=6)
+    return _with_records(head, records, lengths, field_count=6)
 
 
 def enqueue_bounded(
@@ -586,12 +594,13 @@ def enqueue_bounded(
 
     attributes: None for a stream.
     """
-    fields = uid, *_describe(records, publisher_ranges)
+    lengths = [*map(len, records)]
+    fields = uid, *_describe(lengths, publisher_ranges)
     if attributes is None:
-        head = EnqueueStream(*fields, limit=bound, counts_all=True)
-        return _with_records(head, records, field_count=9)
-    head = EnqueueWithAttributes(*fields, attributes.to_wire(), bound, counts_all=True)
-    return _with_records(head, records, field_count=9)
+        head: AddChecked = EnqueueStream(*fields, limit=bound, counts_all=True)
+    else:
+        head = EnqueueWithAttributes(*fields, attributes.to_wire(), bound, counts_all=True)
+    return _with_records(head, records, lengths, field_count=9)
 
 
 def admit(
@@ -608,9 +617,10 @@ def admit(
 
     provisional: a unique ID and the TTL of all these messages, if that TTL isn't proven yet.
     """
-    described = _describe(records, publisher_ranges)
+    lengths = [*map(len, records)]
+    described = _describe(lengths, publisher_ranges)
     head = Admit(uid, *described, attributes.to_wire(), limit, kinds, term, provisional=provisional)
-    return _with_records(head, records, field_count=10 if provisional else 8)
+    return _with_records(head, records, lengths, field_count=10 if provisional else 8)
 
 
 def enqueue_transient(
@@ -621,15 +631,16 @@ def enqueue_transient(
     admission: tuple[LengthLimit, Kinds] | None = None,
 ) -> Command:
     """Return the command that appends `records`, which may be delivered before their sync."""
+    lengths = [*map(len, records)]
     if attributes is None:
-        head = EnqueueTransient(uid, pack_sizes(map(len, records)), term)
-        return _with_records(head, records, field_count=3)
-    sizes, publishers, origins = _describe(records, [PublisherRange("", 0, len(records))])
+        head = EnqueueTransient(uid, pack_sizes(lengths), term)
+        return _with_records(head, records, lengths, field_count=3)
+    sizes, publishers, origins = _describe(lengths, [PublisherRange("", 0, len(records))])
     limit, kinds = admission or (None, None)
     head = EnqueueTransient(
         uid, sizes, term, publishers, origins, attributes.to_wire(), limit, kinds, term
     )
-    return _with_records(head, records, field_count=9)
+    return _with_records(head, records, lengths, field_count=9)
 
 
 def enqueue_as_owner(
@@ -646,10 +657,11 @@ def enqueue_as_owner(
 
     is_bound: all stored messages count toward the limit, as in `enqueue_bounded`.
     """
-    sizes, publishers, origins = _describe(records, publisher_ranges)
+    lengths = [*map(len, records)]
+    sizes, publishers, origins = _describe(lengths, publisher_ranges)
     wire = None if attributes is None else attributes.to_wire()
     head = EnqueueAsOwner(uid, sizes, number, publishers, origins, wire, limit, counts_all=is_bound)
-    return _with_records(head, records, field_count=10)
+    return _with_records(head, records, lengths, field_count=10)
 
 
 def append_chunk(
@@ -705,12 +717,9 @@ def from_bounds(bounds: Bounds) -> list[Range]:
     return list(zip(bounds[::2], bounds[1::2], strict=True))
 
 
-def pack_sizes(sizes: Iterable[int]) -> bytes:
+def pack_sizes(sizes: Sequence[int]) -> bytes:
     """Encode sizes as little-endian u32."""
-    packed = array("I", [*sizes])  # An array is built faster from a list.
-    if sys.byteorder == "big":
-        packed.byteswap()
-    return packed.tobytes()
+    return struct.pack(f"<{len(sizes)}I", *sizes)
 
 
 def unpack_sizes(packed: bytes) -> array[int]:
@@ -723,18 +732,20 @@ def unpack_sizes(packed: bytes) -> array[int]:
 
 
 def _describe(
-    records: Sequence[bytes], publisher_ranges: Iterable[PublisherRange]
+    lengths: Sequence[int], publisher_ranges: Iterable[PublisherRange]
 ) -> tuple[bytes, list[str], list[int]]:
     """Return the fields `sizes`, `publishers` and `origins`."""
     indexes: dict[str, int] = {}
     origins: list[int] = []
     for publisher, first, stop in publisher_ranges:
         origins += indexes.setdefault(publisher, len(indexes)), first, stop - first
-    return pack_sizes(map(len, records)), list(indexes), origins
+    return pack_sizes(lengths), list(indexes), origins
 
 
-def _with_records(command: AddMessages, records: Sequence[bytes], field_count: int) -> Command:
+def _with_records(
+    command: AddMessages, records: Sequence[bytes], lengths: Sequence[int], field_count: int
+) -> Command:
     """Encode the first `field_count` fields, because searching for defaults would be slower."""
     head = _pack((command.op_code,) + astuple(command)[:field_count])  # noqa: RUF005 - faster
     parts = HEAD_LENGTH.pack(len(head)), head, *records
-    return join_lazily(parts, sum(map(len, parts)))
+    return join_lazily(parts, 4 + len(head) + sum(lengths))

@@ -125,19 +125,6 @@ def full_reply(accepted_count: int) -> tuple[str, int]:
     return "full", accepted_count
 
 
-count_requeue = commands.count_requeue
-
-
-def retry(uid: int, ranges: Iterable[Range], delay_ms: int, state: RetryState) -> bytes:
-    """Return the command that lets messages wait for their next attempt."""
-    return commands.Retry(uid, commands.to_bounds(ranges), delay_ms, state.in_format_9()).encode()
-
-
-def finalize_deadlines(uid: int, ids: Sequence[bytes], ttl_ms: int | None) -> bytes:
-    """Return the command that makes provisional deadlines final, given the proven TTL."""
-    return commands.FinalizeDeadlines(uid, ids, ttl_ms).encode()
-
-
 _Origin = tuple[int, int, int]
 """The log entry of a command, the offset of its raw bytes in that entry, and its timestamp."""
 _C = TypeVar("_C", bound=QueueCommand)
