@@ -36,7 +36,7 @@ import leveret.client, pika
 
 
 class ForkServer:
-    """A process that forks and reaps children on request. It ends when its input is closed."""
+    """A process that forks and reaps children on request. They all end with the tests."""
 
     def __init__(self, imports: str) -> None:
         self._lock = threading.Lock()
@@ -46,7 +46,12 @@ class ForkServer:
             stdout=subprocess.PIPE,
             text=True,
         )
-        atexit.register(self._process.communicate)
+        atexit.register(self._stop, os.getpid())
+
+    def _stop(self, owner: int) -> None:
+        # A worker's pool may fork the tests' process. Its children run this too, and hold the pipe.
+        if os.getpid() == owner:
+            self._process.communicate('["stop"]\n')
 
     def call(self, *request: object) -> int | None:
         with self._lock:
@@ -133,6 +138,8 @@ def _serve(imports: str) -> None:
                     return
                 exit_codes[pid] = None
                 result = pid
+            case ["stop"]:
+                break
             case ["poll", pid]:
                 if exit_codes[pid] is None and (ended := os.waitpid(pid, os.WNOHANG))[0]:
                     exit_codes[pid] = os.waitstatus_to_exitcode(ended[1])
