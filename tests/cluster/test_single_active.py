@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -14,6 +12,7 @@ from leveret.cli.control_client import call_node_blocking
 from leveret.management.operations.queues.listing import QueueInfo
 from leveret.management.operations.replies import ClusterListing
 from tests.cluster.conftest import Cluster, Opener
+from tests.support.cluster.ctl import ctl
 from tests.support.nodes import LeveretProcess
 from tests.support.waiting import WITHIN_S
 
@@ -31,7 +30,7 @@ def seen(cluster: Cluster, queue: str) -> QueueInfo:
 
 def move(cluster: Cluster, group: int, to: str) -> None:
     command = ["cluster", "transfer", str(group), to, "--data-dir", str(data_of(cluster[0]))]
-    subprocess.run([sys.executable, "-m", "leveret.cli.main", "ctl", *command], check=True)
+    ctl(*command).check_returncode()
 
 
 def wait_for(is_true: Callable[[], bool], *connections: pika.BlockingConnection) -> None:
@@ -68,10 +67,4 @@ def test_a_change_of_leader_makes_no_other_consumer_the_active_one(
         wait_for(lambda: len(got) >= expected, *consumers)  # noqa: B023 - called at once
 
     assert set(got) == {2}
-    subprocess.run(
-        [
-            *(sys.executable, "-m", "leveret.cli.main", "ctl", "cluster", "rebalance"),
-            *("--data-dir", str(data_of(cluster[0]))),
-        ],
-        check=True,
-    )
+    ctl("cluster", "rebalance", "--data-dir", str(data_of(cluster[0]))).check_returncode()

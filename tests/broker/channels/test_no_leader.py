@@ -6,6 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from chaos.simulation.world import wait_until
 from leveret.amqp import spec
 from leveret.amqp.events import ContentReceived, MethodReceived
 from leveret.amqp.method import Method
@@ -196,7 +197,7 @@ async def test_a_program_comes_back_to_its_other_queues(
         assert led == received
 
         await nodes.start(1)
-        await trio.sleep(60)
+        await wait_until(lambda: set(names) == taken == received, within_s=60)
         assert set(names) == taken == received
         nursery.cancel_scope.cancel()
 
