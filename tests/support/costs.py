@@ -12,7 +12,7 @@ import json
 import re
 import sys
 import tomllib
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import groupby
 from pathlib import Path
@@ -32,7 +32,7 @@ QUICK_BUDGET_S = 250
 SMOKE_BUDGET_S = 50
 # In thirty minutes, they offer 3,600. Installing and the other stages take the rest.
 CI_BUDGET_S = 3000
-QUICK_SETUP_MAX_S = 1.5
+QUICK_SETUP_MAX_S = 2
 """Enough for a node, but not for a browser or RabbitMQ."""
 NOISE, NOISE_S = 0.15, 0.01
 """Smaller changes aren't recorded, so that a new measurement changes few lines."""
@@ -134,10 +134,13 @@ def still_defined(record: Mapping[str, Cost]) -> dict[str, Cost]:
 
 def find_slow(record: Mapping[str, Cost], budget_s: float = QUICK_BUDGET_S) -> set[str]:
     """Fill the budget with the cheapest functions, and return the others."""
+    fixture_users = Counter(file_of(function) for function in record if record[function].setup_s)
 
     def price(function: str) -> float:
+        cost = record[function]
+        share_s = cost.setup_s / max(1, fixture_users[file_of(function)])
         # Ten more cases are worth as much as another function.
-        return record[function].load_s / (10 + record[function].cases)
+        return (cost.load_s + share_s) / (10 + cost.cases)
 
     slow = {function for function in record if not function.endswith(SMOKE)}
     paid_setup_s = defaultdict(float)
