@@ -256,3 +256,25 @@ def test_a_command_sends_its_calls_at_exit_and_a_worker_sends_those_of_a_crash(p
     project.start("worker", "-P", "threads", "-c", "1")
 
     assert [[number] for number in range(21)] == sorted(project.notes(21))
+
+
+def test_a_failed_query_of_a_hook_does_not_block_the_outbox(project):
+    project.define(APP)
+    assert ["1"] == project.call("""
+        from leveret.tasks import signals
+        from leveret.tasks.django.models import OutboxCall
+        from leveret.tasks.django.outbox import get_relay
+
+        class Custom(app.Task):
+            def apply_async(self, *args, **options):
+                return super().apply_async(*args, **options)
+
+        @signals.before_task_publish.connect
+        def record_once(**_):
+            OutboxCall.objects.create(pk=100, call="", error="the only row to stay")
+
+        with transaction.atomic():
+            app.task(name="remind", base=Custom)(note).delay_on_commit(1)
+        get_relay(app, "default").close()
+        print(OutboxCall.objects.count())
+    """)

@@ -298,7 +298,7 @@ def test_a_draft_waits_for_its_caller_and_is_sent_if_that_has_crashed(app, shop,
 
     clock = Mock(monotonic=Mock(return_value=0))
     monkeypatch.setattr(sender, "time", clock)
-    monkeypatch.setattr(outbox, "_finish_drafts", lambda rows: None)
+    monkeypatch.setattr(outbox, "_finish_drafts", lambda table, rows: None)
     with Session(engine) as session, session.begin():
         outbox.delay(session, pack)
         outbox.delay(session, pack)
@@ -325,6 +325,77 @@ def test_an_apply_async_that_makes_the_arguments_storable_runs_at_the_call(app, 
     outbox.send_one()
 
     assert [7] == list(requests_in(Mock(messages=sent))[0].args)
+
+
+def task_with_tenant(app, get_tenant):
+    class ForTenant(Task):
+        def apply_async(self, args, kwargs, **options):
+            tenant = {"tenant": get_tenant()}
+            return super().apply_async(args, tenant, headers=dict(tenant), **options)
+
+    @app.task(base=ForTenant)
+    def pack(tenant=None): ...
+
+    return pack
+
+
+def sent_tenants(outbox, sent):
+    while outbox.send_one():
+        pass
+    return [outgoing.properties.headers["tenant"] for outgoing in sent]
+
+
+@pytest.mark.parametrize(
+    ("number", "then"), [(2, "connection"), (2, "flush"), (2, "commit"), (1, "connection")]
+)
+def test_an_apply_async_can_use_the_session_of_its_call(app, shop, sent, number, then):
+    engine, order, outbox = shop
+    first = order(number=1)
+
+    def read_and_write():
+        tenant = first.number  # the commit has expired it
+        session.expunge(first)
+        session.add(order(number=number))
+        getattr(session, then)()
+        return tenant
+
+    with Session(engine) as session:
+        with session.begin():
+            session.add(first)
+            outbox.delay(session, task_with_tenant(app, read_and_write))
+        with session.begin():
+            assert {1, number} == set(session.scalars(select(order.number)))
+
+    assert [1] == sent_tenants(outbox, sent)
+
+
+def test_a_session_in_an_outer_transaction_keeps_the_context_until_that_commits(app, shop, sent):
+    engine, _, outbox = shop
+    get_tenant = Mock(side_effect=REQUEST.get)
+    with engine.begin() as connection, Session(connection) as session:
+        token = REQUEST.set("north")
+        outbox.delay(session, task_with_tenant(app, get_tenant))
+        REQUEST.reset(token)
+        session.commit()
+        assert not get_tenant.called
+
+    assert ["north"] == sent_tenants(outbox, sent)
+
+
+@pytest.mark.parametrize("has_router", [False, True])
+def test_hooks_respect_what_an_apply_async_adds(app, shop, sent, has_router):
+    engine, _, outbox = shop
+    if has_router:
+        app.conf.task_routes = [lambda name, args, kwargs, *_, **__: {"queue": kwargs["tenant"]}]
+
+    @signals.before_task_publish.connect
+    def add_default(headers, **_):
+        headers.setdefault("tenant", "public")
+
+    with Session(engine) as session, session.begin():
+        outbox.delay(session, task_with_tenant(app, lambda: "north"))
+
+    assert ["north"] == sent_tenants(outbox, sent)
 
 
 def test_publish_handlers_reach_the_broker_only_when_the_call_is_sent(app, shop, sent):

@@ -11,6 +11,7 @@ session.commit()
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import ExitStack, contextmanager
 from typing import TYPE_CHECKING, Any, cast
 
@@ -25,6 +26,7 @@ try:
     from sqlalchemy import (
         BigInteger,
         Column,
+        ColumnElement,
         Connection,
         Engine,
         Integer,
@@ -36,6 +38,7 @@ try:
         inspect,
         select,
     )
+    from sqlalchemy.exc import SQLAlchemyError
     from sqlalchemy.orm import Session, SessionTransaction, registry
     from sqlalchemy.util import await_only
 except ImportError:
@@ -52,6 +55,8 @@ if TYPE_CHECKING:
     from .result import AsyncResult
     from .signature import Signature
     from .task import Task
+
+log = logging.getLogger("leveret.tasks.outbox")
 
 
 class Outbox:
@@ -118,16 +123,19 @@ class Outbox:
         """Finish the drafts, now that the session has returned its connection to the pool."""
         drafts = session.info.pop(self, ()) if transaction.parent is None else ()
         rows = [Row(key[0], text) for row, text, _ in drafts if (key := inspect(row).identity)]
-        if not rows:
+        if not (session.info.pop((self, "committed"), False) and rows):
             return
-        if session.get_bind(self._row_class).dialect.is_async:
-            await_only(asyncio.to_thread(self._finish_drafts, rows))
+        bind = session.get_bind(self._row_class)
+        if isinstance(bind, Connection) and bind.in_transaction():  # the real commit comes later
+            self._sender.adopt(draft for _, _, draft in drafts)
+        elif bind.dialect.is_async:
+            await_only(asyncio.to_thread(self._finish_drafts, _Table(self), rows))
         else:
-            self._finish_drafts(rows)
+            self._finish_drafts(_SessionTable(self, session), rows)
 
-    def _finish_drafts(self, rows: list[Row]) -> None:
+    def _finish_drafts(self, table: _Table, rows: list[Row]) -> None:
         for row in rows:
-            self._sender.finish_own(_Table(self), row)
+            self._sender.finish_own(table, row)
         self._relay.wake()
 
     def _ensure_engine(self, session: Session) -> None:
@@ -141,7 +149,8 @@ class Outbox:
                 )
             self.engine = engine
 
-    def _on_commit(self, _session: Session) -> None:
+    def _on_commit(self, session: Session) -> None:
+        session.info[self, "committed"] = True
         self._relay.wake()
 
     def _on_worker_ready(self, sender: Any, **_: object) -> None:
@@ -203,9 +212,52 @@ class _Table:
                 stack.close()
             yield None if found is None else Row(*found)
 
+    def _matches(self, row: Row) -> ColumnElement[bool]:
+        columns = self._table.c
+        return (columns.id == row.id) & (columns.call == row.text) & columns.error.is_(None)
+
     def replace(self, row: Row, change: Callable[[], Columns | None]) -> None:
         table = self._table
-        is_row = (table.c.id == row.id) & (table.c.call == row.text) & table.c.error.is_(None)
+        is_row = self._matches(row)
         with self._transaction() as connection:
             if connection.execute(delete(table).where(is_row)).rowcount and (columns := change()):
                 connection.execute(table.insert().values(id=row.id, **columns))
+
+
+class _SessionTable(_Table):
+    """The table in the session that has just committed, which a task's hooks may use too."""
+
+    def __init__(self, outbox: Outbox, session: Session) -> None:
+        super().__init__(outbox)
+        self._session = session
+        self._mapper = inspect(outbox._row_class)
+
+    def replace(self, row: Row, change: Callable[[], Columns | None]) -> None:
+        session = self._session
+        # Until `with session.begin()` has ended, SQLAlchemy would refuse another transaction.
+        block = session._trans_context_manager
+        session._trans_context_manager = None
+        try:
+            # An update claims the row, because a hook might commit a deletion.
+            if self._update(row, {"call": row.text}) and (columns := change()):
+                self._commit(row, columns)
+        finally:
+            session.rollback()
+            session._trans_context_manager = block
+
+    def _commit(self, row: Row, columns: Columns) -> None:
+        try:
+            self._update(row, columns)
+            self._session.commit()
+        except SQLAlchemyError as error:
+            log.warning("could not store what a task's hooks wrote after the commit: %s", error)
+            self._session.rollback()
+            self._update(row, columns)
+            self._session.commit()
+
+    def _update(self, row: Row, columns: Columns) -> bool:
+        if not self._session.in_transaction():
+            self._session.begin()
+        update = self._table.update().where(self._matches(row)).values(columns)
+        connection = self._session.connection({"mapper": self._mapper, "clause": update})
+        return bool(connection.execute(update).rowcount)

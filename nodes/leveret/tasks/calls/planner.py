@@ -57,6 +57,8 @@ class UnsentCall:
     """Whether to skip each `apply_async` that must wait for the commit."""
     skipped: set[bool | None] = field(default_factory=set)
     """What `applies_after_commit` returned for the skipped tasks."""
+    passed_headers: set[str] = field(default_factory=set)
+    """The names of the headers that overridden methods have passed on."""
     withheld: OutgoingBatch = field(default_factory=OutgoingBatch)
     """The calls and states that its hooks have sent meanwhile."""
 

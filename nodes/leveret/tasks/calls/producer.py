@@ -152,6 +152,8 @@ class Producer(SignatureApp):
         elif self.routes.as_celery:  # None switches off the task's own option
             task.options.update(dict.fromkeys(options.keys() & TASK_ATTRIBUTE_OPTIONS))
         task.options.update({**validate_options(reject_misspelled(options)), **task.stamps})
+        if outer_batch is not None and (unsent := unsent_call.get()):
+            unsent.passed_headers.update(task.options.get("headers") or ())
         # A worker's child needs no connection for a follow-up, which has its address already.
         has_address = outer_batch is not None and task.is_through and "reply_to" in task.options
         needs_address = not (has_address or task.options.get("ignore_result"))

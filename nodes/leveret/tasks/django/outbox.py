@@ -147,5 +147,10 @@ class _Table:
 
     def replace(self, row: Row, change: Callable[[], Columns | None]) -> None:
         with transaction.atomic(using=self._using):
-            if self._rows.filter(pk=row.id, call=row.text).delete()[0] and (columns := change()):
+            if not self._rows.filter(pk=row.id, call=row.text).delete()[0]:
+                return
+            # If a hook's query failed without a savepoint, this row would block all later ones.
+            with transaction.atomic(using=self._using):
+                columns = change()
+            if columns:
                 self._rows.create(pk=row.id, **columns)

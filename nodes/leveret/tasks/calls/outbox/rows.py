@@ -56,7 +56,7 @@ own_drafts: Final[WeakValueDictionary[str, Draft]] = WeakValueDictionary()
 """This process's reserved drafts by their IDs, for as long as their transactions hold them."""
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Draft:
     """A call that its own process finishes after the commit."""
 
@@ -95,10 +95,10 @@ def serialize_call(
     unsent = UnsentCall(app, is_draft=True)
     try:
         batch, key = _build(app, call, unsent)
-    except (TypeError, ValueError):
+    except (LookupError, TypeError, ValueError):
         if not unsent.skipped or any(unsent.skipped):
             raise
-        unsent = UnsentCall(app)  # the task's method may be what makes the arguments storable
+        unsent = UnsentCall(app)  # the serializer or a router may need the task's method
         batch, key = _build(app, call, unsent)
     stored = {**_as_json(call, is_needed=any(unsent.skipped)), APP_KEY: app.main, ID_KEY: new_id()}
     stored[DRAFT_KEY if unsent.skipped else MESSAGES_KEY] = encode_batch(batch, key)
@@ -184,15 +184,18 @@ def finish_call(app: Producer, text: str) -> str:
 
 def _build_final(app: Producer, id_: str, drafted: str | None, call: Signature) -> str:
     options = {"add_to_parent": False} if current_call.get() else {}  # the draft has done that
-    batch, key = _build(app, call, UnsentCall(app), **options)
+    unsent = UnsentCall(app)
+    batch, key = _build(app, call, unsent, **options)
     if drafted:
         draft_batch, draft_key = decode_batch(drafted)
         key = key and (draft_key or key)  # it depends on the tenant, and a header names it
         draft_headers = _headers_by_task_id(draft_batch)
         given = call.options.get("headers") or {}  # the task's method may change these
+        # In the call's context, a hook's default must not replace what the method has set.
+        kept = {*message.PROTOCOL_HEADERS, *(unsent.passed_headers if id_ in own_drafts else ())}
         for task_id, headers in _headers_by_task_id(batch).items():
             for name, value in draft_headers.get(task_id, {}).items():
-                if name not in message.PROTOCOL_HEADERS and (name, value) not in given.items():
+                if name not in kept and (name, value) not in given.items():
                     headers[name] = value
     if id_ in own_drafts:
         _keep_context(id_, batch)

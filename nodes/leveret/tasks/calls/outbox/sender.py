@@ -6,7 +6,8 @@ import json
 import logging
 import threading
 import time
-from collections.abc import Callable, Generator
+from collections import deque
+from collections.abc import Callable, Generator, Iterable
 from contextlib import AbstractContextManager, closing, contextmanager
 from dataclasses import replace
 from functools import partial
@@ -21,7 +22,16 @@ from leveret.tasks.endpoint.batch import OutgoingMessage, refresh_delays
 from leveret.tasks.exceptions import DuplicateTaskError, OperationalError
 from leveret.tasks.execution.runner import exception_to_dict
 
-from .rows import ID_KEY, MESSAGES_KEY, RESERVED_KEY, announce, finish_call, own_drafts
+from .rows import (
+    CONTEXTS_MAX,
+    ID_KEY,
+    MESSAGES_KEY,
+    RESERVED_KEY,
+    Draft,
+    announce,
+    finish_call,
+    own_drafts,
+)
 from .stored_messages import decode_batch, with_reply_to
 
 log = logging.getLogger("leveret.tasks.outbox")
@@ -64,6 +74,7 @@ class OutboxSender:
         self._memory_lock = threading.Lock()
         self._awaited: tuple[Row, float] | None = None
         self._crashed_callers: set[str] = set()
+        self._adopted: deque[Draft] = deque(maxlen=CONTEXTS_MAX)
         self._undeleted: tuple[Row, Columns | None, list[OutgoingMessage]] | None = None
 
     def send_one(self, table: OutboxTable) -> bool:
@@ -96,6 +107,10 @@ class OutboxSender:
         except Exception as error:  # noqa: BLE001 - the program's commit has succeeded
             log.warning("could not prepare a task in the outbox; trying again later: %s", error)
 
+    def adopt(self, drafts: Iterable[Draft]) -> None:
+        """Keep drafts whose caller won't see the commit, to finish them when their rows appear."""
+        self._adopted.extend(drafts)
+
     def _finish(self, table: OutboxTable, row: Row) -> None:
         # The messages are committed before they are sent, because a second `apply_async` would
         # find the lock of the first, and drop the call.
@@ -107,7 +122,8 @@ class OutboxSender:
         caller = stored.get(RESERVED_KEY)
         if caller is None or caller in self._crashed_callers:
             return False
-        if (draft := own_drafts.get(stored[ID_KEY])) and draft.caller.is_current_thread:
+        draft = own_drafts.get(stored[ID_KEY])
+        if draft and (draft.caller.is_current_thread or draft in self._adopted):
             return False
         if self._awaited is None or self._awaited[0] != row:
             self._awaited = row, time.monotonic() + RESERVATION_S
