@@ -2,6 +2,7 @@
 
 import threading
 import time
+from contextlib import nullcontext
 from contextvars import ContextVar
 from unittest.mock import Mock
 
@@ -396,6 +397,25 @@ def test_hooks_respect_what_an_apply_async_adds(app, shop, sent, has_router):
         outbox.delay(session, task_with_tenant(app, lambda: "north"))
 
     assert ["north"] == sent_tenants(outbox, sent)
+
+
+@pytest.mark.parametrize("has_flask", [False, True])
+def test_each_call_keeps_a_tenant_that_is_changed_in_place(app, shop, sent, has_flask):
+    engine, _, outbox = shop
+    flask = pytest.importorskip("flask") if has_flask else None
+    scope = ContextVar("scope")
+    scope.set({})
+    get_values = (lambda: vars(flask.g)) if flask else scope.get
+    pack = task_with_tenant(app, lambda: get_values()["tenant"])
+    with flask.Flask("shop").app_context() if flask else nullcontext():
+        with Session(engine) as session, session.begin():
+            for tenant in "north", "south":
+                get_values()["tenant"] = tenant
+                outbox.delay(session, pack)
+            get_values().clear()
+        assert not get_values()
+
+    assert ["north", "south"] == sent_tenants(outbox, sent)
 
 
 def test_publish_handlers_reach_the_broker_only_when_the_call_is_sent(app, shop, sent):

@@ -15,11 +15,15 @@ T = TypeVar("T")
 
 
 class CallerContext:
-    """The current context variables and thread-locals, and the tenants of django-tenants."""
+    """The current context variables, thread-locals, Flask's `g` and django-tenants schemas."""
 
     def __init__(self) -> None:
         self._thread = get_ident()
         self._variables = copy_context()
+        for variable, value in self._variables.copy().items():
+            if type(value) in (dict, list):  # the caller may put its next tenant into it
+                self._variables.run(variable.set, value.copy())
+        self._flask_globals = dict(_flask_globals())
         self._locals = [(local, dict(values)) for local, values in thread_locals.current_values()]
         self._tenants = {alias: _tenant_of(db) for alias, db in _tenant_databases().items()}
 
@@ -37,7 +41,22 @@ class CallerContext:
             for alias, database in _tenant_databases().items():
                 stack.callback(database.set_tenant, *_tenant_of(database))
                 database.set_tenant(*self._tenants[alias])
-            return self._variables.copy().run(function)
+            variables = self._variables.copy()
+            if self.is_current_thread:  # or else the request may be using them
+                current = variables.run(_flask_globals)
+                stack.callback(_replace_items, current, dict(current))
+                _replace_items(current, self._flask_globals)
+            return variables.run(function)
+
+
+def _flask_globals() -> dict[str, Any]:
+    flask = sys.modules.get("flask")
+    return vars(flask.g) if flask and flask.has_app_context() else {}
+
+
+def _replace_items(values: dict[str, Any], items: dict[str, Any]) -> None:
+    values.clear()
+    values.update(items)
 
 
 def _without_resources(values: dict[str, Any]) -> dict[str, Any]:
