@@ -470,12 +470,15 @@ class RaftMember:
                 has_more = engine.advance()
         if submissions.nodes_to_resume:
             submissions.send_resume_requests(engine)
-        self.send_outgoing()
+        self.may_need_sync = True
+        if self.connected_nodes or not engine.is_only_voter:
+            self.send_outgoing()
         if self.retention.snapshot_index > self.log.first_index + 1:
             self.trim_log()
         if self.commit_waiters:
             self._release_commit_waiters()
-        self._notify_applied()
+        if self._notified_applied_index != self.engine.applied_index or self.reads.has_work:
+            self._notify_applied()
         if has_more:
             self.wake()
 
