@@ -336,7 +336,9 @@ def _foreign(name: str) -> type | None:
 _NOT_COMPARED = {"access.request", "access.request-ok", "channel.open", "channel.open-ok"}
 
 
-@pytest.mark.parametrize("name", [method.NAME for method in spec.METHODS.values()])
+@pytest.mark.parametrize(
+    "name", [m.NAME for m in spec.METHODS.values() if not m.NAME.startswith("basic.request")]
+)
 def test_pamqp_reads_and_writes_the_same_octets(name: str) -> None:
     cls = _foreign(name)
     if cls is None or name in _NOT_COMPARED:

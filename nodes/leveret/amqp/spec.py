@@ -489,6 +489,18 @@ class BasicNack(Method, ids=(60, 120), sender="both"):
     requeue: Bit = True
 
 
+class BasicRequest(Method, ids=(60, 1000), sender="client", synchronous=True):
+    """Leveret's method basic.request. `resumption` declares its payloads."""
+
+    payload: LongStr
+
+
+class BasicRequestOk(Method, ids=(60, 1001), sender="server"):
+    """Leveret's method basic.request-ok."""
+
+    payload: LongStr
+
+
 class ConfirmSelect(Method, ids=(85, 10), sender="client", synchronous=True):
     """The method confirm.select."""
 

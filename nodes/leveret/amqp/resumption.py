@@ -1,0 +1,136 @@
+"""The wire format and the times of resumable consumers, shared by the broker and the client.
+
+A *session* is one consumer of one queue, across its connections. Its *epoch* grows with each of
+them. A *delivery ID* names a message in a queue, and changes when the message is retried there.
+
+Spec: docs/reference/amqp.md, "Resumable consumers".
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+
+RESUMABLE_PROPERTY: Final = "resumable_consumers"
+"""The server property that says whether the cluster's format has resumable consumers."""
+SESSION_ARGUMENT: Final = "x-leveret-session"
+"""The consumer argument with a session's name and epoch."""
+ID_SEPARATOR: Final = "\0"
+"""What stands between the consumer tag and the delivery ID in basic.deliver."""
+SHARED_MARK: Final = "\0shared"
+"""What follows the ID of a redelivery that a consumer without a session may have held."""
+ID_BYTES_MAX: Final = 42
+TAG_BYTES_MAX: Final = 200
+IDS_MAX: Final = 2_000
+"""The most delivery IDs in one request."""
+EPOCH_MAX: Final = 2**31 - 1
+
+GRACE_S: Final = 9.0
+"""How long a queue keeps the deliveries of a consumer whose connection is lost."""
+NOTICE_S: Final = 3.0
+"""How long a client may take to notice that its node is silent."""
+RECONNECT_DELAY_MAX_S: Final = 2.0
+"""The longest pause between the attempts of a client that has deliveries to resume."""
+RECONNECT_S: Final = 3.0
+"""The time that is allowed for logging in, declaring and resuming."""
+WAIT_MAX_S: Final = 10.0
+"""How long the messages of a vanished consumer may wait, including the sync that frees them."""
+
+assert NOTICE_S + RECONNECT_DELAY_MAX_S + RECONNECT_S < GRACE_S < WAIT_MAX_S
+
+_Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+_Ids = Annotated[list[str], msgspec.Meta(max_length=IDS_MAX)]
+
+
+class Status(IntEnum):
+    """What has become of a delivery."""
+
+    HELD = 0
+    """It is still the session's, or nobody else has it."""
+    SETTLING = 1
+    """It has ended, but that isn't stored yet."""
+    REMOVED = 2
+    """The message has left its queue."""
+    MOVED = 3
+    """Another consumer has the message, or it has been retried."""
+    QUEUE_DELETED = 4
+    """Nobody else can get the message, and there is nothing to settle."""
+
+
+class Resume(msgspec.Struct, tag="resume"):
+    """Moves a session's `held` deliveries to this channel, and acknowledges the `acked` ones.
+
+    is_last: no further part follows, so the queue takes back the deliveries that weren't named.
+    """
+
+    queue: _Name
+    session: _Name
+    epoch: Annotated[int, msgspec.Meta(ge=1, le=EPOCH_MAX)]
+    held: _Ids = []
+    acked: _Ids = []
+    is_last: bool = True
+
+
+class Resumed(msgspec.Struct, tag="resumed"):
+    """The reply to `Resume`, once it is stored.
+
+    tags: the new delivery tag for each of `held`, or 0 unless its status is `HELD`.
+    acked: `HELD` if the session's own acknowledgement has now removed the message.
+    unbroken_since: the queue has taken back no delivery of this epoch or a later one.
+    """
+
+    held: list[Status]
+    tags: list[int]
+    acked: list[Status]
+    unbroken_since: int
+
+
+class Check(msgspec.Struct, tag="check"):
+    """Asks what has become of deliveries. It changes nothing."""
+
+    queue: _Name
+    session: _Name
+    ids: _Ids
+
+
+class Checked(msgspec.Struct, tag="checked"):
+    """The reply to `Check`."""
+
+    statuses: list[Status]
+
+
+class Abandon(msgspec.Struct, tag="abandon"):
+    """Ends a session at once, because its client is known to be dead."""
+
+    queue: _Name
+    session: _Name
+
+
+class Abandoned(msgspec.Struct, tag="abandoned"):
+    """The reply to `Abandon`."""
+
+
+class DeliveryClaim(NamedTuple):
+    """The header `x-leveret-owner` of a message that only a delivery's holder may publish."""
+
+    queue: str
+    delivery_id: str
+    session: str
+    kind: str = "delivery"
+
+
+Request = Resume | Check | Abandon
+Reply = Resumed | Checked | Abandoned
+
+encode: Final = msgspec.msgpack.Encoder().encode
+_requests: Final[msgspec.msgpack.Decoder[Request]] = msgspec.msgpack.Decoder(Request)
+_replies: Final[msgspec.msgpack.Decoder[Reply]] = msgspec.msgpack.Decoder(Reply)
+decode_request: Final = _requests.decode
+decode_reply: Final = _replies.decode
+
+
+def ids_per_request(frame_max: int) -> int:
+    """Return how many delivery IDs are sure to fit into one request."""
+    return min((frame_max - 1024) // (ID_BYTES_MAX + 2), IDS_MAX) if frame_max else IDS_MAX
