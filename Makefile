@@ -74,10 +74,10 @@ ci: $(VENV)/.installed ## in half an hour: test and test-slow in one schedule, m
 
 costs: $(VENV)/.installed ## record the last measurements in tests/costs.toml; or measure TESTS="PATH..."
 ifdef TESTS
-	rm -rf $(MEASUREMENTS)
-	CI=true $(BIN)/python $(PYTEST) --measure=$(MEASUREMENTS) $(TESTS)
+	rm -rf $(MEASUREMENTS)-part
+	CI=true $(BIN)/python $(PYTEST) --measure=$(MEASUREMENTS)-part $(TESTS)
 endif
-	$(BIN)/python -m tests.support.costs $(MEASUREMENTS)
+	$(BIN)/python -m tests.support.costs $(MEASUREMENTS)$(if $(TESTS),-part)
 
 coverage: $(VENV)/.installed ## list the branches of cluster/ and the queues that no test reaches; choose tests by TESTS="..."
 	$(BIN)/coverage run $(PYTEST) \

@@ -28,8 +28,8 @@ SMOKE = "-smoke"
 """The smoke cases of a function are recorded apart, under its name with this suffix."""
 
 # In four minutes, two cores offer 480 CPU seconds. Checks and collection take the rest.
-QUICK_BUDGET_S = 250
-SMOKE_BUDGET_S = 50
+QUICK_BUDGET_S = 190
+SMOKE_BUDGET_S = 100
 # In thirty minutes, they offer 3,600. Installing and the other stages take the rest.
 CI_BUDGET_S = 3000
 QUICK_SETUP_MAX_S = 2

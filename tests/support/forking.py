@@ -21,7 +21,7 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryFile
-from typing import IO
+from typing import IO, Any
 
 NODE = """
 import leveret.cli.node, leveret.server.application, leveret.server.environment
@@ -53,7 +53,8 @@ class ForkServer:
         if os.getpid() == owner:
             self._process.communicate('["stop"]\n')
 
-    def call(self, *request: object) -> int | None:
+    def call(self, *request: object) -> Any:
+        assert self._process.stdout is not None
         with self._lock:
             line = json.dumps(request)
             print(line, file=self._process.stdin, flush=True)
@@ -78,8 +79,8 @@ class ForkedProcess:
         server: ForkServer,
         args: Sequence[str | Path],
         *,
-        stdout: IO,
-        stderr: IO,
+        stdout: IO[Any],
+        stderr: IO[Any],
         env: Mapping[str, str] | None = None,
         cwd: Path | None = None,
     ) -> None:
@@ -87,7 +88,7 @@ class ForkedProcess:
         self.args = list(map(str, args))
         outputs = [f"/proc/{os.getpid()}/fd/{file.fileno()}" for file in (stdout, stderr)]
         folder = str(cwd or Path.cwd())
-        self.pid = server.call("fork", outputs, self.args[1:], dict(env or os.environ), folder)
+        self.pid: int = server.call("fork", outputs, self.args[1:], dict(env or os.environ), folder)
         self.returncode: int | None = None
 
     def poll(self) -> int | None:
@@ -129,6 +130,7 @@ def _serve(imports: str) -> None:
     gc.freeze()  # A collection in a child would copy all pages.
     # Ctrl-C ends the children, and the tests then still ask for their exit codes.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
+    result: int | None
     exit_codes: dict[int, int | None] = {}
     for line in sys.stdin:
         match json.loads(line):

@@ -14,7 +14,7 @@ import subprocess
 import sys
 import time
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import pairwise
 from pathlib import Path
@@ -124,6 +124,7 @@ class LeveretProcess:
         """Start the process without waiting for it: a member alone cannot serve yet."""
         assert self._process is None
         environment = self.environment or {**os.environ, "LEVERET_MANAGEMENT_LISTEN": ""}
+        start: Callable[..., subprocess.Popen[bytes] | ForkedProcess]
         start = partial(subprocess.Popen, stdin=subprocess.DEVNULL)
         if self.may_fork and self.environment is None and self.arguments[:4] == [*COMMAND, "node"]:
             # Members must agree although their sets have different orders, so each has its server.

@@ -12,8 +12,17 @@ RECORDED_AS = pytest.StashKey[str]()
 """The name under which the record has the cost of a case."""
 
 
-def function_of(item: pytest.Item) -> str:
+def function_of(item: pytest.Item | pytest.TestReport) -> str:
     return item.nodeid.partition("[")[0]
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Say how much of a measured run the budgets don't count yet."""
+    if terminalreporter.config.getoption("--measure"):
+        passed = set(map(function_of, terminalreporter.stats.get("passed", ())))
+        recorded = {function.removesuffix(costs.SMOKE) for function in costs.read_record()}
+        if new := passed - recorded:
+            terminalreporter.line(f"Test functions that `make costs` will add: {len(new)}")
 
 
 @pytest.hookimpl(wrapper=True)  # marks before `-m` selects, and orders after it
