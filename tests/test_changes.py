@@ -16,6 +16,9 @@ from tests.support.imports import ROOT
     [
         ("cluster/leveret/storage/journal.py", "tests/storage/test_power_loss.py"),
         ("nodes/leveret/broker/deleted.py", "tests/chaos/test_model.py"),
+        ("nodes/leveret/broker/queues/parking.py", "tests/cluster/test_parking.py"),
+        ("tests/cli/fake_node.py", "tests/cli/test_node.py"),
+        ("CHANGELOG.md", "tests/test_docs.py"),
         ("tests/cluster/conftest.py", "tests/cluster/test_upgrade.py"),
         ("tests/cluster/test_upgrade.py", "tests/cluster/test_upgrade.py"),
         ("tests/support/programs.py", "tests/test_public_api.py"),
@@ -34,12 +37,12 @@ def test_the_listed_paths_exist() -> None:
 def test_changes_count_whether_they_are_committed_or_not(tmp_path) -> None:
     script = """
         commit() { git add . && git -c user.name=a -c user.email=a@b commit --no-gpg-sign -m a; }
-        git init -b main && touch same edited && commit
+        git init -b main && touch same edited && echo text > old && commit
         git switch -c work && touch committed && commit
-        echo text > edited && touch new
+        echo text > edited && touch né && git mv old renamed
     """
     subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True)
 
-    assert changed_files("main", tmp_path) == {"committed", "edited", "new"}
+    assert changed_files("main", tmp_path) == {"committed", "edited", "né", "old", "renamed"}
     with pytest.raises(pytest.UsageError, match="can't compare with missing"):
         changed_files("missing", tmp_path)

@@ -1,6 +1,6 @@
 """A pytest plugin for `--changed-since`, which leaves out slow tests that are far from a change.
 
-It goes by folders and imports. Tools that go by coverage, such as pytest-testmon, first need a
+It goes by paths and imports. Tools that go by coverage, such as pytest-testmon, first need a
 traced run of all tests in each clone, and don't see what nodes and workers run in their processes.
 """
 
@@ -15,16 +15,24 @@ import pytest
 from tests.support.imports import ROOT, imports, module
 
 SIMULATIONS = ("tests/chaos/test_model.py", "tests/chaos/test_simulation.py")
+UPGRADES = "tests/cluster/test_upgrade.py"
 ALSO_TESTED_BY = {
     "cluster/": (*SIMULATIONS, "tests/node"),
+    "cluster/leveret/catalog/commands.py": (UPGRADES,),
+    "cluster/leveret/storage/": ("tests/consensus",),
+    "cluster/leveret/transport/formats.py": (UPGRADES,),
+    "nodes/leveret-client/": ("tests/test_package.py",),
     "nodes/leveret/amqp/": ("tests/conformance", "tests/fuzz"),
     "nodes/leveret/broker/": (*SIMULATIONS, "tests/conformance", "tests/node"),
+    "nodes/leveret/broker/queues/actions/": ("tests/management",),
+    "nodes/leveret/broker/queues/replicated/": (UPGRADES,),
     "nodes/leveret/protocols/amqp091/": (*SIMULATIONS, "tests/broker", "tests/conformance"),
     "nodes/leveret/server/": ("tests/cluster", "tests/node"),
     "nodes/leveret/task_protocol/": ("tests/tasks",),
     "docs/": ("tests/test_docs.py",),
     "docs/examples/": ("tests/conformance/test_examples.py", "tests/test_deploying.py"),
-    "README.md": ("tests/test_docs.py",),
+    ".ci/": ("tests/test_package.py",),
+    ".ci/requirements.txt": ("tests",),
     "pyproject.toml": ("tests/test_package.py",),
 }
 """Tests that use files through a whole node, or without importing them."""
@@ -34,14 +42,14 @@ def changed_files(base: str, root: Path = ROOT) -> set[str]:
     """Return what has changed since the branch left `base`, whether it is committed or not."""
     listed = ""
     for command in (
-        ["git", "diff", "--name-only", "--no-renames", "--merge-base", base, "--"],
-        ["git", "ls-files", "--others", "--exclude-standard"],
+        ["git", "diff", "-z", "--name-only", "--no-renames", "--merge-base", base, "--"],
+        ["git", "ls-files", "-z", "--others", "--exclude-standard"],
     ):
         done = subprocess.run(command, cwd=root, capture_output=True, text=True, check=False)
         if done.returncode:
             raise pytest.UsageError(f"can't compare with {base}: {done.stderr.strip()}")
         listed += done.stdout
-    return set(listed.splitlines())
+    return set(listed.split("\0")[:-1])
 
 
 def _places_of_tests(file: str) -> list[Path]:
@@ -56,8 +64,10 @@ def _places_of_tests(file: str) -> list[Path]:
             places.append(f"tests/{package}")
         case ["tests", *_, "conftest.py"]:
             places.append(path.parent)
-        case ["tests", folder, _, *_] if path.suffix != ".py":
-            places.append(f"tests/{folder}")
+        case ["tests", folder, _, *_] if not path.match("test_*.py"):
+            places.append(f"tests/{folder}")  # Data and programs are used without an import.
+        case [_] if path.suffix == ".md":
+            places.append("tests/test_docs.py")
     return [ROOT / place for place in places]
 
 
@@ -79,8 +89,11 @@ def covering(changed: Collection[str], tests: Collection[Path]) -> set[Path]:
     """Return those of the test files that cover one of the changed files."""
     places = {place for file in changed for place in _places_of_tests(file)}
     modules = {module(ROOT / file) for file in changed if file.endswith(".py")}
+    names = {f"test_{Path(file).name}" for file in changed}
     return {
-        test for test in tests if places & {test, *test.parents} or modules & _used_modules(test)
+        test
+        for test in tests
+        if test.name in names or places & {test, *test.parents} or modules & _used_modules(test)
     }
 
 
