@@ -62,10 +62,8 @@ class WrittenState:
         self.last_index = 0
 
     def apply(self, kind: int, index: int, term: int) -> None:
-        """Update the state with the effect of one journal record."""
-        if kind == RecordKind.ENTRY:
-            self.last_index = index
-        elif kind == RecordKind.COMMIT:
+        """Update the state with the effect of a journal record other than `ENTRY`."""
+        if kind == RecordKind.COMMIT:
             self.commit_index = index
         elif kind == RecordKind.VOTE:
             self.term = term
