@@ -490,3 +490,32 @@ def test_the_safe_index_is_what_every_member_holds() -> None:
 
     assert [3, 3] == [cluster[node].engine.safe_index for node in (1, 2)]
     assert 4 == cluster[2].engine.commit_index
+
+
+def test_an_append_that_follows_another_committed_entry_ends_the_process() -> None:
+    cluster = three()
+    cluster.propose(1, b"a", b"b")
+    cluster.settle()
+    term = cluster[2].engine.term + 1
+
+    with pytest.raises(SafetyViolation, match="different log entries at index 3"):
+        cluster[2].step(3, AppendEntries(term, 1, 3, term, 0, 0, ()))
+
+
+def test_a_response_from_a_later_term_deposes_the_leader() -> None:
+    leader = three()[1]
+    term = leader.engine.term + 1
+
+    leader.step(2, AppendEntriesResponse(term, 1, 3, is_success=True, is_reset=False))
+
+    assert (leader.engine.role, leader.log.term) == (Role.FOLLOWER, term)
+
+
+def test_a_candidate_of_an_earlier_term_learns_the_term_and_gets_no_vote() -> None:
+    cluster = three()
+    term = cluster[2].engine.term
+
+    cluster[2].step(3, VoteRequest(term - 1, 99, term - 1, is_transfer=True))
+    cluster[2].sync()
+
+    assert cluster.waiting(2, 3) == [StaleTerm(term)]

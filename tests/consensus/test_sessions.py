@@ -283,3 +283,12 @@ def test_a_cut_or_padded_entry_is_refused() -> None:
     for body in (b"", b"\x05\x00\x00\x00a", encode_commands([b"a"]) + b"x"):
         with pytest.raises(BadEntry):
             list(split(Batch(ONE, 1, 1, 1, body)))
+
+
+def test_a_late_batch_of_an_earlier_boot_does_not_take_the_place_of_the_next() -> None:
+    proposals = ProposalQueue()
+    table = SessionTable()
+    proposals.offer(batch(1, boot=2), table)
+
+    assert proposals.offer(batch(2, boot=1), table) is BatchAdmission.DUPLICATE
+    assert proposals.offer(batch(2, boot=2), table) is BatchAdmission.ACCEPTED

@@ -222,3 +222,76 @@ def test_a_log_is_like_a_list(changes: list[tuple[str, int]], seed: int) -> None
             disk = disk.power_loss()
 
     trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize(
+    ("change", "reason"),
+    [
+        (lambda log: log.trim(5), "the log ends at entry 3"),
+        (lambda log: log.reset([(b"", 7, 1), (b"", 9, 1)]), "have a gap"),
+        (lambda log: log.store_live_entry(b"", 2, 2), "already has that entry with term 1"),
+        (lambda log: log.append(b"", 4, 1 << 64), "too large for the journal's format"),
+    ],
+)
+async def test_an_impossible_change_never_reaches_the_disk(change, reason, autojump_clock) -> None:
+    disk = new_disk()
+    async with running(disk) as journal:
+        for index in (1, 2, 3):
+            journal.log(1).append(command(index), index, 1)
+        await settle(journal)
+        appended = journal.appended_count
+
+        with pytest.raises(LogViolation, match=reason):
+            change(journal.log(1))
+
+        assert journal.appended_count == appended
+
+
+async def test_a_replaced_entry_is_no_longer_damaged() -> None:
+    log = await filled(3)
+    log.mark_damaged({1: 1, 3: 1})
+
+    log.truncate_from(3)
+
+    assert log.damaged_entries == {1: 1}
+
+
+@pytest.mark.parametrize("is_waiting", [False, True])
+async def test_the_commit_of_another_entry_does_not_confirm_an_applied_one(
+    is_waiting, autojump_clock
+) -> None:
+    async def expect_loss() -> None:
+        assert not await log.wait_committed()
+
+    async with running(new_disk()) as journal, trio.open_nursery() as nursery:
+        log = journal.log(1)
+        log.append(command(1), 1, 1)
+        log.speculative_index = 1
+        nursery.start_soon(expect_loss)
+        if is_waiting:
+            await trio.testing.wait_all_tasks_blocked()
+
+        log.truncate_from(1)
+        log.append(command(1, 2), 1, 2)
+        log.save_commit(1)
+
+
+@pytest.mark.parametrize("index", [4, 9])
+async def test_a_snapshot_of_another_term_replaces_uncommitted_entries(
+    index, autojump_clock
+) -> None:
+    disk = new_disk()
+    async with running(disk) as journal:
+        log = journal.log(1)
+        log.save_vote(2, None)
+        for old in range(1, 6):
+            log.append(command(old), old, 1)
+        log.save_commit(2)
+        await settle(journal)
+
+        log.align_with_snapshot(index, 2, 2)
+        await settle(journal)
+
+    for aligned in (log, (await Journal.open(disk.power_loss(), SMALL)).log(1)):
+        assert aligned.first_index + 1 == aligned.commit_index == aligned.last_index == index
+        assert aligned.damaged_entries.keys() == {index - 1, index}

@@ -343,3 +343,16 @@ async def test_a_signal_does_not_fail_a_kernel_sync(tmp_path: Path) -> None:
     with closing(syncer), (tmp_path / "file").open("wb") as file:
         await syncer.sync(file.fileno())
         assert 2 * [syncer._submit_args] + 2 * [syncer._getevents_args] == calls
+
+
+async def test_short_reads_and_writes_are_continued(tmp_path, monkeypatch) -> None:
+    pread = os.pread
+    pwrite = os.pwrite
+    monkeypatch.setattr(os, "pread", lambda fd, size, at: pread(fd, min(size, 3), at))
+    monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, data[:3], at))
+    monkeypatch.setattr(os, "pwritev", lambda fd, buffers, at: os.pwrite(fd, buffers[0], at))
+
+    with closing(RealDisk(tmp_path)) as disk:
+        await disk.write_atomically("file", [b"first, ", b"second"])
+        with closing(disk.open_for_read("file")) as file:
+            assert file.read(0, 100) == b"first, second"

@@ -218,3 +218,16 @@ async def test_a_failed_sync_is_fatal_and_the_older_one_stands(autojump_clock: M
     found = SnapshotFiles(disk.power_loss()).newest(3, log_first_index=1)
     assert found is not None
     assert b"old" == found.state
+
+
+async def test_a_damaged_record_of_a_removal_is_not_believed(autojump_clock: MockClock) -> None:
+    disk = new_disk()
+    snapshots = SnapshotFiles(disk)
+    await snapshots.mark_removed(3, 40)
+    [name] = disk.list("snapshots")
+    disk.overwrite(f"snapshots/{name}", 0, b"5")
+
+    with pytest.raises(CorruptSnapshot, match="group 3 is damaged"):
+        snapshots.removed_at_index(3)
+    snapshots.clear_removed(3)
+    assert snapshots.removed_at_index(3) == 0

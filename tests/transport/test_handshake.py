@@ -283,6 +283,8 @@ def hello_payload(**changes: object) -> dict[str, object]:
         (hello_payload(boot=-1), "field boot is out of range"),
         (hello_payload(nonce=b"short"), "field nonce .* is malformed"),
         (hello_payload(instance=None), "field instance .* is malformed"),
+        (hello_payload(seen=(1,) * 7), "field seen .* is malformed"),
+        (hello_payload(seen=(-1,) * 8), "field seen .* is malformed"),
     ],
 )
 def test_a_hello_out_of_bounds_is_refused(payload: object, reason: str) -> None:
@@ -300,6 +302,7 @@ def test_a_newer_node_that_still_speaks_our_protocol_is_welcome() -> None:
     ("said", "reason"),
     [
         (b"GET / HTTP/1.1\r\n\r\n", "not a Leveret node.*the limit is 4096"),
+        (b"AMQP\x00\x00\x09\x01", "wrong port: the other side speaks AMQP"),
         (struct.pack("<I", 4097), "a frame has 4097 bytes, but the limit is 4096"),
         (struct.pack("<I", 3) + b"\xc1\xc1\xc1", "not valid MessagePack"),
         (

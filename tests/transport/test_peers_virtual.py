@@ -500,3 +500,23 @@ async def test_resuming_a_link_with_tls_takes_few_reads(
         # Each read waits for a pass through the event loop, which is slow on a busy node.
         assert max(end.read_count for end in net.connections[-1]) < 20
         nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("offset", [-1, 1 << 40, "all"])
+async def test_an_acknowledgement_of_unsent_data_breaks_the_link(
+    offset, autojump_clock: MockClock, net: Net, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with trio.open_nursery() as nursery:
+        first = Node(identity(1, newest_format=Format.LINK_RESUME))
+        members = {ONE: await start(nursery, first)}
+        second = Node(identity(2, newest_format=Format.LINK_RESUME), members=members)
+        await start(nursery, second)
+        await second.heard("up", ONE)
+
+        second.peers.send(ONE, "#ack", offset)
+
+        await first.heard("up", TWO, times=2)
+        nursery.cancel_scope.cancel()
+
+    reasons = [getattr(record, "reason", "") for record in caplog.records]
+    assert "the other node acknowledged data that this node has not sent" in reasons

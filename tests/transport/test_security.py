@@ -5,9 +5,12 @@ import ssl
 import stat
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from leveret.transport import (
     CertificateAuthority,
@@ -20,8 +23,10 @@ from leveret.transport import (
 from leveret.transport.security import (
     NodeKey,
     certified_node,
+    load_public_key,
     others_may_read,
     unverified_context,
+    write_private,
 )
 
 from .support import ONE, TWO
@@ -228,3 +233,20 @@ def test_an_authority_and_a_key_that_do_not_belong_together_are_a_clear_error(
 
     with pytest.raises(TransportError, match="the key does not belong to the certificate"):
         CertificateAuthority.from_files("hares", tmp_path / "1/ca.pem", tmp_path / "2/ca.key")
+
+
+def test_a_key_on_a_weaker_curve_is_refused() -> None:
+    key = ec.generate_private_key(ec.SECP224R1()).public_key()
+
+    with pytest.raises(TransportError, match="does not use the curve"):
+        load_public_key(key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
+
+
+def test_a_failed_write_keeps_the_old_secret_and_leaves_no_other(tmp_path, monkeypatch) -> None:
+    write_private(tmp_path / "token", b"old")
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError("no room")))
+
+    with pytest.raises(OSError, match="no room"):
+        write_private(tmp_path / "token", b"new")
+
+    assert [path.read_bytes() for path in tmp_path.iterdir()] == [b"old"]

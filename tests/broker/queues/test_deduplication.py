@@ -248,3 +248,14 @@ def test_a_malformed_publisher_sequence_is_a_syntax_error(text: str) -> None:
 
     assert caught.value.reply_code == 502
     assert "publisher=ID after=N" in caught.value.reply_text
+
+
+def test_numbers_that_arrive_out_of_order_keep_the_ranges_bounded() -> None:
+    numbers = StoredSequenceRanges(0)
+    for number in range(0, 4 * RANGES_PER_PUBLISHER_MAX, 4):
+        numbers.add(number, number + 1)
+
+    assert numbers.add(10, 11) == [(10, 11)]
+
+    assert len(numbers.bounds) == 2 * RANGES_PER_PUBLISHER_MAX
+    assert list(numbers.bounds[:6]) == [0, 5, 8, 9, 10, 11]

@@ -189,3 +189,25 @@ def test_a_purge_counts_each_message_once_through_repeats_and_snapshots() -> Non
     assert purge(1, 6, "a") == 4
     assert all(purge(number, number, str(number)) == 1 for number in range(7, 99))
     assert len(shard.queues[7].purge_counts) == machine.PURGE_COUNTS_MAX
+
+
+def test_attributes_for_another_number_of_messages_are_refused() -> None:
+    shard = ShardMachine()
+    command = commands.EnqueueWithAttributes(
+        7,
+        commands.pack_sizes([1]),
+        [""],
+        [0, 0, 1],
+        attributes=[b"\1" * size for size in (16, 16, 2, 8)],
+    )
+
+    assert shard.apply(1, 0, command.encode() + b"a", 0) == INVALID
+    assert shard.queues[7].live_count == 0
+
+
+def test_a_position_is_found_beyond_the_first_block() -> None:
+    state = QueueState(7)
+    state.append(1, 0, array("I", [1] * 3 * MESSAGES_PER_BLOCK))
+    state.settle([(2, 11)], ACKNOWLEDGED)
+
+    assert state.nth_live(2 * MESSAGES_PER_BLOCK) == 2 * MESSAGES_PER_BLOCK + 11

@@ -208,3 +208,26 @@ def test_an_overdue_home_holds_up_only_messages_that_go_nowhere_else(
     for number in (1, 2, 3, 4):
         home.log.on_reply(number, "ok")
     assert (["ok"], ["ok"] * 3) == (only, shared)
+
+
+def test_a_message_that_was_confirmed_early_is_resent_under_its_id() -> None:
+    home = Home()
+    replies = []
+    home.is_overdue = True
+    home.log.submit_fan_out(b"message", replies.append)
+
+    home.link(is_up=False)
+    home.link(is_up=True)
+    home.log.on_reply(1, machine.OK)
+
+    assert home.sent == [ApplyCommand(1, b"message")] * 2
+    assert replies == [machine.OK]
+
+
+def test_a_command_is_a_duplicate_only_for_the_same_node_and_boot() -> None:
+    log = LocalTransientLog(7, 1, on_applied=lambda effects: None, now_ms=int)
+
+    assert log.record_command(node=2, boot=1, command_id=5)
+    assert not log.record_command(node=2, boot=1, command_id=5)
+    assert log.record_command(node=3, boot=1, command_id=5)
+    assert log.record_command(node=2, boot=2, command_id=1)
