@@ -108,7 +108,7 @@ class LeveretProcess:
         self.data = data
         self.environment: dict[str, str] | None = None
         """For the next start; None: that of the tests, without a port for management."""
-        self._process: subprocess.Popen[bytes] | ForkedProcess | None = None
+        self._process: subprocess.Popen[str] | ForkedProcess | None = None
 
     @property
     def pid(self) -> int:
@@ -124,8 +124,8 @@ class LeveretProcess:
         """Start the process without waiting for it: a member alone cannot serve yet."""
         assert self._process is None
         environment = self.environment or {**os.environ, "LEVERET_MANAGEMENT_LISTEN": ""}
-        start: Callable[..., subprocess.Popen[bytes] | ForkedProcess]
-        start = partial(subprocess.Popen, stdin=subprocess.DEVNULL)
+        start: Callable[..., subprocess.Popen[str] | ForkedProcess]
+        start = partial(subprocess.Popen, stdin=subprocess.DEVNULL, text=True)
         if self.may_fork and self.environment is None and self.arguments[:4] == [*COMMAND, "node"]:
             # Members must agree although their sets have different orders, so each has its server.
             node_id = dict(pairwise(self.arguments)).get("--id", "1")
