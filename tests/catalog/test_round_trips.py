@@ -73,3 +73,10 @@ def test_every_command_has_an_effect_that_survives_a_snapshot() -> None:
             assert contents(original.model, UNSTORED) == contents(restored.model, UNSTORED), where
 
     assert not without_effect, "no seed applies these commands; add CHOICES for their fields"
+
+
+def test_every_command_since_the_first_build_names_its_format() -> None:
+    unlisted = set(KINDS) - commands._REQUIRED_FORMATS.keys()
+
+    op_codes = {kind.__struct_config__.tag for kind in unlisted}
+    assert op_codes == set(range(1, 24)), "list new commands in `_REQUIRED_FORMATS`"

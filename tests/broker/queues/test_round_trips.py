@@ -53,3 +53,15 @@ def test_every_command_has_an_effect_that_survives_a_snapshot() -> None:
             assert contents(original, UNSTORED) == contents(restored, UNSTORED), where
 
     assert {commands.Query} == without_effect, "no seed applies these; see `generated_commands`"
+
+
+def test_every_class_with_an_op_code_is_declared() -> None:
+    with_op_code = {
+        kind
+        for kind in vars(commands).values()
+        if isinstance(kind, type)
+        and issubclass(kind, commands.QueueCommand)
+        and kind.__struct_config__.tag is not None
+    }
+
+    assert with_op_code == set(commands.COMMANDS.values()), "`@_declare` is missing"

@@ -95,7 +95,7 @@ def _declare(
 
     def register(kind: type[_C]) -> type[_C]:
         op_code = kind.__struct_config__.tag
-        assert isinstance(op_code, int)
+        assert isinstance(op_code, int), f"{kind.__name__} needs an op code as its `tag`"
         assert op_code not in COMMANDS, f"op code {op_code} is already in use"
         kind.op_code = op_code
         kind.first_format = first_format
