@@ -339,3 +339,28 @@ async def test_a_step_from_before_the_upgrade_is_recorded_unless_the_run_was_tak
         await trio.sleep(8)
         come_back()
         assert 1 + is_taken_over == await run == len(done)
+
+
+async def test_a_stopping_worker_answers_queries_and_passes_on_a_cancel(app, done):
+    async def send_mails():
+        for _ in range(100):
+            current_step().heartbeat()
+            done.append("mail")
+            await trio.sleep(2)
+
+    @app.workflow
+    async def main(flow):
+        await flow.call(send_mails)
+
+    async with workers(app) as (start_worker, _):
+        first, run = await start_worker(), await main.send()
+        await trio.sleep(1)
+        first.stop()
+        await start_worker()
+        assert "RUNNING" == await run.status_async()
+        await run.cancel_async()
+        sent_count = len(done)
+        with pytest.raises(Cancelled):
+            await run
+
+    assert sent_count == len(done)

@@ -85,7 +85,7 @@ class WorkflowWorkerContext:
     in_thread: ThreadRunner
     report_failure: FailureReporter
     stop: trio.Event
-    """An event that is set when the worker stops. No new step begins after that."""
+    """An event that is set when the worker stops. No step function begins after that."""
     has_waiting_runs: Callable[[], bool]
     """A function that returns whether other workflow runs may be waiting for this worker."""
     leave_batch: Callable[[str], None]
@@ -372,6 +372,9 @@ class WorkflowActivation:
             if handled_wakeups is not None and self._lock.ownership and self._lock.is_lost:
                 # The run must not wait for a former owner's functions, which may hang.
                 await self._worker.postpone_wakeups(self._wakeups)
+            if not reader.must_release_run:  # the run pauses or ends after its functions
+                with suppress(ClientError):  # then the next activation answers
+                    await self._answer_queries()
             await reader.wait()
 
     async def _step_loop(self, steps: StepExecutor) -> list[DeliveredRecord] | None:
@@ -380,6 +383,8 @@ class WorkflowActivation:
         while not reader.must_release_run:
             if self._pause_error is not None:
                 return None
+            if self._worker.stop.is_set():
+                steps.withdraw_waiting_functions()
             await self._store_replay_records()
             forced_end_s = self._forced_end_in_s()
             is_over = replay.scheduler.outcome is not None and not replay.waits_for_version_record

@@ -63,6 +63,8 @@ class HistoryReader:
         self.is_outdated = False
         """Whether `history` differs from the queue, because that record didn't come next."""
         self.stop = stop
+        self.pending_call_count = 0
+        """How many step functions haven't returned yet. They keep the run in a stopping worker."""
         self._read_records: list[DeliveredRecord] = []
         self._repeats: Counter[object] = Counter()
         """The records that were read before a reconnect, and haven't come again yet."""
@@ -84,8 +86,9 @@ class HistoryReader:
 
     @property
     def must_release_run(self) -> bool:
-        """Whether this worker is stopping, or can't continue the run. Any thread may ask."""
-        return self.lock.is_lost or self.error is not None or self.is_outdated or self.stop.is_set()
+        """Whether this worker can stop now, or can't continue the run. Any thread may ask."""
+        can_stop = self.stop.is_set() and not self.pending_call_count
+        return can_stop or self.lock.is_lost or self.error is not None or self.is_outdated
 
     @property
     def is_behind(self) -> bool:

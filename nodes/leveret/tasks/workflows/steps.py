@@ -195,6 +195,8 @@ class StepExecutor:
             self._busy_steps.discard(step)
         else:
             self._busy_steps.add(step)
+        if action == self._run_function and self.reader.stop.is_set():
+            return  # the run's next worker calls it
         if action is not None and self._last_action.get(step) != (action, step.failed_attempts):
             self._last_action[step] = action, step.failed_attempts
             self._start_action(action, step)
@@ -299,13 +301,21 @@ class StepExecutor:
         )
 
     def _may_begin(self) -> bool:
-        return self.reader.lock.is_held and not self.reader.must_release_run
+        reader = self.reader
+        return reader.lock.is_held and not (reader.must_release_run or reader.stop.is_set())
+
+    async def _call_function(self, attempt: Attempt) -> object:
+        self.reader.pending_call_count += 1
+        try:
+            return await attempt.run()
+        finally:
+            self.reader.pending_call_count -= 1
 
     async def _run_function(self, step: Step) -> None:
         attempt = self._attempts[step]
         try:
             with self._span(step):
-                value = await attempt.run()
+                value = await self._call_function(attempt)
         except (Exception, SystemExit) as raised:  # noqa: BLE001 - raised by the user's function
             if attempt.is_withdrawn:  # it begins later if this worker keeps the run
                 del self._last_action[step]
