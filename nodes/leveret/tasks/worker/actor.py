@@ -13,9 +13,11 @@ import trio
 from outcome import capture
 
 from leveret.actors import Actor
+from leveret.tasks import states
 
+from . import control
 from .admission import Admission, InvalidMessage, UnknownTask
-from .attempt import task_label
+from .attempt import Ending, task_label
 from .decisions import Action
 from .mailbox import (
     Command,
@@ -23,8 +25,11 @@ from .mailbox import (
     DeliveriesLost,
     Ended,
     FactsGathered,
+    Resize,
+    RevocationRead,
     ShutDown,
     Stalled,
+    TakenOver,
     WorkerMailbox,
     WorkerMessage,
 )
@@ -93,20 +98,22 @@ class WorkerActor(Actor[WorkerMessage]):
             case Delivered():
                 self._on_delivered(message.delivery, message.queue)
             case Ended():
-                self._on_ended(message.attempt, message.outcome)
+                self._on_ended(message.attempt, message.outcome, message.ending)
             case FactsGathered():
+                message.attempt.facts = message.facts
                 self._decide(message.attempt)
+            case TakenOver():
+                self._on_taken_over(message.attempt)
+            case RevocationRead():
+                control.apply_revocation(self._attempts, message.message)
+            case Resize():
+                self._worker.resize(message.slots - self._worker.concurrency)
             case Command():
-                message.set_outcome(capture(message.function))
+                message.set_outcome(capture(control.execute, self._worker, message))
             case DeliveriesLost():
-                for attempt in self._attempts:
-                    if attempt.delivery.is_stale:
-                        attempt.withdraw()
-                self._leases.on_deliveries_lost()
+                self._on_deliveries_lost()
             case Stalled():
-                for attempt in message.attempts:
-                    if attempt.claim.waits_for is message.resource:
-                        attempt.withdraw()
+                self._on_stalled(message)
             case ShutDown():
                 for attempt in self._attempts:
                     attempt.withdraw()
@@ -146,15 +153,36 @@ class WorkerActor(Actor[WorkerMessage]):
         else:
             self._spawn(delivery, queue, self._gather_facts, attempt, action)
 
-    def _on_ended(self, attempt: Attempt, outcome: TaskOutcome | None) -> None:
+    def _on_deliveries_lost(self) -> None:
+        for attempt in self._attempts:
+            if attempt.delivery.is_stale:
+                attempt.withdraw()
+        self._leases.on_deliveries_lost()
+
+    def _on_stalled(self, stall: Stalled) -> None:
+        for attempt in stall.attempts:
+            if attempt.claim.waits_for is stall.resource:
+                attempt.withdraw()
+
+    def _on_taken_over(self, attempt: Attempt) -> None:
+        if not attempt.is_taken_over:
+            log.warning(
+                "another worker has taken over task %s, so this run's outcome is discarded",
+                task_label(attempt.request),
+            )
+        attempt.is_taken_over = True
+        attempt.withdraw()
+
+    def _on_ended(self, attempt: Attempt, outcome: TaskOutcome | None, ending: Ending) -> None:
         request = attempt.request
+        attempt.has_succeeded = outcome is not None and outcome.state == states.SUCCESS
         if self._journal is not None:
             self._journal.task_finished(request)
         self._leases.release(request)
         self._duplicates.on_stop(
             request,
-            has_finished=attempt.has_finished,
-            is_retried_in_place=attempt.is_retried_in_place,
+            has_finished=ending.has_finished,
+            is_retried_in_place=ending.is_retried_in_place,
         )
         self._attempts.remove(attempt)
         if outcome is not None and outcome.runtime_s:
@@ -184,16 +212,17 @@ class WorkerActor(Actor[WorkerMessage]):
             await self.pipeline.reporter.settle_after_error(delivery, queue, error)
 
     async def _gather_facts(self, attempt: Attempt, action: Action) -> None:
-        if await self.pipeline.admission.gather_facts(attempt, action):
-            self.ref.send(FactsGathered(attempt))
+        if facts := await self.pipeline.admission.gather_facts(attempt, action):
+            self.ref.send(FactsGathered(attempt, facts))
 
     async def _run_attempt(self, attempt: Attempt, action: Action) -> None:
         outcome = None
+        ending = Ending()
         try:
             outcome = await self.pipeline.executor.execute(attempt, action)
-            await self.pipeline.reporter.report_and_settle(attempt, outcome)
+            ending = await self.pipeline.reporter.report_and_settle(attempt, outcome)
         finally:
-            self.ref.send(Ended(attempt, outcome))
+            self.ref.send(Ended(attempt, outcome, ending))
 
 
 async def _raise(error: Exception) -> None:

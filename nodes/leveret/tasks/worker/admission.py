@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -138,7 +139,7 @@ class Admission:
         may_wait = request.eta is not None or self._cluster_limiter.waiting_count
         facts.delay_s = (
             self._delay_s(attempt.task, request, attempt.delivery)
-            if may_wait and attempt.can_postpone
+            if may_wait and facts.can_postpone
             else 0
         )
         action = decide_action(facts)
@@ -146,13 +147,13 @@ class Admission:
             raise RequeueMessage
         return action
 
-    async def gather_facts(self, attempt: Attempt, action: Action) -> bool:
-        """Wait, look up, claim or postpone. Return whether the attempt is still in this worker.
+    async def gather_facts(self, attempt: Attempt, action: Action) -> DeliveryFacts | None:
+        """Wait, look up, claim or postpone. Return the new facts, or None if the attempt has left.
 
         Raises:
             RequeueMessage: the worker is shutting down.
         """
-        request, delivery, facts = attempt.request, attempt.delivery, attempt.facts
+        request, delivery, facts = attempt.request, attempt.delivery, replace(attempt.facts)
         if action is Action.WAIT:
             await self._wait_for_previous_worker(request)
             facts.has_waited = True
@@ -174,10 +175,10 @@ class Admission:
             facts.delay_s,
             retry_headers(request) if request.retries else None,
         ):
-            return False
+            return None
         else:
-            attempt.can_postpone = False
-        return True
+            facts.can_postpone = False
+        return facts
 
     async def _wait_for_previous_worker(self, request: Request) -> None:
         """Hold a redelivered task, unless this worker was holding it when its connection broke."""

@@ -7,19 +7,20 @@ from enum import Enum, auto
 from typing import TYPE_CHECKING, Any
 
 import trio
+from msgspec import Struct
 
 from leveret.tasks import states
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.execution.runner import TaskOutcome
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+from .claim import Resource
 
+if TYPE_CHECKING:
     from leveret.client import Message
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
 
-    from .claim import Resource, StartClaim
+    from .claim import StartClaim
     from .decisions import DeliveryFacts
 
 
@@ -32,8 +33,17 @@ class Phase(Enum):
     REPORTING = auto()
 
 
+class Ending(Struct):
+    """How an attempt's message was settled."""
+
+    has_finished: bool = False
+    """Whether the broker has the outcome, so that a redelivery must not run."""
+    is_retried_in_place: bool = False
+    """Whether the message itself is the retry. If the queue loses that, it must run again."""
+
+
 class Attempt:
-    """A delivery of a known task. The event loop owns it, and threads change only its claim."""
+    """A delivery of a known task. Only the actor changes it. Whoever runs it uses its claim."""
 
     def __init__(
         self,
@@ -51,31 +61,20 @@ class Attempt:
         self.queue = queue
         self.facts = facts
         self.claim = claim
-        self.can_postpone = True
-        self.early_ack: Callable[[], Awaitable[bool | None]] | None = None
-        """Waits for the acknowledgement that was sent as the task started."""
         self.cancel_scope = trio.CancelScope()
         self.withdrawn_from: Resource | None = None
-        self.is_due = True
-        self.has_stopped = self.has_succeeded = False
-        self.progress_count = 0
-        """How many states and events the task has reported."""
-        self.pid: int | None = None
-        """The process that runs it, unless it runs in the shared thread pool."""
         self.terminate_signal: int | None = None
-        self.is_retried_in_place = False
-        """Whether its own message is the retry. If the queue loses that, it must run again."""
-        self.has_finished = False
-        """Whether the broker has the outcome, so that a redelivery must not run."""
+        self.has_succeeded = False
+        self.is_taken_over = False
 
     @property
     def phase(self) -> Phase:
         """The phase. It is derived, so that a late thread can't undo the attempt's end."""
-        if self.has_stopped:
+        if self.claim.has_stopped:
             return Phase.REPORTING
         if self.claim.started_at is not None:
             return Phase.ACTIVE
-        return Phase.RESERVED if self.is_due else Phase.SCHEDULED
+        return Phase.SCHEDULED if self.claim.waits_for is Resource.ETA else Phase.RESERVED
 
     @property
     def can_release(self) -> bool:
@@ -111,7 +110,7 @@ class Attempt:
                 name: request.delivery_info.get(name)
                 for name in ("exchange", "routing_key", "priority", "redelivered")
             },
-            "worker_pid": None if started_at is None else self.pid or os.getpid(),
+            "worker_pid": None if started_at is None else self.claim.pid or os.getpid(),
         }
 
 

@@ -27,8 +27,9 @@ if TYPE_CHECKING:
 class Resource(Enum):
     """The waits during which an attempt may still be given back to the broker."""
 
+    ETA = auto()
     ITS_TURN = auto()
-    """Its ETA, its unique key, its rate limit or a permit."""
+    """Its unique key, its rate limit or a permit."""
     SLOT = auto()
     POOL = auto()
     """A thread, a greenlet or a child process."""
@@ -47,8 +48,17 @@ class StartClaim:
         self.result: OutgoingMessage | None = None
         """The result that the caller may already have. It is final, even after a termination."""
         self.has_replied = False
+        self.has_stopped = False
+        self.progress_count = 0
+        """How many states and events the task has reported."""
+        self.pid: int | None = None
+        """The process that runs it, unless it runs in the shared thread pool."""
 
     # In any thread
+
+    def record_progress(self) -> None:
+        """Count a state or an event that the task has reported."""
+        self.progress_count += 1
 
     def take(self, *, in_child: bool = False, acks_late: bool = True) -> None:
         """End the wait. The first call records the start, also in the crash journal.
@@ -83,6 +93,15 @@ class StartClaim:
         """Record what the attempt waits for next. No thread may have the attempt yet."""
         if not self.is_closed:
             self.waits_for = resource
+
+    def record_process(self, pid: int) -> None:
+        """Record which process runs the attempt."""
+        self.pid = pid
+
+    def stop(self) -> None:
+        """Record that the attempt neither waits nor runs any more."""
+        self.has_stopped = True
+        self.close()
 
     def close(self, *, only_if_waiting: bool = False) -> bool:
         """Refuse any later start or reply. Return False if `only_if_waiting` prevents that."""

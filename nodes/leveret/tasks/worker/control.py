@@ -31,6 +31,7 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
 from leveret.tasks.routing import Exchange
 
+from .mailbox import Command, RevocationRead
 from .poison_tasks import SUSPECTS_HEADER
 
 if TYPE_CHECKING:
@@ -163,23 +164,29 @@ async def consume_revocation_stream(
         properties=Properties(headers={STAMPS_HEADER: "{}", MARKER_HEADER: marker}),
     )
     async for message in channel.consume(REVOCATION_STREAM, offset="first"):
-        try:
-            if message.headers.get(MARKER_HEADER) == marker:
-                worker.revocations_loaded.set()
-            else:
-                await mailbox.call(partial(_apply_revocation, worker.registry, message))
-        except Exception as error:  # noqa: BLE001 - one bad message must not crash every worker
-            log.warning("skipped a request to revoke tasks, because it cannot be read: %r", error)
+        if message.headers.get(MARKER_HEADER) == marker:
+            worker.revocations_loaded.set()
+        else:
+            mailbox.send(RevocationRead(message))
         await message.ack()
 
 
-def _apply_revocation(registry: RequestTracker, message: Message) -> None:
-    if SUSPECTS_HEADER in message.headers:
-        registry.crash_counts.apply_report(json.loads(str(message.headers[SUSPECTS_HEADER])))
-    elif message.headers.get(STAMPS_HEADER):
-        registry.revoke_stamped(stamps_of(json.loads(str(message.headers[STAMPS_HEADER]))))
-    else:
-        registry.revoke([message.body.decode()])
+def apply_revocation(registry: RequestTracker, message: Message) -> None:
+    """Apply a message of the revocation stream."""
+    try:
+        if SUSPECTS_HEADER in message.headers:
+            registry.crash_counts.apply_report(json.loads(str(message.headers[SUSPECTS_HEADER])))
+        elif message.headers.get(STAMPS_HEADER):
+            registry.revoke_stamped(stamps_of(json.loads(str(message.headers[STAMPS_HEADER]))))
+        else:
+            registry.revoke([message.body.decode()])
+    except Exception as error:  # noqa: BLE001 - one bad message must not crash every worker
+        log.warning("skipped a request to revoke tasks, because it cannot be read: %r", error)
+
+
+def execute(worker: WorkerState, command: Command) -> object:
+    """Execute a remote-control command, and return its reply."""
+    return COMMANDS[command.name](worker, command.arguments)
 
 
 async def _handle_request(
@@ -190,12 +197,11 @@ async def _handle_request(
     worker.events.clock.adjust(message.headers.get("clock"))
     if not await is_addressed_to(request, worker.hostname):
         return
-    function = COMMANDS.get(request["method"])
-    if function is None:
+    if request["method"] not in COMMANDS:
         reply: object = {"error": f"no such command: {request['method']!r}"}
     else:
         try:
-            reply = await mailbox.call(partial(function, worker, request.get("arguments") or {}))
+            reply = await mailbox.call(Command(request["method"], request.get("arguments") or {}))
             if isinstance(reply, Awaitable):
                 reply = await reply
         except ImproperlyConfigured as error:

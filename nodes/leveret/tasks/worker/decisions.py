@@ -63,6 +63,7 @@ class DeliveryFacts:
     is_expired: bool = False
     delay_s: float = 0.0
     """How long the task must still wait, or 0 if the broker can't keep it meanwhile."""
+    can_postpone: bool = True
     has_waited: bool = False
     has_finished: bool | None = None
     """Whether this attempt has finished on any worker, or None before the lookup."""

@@ -50,7 +50,6 @@ if TYPE_CHECKING:
 
     from .crash_journal import CrashJournal
     from .early_acks import EarlyAckBatcher
-    from .reporter import OutcomeReporter
     from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -76,7 +75,6 @@ class TaskExecutor:
         held_messages: HeldMessages,
         ownership: TaskOwnership,
         finalizer: TaskFinalizer,
-        reporter: OutcomeReporter,
         unique_keys: UniqueKeyManager,
         cluster_limiter: ClusterLimiter,
         early_acks: EarlyAckBatcher,
@@ -90,7 +88,6 @@ class TaskExecutor:
         self._held_messages = held_messages
         self._ownership = ownership
         self._finalizer = finalizer
-        self._reporter = reporter
         self._unique_keys = unique_keys
         self._cluster_limiter = cluster_limiter
         self._early_acks = early_acks
@@ -110,7 +107,7 @@ class TaskExecutor:
             RequeueMessage: the message must go back to the broker.
         """
         task, request, claim = attempt.task, attempt.request, attempt.claim
-        progress = ProgressReporter(attempt, self._finalizer, self._events, self._nursery)
+        progress = ProgressReporter(attempt, self._finalizer, self._worker, self._nursery)
         outcome, runs = None, attempt.facts.unfinished_runs
         try:
             trace.log_received(request)
@@ -144,7 +141,6 @@ class TaskExecutor:
             self._stop(attempt)
         await progress.flush(close=True)
         if outcome is not None:
-            attempt.has_succeeded = outcome.state == states.SUCCESS
             return outcome
         if attempt.withdrawn_from is not None:
             await self._move_to_end_if_needed(attempt)
@@ -156,8 +152,8 @@ class TaskExecutor:
 
     def _stop(self, attempt: Attempt) -> None:
         """Record that a task neither waits nor runs. Its outcome isn't reported yet."""
-        request, attempt.has_stopped = attempt.request, True
-        attempt.claim.close()
+        request = attempt.request
+        attempt.claim.stop()
         if request.task_context is not None:
             request.task_context.close()
         # The journal keeps what nobody else would report after a crash.
@@ -253,10 +249,10 @@ class TaskExecutor:
                 if not has_slot:
                     slots.release()
             # A mere result needn't wait for the disk.
-            if attempt.early_ack is not None and (
+            if not facts.acks_late and (
                 not is_plain_success(request, outcome) or self._ownership.is_in_doubt(request)
             ):
-                await self._reporter.finish_early_ack(attempt)
+                await self._ownership.finish_early_ack(request)
         if is_isolated:
             error = outcome.value.reason if isinstance(outcome.value, Reject) else outcome.value
             if isinstance(error, WorkerLostError):
@@ -284,7 +280,7 @@ class TaskExecutor:
         """Prepare the follow-ups of a task that has paused for that."""
         request = attempt.request
         if request.chord or (request.chain and outcome.is_failure):  # this may publish messages
-            await self._reporter.finish_early_ack(attempt)
+            await self._ownership.finish_early_ack(request)
             await progress.flush()
         return await self._finalizer.prepare_follow_ups(request, attempt.task, outcome)
 
@@ -312,12 +308,13 @@ class TaskExecutor:
                 if not facts.acks_late and (facts.starts_after_confirm or not in_child):
                     await self._ack_early(request, attempt.delivery)
                 elif not facts.acks_late:
-                    attempt.early_ack = self._early_acks.ack(
+                    answer = self._early_acks.ack(
                         attempt.delivery,
                         is_urgent=False,
                         spare_prefetch=self._spare_prefetch(request),
                     )
-            attempt.pid = pid
+                    self._ownership.expect_early_ack(request, answer)
+            claim.record_process(pid)
             if reports_start:
                 self._events.add_task_event("started", request, pid=pid)
                 if resolve_option(task, "track_started", self._app.conf):
@@ -381,9 +378,9 @@ class TaskExecutor:
         """
         request, rate_limiters = attempt.request, self._worker.rate_limiters
         if request.eta is not None and request.eta > (now := clock.now()):
-            attempt.is_due = False
+            attempt.claim.wait_for(Resource.ETA)
             await self._held_messages.hold_for((request.eta - now).total_seconds())
-            attempt.is_due = True
+            attempt.claim.wait_for(Resource.ITS_TURN)
         if KEY_HEADER in request.headers:
             await self._unique_keys.acquire(request, acks_early=not attempt.facts.acks_late)
         if request.task not in rate_limiters:

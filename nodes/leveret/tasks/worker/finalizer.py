@@ -78,7 +78,7 @@ if TYPE_CHECKING:
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
 
-    from .attempt import Attempt
+    from .attempt import Attempt, Ending
     from .claim import StartClaim
     from .direct_reply import DirectReplySender
     from .task_context import TaskContext
@@ -132,13 +132,17 @@ class TaskFinalizer:
         return batch.messages
 
     async def send_states(self, request: Request, messages: list[OutgoingMessage]) -> None:
-        """Publish intermediate states. A failure is only logged, so that the task continues."""
+        """Publish intermediate states. Other failures are only logged, so that the task continues.
+
+        Raises:
+            OwnershipLost: another worker has taken over.
+        """
         batch = OutgoingBatch()
         batch.messages += messages
         try:
             await self._transport.send(batch, owner=self._ownership.claim_for(request))
         except OwnershipLost:
-            pass  # it is logged once, when the task ends
+            raise
         except Exception as error:  # noqa: BLE001 - the task's result is still reported
             log.warning("could not report a state of task %s: %s", request.id, error)
 
@@ -181,6 +185,7 @@ class TaskFinalizer:
         *,
         is_rejected: bool = False,
         attempt: Attempt | None = None,
+        ending: Ending | None = None,
     ) -> TaskOutcome:
         """Publish a task's result and follow-ups. Return the outcome that was reported.
 
@@ -190,7 +195,7 @@ class TaskFinalizer:
         is_rejected: the message will be rejected. If it is replayed from a dead-letter queue, the
             task must run again.
         attempt: has the result if the task's thread has made it final. If its own message can
-            serve as the retry, that message is settled here.
+            serve as the retry, that message is settled here, and `ending` says so.
 
         Raises:
             ClientError: the broker didn't accept the messages.
@@ -207,7 +212,7 @@ class TaskFinalizer:
             children = list(request.children)
             try:
                 await self._publish_outcome(
-                    request, task, outcome, is_rejected=is_rejected, attempt=attempt
+                    request, task, outcome, is_rejected=is_rejected, attempt=attempt, ending=ending
                 )
             except Exception as error:
                 is_transient = isinstance(error, ClientError | RequeueMessage)
@@ -240,6 +245,7 @@ class TaskFinalizer:
         *,
         is_rejected: bool,
         attempt: Attempt | None = None,
+        ending: Ending | None = None,
     ) -> None:
         # Send the result last, because a stored result means that the task needn't run again.
         result = OutgoingBatch()
@@ -265,9 +271,11 @@ class TaskFinalizer:
             details = outcome.state, exception_to_dict(outcome.value), outcome.traceback
             if (
                 attempt
+                and ending
                 and batch
                 and await retry_in_place(self._task_channel, attempt, outcome.value, batch.messages)
             ):
+                ending.is_retried_in_place = True
                 batch.queues, batch.messages = [], sent_events(self._app, batch.messages)
                 add_final_state(*details, ends_attempt=False, is_retried_in_place=True)
             else:

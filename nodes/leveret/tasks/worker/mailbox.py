@@ -4,22 +4,19 @@ from __future__ import annotations
 
 import math
 import sys
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 from msgspec import Struct
 
 from leveret.actors import Mailbox, Request
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from leveret.client import Message
     from leveret.tasks.execution.runner import TaskOutcome
 
-    from .attempt import Attempt
+    from .attempt import Attempt, Ending
     from .claim import Resource
-
-T = TypeVar("T")
+    from .decisions import DeliveryFacts
 
 
 class Delivered(Struct, frozen=True):
@@ -33,6 +30,7 @@ class FactsGathered(Struct, frozen=True):
     """More is known about an attempt that couldn't be accepted at once."""
 
     attempt: Attempt
+    facts: DeliveryFacts
 
 
 class Ended(Struct, frozen=True):
@@ -40,6 +38,13 @@ class Ended(Struct, frozen=True):
 
     attempt: Attempt
     outcome: TaskOutcome | None
+    ending: Ending
+
+
+class TakenOver(Struct, frozen=True):
+    """The broker has answered `OwnershipLost`, because another worker has the attempt now."""
+
+    attempt: Attempt
 
 
 class DeliveriesLost(Struct, frozen=True):
@@ -57,16 +62,38 @@ class ShutDown(Struct, frozen=True):
     """No further task may start."""
 
 
-class Command(Request[T]):
-    """A request to read or change the worker's state, such as a remote-control command."""
+class RevocationRead(Struct, frozen=True):
+    """The revocation stream has delivered a revocation or a crash report."""
 
-    def __init__(self, function: Callable[[], T]) -> None:
+    message: Message
+
+
+class Resize(Struct, frozen=True):
+    """The autoscaler wants this concurrency."""
+
+    slots: int
+
+
+class Command(Request[object]):
+    """A remote-control command, by its name in `control.COMMANDS`."""
+
+    def __init__(self, name: str, arguments: dict[str, Any]) -> None:
         super().__init__()
-        self.function = function
+        self.name = name
+        self.arguments = arguments
 
 
 WorkerMessage: TypeAlias = (
-    Delivered | FactsGathered | Ended | DeliveriesLost | Stalled | ShutDown | Command[Any]
+    Delivered
+    | FactsGathered
+    | Ended
+    | TakenOver
+    | DeliveriesLost
+    | Stalled
+    | ShutDown
+    | RevocationRead
+    | Resize
+    | Command
 )
 
 
@@ -86,6 +113,6 @@ class WorkerMailbox(Mailbox[WorkerMessage]):
         elif not self._is_closed:
             self.tell(message)
 
-    async def call(self, function: Callable[[], T]) -> T:
-        """Let the actor call `function`, and return or raise what that does."""
-        return await self.ask(Command(function), within_s=math.inf, is_eager=True)
+    async def call(self, command: Command) -> object:
+        """Let the actor execute a command, and return or raise what that does."""
+        return await self.ask(command, within_s=math.inf, is_eager=True)

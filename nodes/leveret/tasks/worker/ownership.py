@@ -10,7 +10,7 @@ A refused worker never acknowledges the message, so the task survives the new ow
 from __future__ import annotations
 
 import logging
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from hashlib import sha256
 from math import inf
@@ -28,13 +28,15 @@ from .duplicates import attempt_key, is_generated_id
 from .held_messages import RequeueMessage
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Awaitable, Callable, Iterator
 
     from leveret.client import Message
     from leveret.client.core.outcome import Outcome
     from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.endpoint.operations import Operation
     from leveret.tasks.protocol.message import Request
+
+    from .leases import Leases
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -62,12 +64,15 @@ class Receipt(Struct):
     unchecked_until: float
     must_confirm_failure: bool
     is_claimed: bool = False
+    early_ack: Callable[[], Awaitable[bool | None]] | None = None
+    """Waits for the acknowledgement that was sent as the task started."""
 
 
 class TaskOwnership:
     """Claims attempts for one worker, and checks that they are still its own."""
 
-    def __init__(self, transport: AsyncTransport) -> None:
+    def __init__(self, transport: AsyncTransport, leases: Leases) -> None:
+        self._leases = leases
         self._transport, self._connection = transport, transport.connection
         self._core = lowlevel.connection_core(transport.connection)
         self._worker_id = new_id()
@@ -88,6 +93,25 @@ class TaskOwnership:
     def make_permanent(self, request: Request) -> None:
         """Stop checking an attempt, because the broker has confirmed its early acknowledgement."""
         request._receipt = None
+
+    def expect_early_ack(
+        self, request: Request, answer: Callable[[], Awaitable[bool | None]]
+    ) -> None:
+        """Record that a task starts without waiting for the `answer` to its acknowledgement."""
+        request._receipt.early_ack = answer
+
+    async def finish_early_ack(self, request: Request) -> None:
+        """Wait for the acknowledgement of a task that has run without waiting for it."""
+        receipt: Receipt | None = request._receipt
+        if receipt is None or (answer := receipt.early_ack) is None:
+            return
+        receipt.early_ack = None
+        if await answer():
+            self.make_permanent(request)
+            return
+        with suppress(ClientError):  # a former owner must not make others skip the task
+            await self.confirm(request)
+            await self._leases.announce_finished(request)
 
     async def take_over(self, request: Request) -> bool:
         """Claim a redelivered attempt. If that fails for now, wait a moment and return False.

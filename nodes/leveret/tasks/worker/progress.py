@@ -9,10 +9,13 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
+from leveret.client import OwnershipLost
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import states
 from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol.message import CustomEvent
+
+from .mailbox import TakenOver
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -20,8 +23,8 @@ if TYPE_CHECKING:
     from leveret.tasks.endpoint.batch import OutgoingMessage
 
     from .attempt import Attempt
-    from .events import EventSender
     from .finalizer import TaskFinalizer
+    from .worker_state import WorkerState
 
 UNSENT_STATES_MAX: Final = 10_000
 """If a task is this many states ahead of the broker, its oldest unsent states are dropped."""
@@ -36,12 +39,13 @@ class ProgressReporter:
         self,
         attempt: Attempt,
         finalizer: TaskFinalizer,
-        events: EventSender,
+        worker: WorkerState,
         nursery: trio.Nursery,
     ) -> None:
         self._attempt, self._task, self._request = attempt, attempt.task, attempt.request
         self._finalizer = finalizer
-        self._events = events
+        self._worker = worker
+        self._events = worker.events
         self._nursery = nursery
         self._trio_token = trio.lowlevel.current_trio_token()
         self._unsent: deque[OutgoingMessage] = deque(maxlen=UNSENT_STATES_MAX)
@@ -56,7 +60,7 @@ class ProgressReporter:
             TypeError, ValueError: `meta` can't be serialized.
         """
         request = self._request
-        self._attempt.progress_count += 1
+        self._attempt.claim.record_progress()
         if isinstance(meta, CustomEvent):
             self._call_in_loop(self._events.add_event, meta.type, request, meta.fields)
             return
@@ -91,10 +95,12 @@ class ProgressReporter:
                 self._nursery.start_soon(self._send, self._sent)
 
     async def _send(self, sent: trio.Event) -> None:
-        while unsent := self._unsent:
-            await self._finalizer.send_states(
-                self._request, [unsent.popleft() for _ in range(len(unsent))]
-            )
+        while (unsent := self._unsent) and not self._attempt.is_taken_over:
+            messages = [unsent.popleft() for _ in range(len(unsent))]
+            try:
+                await self._finalizer.send_states(self._request, messages)
+            except OwnershipLost:
+                self._worker.tell(TakenOver(self._attempt))
         self._sent = None
         sent.set()
 

@@ -35,7 +35,7 @@ from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import Request
 
-from .attempt import Attempt, revoked_outcome, task_label
+from .attempt import Attempt, Ending, revoked_outcome, task_label
 from .decisions import (
     Settlement,
     SettlementFacts,
@@ -46,6 +46,7 @@ from .failed_calls import NOT_A_TASK, FailedCallKeeper
 from .finalizer import TaskFinalizer
 from .held_messages import HeldMessages, RequeueMessage
 from .leases import LEASED_WITHIN_S
+from .mailbox import TakenOver
 from .ownership import TaskOwnership
 from .pools import fail_abandoned_task
 from .retries import describe_retry
@@ -81,6 +82,7 @@ class OutcomeReporter:
         ownership: TaskOwnership,
     ) -> None:
         self._app, self._registry, self._events = worker.app, worker.registry, worker.events
+        self._worker = worker
         self._finalizer = finalizer
         self._held_messages = held_messages
         self._ownership = ownership
@@ -187,10 +189,11 @@ class OutcomeReporter:
 
     # Attempts
 
-    async def report_and_settle(self, attempt: Attempt, outcome: TaskOutcome) -> None:
+    async def report_and_settle(self, attempt: Attempt, outcome: TaskOutcome) -> Ending:
         """Report an attempt's outcome, and then settle its message."""
         task, request, delivery = attempt.task, attempt.request, attempt.delivery
         settlement = Settlement.ACK
+        ending = Ending()
         if outcome.state != states.SUCCESS:  # spares the common case from reading the options
             facts = SettlementFacts(
                 is_acknowledged=delivery.is_settled,
@@ -202,14 +205,15 @@ class OutcomeReporter:
                 outcome = TaskOutcome(states.REJECTED, Reject(outcome.value, requeue=True))
         try:
             outcome = await self._report_outcome(
-                task, request, outcome, attempt, is_rejected=settlement is Settlement.REJECT
+                task,
+                request,
+                outcome,
+                attempt,
+                ending=ending,
+                is_rejected=settlement is Settlement.REJECT,
             )
         except OwnershipLost:
-            log.warning(
-                "another worker has taken over task %s, so this run's outcome (%s) is discarded",
-                task_label(request),
-                outcome.state,
-            )
+            self._worker.tell(TakenOver(attempt))
             if not (delivery.is_stale or delivery.is_settled):
                 # It may be a second copy of the message. Until the new owner has a lease, the next
                 # worker would take the task over again, and so on without end.
@@ -229,27 +233,16 @@ class OutcomeReporter:
         except RequeueMessage:  # It has run, so the next worker must see a redelivery.
             settlement = Settlement.REQUEUE
         finally:
-            if attempt.early_ack is not None:
-                await self.finish_early_ack(attempt)
-        if attempt.is_retried_in_place:
-            return
+            if not attempt.facts.acks_late:
+                await self._ownership.finish_early_ack(request)
+        if ending.is_retried_in_place:
+            return ending
         if not delivery.is_settled:
             await self._settle(request, delivery, settlement, outcome)
         elif outcome.state == states.RETRY and settlement is Settlement.ACK:
             outcomes.report_retry(attempt.queue, delivery, describe_retry(request, outcome.value))
-        attempt.has_finished = settlement is Settlement.ACK and outcome.state != states.REJECTED
-
-    async def finish_early_ack(self, attempt: Attempt) -> None:
-        """Wait for the acknowledgement of a task that has run without waiting for it."""
-        early_ack, attempt.early_ack = attempt.early_ack, None
-        if early_ack is None:
-            return
-        if await early_ack():
-            self._ownership.make_permanent(attempt.request)
-            return
-        with suppress(ClientError):  # a former owner must not make others skip the task
-            await self._ownership.confirm(attempt.request)
-            await self._leases.announce_finished(attempt.request)
+        ending.has_finished = settlement is Settlement.ACK and outcome.state != states.REJECTED
+        return ending
 
     async def _settle(
         self, request: Request, delivery: Message, settlement: Settlement, outcome: TaskOutcome
@@ -282,6 +275,7 @@ class OutcomeReporter:
         outcome: TaskOutcome,
         attempt: Attempt | None = None,
         *,
+        ending: Ending | None = None,
         is_rejected: bool = False,
     ) -> TaskOutcome:
         """Log a task's outcome, send its signals and events, and publish its result.
@@ -314,7 +308,7 @@ class OutcomeReporter:
         self._events.task_finished(request, outcome)
         try:
             reported = await self._finalizer.finalize(
-                request, task, outcome, is_rejected=is_rejected, attempt=attempt
+                request, task, outcome, is_rejected=is_rejected, attempt=attempt, ending=ending
             )
         except (ClientError, RequeueMessage):
             raise

@@ -81,11 +81,11 @@ class RequestTracker:
         """Describe the running attempts."""
         for one in self.active:
             report = WorkReport(HANGING_TASK, one.queue, one.task.name, one.request.id)
-            yield RunningWork(one, report, one.progress_count, str(one.request.group or ""))
+            yield RunningWork(one, report, one.claim.progress_count, str(one.request.group or ""))
 
     def find(self, id_: str) -> Attempt | None:
         """Return the oldest attempt with this task ID that waits or runs."""
-        return next((one for one in self._attempts.get(id_, ()) if not one.has_stopped), None)
+        return next((one for one in self._attempts.get(id_, ()) if not one.claim.has_stopped), None)
 
     def revoke(
         self, ids: Iterable[str], *, terminate: bool = False, signum: int = signal.SIGTERM

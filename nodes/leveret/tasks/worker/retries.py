@@ -57,8 +57,7 @@ async def retry_in_place(
     if headers.get(GROUP_FIRST_HEADER) and delay_s * 1000 > BLOCKING_DELAY_STEP_MS:
         return False  # it needs headers of its own: see `limit_blocking_delay`
     failed = describe_retry(attempt.request, retry)._replace(eta=eta.isoformat())
-    attempt.is_retried_in_place = await outcomes.retry(channel, delivery, delay_s, failed)
-    return attempt.is_retried_in_place
+    return await outcomes.retry(channel, delivery, delay_s, failed)
 
 
 def _is_same_call(attempt: Attempt, successor: OutgoingMessage) -> bool:

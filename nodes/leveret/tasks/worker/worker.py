@@ -62,7 +62,7 @@ from .garbage import GarbageCollectorTuner
 from .held_messages import HeldMessages
 from .leases import Leases
 from .long_work import LongWorkReporter
-from .mailbox import Delivered, DeliveriesLost, WorkerMailbox
+from .mailbox import Delivered, DeliveriesLost, Resize, WorkerMailbox
 from .ownership import TaskOwnership
 from .poison_tasks import publish_crash_report
 from .pools import PROCESSES, SOLO, THREADS, ExecutionPools, thread_pool
@@ -342,7 +342,7 @@ class Worker(WorkerState):
         duplicates: DuplicateFilter,
         direct_replies: DirectReplySender,
     ) -> Pipeline:
-        ownership = TaskOwnership(transport)
+        ownership = TaskOwnership(transport, leases)
         finalizer = TaskFinalizer(
             self.app, transport, held_messages, direct_replies, ownership, task_channel=task_channel
         )
@@ -375,7 +375,6 @@ class Worker(WorkerState):
             held_messages=held_messages,
             ownership=ownership,
             finalizer=finalizer,
-            reporter=reporter,
             unique_keys=unique_keys,
             cluster_limiter=limiter,
             early_acks=EarlyAckBatcher(task_channel, nursery, self.pools.count_waiting),
@@ -621,7 +620,7 @@ class Worker(WorkerState):
                     now=trio.current_time(), slots=self.concurrency, running=running
                 )
                 if slots != self.concurrency:
-                    await mailbox.call(partial(self.resize, slots - self.concurrency))
+                    mailbox.send(Resize(slots))
                     log.info(
                         "the worker now runs up to %d tasks at a time",
                         slots,

@@ -13,7 +13,7 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 
 from .autoscale import Autoscaler, parse_bounds
 from .events import EventSender
-from .mailbox import ShutDown, WorkerMailbox
+from .mailbox import ShutDown, WorkerMailbox, WorkerMessage
 from .prefetch import AdaptivePrefetch
 from .rate_limiter import RateLimiter
 from .request_tracker import RequestTracker
@@ -105,6 +105,11 @@ class WorkerState:
     def reload(self, *_: object, **__: object) -> None:
         """Do nothing. Tests call this because Celery's worker wouldn't notice new tasks."""
 
+    def tell(self, message: WorkerMessage) -> None:
+        """Send a message to the worker's actor, if that has started."""
+        if self._mailbox is not None:
+            self._mailbox.send(message)
+
     def stop(self) -> None:
         """Stop consuming. `run` returns when the tasks that it has received have finished."""
         if not self._stop_requested.is_set():
@@ -118,8 +123,7 @@ class WorkerState:
         """
         self.is_giving_back = True
         self._stop_requested.set()
-        if self._mailbox is not None:  # first, because threads go on while the handlers run
-            self._mailbox.send(ShutDown())
+        self.tell(ShutDown())  # first, because threads go on while the handlers run
         how = "Cold" if is_cold else "Warm"
         signals.worker_shutting_down.send(self, sig=signal_name, how=how, exitcode=int(is_cold))
 
