@@ -46,7 +46,7 @@ CLIENTS := $(VENV)/.proton $(NODE:%=%/node_modules/.installed)
 .DEFAULT_GOAL := help
 .PHONY: help cluster unit test test-changed test-slow ci costs soak soak-tests soak-simulated \
 	check chaos bench docs site release upgrade lint unit-tests not-slow changed slow all-tests \
-	coverage quick quick-oldest client-oldest
+	coverage quick quick-oldest slow-oldest client-oldest
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
@@ -85,7 +85,7 @@ coverage: $(VENV)/.installed ## list the branches of cluster/ and the queues tha
 	$(BIN)/coverage report
 
 soak: $(VENV)/.installed ## for hours: all seeds and variants, RabbitMQ 4.2 from the PATH, newer Pythons
-	@$(BIN)/python .ci/stages.py --background soak-simulated soak-tests \
+	@$(BIN)/python .ci/stages.py --background soak-simulated soak-tests slow-oldest \
 		$(addprefix unit-,$(filter-out $(MISSING),$(NEWER))) \
 		$(if $(MISSING),--note 'NOT TESTED because they are not on the PATH: $(MISSING:%=python%)')
 
@@ -164,6 +164,9 @@ quick: $(VENV)/.installed
 # Test each package with the oldest dependency versions that it declares.
 quick-oldest: $(VENV)/oldest/.installed
 	PYTHONPATH=$(<D) $(BIN)/python $(PYTEST) $(QUICK) -m 'not slow'
+
+slow-oldest: $(VENV)/oldest/.installed
+	PYTHONPATH=$(<D) $(BIN)/python $(PYTEST) $(SHARED) $(QUICK) -m slow
 
 client-oldest: $(VENV)/oldest-client/.installed
 	OLDEST_CLIENT=$(abspath $(<D)) $(BIN)/python $(PYTEST) tests/test_package.py -k client_package
