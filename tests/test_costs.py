@@ -53,6 +53,12 @@ def test_a_partial_run_updates_only_the_functions_that_it_measured_completely() 
     assert costs.updated(record, measurements) == record | changes
 
 
+def test_a_skip_does_not_make_a_test_cheaper() -> None:
+    record = {"browser": cost(5, setup_s=3)}
+
+    assert costs.updated(record, [measured("browser", 0)._replace(is_skipped=True)]) == record
+
+
 def test_tests_that_are_gone_cost_nothing(request) -> None:
     this = request.node.nodeid
     record = dict.fromkeys([this, f"{this}-smoke", f"{this}_before", "gone.py::test"], cost(1))

@@ -67,6 +67,7 @@ class Measurement(NamedTuple):
     waiting_s: float
     fixtures: dict[str, float]
     """The CPU time that it took to set up each shared fixture, for whichever test came first."""
+    is_skipped: bool = False
 
 
 def file_of(test: str) -> str:
@@ -108,6 +109,9 @@ def updated(record: Mapping[str, Cost], measurements: Iterable[Measurement]) -> 
             waiting_s=round(sum(case.waiting_s for case in cases), 1),
             setup_s=round(sum(fixtures.values()), 1),
         )
+        has_skips = any(case.is_skipped for case in cases)
+        if has_skips and function in record and cost.cpu_s <= record[function].cpu_s:
+            continue  # Other machines have the browser or broker that this one lacks.
         if cost.cases >= cases[-1].cases and _has_changed(record.get(function), cost):
             result[function] = cost
     return result

@@ -64,6 +64,7 @@ class Recorder:
         self._setup_cpu_s = 0.0
         self._setup_real_s = 0.0
         self._has_failed = False
+        self._is_skipped = False
 
     def _read_clocks(self) -> tuple[float, float]:
         """Return the CPU time and the real time, without those of shared fixtures."""
@@ -96,10 +97,12 @@ class Recorder:
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         self._has_failed |= report.failed
+        self._is_skipped |= report.skipped and not hasattr(report, "wasxfail")
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_protocol(self, item: pytest.Function):
         self._has_failed = False
+        self._is_skipped = False
         start = self._read_clocks()
         result = yield
         cpu_s, real_s = self._since(start)
@@ -112,6 +115,7 @@ class Recorder:
                 cpu_s=cpu_s,
                 waiting_s=max(0, real_s - cpu_s),
                 fixtures=dict(self._setups[fixture] for fixture in used if fixture in self._setups),
+                is_skipped=self._is_skipped,
             )
             with self._log.open("a") as log:
                 log.write(json.dumps(measurement) + "\n")
