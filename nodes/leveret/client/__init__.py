@@ -20,7 +20,7 @@ from .base_publisher import ProducerStatistics
 from .channel import Channel
 from .connection import Connection, connect
 from .consumer import Consumer
-from .core.owners import Claim, Ownership
+from .core.owners import Claim, Holder, Ownership
 from .deliveries import Deliveries
 from .errors import (
     AccessRefused,
@@ -76,6 +76,7 @@ __all__ = [
     "ConsumerStatistics",
     "Deliveries",
     "Guarantee",
+    "Holder",
     "InvalidUrl",
     "Message",
     "MessageTooLarge",

@@ -51,6 +51,7 @@ class BaseConnection:
     def _start_attempt(self, now_s: float) -> float:
         """Start the clock of a connection attempt. Return the timeout for the first reply."""
         self._handshake_deadline_s = now_s + self._target.connect_timeout_s
+        self._reconnect_policy.is_urgent = self._core.has_suspended_sessions
         self._reply_timeout_s = self._reconnect_policy.greeting_timeout_s
         return self._reply_timeout_s
 

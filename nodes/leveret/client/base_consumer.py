@@ -47,6 +47,7 @@ H = TypeVar("H", bound=Callable[..., object])
 log = logging.getLogger("leveret.client")
 
 _UNKEPT_DELAY_MIN_S: Final = 1.0
+_STOP_CHECK_S: Final = 0.25
 _COUNTS_MAX: Final = 10_000
 
 
@@ -162,6 +163,7 @@ class BaseConsumer(Generic[C, H]):
         serializers: Sequence[Serializer] = DEFAULT_SERIALIZERS,
         strict: bool = False,
         drain_s: float = 30.0,
+        resumable: bool = False,
         rng: Random | None = None,
     ) -> None:
         """Prepare a consumer of `queue`.
@@ -178,6 +180,7 @@ class BaseConsumer(Generic[C, H]):
         - `strict`: also enforce an annotation of plain data, such as `dict[str, int]`. Without it,
           the value is checked and converted only if the annotation names a typed value.
         - `drain_s`: how long to wait for running handlers when `run` ends.
+        - `resumable`: keep the messages through a reconnect, so that no handler runs again.
         - `rng`: for tests, the source of the delays' jitter.
         """
         if concurrency < 1:
@@ -192,6 +195,7 @@ class BaseConsumer(Generic[C, H]):
         self._dead_letter_queue = dead_letter
         self._keeps_failed = keep_failed
         self._drain_timeout_s = drain_s
+        self._is_resumable = resumable
         self._rng = rng or Random()  # noqa: S311 - for the jitter
         self._received = self._succeeded = self._failed = self._retried = self._dead_lettered = 0
         self._awaiting_retry_count = self._running_count = 0
@@ -276,6 +280,16 @@ class BaseConsumer(Generic[C, H]):
             # Otherwise it returns when the channel closes.
             if not message.is_settled and not _may_be_from_stream(message):
                 message._settle(refuse=True, release="marked")
+
+    async def _wait_resumed(self, channel: AnyChannel, message: BaseMessage) -> bool:
+        """Wait until it is known who has a message. After a stop, release it and return False."""
+        while message.is_suspended and not self._is_stopping:
+            resumed = channel._core.sessions.resumed
+            await completed(channel._connection._wait_at_most(resumed, _STOP_CHECK_S))
+        if self._is_stopping:
+            self._release(message)
+            return False
+        return True
 
     def _set_held(self, count: int) -> None:
         self._awaiting_retry_count = count

@@ -21,6 +21,7 @@ class Capabilities:
     release: bool = False
     stream_keys: bool = False
     system_queues: bool = False
+    resumable_consumers: bool = False
 
     @property
     def is_leveret(self) -> bool:

@@ -15,6 +15,7 @@ from typing import Self
 from leveret.amqp import Properties, spec
 from leveret.amqp.fields import Value
 from leveret.amqp.owners import NEVER_MS
+from leveret.amqp.resumption import GRACE_S, Check, Checked, Request
 
 from . import tracing
 from .callbacks import check_sync
@@ -24,8 +25,18 @@ from .core.channel import ChannelCore
 from .core.connection import State
 from .core.consumer import DEFAULT_PREFETCH, consume_arguments
 from .core.content import header_template
-from .core.owners import Claim, Ownership, is_nameless, owner_arguments, owner_request
+from .core.message import BaseMessage
+from .core.owners import (
+    Claim,
+    Holder,
+    Owner,
+    Ownership,
+    is_nameless,
+    owner_arguments,
+    owner_request,
+)
 from .core.requests import REPLY_QUEUE, reply_destination
+from .core.sessions import STILL_OWN, R, Session, read_reply, request_method
 from .core.window import PendingPublish
 from .declarations import ChannelDeclarations
 from .deliveries import Deliveries
@@ -93,7 +104,8 @@ class Channel(ChannelDeclarations):
         """Close the channel, cancel its consumers, and requeue their unacknowledged messages.
 
         `async with` calls this for you. It waits up to `CLOSE_TIMEOUT_S` for the broker's reply,
-        and takes effect even if it is cancelled.
+        and takes effect even if it is cancelled. If you have settled resumable messages during an
+        outage, it first waits up to 9 s for the reconnect.
 
         Examples:
             >>> async def main() -> None:
@@ -109,6 +121,14 @@ class Channel(ChannelDeclarations):
         core = self._core
         if core.error is not None:
             return
+        try:
+            if core.sessions.has_unsent_settlements:
+                with self._loop.cancel_scope(self._loop.now() + GRACE_S):
+                    await self.wait_resumed()
+        finally:
+            await self._close(core)
+
+    async def _close(self, core: ChannelCore) -> None:
         connection, began_s = self._connection, self._loop.now()
         try:
             with connection._close_scope(), suppress(ClientError):
@@ -130,7 +150,7 @@ class Channel(ChannelDeclarations):
         properties: Properties | None = None,
         headers: Mapping[str, Value] | None = None,
         mandatory: bool = False,
-        owner: Ownership | Claim | None = None,
+        owner: Owner | None = None,
     ) -> None:
         """Publish a message, and wait for its confirm if the channel has confirms.
 
@@ -246,7 +266,7 @@ class Channel(ChannelDeclarations):
         messages: Iterable[tuple[str, str, Properties | None, bytes, bool]],
         *,
         declare: Mapping[str, Mapping[str, Value]] | None = None,
-        owner: Ownership | Claim | None = None,
+        owner: Owner | None = None,
     ) -> list[ClientError | None]:
         """Publish several messages in order, and wait for all their confirms.
 
@@ -391,6 +411,7 @@ class Channel(ChannelDeclarations):
         timeout_s: float = float("inf"),
         owner: str = "",
         grace_s: float = 3.0,
+        resumable: bool = False,
     ) -> Deliveries:
         """Return the messages of a queue, for `async for`. The consumer starts with the loop.
 
@@ -409,6 +430,8 @@ class Channel(ChannelDeclarations):
           `Deliveries.ownership`. After a reconnect, the consumer keeps its number or fails.
         - `grace_s`: how long an absent owner may still come back, from the first attempt to
           replace it.
+        - `resumable`: keep your unsettled messages through a reconnect. `Message.is_resumable`
+          says whether the broker can do that.
 
         Raises:
             NotFound: the queue doesn't exist. The loop raises this error and the following ones.
@@ -442,7 +465,64 @@ class Channel(ChannelDeclarations):
             arguments=consume_arguments(arguments, priority, offset),
             tag=tag,
             timeout_s=timeout_s,
+            resumable=resumable,
         )
+
+    @property
+    def on_stale(self) -> Callable[[Message], object] | None:
+        """A function that gets each resumable message that turns stale. You can set it.
+
+        The connection's reader calls it, so it must not raise or block.
+        """
+        return self._core.sessions.on_stale
+
+    @on_stale.setter
+    def on_stale(self, callback: Callable[[Message], object] | None) -> None:
+        if callback is not None:
+            check_sync(callback, "on_stale")
+        self._core.sessions.on_stale = callback  # type: ignore[assignment]  # the core makes this kind
+
+    async def wait_resumed(self) -> None:
+        """Wait until no message of this channel is suspended. Each is then yours again, or stale.
+
+        Examples:
+            >>> async def may_start(channel: Channel, message: Message) -> bool:
+            ...     await channel.wait_resumed()
+            ...     return not message.is_stale
+        """
+        sessions = self._core.sessions
+        while not sessions.resumed.is_done:
+            await self._loop.wait_for(sessions.resumed)
+
+    async def check_held(self, messages: Sequence[Message]) -> list[bool]:
+        """Ask the broker which of these resumable messages, from any channel, are still yours.
+
+        Raises:
+            Misuse: a message isn't resumable.
+
+        Examples:
+            >>> async def may_ship(channel: Channel, order: Message) -> bool:
+            ...     return all(await channel.check_held([order]))
+        """
+        ids_by_session: dict[Session, list[str]] = {}
+        for message in messages:
+            session = _session_of(message)
+            if not message._is_dropped:
+                ids_by_session.setdefault(session, []).append(message._delivery_id)
+        held: set[tuple[Session, str]] = set()
+        for session, delivery_ids in ids_by_session.items():
+            for part in session.split(delivery_ids):
+                reply = await self._ask(Check(session.queue, session.name, part), Checked)
+                statuses = zip(part, reply.statuses, strict=True)
+                held.update((session, key) for key, status in statuses if status in STILL_OWN)
+        return [
+            not message._is_dropped and (message._session, message._delivery_id) in held
+            for message in messages
+        ]
+
+    async def _ask(self, request: Request, reply_type: type[R]) -> R:
+        start_call = partial(self._core.call, request_method(request), spec.BasicRequestOk)
+        return read_reply(await self._run_call(start_call), reply_type)
 
     async def get(self, queue: str | Queue, *, no_ack: bool = False) -> Message | None:
         """Fetch one message, or return None if the queue is empty.
@@ -474,7 +554,7 @@ class Channel(ChannelDeclarations):
         your acknowledgement took effect: the message won't be delivered again, and no other
         consumer gets True for it.
         It is False if you no longer held the message, and None if the connection broke before the
-        answer.
+        answer. For a resumable message, the call waits for the reconnect and its answer.
         RabbitMQ confirms only that it has received the acknowledgements.
 
         Examples:
@@ -490,19 +570,22 @@ class Channel(ChannelDeclarations):
         is_supported = self._connection.capabilities.confirmed_acks
         results: dict[int, bool | None] = {}
         for start in range(0, len(messages), confirmed_acks.TAGS_PER_REQUEST_MAX):
-            epoch = core.settlements.epoch if core.settlements.is_channel_open else object()
             batch = messages[start : start + confirmed_acks.TAGS_PER_REQUEST_MAX]
+            if not core.sessions.resumed.is_done and any(held.is_suspended for held in batch):
+                await self.wait_resumed()
+            epoch = core.settlements.epoch if core.settlements.is_channel_open else object()
             unsettled = {id(message): message for message in batch if message._epoch is epoch}
+            for key, message in list(unsettled.items()):
+                if not message.delivery_tag:  # Its queue is deleted, so nobody else can get it.
+                    results[key] = unsettled.pop(key)._ack()
             if unsettled:
-                results |= dict.fromkeys(unsettled)
-                with suppress(ClientError):
-                    sent = confirmed_acks.send_acks(
-                        core, list(unsettled.values()), is_supported=is_supported
-                    )
-                    outcomes = confirmed_acks.parse_reply(
-                        await self._loop.wait_for(sent), len(unsettled)
-                    )
-                    results.update(zip(unsettled, outcomes, strict=True))
+                answers = confirmed_acks.send_acks(
+                    core, list(unsettled.values()), is_supported=is_supported
+                )
+                for key, answer in zip(unsettled, answers, strict=True):
+                    if not answer.is_done:
+                        await self._loop.wait_for(answer)
+                    results[key] = answer.result()
         return [results.pop(id(message), False) for message in messages]
 
     # Owners
@@ -549,10 +632,12 @@ class Channel(ChannelDeclarations):
         if self._core.error is None:
             self._core.call(owner_request(ownership), spec.QueueDeclareOk)
 
-    def _check_owners(self, publisher: Ownership | Claim | None = None) -> None:
+    def _check_owners(self, publisher: Owner | None = None) -> None:
         if publisher and not self._confirms:
             raise Misuse("owner= needs a channel with confirms, which report a refusal")
-        if not self._connection.supports_owners and not (publisher and is_nameless(publisher)):
+        if isinstance(publisher, Holder):
+            _session_of(publisher.delivery)
+        elif not self._connection.supports_owners and not (publisher and is_nameless(publisher)):
             raise Misuse(
                 "this broker has no owners: it is RabbitMQ, or not all nodes are upgraded. Check "
                 "connection.supports_owners first"
@@ -772,3 +857,12 @@ class Channel(ChannelDeclarations):
             core.consume_replies(reply_to)
         assert core.reply_consumer is not None
         await self._connection._limit(self._loop.wait_for(core.reply_consumer.started))
+
+
+def _session_of(message: BaseMessage) -> Session:
+    if message._session is None:
+        raise Misuse(
+            "the broker can't say who holds this message. Consume with resumable=True, and check "
+            "message.is_resumable first"
+        )
+    return message._session

@@ -172,7 +172,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
 
     async def _consume(self, channel: Channel, prefetch: int) -> None:
         slots = self._slots
-        deliveries = channel.consume(self._queue, prefetch=prefetch)
+        deliveries = channel.consume(self._queue, prefetch=prefetch, resumable=self._is_resumable)
         unstarted = None
         try:
             async with deliveries:
@@ -235,6 +235,9 @@ class Consumer(BaseConsumer[Connection, Handler]):
 
     async def _attempt(self, channel: Channel, message: Message, *, is_retry: bool) -> float | None:
         """Call the handler once. Return the delay before the next attempt, if one is needed."""
+        is_suspended = self._is_resumable and message.is_suspended
+        if is_suspended and not await self._wait_resumed(channel, message):
+            return None
         if is_retry and (delay_s := await self._before_held_retry(message)) != 0:
             return delay_s
         if is_superseded(message):

@@ -50,6 +50,7 @@ class Deliveries:
         arguments: Table,
         tag: str,
         timeout_s: float = inf,
+        resumable: bool = False,
     ) -> None:
         self._channel = channel
         self._loop = channel._loop
@@ -59,6 +60,7 @@ class Deliveries:
         self._exclusive = exclusive
         self._arguments = arguments
         self._tag = tag
+        self._is_resumable = resumable
         self._timeout_s = timeout_s
         self._consumer: ConsumerCore | None = None
         self._message_wakeup = self._loop.parking_spot()
@@ -124,8 +126,9 @@ class Deliveries:
             prefetch=self._prefetch,
             arguments=self._arguments,
             tag=self._tag,
+            is_resumable=self._is_resumable,
         )
-        consumer.is_resumable = is_resumable
+        consumer.restarts = is_resumable
         try:
             await self._channel._connection._limit(self._loop.wait_for(consumer.started))
         except BaseException:

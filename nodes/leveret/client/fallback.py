@@ -30,7 +30,7 @@ from leveret.task_protocol.outcomes import (
 )
 
 from .any_client import AnyChannel, AnyConnection, completed, own_channel
-from .core.owners import Claim
+from .core.owners import Owner
 from .errors import AccessRefused, ChannelClosed, ClientError, NotFound, Unroutable
 
 if TYPE_CHECKING:
@@ -66,7 +66,7 @@ class Unconfirmed(Exception):
 
 
 def publish_on(
-    connection: AnyConnection, publisher: tuple[str, int] | None = None, owner: Claim | None = None
+    connection: AnyConnection, publisher: tuple[str, int] | None = None, owner: Owner | None = None
 ) -> Publish:
     """Return the function that publishes copies on `connection`, and waits during an alarm."""
     options = {} if owner is None else {"owner": owner}  # only the async client has owners
@@ -205,7 +205,7 @@ async def is_dead_lettered(channel: AnyChannel, queue: str, message: BaseMessage
 
 async def _ask_about(channel: AnyChannel, message: BaseMessage, key: str) -> tuple[int, int] | None:
     """Return the two counts that answer `DEAD_LETTER_QUERY`, or None if the broker lacks it."""
-    if not channel._connection.capabilities.dead_letter_query:
+    if not (channel._connection.capabilities.dead_letter_query and message.delivery_tag):
         return None
     query = {"x-delivery-tag": message.delivery_tag, "x-routing-key": key}
     reply = await completed(channel.declare_queue(DEAD_LETTER_QUERY, passive=True, arguments=query))

@@ -8,6 +8,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from leveret.amqp.resumption import Abandon, Abandoned, DeliveryClaim, Request
+
+from .core import owners
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
@@ -18,6 +22,7 @@ if TYPE_CHECKING:
     from .core.channel import ChannelCore
     from .core.connection import ConnectionCore
     from .core.message import BaseMessage
+    from .core.sessions import R
     from .deliveries import Deliveries
 
 
@@ -52,6 +57,36 @@ async def start_consumer(deliveries: Deliveries, *, is_resumable: bool = True) -
 def ack_nowait(message: BaseMessage) -> None:
     """Acknowledge a message of the async client from a function that can't await."""
     message._ack()
+
+
+def name_sessions(channel: Channel, name: str) -> None:
+    """Choose a unique name for the channel's first resumable consumer of each queue."""
+    channel._core.sessions.use_name(name)
+
+
+async def request(channel: Channel, question: Request, reply_type: type[R]) -> R:
+    """Send a request about sessions, and return its reply. It is repeated after a reconnect."""
+    return await channel._ask(question, reply_type)
+
+
+async def abandon_session(channel: Channel, queue: str, name: str) -> None:
+    """End the grace of a resumable consumer whose process is known to be dead."""
+    await request(channel, Abandon(queue, name), Abandoned)
+
+
+def delivery_claim(message: BaseMessage) -> DeliveryClaim:
+    """Return a resumable message's queue, session and ID. A redelivery has the same ID."""
+    return owners.delivery_claim(message)
+
+
+def delivery_id(message: BaseMessage) -> str:
+    """Return only the ID of `delivery_claim`, or "" if the message isn't resumable."""
+    return "" if message._session is None else message._delivery_id
+
+
+def is_shared(message: BaseMessage) -> bool:
+    """Return whether a consumer that isn't resumable may have had a resumable message before."""
+    return message._may_be_shared
 
 
 # The blocking client

@@ -12,6 +12,7 @@ import json
 import math
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final, NamedTuple
 
 from leveret.amqp import Properties
@@ -25,8 +26,8 @@ from . import fallback
 from .any_client import AnyChannel, AnyConnection, completed
 from .core import outcome_requests
 from .core.message import BaseMessage
-from .core.owners import Claim
-from .errors import AccessRefused
+from .core.owners import Owner
+from .errors import AccessRefused, ClientError, ConnectionLost, is_transient
 
 TEXT_LENGTH_MAX: Final = 500
 TRACEBACK_LENGTH_MAX: Final = 3_000
@@ -198,7 +199,7 @@ async def keep_failed(
     failure: str,
     *,
     publisher: tuple[str, int] | None = None,
-    owner: Claim | None = None,
+    owner: Owner | None = None,
 ) -> None:
     """Publish a copy of a failed call, and wait for its confirm. The original stays as it is.
 
@@ -237,15 +238,27 @@ def _within_limits(attempt: Attempt | None) -> Attempt:
     return Attempt(min(max(failures, 0), wire.ATTEMPTS_MAX), name, error, eta)
 
 
+def _is_temporary(error: Exception | None) -> bool:
+    is_lost = isinstance(error, ConnectionLost)
+    return is_lost or (isinstance(error, ClientError) and is_transient(error))
+
+
 async def _request_outcome(
     channel: AnyChannel, message: BaseMessage, request: OutcomeRequest
 ) -> Answer:
     """Return the broker's answer. A delivery that is lost needs no outcome, and so is settled."""
-    with message._settlements.wire.lock:
-        call = outcome_requests.send(channel._core, message, request)
     # No timeout applies, because only the answer says who holds the message.
-    if not call.is_done:
-        await completed(channel._connection._wait_at_most(call, math.inf))
+    wait = partial(channel._connection._wait_at_most, timeout_s=math.inf)
+    core = channel._core
+    while True:
+        with message._settlements.wire.lock:
+            was_suspended = message.is_suspended
+            call = outcome_requests.send(core, message, request)
+            pending = core.sessions.resumed if was_suspended else call
+        if not pending.is_done:
+            await completed(wait(pending))
+        if not (was_suspended or (message.is_resumable and _is_temporary(call.error))):
+            break
     if is_superseded(message):
         message._ack()
     return Answer.SETTLED if message.is_settled else outcome_requests.answer_to(call)

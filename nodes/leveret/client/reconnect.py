@@ -6,6 +6,8 @@ import logging
 from random import Random
 from typing import Final
 
+from leveret.amqp.resumption import RECONNECT_DELAY_MAX_S
+
 from .address import Address, ConnectionTarget, announced_addresses, merge_addresses
 from .core.connection import is_permanent_refusal
 from .errors import ClientError, ConnectFailed
@@ -13,7 +15,7 @@ from .errors import ClientError, ConnectFailed
 log = logging.getLogger("leveret.client")
 
 BACKOFF_MIN_S: Final = 0.05
-BACKOFF_MAX_S: Final = 2.0
+BACKOFF_MAX_S: Final = RECONNECT_DELAY_MAX_S
 """Maximum delay before the client tries all broker addresses again.
 
 When a cluster comes back from an outage, applications wait this much longer."""
@@ -27,6 +29,8 @@ FIRST_HURRIED_GREETING_S: Final = 2.0
 """Replaces `HURRIED_GREETING_S` until the first connection, before which no time has been lost."""
 HURRIED_LOGIN_S: Final = 3.0
 """In a hurried round, the time that an address gets for each later reply of the handshake."""
+URGENT_ROUNDS_MAX: Final = 20
+"""How many patient rounds in a row a client may skip while it has deliveries to resume."""
 _CLOCK_SLACK_S: Final = 0.05
 """How much too early a timeout may fire, with a coarse clock."""
 _HIDDEN_HOST_TEXT: Final = (
@@ -83,6 +87,8 @@ class ReconnectPolicy:
 
     If there are several addresses, a round is hurried, so that a silent node doesn't keep the
     client from the healthy ones. If that cuts an attempt short, the next round takes its time.
+    That could use up the grace of a resumable consumer. So while `is_urgent` is set, rounds stay
+    hurried if another address fails at once, as a restarting node does.
 
     Examples:
         >>> from random import Random
@@ -113,6 +119,9 @@ class ReconnectPolicy:
         self._is_hurried = True
         self._was_cut_short = False
         """Whether an attempt of this round has failed only because the round is hurried."""
+        self.is_urgent = False
+        self._has_quick_failure = False
+        self._urgent_round_count = 0
         self._failures: list[tuple[str, str]] = []
         self._attempt_started_at_s = 0.0
         self._lost_at_s = 0.0
@@ -129,6 +138,8 @@ class ReconnectPolicy:
         self._failures = []
         self._lost_at_s = now_s
         self._is_hurried, self._was_cut_short = True, False
+        self._has_quick_failure = False
+        self._urgent_round_count = 0
 
     @property
     def greeting_timeout_s(self) -> float:
@@ -198,16 +209,24 @@ class ReconnectPolicy:
         self._was_cut_short |= self.greeting_timeout_s - _CLOCK_SLACK_S <= waited_s and (
             self.greeting_timeout_s < self._connect_timeout_s
         )
+        self._has_quick_failure |= waited_s < self.greeting_timeout_s - _CLOCK_SLACK_S
         if self._is_round_over:
             del self._failures[: -len(self.addresses)]
             was_cut_short, self._was_cut_short = self._was_cut_short, False
-            self._is_hurried = not was_cut_short
             is_over = (
                 not self._has_ever_connected or now_s - self._lost_at_s > self._give_up_after_s
             )
+            self._is_hurried = not was_cut_short or (not is_over and self._skip_patient_round())
+            self._has_quick_failure = False
             if is_over and not was_cut_short:
                 return ConnectFailed(self._failures)
         return None
+
+    def _skip_patient_round(self) -> bool:
+        if not (self.is_urgent and self._has_quick_failure):
+            return False
+        self._urgent_round_count += 1
+        return self._urgent_round_count % (URGENT_ROUNDS_MAX + 1) != 0
 
     def next_delay_s(self) -> float:
         """Return the delay before the next attempt: 0 until all addresses have been tried."""

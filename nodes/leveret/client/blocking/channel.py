@@ -6,7 +6,7 @@ This isn't a wrapper around the async client. It calls the same core, and waits 
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterable, Mapping
+from collections.abc import Callable, Generator, Iterable, Mapping
 from concurrent.futures import Future, InvalidStateError
 from contextlib import contextmanager, suppress
 from datetime import datetime
@@ -15,8 +15,10 @@ from typing import Self
 
 from leveret.amqp import Properties
 from leveret.amqp.fields import Value
+from leveret.amqp.resumption import GRACE_S
 from leveret.client import tracing
 from leveret.client.base_connection import CLOSE_TIMEOUT_S
+from leveret.client.callbacks import check_sync
 from leveret.client.core import stream_keys
 from leveret.client.core.consumer import DEFAULT_PREFETCH, consume_arguments
 from leveret.client.core.content import header_template
@@ -57,6 +59,15 @@ class Channel(ChannelDeclarations):
             >>> with connect(url) as connection:
             ...     connection.channel().close()
         """
+        sessions = self._core.sessions
+        try:
+            if sessions.has_unsent_settlements:
+                with suppress(ClientError):
+                    self._connection._wait(sessions.resumed, GRACE_S)
+        finally:
+            self._close()
+
+    def _close(self) -> None:
         core, connection = self._core, self._connection
         with connection._lock, connection._guard:
             if core.error is not None:
@@ -282,6 +293,7 @@ class Channel(ChannelDeclarations):
         arguments: Mapping[str, Value] | None = None,
         tag: str = "",
         timeout_s: float = float("inf"),
+        resumable: bool = False,
     ) -> Deliveries:
         """Start a consumer, and return its messages for a `for` loop.
 
@@ -308,6 +320,7 @@ class Channel(ChannelDeclarations):
                 prefetch=prefetch,
                 arguments=consume_arguments(arguments, priority, offset),
                 tag=tag,
+                is_resumable=resumable,
             )
             deliveries = Deliveries(self, core, timeout_s)
         try:
@@ -318,6 +331,32 @@ class Channel(ChannelDeclarations):
             deliveries.cancel()  # the consumer may still start
             raise
         return deliveries
+
+    @property
+    def on_stale(self) -> Callable[[Message], object] | None:
+        """A function that gets each resumable message that turns stale. You can set it.
+
+        The connection's reader calls it, so it must not raise or block.
+        """
+        return self._core.sessions.on_stale
+
+    @on_stale.setter
+    def on_stale(self, callback: Callable[[Message], object] | None) -> None:
+        if callback is not None:
+            check_sync(callback, "on_stale")
+        self._core.sessions.on_stale = callback  # type: ignore[assignment]  # the core makes this kind
+
+    def wait_resumed(self) -> None:
+        """Wait until no message of this channel is suspended. Each is then yours again, or stale.
+
+        Examples:
+            >>> def may_start(channel: Channel, message: Message) -> bool:
+            ...     channel.wait_resumed()
+            ...     return not message.is_stale
+        """
+        sessions = self._core.sessions
+        while not sessions.resumed.is_done:
+            self._connection._wait(sessions.resumed, float("inf"))
 
     def get(self, queue: str | Queue, *, no_ack: bool = False) -> Message | None:
         """Fetch one message, or return None if the queue is empty.

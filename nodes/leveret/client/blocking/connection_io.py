@@ -163,18 +163,17 @@ class ConnectionIO(BaseConnection):
                 )
             woken = threading.Lock()
             woken.acquire()
+
+            def wake(_: Outcome[T]) -> None:
+                woken.release()
+
             with self._lock:
                 if not outcome.is_done:
-                    previous_callback = outcome.notify
-
-                    def wake(done: Outcome[T]) -> None:
-                        woken.release()
-                        if previous_callback is not None:
-                            previous_callback(done)
-
-                    outcome.notify = wake
+                    outcome.add_callback(wake)
             limit_s = self.timeout_s if timeout_s is None else timeout_s
             if not outcome.is_done and not wait_for_lock(woken, limit_s):
+                with self._lock:
+                    outcome.remove_callback(wake)
                 raise TimedOut(f"the broker did not answer within {limit_s:g} s")
         return outcome.result()
 

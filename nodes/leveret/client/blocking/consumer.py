@@ -13,6 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, suppress
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple, TypeVar
 
@@ -91,12 +92,13 @@ class Consumer(BaseConsumer[Connection, Handler]):
             jobs: SimpleQueue[_Job | None] = SimpleQueue()
             retries: list[_PendingRetry] = []
             cancelled = threading.Event()
-            deliveries = channel.consume(self._queue, prefetch=self._concurrency + self._held_max)
+            consume = partial(channel.consume, self._queue, resumable=self._is_resumable)
+            deliveries = consume(prefetch=self._concurrency + self._held_max)
             subscriptions = [deliveries]
 
             def consume_extra(prefetch: int) -> None:
                 with suppress(ClientError):  # The first subscription reports the errors.
-                    subscriptions.append(channel.consume(self._queue, prefetch=prefetch))
+                    subscriptions.append(consume(prefetch=prefetch))
                     subscriptions[-1].hand_to(lambda one: jobs.put((one, False)), lambda: None)
 
             handlers = [
@@ -209,6 +211,9 @@ class Consumer(BaseConsumer[Connection, Handler]):
 
     def _attempt(self, channel: Channel, message: Message, *, is_retry: bool) -> float | None:
         """Call the handler once. Return how long to hold the message, unless it has ended."""
+        is_suspended = self._is_resumable and message.is_suspended
+        if is_suspended and not run_blocking(self._wait_resumed(channel, message)):
+            return None
         if is_retry and (delay_s := run_blocking(self._before_held_retry(message))) != 0:
             return delay_s
         if is_superseded(message):

@@ -9,7 +9,8 @@ class Message(DecodableMessage):
     """A delivered message. Settle it once, with `ack`, `nack`, `reject` or `release`.
 
     These methods return False if the message's connection was lost. The broker then delivers the
-    message again, marked as `redelivered`.
+    message again, marked as `redelivered`. A resumable message is settled after the reconnect
+    instead, unless it is stale by then.
 
     Examples:
         >>> def handle(message: Message) -> None:

@@ -32,7 +32,7 @@ from leveret.client.errors import (
 from .consumer import ChannelConsumers, ConsumerCore
 from .message import BaseMessage
 from .outcome import Outcome
-from .owners import Claim, Ownership, needs_check, owner_arguments, to_wire
+from .owners import Owner, Ownership, needs_check, owner_arguments, to_wire
 from .pending_calls import MethodCall, PendingCalls, ReplyTypes
 from .requests import PendingRequests
 from .settlements import Settlements
@@ -87,6 +87,7 @@ class ChannelCore:
         self.transaction = Transaction(is_enabled=transactional)
         self.settlements = Settlements(wire, number, self.transaction)
         self.consumers = ChannelConsumers(self.settlements, topology, self._send_call)
+        self.sessions = self.consumers.sessions
         self.requests = PendingRequests()
         self.reply_consumer: ConsumerCore | None = None
         self.confirm_window = ConfirmWindow(wire, number, first_sequence=first)
@@ -187,6 +188,7 @@ class ChannelCore:
         if self.error is not None:
             return
         self.error = error
+        self.sessions.is_closing = True
         self.is_open = False
         self.settlements.end_epoch()
         self._on_closed(self)
@@ -223,7 +225,10 @@ class ChannelCore:
             ClientError: the channel is closed.
         """
         self.check_open()
-        call = MethodCall(method, reply_types, is_repeatable=is_repeatable)
+        return self.start_call(MethodCall(method, reply_types, is_repeatable=is_repeatable))
+
+    def start_call(self, call: MethodCall) -> MethodCall:
+        """Send a call now, or once the channel is open again."""
         if self.settlements.is_channel_open:
             self._send_call(call)
         else:
@@ -282,6 +287,7 @@ class ChannelCore:
         if self._close_call is not None:
             return self._close_call
         self.is_open = False
+        self.sessions.is_closing = True
         call = self._close_call = MethodCall(
             CHANNEL_CLOSE, spec.ChannelCloseOk, is_repeatable=False
         )
@@ -346,7 +352,7 @@ class ChannelCore:
         *,
         mandatory: bool,
         declare: Mapping[str, Value] | None = None,
-        owner: Ownership | Claim | None = None,
+        owner: Owner | None = None,
     ) -> PendingPublish:
         """Publish a message. Without confirms, the outcome is complete at once.
 
@@ -474,6 +480,7 @@ class ChannelCore:
         prefetch: int,
         arguments: Table,
         tag: str = "",
+        is_resumable: bool = False,
     ) -> ConsumerCore:
         """Create a consumer. Its `started` outcome completes when the broker accepts it.
 
@@ -490,6 +497,7 @@ class ChannelCore:
             prefetch=prefetch,
             arguments=arguments,
         )
+        consumer.is_resumable = is_resumable and not no_ack
         self.consumers.add(consumer)
         return consumer
 
@@ -511,7 +519,8 @@ class ChannelCore:
 
     def reset_after_fork(self, error: ClientError, publisher: str) -> None:
         """Fail all work that was in progress in the parent process."""
-        self.publisher = publisher
+        self.publisher = self.sessions.name = publisher
+        self.sessions.on_stale = None
         calls, self._calls_awaiting_open = self._calls_awaiting_open, deque()
         for call in calls:
             call.fail(copy_error(error))
@@ -556,7 +565,8 @@ class ChannelCore:
                 event.body,
             )
             message.remaining = method.message_count
-            message._settlements, message._properties = self.settlements, None
+            message._settlements = self.settlements
+            message._properties = message._session = None
             message._epoch = self.settlements.epoch
             if (
                 pending_call

@@ -151,6 +151,11 @@ class ConnectionCore:
         """Whether the broker has reported that it is cut off from the rest of its cluster."""
         return is_cut_off(self.blocked)
 
+    @property
+    def has_suspended_sessions(self) -> bool:
+        """Whether the broker may be keeping deliveries for this connection, for a limited time."""
+        return any(not channel.sessions.resumed.is_done for channel in list(self.channels.values()))
+
     # The transport
 
     def start_handshake(self, login: Login, *, has_several_addresses: bool = False) -> None:
@@ -178,13 +183,14 @@ class ConnectionCore:
                 channel = self.channels.get(event.channel)
                 if channel is None:
                     continue
-                consumer = channel.consumers.active.get(event.consumer_tag)
-                if consumer is None:
-                    channel.consumers.requeue_late_delivery(event)
-                    continue
                 message: BaseMessage = event  # type: ignore[assignment]  # the parser creates this type
                 settlements = message._settlements = channel.settlements
-                message._properties = None
+                message._properties = message._session = None
+                consumer = channel.consumers.active.get(event.consumer_tag)
+                if consumer is None:
+                    consumer = channel.consumers.route_by_delivery_id(message)
+                    if consumer is None:
+                        continue
                 self.delivered_count += 1
                 if consumer.no_ack:
                     message._epoch = None
@@ -316,6 +322,7 @@ class ConnectionCore:
                 "open another connection, or raise channel_max at the broker"
             )
         self._publisher_count += 1
+        name = f"{self.publisher_id_prefix}.{self._publisher_count}"
         channel = self.channels[number] = ChannelCore(
             self.wire,
             self.topology,
@@ -323,13 +330,19 @@ class ConnectionCore:
             message_type=self._message_type,
             confirms=confirms,
             transactional=transactional,
-            publisher=publisher or (f"{self.publisher_id_prefix}.{self._publisher_count}", 1),
+            publisher=publisher or (name, 1),
             on_closed=self._remove_channel,
         )
         channel.confirm_window.has_fixed_numbers = publisher is not None
+        channel.sessions.name = name
+        channel.sessions.send_in_background = self._send_on_control_channel
         if self.is_ready:
             channel.open()
         return channel
+
+    def _send_on_control_channel(self, call: MethodCall) -> None:
+        if self.is_ready and self._recovery is not None and self._recovery.channel.error is None:
+            self._recovery.channel.start_call(call)
 
     def _remove_channel(self, channel: ChannelCore) -> None:
         """Remove a closed channel. Its number can be reused once the broker has replied."""
@@ -429,7 +442,7 @@ class ConnectionCore:
                 consumer = channel.on_basic_cancel(method)
                 if consumer is None:
                     return
-                if self._recovery is None or not consumer.is_resumable:
+                if self._recovery is None or not consumer.restarts:
                     channel.consumers.fail_cancelled(consumer)
                 else:
                     self._recovery.recover_consumer(channel, consumer)

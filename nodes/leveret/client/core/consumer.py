@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from datetime import datetime
 from typing import Final
 
-from leveret.amqp import Delivery, spec
+from leveret.amqp import spec
 from leveret.amqp.failover import STREAM_ID_ARGUMENT, split_stream_start
 from leveret.amqp.fields import Table, Value
 from leveret.amqp.owners import HAS_ANOTHER_OWNER, OWNER, RESUME_ARGUMENT, split_grant
+from leveret.amqp.resumption import ID_SEPARATOR, SESSION_ARGUMENT, SHARED_MARK
 from leveret.client.errors import (
     ChannelClosed,
     ClientError,
@@ -24,6 +26,7 @@ from .message import STREAM_OFFSET, BaseMessage
 from .outcome import Outcome
 from .owners import Ownership, to_wire
 from .pending_calls import MethodCall
+from .sessions import ChannelSessions, Session
 from .settlements import DeliveryEpoch, Settlements
 from .topology import DECLARATION_REPLIES, Topology
 
@@ -38,6 +41,8 @@ _RESUMING_ARGUMENT: Final = "x-leveret-comes-back"
 With it, Leveret doesn't block the channel until the consumer has regained exclusive access to
 the queue. RabbitMQ ignores the argument."""
 _RECENTLY_CANCELLED_MAX: Final = 32
+_ID_SEPARATOR: Final = ID_SEPARATOR.encode()
+_SHARED_MARK: Final = SHARED_MARK.encode()
 
 
 class ConsumerCore:
@@ -81,8 +86,11 @@ class ConsumerCore:
         self._stream_id: int | None = None
         self.ownership: Ownership | None = None
         self.notify: Callable[[], None] | None = None
-        self.is_resumable = True
+        self.restarts = True
         """Whether the consumer restarts after it was interrupted. If not, it ends with an error."""
+        self.is_resumable = False
+        """Whether the consumer asks to keep its deliveries during a reconnect."""
+        self.session: Session | None = None
         self.must_redeclare = False
         """Whether the queue was missing when the consumer last tried to resume."""
         self.cancel_call: MethodCall | None = None
@@ -105,6 +113,8 @@ class ConsumerCore:
             arguments[STREAM_ID_ARGUMENT] = self._stream_id
         if self.ownership is not None:
             arguments[RESUME_ARGUMENT] = to_wire(self.ownership)
+        if self.session is not None:
+            arguments[SESSION_ARGUMENT] = [self.session.name, self.session.epoch]
         return arguments
 
     def track_offsets(self) -> None:
@@ -160,9 +170,16 @@ class ConsumerCore:
         if not self.is_finished:
             self.is_finished = True
             self.error = error
+            self.leave_session()
             if error is not None:
                 self.started.fail(error)
             self.wake_waiter()
+
+    def leave_session(self) -> None:
+        """Let the session go on alone, for the messages that the program still holds."""
+        if self.session is not None:
+            self.session.has_consumer = False
+            self.session = None
 
     def discard_buffered(self) -> None:
         """Drop the buffered messages, which the broker will redeliver.
@@ -172,6 +189,11 @@ class ConsumerCore:
         if self.reads_stream and self.ready and (offset := self.ready[0].offset) is not None:
             # An end marker has the offset of the message before it.
             self._next_offset = offset + 1 if self.ready[0].is_end_marker else offset
+        while self.is_resumable and self.ready:
+            with suppress(IndexError):  # The blocking client takes messages without the lock.
+                message = self.ready.pop()
+                if message._session is not None:
+                    message._session.drop(message)
         self.ready.clear()
 
 
@@ -185,6 +207,7 @@ class ChannelConsumers:
         self, settlements: Settlements, topology: Topology, send_call: Callable[[MethodCall], None]
     ) -> None:
         self.active: dict[bytes, ConsumerCore] = {}
+        self.sessions = ChannelSessions(settlements, send_call)
         self.resume_count = 0
         """How often consumers were restarted, after which the broker may deliver again."""
         self.qos: spec.BasicQos | None = None
@@ -220,15 +243,17 @@ class ChannelConsumers:
         self._recently_cancelled.clear()
         if self.qos is not None:
             self._send_call(MethodCall(self.qos, spec.BasicQosOk, is_internal=True))
+        self.sessions.on_reopened()
         for consumer in self.active.values():
             self._send_consume(consumer)
 
     def on_channel_lost(self, error: ClientError) -> None:
-        """Drop the buffered messages that the broker will redeliver. End unresumable consumers."""
+        """Drop the buffered messages that the broker will redeliver. End one-time consumers."""
+        self.sessions.suspend()
         for consumer in list(self.active.values()):
             if not consumer.no_ack:
                 consumer.discard_buffered()
-            if consumer.has_started and not consumer.is_resumable:
+            if consumer.has_started and not consumer.restarts:
                 self._remove(consumer)
                 consumer.finish(error)
 
@@ -238,9 +263,12 @@ class ChannelConsumers:
             consumer.discard_buffered()
             consumer.finish(error)
         self.active.clear()
+        self.sessions.end_all()
 
     def _send_consume(self, consumer: ConsumerCore) -> None:
         self.resume_count += consumer.has_started
+        if consumer.is_resumable:
+            self._choose_session(consumer)
         if consumer.must_redeclare:
             for declaration in self._topology.queue_with_bindings(consumer.queue):
                 self._send_call(MethodCall(declaration, DECLARATION_REPLIES, is_internal=True))
@@ -285,6 +313,13 @@ class ChannelConsumers:
                     consumer.on_refused(call.error)
 
         self._send_call(MethodCall(method, spec.BasicConsumeOk, is_internal=True, on_done=on_done))
+        if consumer.session is not None and consumer.session.epoch:
+            consumer.session.resume()
+
+    def _choose_session(self, consumer: ConsumerCore) -> None:
+        if consumer.session is None or not self.sessions.is_suspended(consumer.session):
+            consumer.leave_session()
+            consumer.session = self.sessions.start(consumer.queue)
 
     def cancel(self, consumer: ConsumerCore) -> Outcome[object]:
         """Cancel a consumer, and requeue its buffered messages."""
@@ -332,7 +367,21 @@ class ChannelConsumers:
             if not message.is_settled and not message.is_stale:
                 message._settle(refuse=not consumer.reads_stream, release="marked")
 
-    def requeue_late_delivery(self, delivery: Delivery) -> None:
+    def route_by_delivery_id(self, message: BaseMessage) -> ConsumerCore | None:
+        """Return the consumer that gets a message whose consumer tag isn't an active one."""
+        unmarked = message.consumer_tag.removesuffix(_SHARED_MARK)
+        message._may_be_shared = unmarked != message.consumer_tag
+        tag, separator, delivery_id = unmarked.rpartition(_ID_SEPARATOR)
+        if separator:
+            message.consumer_tag = tag
+        consumer = self.active.get(message.consumer_tag)
+        if consumer is None:
+            self._requeue_late_delivery(message)
+        elif consumer.session and not consumer.session.on_delivery(message, delivery_id.decode()):
+            return None
+        return consumer
+
+    def _requeue_late_delivery(self, delivery: BaseMessage) -> None:
         """Requeue a message that RabbitMQ delivered after its consumer was cancelled."""
         former = self._recently_cancelled.get(delivery.consumer_tag)
         if former is not None and not former.no_ack and self._settlements.is_channel_open:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Final
 
 from leveret.amqp import Delivery, Properties
 from leveret.amqp.fields import Table
 from leveret.client.errors import AlreadySettled
 
+from .sessions import ChannelSessions, Session, Settlement
 from .settlements import DeliveryEpoch, Release, Settlements
 
 STREAM_OFFSET: Final = "x-stream-offset"
@@ -23,7 +25,17 @@ class BaseMessage(Delivery):
     if the message may have been delivered before.
     """
 
-    __slots__ = ("_epoch", "_properties", "_settlements", "remaining")
+    __slots__ = (
+        "_arrival",
+        "_delivery_id",
+        "_epoch",
+        "_is_dropped",
+        "_may_be_shared",
+        "_properties",
+        "_session",
+        "_settlements",
+        "remaining",
+    )
 
     _properties: Properties | None
     _settlements: Settlements
@@ -31,6 +43,13 @@ class BaseMessage(Delivery):
     """The delivery epoch (one opening of the channel) in which the message arrived.
 
     It is None once the message is settled."""
+    _session: Session | None
+    """The session of a resumable message. Only such a message has the next four attributes."""
+    _delivery_id: str
+    _is_dropped: bool
+    _may_be_shared: bool
+    _arrival: tuple[int, int]
+    """How often its channel had been lost, and its first delivery tag."""
     remaining: int
     """The number of messages left in the queue. Only `get` sets this attribute."""
 
@@ -70,8 +89,20 @@ class BaseMessage(Delivery):
 
     @property
     def is_stale(self) -> bool:
-        """Whether the message's channel was lost, so that the broker delivers it again."""
-        return self._epoch is not None and self._epoch.has_ended
+        """Whether the delivery was lost with its channel, so that the broker delivers it again."""
+        epoch = self._epoch
+        return epoch is not None and epoch.has_ended and (self._session is None or self._is_dropped)
+
+    @property
+    def is_resumable(self) -> bool:
+        """Whether the broker keeps this delivery for its consumer during a reconnect."""
+        return self._session is not None
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether the client is reconnecting, and doesn't know yet if it keeps this delivery."""
+        epoch = self._epoch
+        return epoch is not None and epoch.has_ended and self.is_resumable and not self._is_dropped
 
     @property
     def can_release(self) -> bool:
@@ -81,18 +112,19 @@ class BaseMessage(Delivery):
     def _ack(self) -> bool:
         """Add an acknowledgement to the next batch.
 
-        Return False if the message's channel was lost.
+        Return False if the message is stale.
         """
         epoch = self._epoch
         if epoch is None:
             raise self._already_settled_error()
         self._epoch = None
         if epoch.has_ended:
-            self._settlements.stale_count += 1
-            return False
+            return self._settle_at_resume(None)
         if not epoch.unsent_acks:
             self._settlements.schedule_flush()
         epoch.unsent_acks.append(self.delivery_tag)
+        if self._session is not None:
+            self._session.on_settled(self, None, is_sent=True)
         return True
 
     def _settle(
@@ -107,15 +139,26 @@ class BaseMessage(Delivery):
         """Acknowledge or reject without batching.
 
         With `release`, the other arguments apply only if the broker can't release messages.
-        Return False if the message's channel was lost.
+        Return False if the message is stale.
         """
         epoch = self._epoch
         if epoch is None:
             raise self._already_settled_error()
-        self._epoch = None
+        if multiple and (sessions := self._settlements.sessions) and not self.is_stale:
+            multiple = self._settle_earlier(sessions, refuse=refuse, requeue=requeue)
+        self._epoch = settlement = None
+        if self._session is not None and (refuse or release):
+            send = partial(
+                self._settlements.settle,
+                multiple=False,
+                refuse=refuse,
+                requeue=requeue,
+                release=release,
+                is_failure=is_failure,
+            )
+            settlement = Settlement(send, requeues=requeue)
         if epoch.has_ended:
-            self._settlements.stale_count += 1
-            return False
+            return self._settle_at_resume(settlement)
         self._settlements.settle(
             self.delivery_tag,
             multiple=multiple,
@@ -124,7 +167,27 @@ class BaseMessage(Delivery):
             release=release,
             is_failure=is_failure,
         )
+        if self._session is not None:
+            self._session.on_settled(self, settlement, is_sent=True)
         return True
+
+    def _settle_earlier(self, sessions: ChannelSessions, *, refuse: bool, requeue: bool) -> bool:
+        """Settle the earlier resumable messages. Return whether `multiple` may cover the others.
+
+        It may not if this message has a new tag, because later messages may have lower ones.
+        """
+        position = sessions.loss_count, self.delivery_tag
+        arrival = position if self._session is None else self._arrival
+        for message in sessions.held_before(arrival):
+            message._settle(refuse=refuse, requeue=requeue)
+        return arrival == position
+
+    def _settle_at_resume(self, settlement: Settlement | None) -> bool:
+        """Keep a settlement whose channel is lost. Return False if the message is stale."""
+        if self._session is not None and self._session.on_settled(self, settlement, is_sent=False):
+            return True
+        self._settlements.stale_count += 1
+        return False
 
     def _already_settled_error(self) -> AlreadySettled:
         return AlreadySettled(

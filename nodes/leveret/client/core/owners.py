@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from leveret.amqp import spec
 from leveret.amqp.fields import Table, Value
 from leveret.amqp.owners import GRACE_ARGUMENT, OWNER, OWNER_QUEUE
+from leveret.amqp.resumption import DeliveryClaim
+from leveret.client.capabilities import Capabilities
 
 from .message import BaseMessage
 
@@ -58,20 +60,63 @@ class Claim(NamedTuple):
     delivery: BaseMessage | None = None
 
 
-def to_wire(owner: Ownership | Claim) -> list[Value]:
+class Holder(NamedTuple):
+    """Says that the publisher still holds a resumable `delivery`.
+
+    Settle the delivery only after the confirm. A check costs a sync, so without `must_check`, the
+    broker checks only what is published or resent after a loss of the connection.
+
+    Examples:
+        >>> async def report(channel: Channel, order: Message) -> None:
+        ...     await channel.publish(b"shipped", "results", owner=Holder(order))
+        ...     await order.ack()
+    """
+
+    delivery: BaseMessage
+    must_check: bool = False
+
+    @property
+    def queue(self) -> str:
+        """The queue that has delivered the message."""
+        return delivery_claim(self.delivery).queue
+
+
+Owner: TypeAlias = Ownership | Claim | Holder
+
+
+def delivery_claim(message: BaseMessage) -> DeliveryClaim:
+    """Return the names by which the broker knows a resumable delivery."""
+    assert message._session is not None
+    return DeliveryClaim(message._session.queue, message._delivery_id, message._session.name)
+
+
+def can_check(owner: Owner, capabilities: Capabilities) -> bool:
+    """Return whether a message may name its owner."""
+    if isinstance(owner, Holder):
+        # Otherwise the holder's own ack would make the broker refuse the message.
+        return not owner.delivery.is_settled or owner.delivery._is_dropped
+    return capabilities.owners or not is_nameless(owner)
+
+
+def to_wire(owner: Owner) -> list[Value]:
     """Return the array that names an owner."""
+    if isinstance(owner, Holder):
+        return list(delivery_claim(owner.delivery))
     return [owner[0], owner[1], owner[2]]
 
 
-def is_nameless(owner: Ownership | Claim) -> bool:
+def is_nameless(owner: Owner) -> bool:
     """Return whether `owner` only asks that nobody else has made a claim."""
     return isinstance(owner, Claim) and not owner.name
 
 
-def needs_check(owner: Ownership | Claim, routing_key: str) -> bool:
+def needs_check(owner: Owner, routing_key: str) -> bool:
     """Return whether the broker must check the owner of a message, even before a reconnect."""
+    if isinstance(owner, Holder):
+        return owner.must_check or owner.delivery.is_suspended or owner.delivery._is_dropped
     is_for_own_queue = type(owner) is Ownership and routing_key == owner.queue
-    return is_for_own_queue or owner.delivery is None or owner.delivery.is_stale
+    delivery = owner.delivery
+    return is_for_own_queue or delivery is None or delivery.is_stale or delivery.is_suspended
 
 
 def owner_arguments(owner: Value, grace_s: float | None) -> Table:
@@ -81,7 +126,7 @@ def owner_arguments(owner: Value, grace_s: float | None) -> Table:
     return {OWNER: owner, GRACE_ARGUMENT: round(grace_s * 1000)}
 
 
-def owner_request(owner: Ownership | Claim, grace_s: float | None = None) -> spec.QueueDeclare:
+def owner_request(owner: Owner, grace_s: float | None = None) -> spec.QueueDeclare:
     """Return the method that makes a claim, or that releases an ownership."""
     arguments = owner_arguments(to_wire(owner), grace_s)
     return spec.QueueDeclare(queue=OWNER_QUEUE, passive=True, arguments=arguments)

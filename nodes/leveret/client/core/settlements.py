@@ -1,21 +1,24 @@
 """Batches and sends a channel's acknowledgements and rejections.
 
 Delivery tags restart at 1 each time the channel is opened. Each such period is an epoch, and a
-message can be settled only in the epoch in which it arrived. Consecutive acks from the lowest
-unsettled tag become one `basic.ack` with `multiple`. Other acks get a frame each, because
-`multiple` would cover unsettled deliveries too.
+message can be settled only in the epoch in which it arrived or was resumed. Consecutive acks from
+the lowest unsettled tag become one `basic.ack` with `multiple`. Other acks get a frame each,
+because `multiple` would cover unsettled deliveries too.
 """
 
 from __future__ import annotations
 
 from functools import partial
 from struct import Struct
-from typing import Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 from leveret.amqp import Method, spec
 
 from .transaction import Transaction
 from .wire import Wire
+
+if TYPE_CHECKING:
+    from .sessions import ChannelSessions
 
 _pack_ack: Final = Struct(">BHIIQBB").pack
 _ACK_SIZE: Final = 13
@@ -135,6 +138,14 @@ class Settlements:
         """The number of acks and rejections that were dropped because the channel had been lost."""
         self._channel_number = channel_number
         self._transaction = transaction
+        self.sessions: ChannelSessions | None = None
+        """Set once the channel has had a resumable consumer."""
+
+    @property
+    def can_resume(self) -> bool:
+        """Whether this channel's deliveries can outlive its connection."""
+        is_supported = self.wire.is_robust and self.wire.capabilities.resumable_consumers
+        return is_supported and not self._transaction.is_enabled
 
     @property
     def is_channel_open(self) -> bool:

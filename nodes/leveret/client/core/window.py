@@ -30,7 +30,7 @@ from leveret.client.errors import (
 )
 
 from .outcome import Outcome
-from .owners import Claim, Ownership, is_nameless, to_wire
+from .owners import Owner, can_check, to_wire
 from .wire import Wire
 
 _pack_header_frame_start: Final = Struct(">BHI").pack
@@ -83,14 +83,14 @@ class PendingPublish(Outcome[None]):
         self.is_abandoned = False
         """Whether the caller has stopped waiting, so that the message isn't resent."""
         self.return_error: Unroutable | None = None
-        self.owner: Ownership | Claim | None = None
+        self.owner: Owner | None = None
         self.names_owner = False
 
     def name_owner(self, wire: Wire) -> None:
         """Have the broker check the message's owner, if it has one."""
         if self.owner is None or self.names_owner:
             return
-        if wire.capabilities.owners or not is_nameless(self.owner):
+        if can_check(self.owner, wire.capabilities):
             entry = encode_table({OWNER: to_wire(self.owner)})[4:]
             self.header, self.names_owner = with_table_entry(self.header, entry), True
 

@@ -1,0 +1,372 @@
+"""Keeps the deliveries of resumable consumers across reconnects. No I/O.
+
+A delivery is *held* until the program settles it. A settlement gets no reply, so it is remembered
+until the broker says that it is stored. After a reconnect, one request names both kinds. Until its
+reply, a held delivery is *suspended*: it has no tag, and its settlement waits.
+
+Spec: docs/reference/amqp.md, "Resumable consumers".
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from functools import partial
+from itertools import islice, takewhile
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+
+from leveret.amqp import resumption, spec
+from leveret.amqp.resumption import Check, Checked, Resume, Resumed, Status
+from leveret.client.errors import ClientError, is_transient
+
+from .outcome import Outcome
+from .pending_calls import MethodCall
+
+if TYPE_CHECKING:
+    from .message import BaseMessage
+    from .settlements import Settlements
+
+log = logging.getLogger("leveret.client")
+
+R = TypeVar("R", bound=resumption.Reply)
+
+SETTLEMENTS_PER_CHECK: Final = 1_000
+"""After this many settlements, a session asks which of them it may forget."""
+REMEMBERED_MAX: Final = 100_000
+"""Beyond this, a session forgets the oldest settlements that it has sent."""
+STILL_OWN: Final = frozenset((Status.HELD, Status.QUEUE_DELETED))
+_NOT_STORED: Final = frozenset((Status.HELD, Status.SETTLING))
+
+
+class Settlement(NamedTuple):
+    """A way to settle a delivery, other than an ack. `send` takes the current delivery tag.
+
+    requeues: it is sent only once, because a second one could hit the message's next delivery.
+    """
+
+    send: Callable[[int], None]
+    requeues: bool = False
+
+
+class ChannelSessions:
+    """The sessions of one channel. `send_call` sends a method on that channel."""
+
+    def __init__(self, settlements: Settlements, send_call: Callable[[MethodCall], None]) -> None:
+        self.settlements = settlements
+        self.send_call = send_call
+        self.send_in_background = send_call
+        """Sends a call that may wait, without holding up the channel."""
+        self.name = ""
+        """The unique start of the sessions' names."""
+        self.on_stale: Callable[[BaseMessage], object] | None = None
+        self.resumed: Outcome[None] = Outcome()
+        """Done unless a session waits for its resume."""
+        self.resumed.succeed(None)
+        self.has_unsent_settlements = False
+        """Whether finished work would be repeated if the channel closed before its resume."""
+        self.is_closing = False
+        self.loss_count = 0
+        self._sessions: dict[Session, None] = {}
+        self._suspended: set[Session] = set()
+        self._started_count = 0
+        self._named_queues: set[str] | None = None
+
+    def use_name(self, name: str) -> None:
+        """Give the first session of each queue exactly this name, so that others can end it."""
+        self.name = name
+        self._named_queues = set()
+
+    def start(self, queue: str) -> Session | None:
+        """Return a new session, or None if this channel can't resume deliveries."""
+        if not self.settlements.can_resume:
+            return None
+        self.settlements.sessions = self
+        for session in list(self._sessions):
+            if not session.has_consumer:
+                session.forget_stored()
+        self._started_count += 1
+        name = f"{self.name}/{self._started_count}"
+        if self._named_queues is not None and queue not in self._named_queues:
+            self._named_queues.add(queue)
+            name = self.name
+        session = Session(self, queue, name)
+        self._sessions[session] = None
+        return session
+
+    def suspend(self) -> None:
+        """Note that the channel is lost."""
+        self.loss_count += 1
+        self._suspended = set(self._sessions)
+        if self._suspended and self.resumed.is_done:
+            self.resumed = Outcome()
+
+    def is_suspended(self, session: Session) -> bool:
+        """Return whether a session waits for its resume."""
+        return session in self._suspended
+
+    def on_reopened(self) -> None:
+        """Resume the sessions of cancelled consumers. The others follow their basic.consume."""
+        if not self.settlements.can_resume:
+            self.end_all()
+        for session in list(self._sessions):
+            session.epoch += 1
+            if not session.has_consumer:
+                session.resume()
+
+    def on_resumed(self, session: Session) -> None:
+        """Note that a session no longer waits."""
+        self._suspended.discard(session)
+        if not self._suspended:
+            self.has_unsent_settlements = False
+            self.resumed.succeed(None)
+
+    def remove(self, session: Session) -> None:
+        """Forget a session that has ended."""
+        self._sessions.pop(session, None)
+        self.on_resumed(session)
+
+    def end_all(self) -> None:
+        """Give up all deliveries."""
+        for session in list(self._sessions):
+            session.end()
+
+    def held_before(self, arrival: tuple[int, int]) -> list[BaseMessage]:
+        """Return the unsettled messages that came before one with this `_arrival`."""
+        return [
+            message
+            for session in self._sessions
+            for message in takewhile(lambda held: held._arrival < arrival, session.held.values())
+            if not message.is_settled
+        ]
+
+
+class Session:
+    """The deliveries of one consumer, by their IDs. It may outlive the consumer."""
+
+    def __init__(self, channel: ChannelSessions, queue: str, name: str) -> None:
+        self.queue = queue
+        self.name = name
+        self.epoch = 0
+        self.has_consumer = True
+        self.held: dict[str, BaseMessage] = {}
+        """In the order of their arrival."""
+        self._channel = channel
+        self._settlements = channel.settlements
+        self._settled: dict[str, Settlement | None] = {}
+        """The settlements that may not be stored yet. None stands for an ack."""
+        self._unconfirmed_acks: dict[str, tuple[int, Outcome[bool | None]]] = {}
+        """The confirmed acks that have lost their reply, each with its epoch and its answer."""
+        self._check_at_count = SETTLEMENTS_PER_CHECK
+        self._pending_check_count = 0
+
+    # Deliveries
+
+    def on_delivery(self, message: BaseMessage, delivery_id: str) -> bool:
+        """Track a delivery. Return False if the program has it already, or has acknowledged it."""
+        tag = message.delivery_tag
+        if delivery_id in self._settled:
+            if self._settled[delivery_id] is None:
+                self._send(None, tag)
+                return False
+            del self._settled[delivery_id]
+        if (earlier := self.held.get(delivery_id)) is not None:
+            if not earlier.is_settled:
+                if not earlier.is_suspended:
+                    self._release(earlier.delivery_tag)
+                self._attach(earlier, tag)
+                return False
+            self.drop(earlier)  # Its pending request is about the former delivery.
+        message._session = self
+        message._delivery_id = delivery_id
+        message._is_dropped = False
+        message._arrival = self._channel.loss_count, tag
+        self.held[delivery_id] = message
+        return True
+
+    def on_settled(
+        self, message: BaseMessage, settlement: Settlement | None, *, is_sent: bool
+    ) -> bool:
+        """Remember how a message was settled. Return False if it wasn't held any more."""
+        if message._is_dropped:
+            return False
+        del self.held[message._delivery_id]
+        if settlement is None or not settlement.requeues:
+            if not is_sent:
+                self._channel.has_unsent_settlements = True
+        elif is_sent:
+            return True
+        self._settled[message._delivery_id] = settlement
+        if len(self._settled) >= self._check_at_count:
+            self.forget_stored()
+        return True
+
+    def on_confirmed_ack(
+        self, message: BaseMessage, answer: Outcome[bool | None], *, took_effect: bool | None
+    ) -> None:
+        """Answer a confirmed ack. If its reply is lost, leave the answer to the resume."""
+        if took_effect is None and self.on_settled(message, None, is_sent=False):
+            self._unconfirmed_acks[message._delivery_id] = self.epoch, answer
+            return
+        if took_effect and not message._is_dropped:
+            del self.held[message._delivery_id]
+        else:
+            self.drop(message)
+        answer.succeed(took_effect)
+
+    def drop(self, message: BaseMessage) -> None:
+        """Stop tracking a held message, so that it is stale once its channel is lost."""
+        if self.held.get(message._delivery_id) is message:
+            del self.held[message._delivery_id]
+            message._is_dropped = True
+
+    def end(self) -> None:
+        """Give up all deliveries."""
+        for message in list(self.held.values()):
+            self._lose(message)
+        self._settled.clear()
+        while self._unconfirmed_acks:
+            _, (_, answer) = self._unconfirmed_acks.popitem()
+            answer.succeed(None)
+        self._channel.remove(self)
+
+    def _lose(self, message: BaseMessage) -> None:
+        self.drop(message)
+        if self._channel.on_stale is not None and not message.is_settled:
+            self._channel.on_stale(message)
+
+    def _attach(self, message: BaseMessage, tag: int) -> None:
+        # The message of a deleted queue gets the tag 0, which counts as settled already.
+        message.delivery_tag = tag
+        message._epoch = self._settlements.epoch
+
+    def _send(self, settlement: Settlement | None, tag: int) -> None:
+        if settlement is None:
+            self._settlements.settle(tag, multiple=False, refuse=False, requeue=False)
+        else:
+            settlement.send(tag)
+
+    def _release(self, tag: int) -> None:
+        self._settlements.settle(tag, multiple=False, refuse=True, requeue=True, release="marked")
+
+    # Resuming
+
+    def resume(self) -> None:
+        """Ask for the held deliveries, and repeat the settlements that may have been lost."""
+        self._pending_check_count = 0
+        acked = {key for key, settlement in self._settled.items() if settlement is None}
+        parts = list(self.split([*self.held, *self._settled])) or [[]]
+        for part in parts:
+            request = Resume(
+                self.queue,
+                self.name,
+                self.epoch,
+                held=[key for key in part if key not in acked],
+                acked=[key for key in part if key in acked],
+                is_last=part is parts[-1],
+            )
+            self._channel.send_call(_internal_call(request, partial(self._on_resumed, request)))
+
+    def split(self, delivery_ids: list[str]) -> Iterator[list[str]]:
+        """Yield as many IDs at a time as fit into a request."""
+        size = resumption.ids_per_request(self._settlements.wire.payload_max)
+        for start in range(0, len(delivery_ids), size):
+            yield delivery_ids[start : start + size]
+
+    def _on_resumed(self, request: Resume, call: MethodCall) -> None:
+        if self._channel.is_closing or _may_work_later(call):
+            return
+        if call.error is not None:
+            text = "could not keep the deliveries from the queue %r, so they will come again: %s"
+            log.warning(text, self.queue, call.error)
+            self.end()
+            return
+        reply = read_reply(call.result(), Resumed)
+        for delivery_id, status, tag in zip(request.held, reply.held, reply.tags, strict=True):
+            self._resume_delivery(delivery_id, status, tag)
+        for delivery_id, status in zip(request.acked, reply.acked, strict=True):
+            self._settled.pop(delivery_id, None)
+            if delivery_id in self._unconfirmed_acks:
+                epoch, answer = self._unconfirmed_acks.pop(delivery_id)
+                answer.succeed(_was_own_ack(status, is_unbroken=reply.unbroken_since <= epoch))
+        if request.is_last:
+            self._channel.on_resumed(self)
+            self._after_forgetting()
+
+    def _resume_delivery(self, delivery_id: str, status: Status, tag: int) -> None:
+        if (message := self.held.get(delivery_id)) is not None:
+            if status in STILL_OWN:
+                self._attach(message, tag)
+            else:
+                self._lose(message)
+            return
+        if delivery_id not in self._settled:  # It was dropped from its consumer's buffer.
+            self._release(tag)
+            return
+        settlement = self._settled[delivery_id]
+        if status is Status.HELD:
+            self._send(settlement, tag)
+        if status not in _NOT_STORED or (settlement is not None and settlement.requeues):
+            del self._settled[delivery_id]
+
+    # Forgetting
+
+    def forget_stored(self) -> None:
+        """Ask in the background which settlements are stored, and then forget those."""
+        if self._channel.is_suspended(self):
+            return
+        surplus = max(len(self._settled) - REMEMBERED_MAX, 0)
+        for delivery_id in list(islice(self._settled, surplus)):
+            del self._settled[delivery_id]
+        if not self._pending_check_count:
+            for part in self.split(list(self._settled)):
+                self._pending_check_count += 1
+                on_done = partial(self._on_checked, part, self._channel.loss_count)
+                method = request_method(Check(self.queue, self.name, part))
+                call = MethodCall(method, spec.BasicRequestOk, on_done=on_done)
+                self._channel.send_in_background(call)
+        self._after_forgetting()
+
+    def _on_checked(self, delivery_ids: list[str], loss_count: int, call: MethodCall) -> None:
+        if loss_count != self._channel.loss_count:
+            return  # The resume decides.
+        self._pending_check_count -= 1
+        if call.error is None:
+            statuses = read_reply(call.result(), Checked).statuses
+            for delivery_id, status in zip(delivery_ids, statuses, strict=True):
+                if status not in _NOT_STORED:
+                    self._settled.pop(delivery_id, None)
+            self._after_forgetting()
+
+    def _after_forgetting(self) -> None:
+        self._check_at_count = len(self._settled) + SETTLEMENTS_PER_CHECK
+        if not (self.has_consumer or self.held or self._settled):
+            self._channel.remove(self)
+
+
+def request_method(request: resumption.Request) -> spec.BasicRequest:
+    """Return the method that carries a request."""
+    return spec.BasicRequest(payload=resumption.encode(request))
+
+
+def read_reply(method: object, kind: type[R]) -> R:
+    """Return the reply that a method carries."""
+    assert isinstance(method, spec.BasicRequestOk)
+    reply = resumption.decode_reply(method.payload)
+    assert isinstance(reply, kind)
+    return reply
+
+
+def _internal_call(request: Resume, on_done: Callable[[MethodCall], None]) -> MethodCall:
+    method = request_method(request)
+    return MethodCall(method, spec.BasicRequestOk, is_internal=True, on_done=on_done)
+
+
+def _may_work_later(call: MethodCall) -> bool:
+    return isinstance(call.error, ClientError) and is_transient(call.error)
+
+
+def _was_own_ack(status: Status, *, is_unbroken: bool) -> bool | None:
+    """Return whether a session's ack has removed a message, or None if nobody knows."""
+    if status in STILL_OWN or (status is Status.REMOVED and is_unbroken):
+        return True
+    return False if status is Status.MOVED else None
