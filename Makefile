@@ -45,7 +45,7 @@ CLIENTS := $(VENV)/.proton $(NODE:%=%/node_modules/.installed)
 
 .DEFAULT_GOAL := help
 .PHONY: help cluster unit test test-changed test-slow ci costs soak soak-tests soak-simulated \
-	check chaos bench docs site release upgrade lint unit-tests not-slow changed slow all-tests \
+	check chaos bench docs site release upgrade lint unit-tests not-slow changed slow \
 	coverage quick quick-oldest slow-oldest client-oldest
 
 help: ## list the targets
@@ -69,8 +69,9 @@ test-slow: $(VENV)/.installed ## the slow tests, the site, and old dependencies
 	@$(BIN)/python .ci/stages.py --background site,quick-oldest,client-oldest slow
 
 # CI=true seeds all randomness, so that results are reproducible; see tests/conftest.py.
-ci: $(VENV)/.installed ## in half an hour: test and test-slow in one schedule, measuring each test
-	@CI=true $(BIN)/python .ci/stages.py --background check,site,quick-oldest,client-oldest all-tests
+ci: $(VENV)/.installed ## in half an hour: test and then test-slow, measuring each test
+	@rm -rf $(MEASUREMENTS)
+	@CI=true MEASURE=--measure=$(MEASUREMENTS) $(BIN)/python .ci/stages.py test test-slow
 
 costs: $(VENV)/.installed ## record the last measurements in tests/costs.toml; or measure TESTS="PATH..."
 ifdef TESTS
@@ -113,17 +114,13 @@ unit-tests: $(VENV)/.installed
 	$(BIN)/python $(PYTEST) $(QUICK_WORKERS) $(SCHEDULED) -m 'not slow and not smoke'
 
 not-slow: $(CLIENTS)
-	$(BIN)/python $(PYTEST) $(QUICK_WORKERS) $(SCHEDULED) -m 'not slow'
+	$(BIN)/python $(PYTEST) $(QUICK_WORKERS) $(SCHEDULED) $(MEASURE) -m 'not slow'
 
 changed: $(CLIENTS)
 	$(BIN)/python $(PYTEST) $(QUICK_WORKERS) $(SCHEDULED) --changed-since='$(BASE)'
 
 slow: $(CLIENTS)
-	$(BIN)/python $(PYTEST) $(SLOW_WORKERS) $(SCHEDULED) -m slow
-
-all-tests: $(CLIENTS)
-	rm -rf $(MEASUREMENTS)
-	$(BIN)/python $(PYTEST) $(SLOW_WORKERS) $(SCHEDULED) --measure=$(MEASUREMENTS)
+	$(BIN)/python $(PYTEST) $(SLOW_WORKERS) $(SCHEDULED) $(MEASURE) -m slow
 
 # Only the command `mutations` runs tests, and needs their packages.
 chaos: ## faults against a cluster; pass options by ARGS="..."

@@ -5,11 +5,13 @@
 Each list of background targets runs in parallel with the others, and its output is shown last.
 The summary has the time of each target, and what was skipped and why.
 Its last line counts all tests. The exit code is 1 if any target failed.
+If a target runs this script again, its stages are part of the outer summary.
 """
 
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import signal
 import subprocess
@@ -22,6 +24,9 @@ from pathlib import Path
 from tempfile import TemporaryDirectory, TemporaryFile
 from typing import NamedTuple, TextIO
 from xml.etree import ElementTree as ET
+
+RESULTS_VARIABLE = "STAGE_RESULTS"
+"""Names the file in which a nested run leaves its results."""
 
 
 class Result(NamedTuple):
@@ -44,12 +49,21 @@ def describe_skip(case: ET.Element, skip: ET.Element) -> str:
     return f"{case.get('name')} (all): {(skip.text or '').partition('Skipped: ')[2][:-2]}"
 
 
-def run_target(target: str, folder: Path, output: TextIO) -> Result:
-    """Run a target, whose pytest writes a report into `folder`."""
+def read_stages(file: Path) -> list[Result]:
+    """Return the results of a nested run, if there was one, with indented names."""
+    if not file.exists():
+        return []
+    return [Result(f"  {target}", *rest) for target, *rest in json.loads(file.read_text())]
+
+
+def run_target(target: str, folder: Path, output: TextIO) -> list[Result]:
+    """Run a target, which reports into `folder`. Return its result and those of its stages."""
+    nested = folder / f"{target}.json"
+    environment = {**os.environ, RESULTS_VARIABLE: str(nested)}
     report = folder / f"{target}.xml"
     command = ["make", "--no-print-directory", target, f"REPORT=--junitxml={report}"]
     start = datetime.now(UTC)
-    with subprocess.Popen(command, stdout=output, stderr=output) as process:
+    with subprocess.Popen(command, stdout=output, stderr=output, env=environment) as process:
         _, status, usage = os.wait4(process.pid, 0)
         code = process.returncode = os.waitstatus_to_exitcode(status)
     real_s = (datetime.now(UTC) - start).total_seconds()
@@ -65,9 +79,12 @@ def run_target(target: str, folder: Path, output: TextIO) -> Result:
                 skips.append(describe_skip(case, skip))
             else:
                 passed += 1
-    if code and not failures:  # a linter failed, or pytest itself
+    stages = read_stages(nested)
+    if code and not failures and not any(stage.failures for stage in stages):
+        # A linter failed, or pytest itself.
         failures.append(f"{target}: see the output of `make {target}` above")
-    return Result(target, real_s, usage.ru_utime + usage.ru_stime, passed, failures, skips)
+    cpu_s = usage.ru_utime + usage.ru_stime
+    return [Result(target, real_s, cpu_s, passed, failures, skips), *stages]
 
 
 def main() -> int:
@@ -87,7 +104,7 @@ def main() -> int:
         results = []
         for target in targets:
             announce(f"make {target}", output)
-            results.append(run_target(target, folder, output))
+            results += run_target(target, folder, output)
         return results
 
     with ExitStack() as stack:
@@ -108,6 +125,8 @@ def main() -> int:
             output.seek(0)
             print(output.read())
 
+    if file := os.environ.get(RESULTS_VARIABLE):
+        Path(file).write_text(json.dumps(results))
     passed = sum(result.passed for result in results)
     failures = [failure for result in results for failure in result.failures]
     skips = Counter(skip for result in results for skip in result.skips)
