@@ -89,6 +89,7 @@ class Format:
     PROVISIONAL_DEADLINES: Final = 9
     REPORT_SUBMITTED: Final = 10
     ORDINARY_RETRIES: Final = 10
+    SESSIONS: Final = 10
 
     POLICIES_V3: Final = 10
 

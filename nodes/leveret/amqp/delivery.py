@@ -191,6 +191,31 @@ class DeliverEncoder:
         append_content(out, self._channel, method, header, record.body_view, frame_max)
 
 
+class ResumableDeliverEncoder(DeliverEncoder):
+    """Adds a suffix to the consumer tag of each delivery."""
+
+    __slots__ = ("_tag", "suffixes")
+
+    def __init__(self, channel: int, consumer_tag: str) -> None:
+        super().__init__(channel, consumer_tag)
+        self._tag = consumer_tag.encode()
+        self.suffixes: list[bytes] = []
+        """The suffixes of the next deliveries, last first."""
+
+    def append(
+        self,
+        out: list[bytes | memoryview],
+        delivery_tag: int,
+        redelivered: bool,  # noqa: FBT001 - positional for speed: called once a delivery
+        record: bytes | memoryview,
+        frame_max: int,
+    ) -> None:
+        """Append the frames that deliver `record` to `out`, with the next suffix."""
+        tag = self._tag + self.suffixes.pop()
+        self._method_prefix = b"%b%c%b" % (self._method_prefix[:4], len(tag), tag)
+        DeliverEncoder.append(self, out, delivery_tag, redelivered, record, frame_max)
+
+
 def encode_ack(channel: int, delivery_tag: int, multiple: bool) -> bytes:  # noqa: FBT001 - speed
     """Return the frame of a basic.ack."""
     return _ACK_FRAME.pack(1, channel, 13, spec.BasicAck.ID, delivery_tag, multiple, 0xCE)

@@ -101,6 +101,20 @@ class Checked(msgspec.Struct, tag="checked"):
     statuses: list[Status]
 
 
+class FindEarlier(msgspec.Struct, tag="find-earlier"):
+    """Asks whether any consumer holds an earlier message with a delivery's correlation ID."""
+
+    queue: _Name
+    session: _Name
+    ids: _Ids
+
+
+class FoundEarlier(msgspec.Struct, tag="found-earlier"):
+    """The reply to `FindEarlier`."""
+
+    is_held: list[bool]
+
+
 class Abandon(msgspec.Struct, tag="abandon"):
     """Ends a session at once, because its client is known to be dead."""
 
@@ -121,8 +135,8 @@ class DeliveryClaim(NamedTuple):
     kind: str = "delivery"
 
 
-Request = Resume | Check | Abandon
-Reply = Resumed | Checked | Abandoned
+Request = Resume | Check | FindEarlier | Abandon
+Reply = Resumed | Checked | FoundEarlier | Abandoned
 
 encode: Final = msgspec.msgpack.Encoder().encode
 _requests: Final[msgspec.msgpack.Decoder[Request]] = msgspec.msgpack.Decoder(Request)

@@ -374,6 +374,10 @@ class AckHandler:
             if not idle:
                 return
         for consumer in idle:
+            if consumer.session is not None:
+                if consumer.session.is_resuming:
+                    continue
+                consumer.session.is_ended = True
             send_to_queue(
                 self._connection, self.cancelled_consumers.pop(consumer), Detach(consumer)
             )

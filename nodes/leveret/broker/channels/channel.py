@@ -27,6 +27,7 @@ from leveret.broker.queues.messages import (
     ConsumerCancelled,
     ConsumerFailed,
     ConsumerTimedOut,
+    DeliveriesMoved,
     LeaderChanged,
     LocalConsumer,
     QueueFailed,
@@ -274,6 +275,8 @@ class Channel(ChannelState):
         """Handle what a queue reports about one of this channel's consumers."""
         uid, consumer = notice.uid, notice.consumer
         match notice:
+            case DeliveriesMoved():
+                self.ack_handler.revoke(consumer, notice.sequences)
             case LeaderChanged():
                 self.delivery_handler.on_leader_changed(uid, consumer)
             case ConsumerTimedOut():

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, cast
 from weakref import WeakMethod
 
 from leveret.actors import tell
 from leveret.amqp.delivery import Record, content_header_with_int64
+from leveret.broker.queues.delivery_ids import tag_suffixes
 from leveret.broker.queues.messages import ConfirmedSettle, LocalConsumer, split_by_redelivered
 from leveret.broker.queues.protocol import AdjustPrefetch, Requeue, StreamCredit
 from leveret.broker.stream_arguments import OFFSET_ARGUMENT
@@ -23,7 +24,7 @@ from .notifications import (
 from .unacked import UnackedMessage
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from leveret.actors.pacing import Steps
     from leveret.broker.clients.counters import ChannelCounts
@@ -33,7 +34,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.protocol import GetOk
 
     from .ack_handler import AckHandler
-    from .interfaces import Connection, DeliveryEncoder
+    from .interfaces import Connection, DeliveryEncoder, ResumableEncoder
 
 
 class DeliveryHandler:
@@ -101,7 +102,9 @@ class DeliveryHandler:
         """
         self._consumers[consumer.tag or ""] = ConsumerEntry(uid, consumer, None, 0, auto_ack=True)
 
-    def on_leader_changed(self, uid: int, consumer: LocalConsumer) -> None:
+    def on_leader_changed(
+        self, uid: int, consumer: LocalConsumer, *, is_unasked: bool = False
+    ) -> None:
         """Reattach a consumer to its queue's new leader, reporting the messages it holds."""
         ack_handler = self._ack_handler
         # Flush first, or the new leader would think that no consumer holds these messages.
@@ -112,7 +115,8 @@ class DeliveryHandler:
             and consumer not in ack_handler.cancelled_consumers
         ):
             return  # The consumer was removed, and its `Detach` has already been sent.
-        attach_without_waiting(self._connection, uid, consumer, consumer.unacked_sequences())
+        held = consumer.unacked_sequences()
+        attach_without_waiting(self._connection, uid, consumer, held, is_unasked=is_unasked)
         if ack_handler.shared_prefetch is not None and ack_handler.shared_prefetch.is_paused(
             consumer
         ):
@@ -121,6 +125,37 @@ class DeliveryHandler:
                 uid,
                 AdjustPrefetch(consumer.number, consumer.prefetch, paused=True),
             )
+
+    def resume(
+        self, uid: int, consumer: LocalConsumer, sequences: Iterable[int], *, is_last: bool
+    ) -> dict[int, int]:
+        """Take over deliveries that the queue has kept. Return their tags, by sequence number."""
+        assert consumer.session is not None
+        acks = self._ack_handler
+        tags = {u.sequence: tag for tag, u in acks.unacked.items() if u.consumer is consumer}
+        for sequence in sequences:
+            if sequence not in tags:
+                tags[sequence] = self._last_delivery_tag = self._last_delivery_tag + 1
+                acks.unacked[tags[sequence]] = UnackedMessage(uid, sequence, consumer)
+        if acks.shared_prefetch is not None:  # It has to count them.
+            self.flush_buffered()
+            acks.set_global_prefetch(acks.shared_prefetch.limit)
+        if len(tags) > consumer.prefetch:  # The leader would take the excess for read-ahead.
+            consumer.reads_ahead = False
+        if is_last and not tags and consumer in acks.cancelled_consumers:
+            self.on_leader_changed(uid, consumer, is_unasked=True)  # Or nothing would detach.
+        consumer.session.is_resuming = not is_last
+        self.on_leader_changed(uid, consumer, is_unasked=True)
+        return tags
+
+    def end_sessions(self) -> None:
+        """Let the close of this channel requeue the messages of its resumable consumers, too."""
+        for entry in self._consumers.values():
+            if entry.consumer.session is not None:
+                entry.consumer.session.is_ended = True
+        for consumer in self._ack_handler.cancelled_consumers:
+            if consumer.session is not None:
+                consumer.session.is_ended = True
 
     def sequences_held_by(self, consumer: LocalConsumer) -> list[int]:
         """Return the sequence numbers of a consumer's unacknowledged and buffered messages."""
@@ -269,6 +304,9 @@ class DeliveryHandler:
         encoder, is_held, unacked = entry.encoder, not entry.auto_ack, self._ack_handler.unacked
         assert encoder is not None
         append = encoder.append
+        if message.stamps:
+            suffixes = tag_suffixes(message.uid, sequences, message.stamps[start:stop])
+            cast("ResumableEncoder", encoder).suffixes = suffixes[::-1]
         position, size_bytes, first_part = entry.position_header, 0, len(out)
         for sequence, record, is_redelivered in zip(sequences, records, redelivered, strict=True):
             tag += 1

@@ -45,6 +45,13 @@ class DeliveryEncoder(Protocol):
         """Append the frames that deliver `record` to `out`, with `header` as the content header."""
 
 
+class ResumableEncoder(DeliveryEncoder, Protocol):
+    """Encodes the deliveries of a resumable consumer."""
+
+    suffixes: list[bytes]
+    """What follows the consumer tag in the next deliveries, last first."""
+
+
 class Connection(Protocol):
     """The interface through which a channel uses its connection."""
 

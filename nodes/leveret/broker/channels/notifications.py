@@ -48,10 +48,17 @@ def send_to_queue(connection: Connection, uid: int, message: MessageToQueue) -> 
 
 
 def attach_without_waiting(
-    connection: Connection, uid: int, consumer: LocalConsumer, held: Sequence[int] = ()
+    connection: Connection,
+    uid: int,
+    consumer: LocalConsumer,
+    held: Sequence[int] = (),
+    *,
+    is_unasked: bool = False,
 ) -> None:
     """Attach a consumer to its queue's present or next leader, as the holder of `held`."""
-    send_to_queue(connection, uid, Attach(consumer, held, is_reattach=True))
+    attach = Attach(consumer, held, is_reattach=True)
+    attach.is_unasked = is_unasked
+    send_to_queue(connection, uid, attach)
 
 
 def report_consumer_event(

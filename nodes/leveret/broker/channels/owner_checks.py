@@ -11,9 +11,14 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.amqp import errors
 from leveret.amqp.owners import OWNER, Fence, KeyClaim
+from leveret.amqp.resumption import DeliveryClaim, Status
+from leveret.broker.queues.delivery_ids import NO_MESSAGE, parse_id, session_key
+from leveret.broker.queues.protocol import CheckSession
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.owners import WHOLE_QUEUE
 from leveret.transport import Format
+
+from .delivery_checks import DeliveryCheck, has_sessions
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -49,6 +54,15 @@ def parse_owner(value: object) -> Fence | KeyClaim:
     )
 
 
+def parse_owner_header(value: object) -> Fence | KeyClaim | DeliveryClaim:
+    """Like `parse_owner`, but a message may also name a delivery."""
+    match value:
+        case [str(queue), str(delivery_id), str(session), "delivery"] if is_valid_name(queue):
+            parse_id(delivery_id, 0)
+            return DeliveryClaim(queue, delivery_id, session)
+    return parse_owner(value)
+
+
 def needs_log(batch: PublishBatch) -> bool:
     """Return whether to ask the log first. The owner's own queue checks a batch as it stores it."""
     return batch.claim is not None and (batch.fence is None or bool(batch.cc_keys))
@@ -57,7 +71,8 @@ def needs_log(batch: PublishBatch) -> bool:
 class OwnerChecks:
     """One channel's batches that wait for a check, and those that must not overtake them."""
 
-    def __init__(self, services: BrokerServices, vhost: str) -> None:
+    def __init__(self, services: BrokerServices, vhost: str, user: str) -> None:
+        self._user = user
         self._services = services
         self._vhost = vhost
         self.waiting: OrderedDict[PublishBatch, Callable[[], None] | None] = OrderedDict()
@@ -67,9 +82,43 @@ class OwnerChecks:
         """Call `route` after all earlier batches, unless the batch is from a former owner."""
         if batch.claim is None or not needs_log(batch):
             self._finish(batch, route)
+        elif isinstance(batch.claim, DeliveryClaim):
+            self.waiting[batch] = None
+            self._ask_leader(batch.claim, partial(self._on_status, batch, route))
         else:
             self.waiting[batch] = None
             self._ask_log(batch.claim, partial(self._on_reply, batch, route))
+
+    def _ask_leader(
+        self,
+        claim: DeliveryClaim,
+        on_status: Callable[[Status | None], None],
+        *,
+        is_catalog_current: bool = False,
+    ) -> None:
+        services = self._services
+        queue = services.catalog.model.queue(self._vhost, claim.queue)
+        if queue is not None and has_sessions(queue) and services.supports_format(Format.SESSIONS):
+            delivery = parse_id(claim.delivery_id, queue.uid)
+            if delivery[0] != NO_MESSAGE:
+                check = CheckSession(0, session_key(self._user, claim.session), [delivery])
+                DeliveryCheck(services, queue.uid, check, on_status).send()
+                return
+        if is_catalog_current:
+            on_status(Status.QUEUE_DELETED)
+        else:
+            services.catalog.call_when_current(
+                partial(self._ask_leader, claim, on_status, is_catalog_current=True)
+            )
+
+    def _on_status(
+        self, batch: PublishBatch, route: Callable[[], None], status: Status | None
+    ) -> None:
+        if status in (Status.HELD, Status.QUEUE_DELETED):
+            self._finish(batch, route)
+        else:
+            batch.is_from_former_owner = status is not None
+            self._finish(batch, batch.reject)
 
     def _ask_log(
         self,

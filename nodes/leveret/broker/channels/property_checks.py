@@ -21,6 +21,7 @@ from leveret.amqp.properties import (
     flags,
     with_reply_to,
 )
+from leveret.amqp.resumption import DeliveryClaim
 from leveret.broker.direct_reply_to import REPLY_QUEUE, ReplyConsumer
 from leveret.broker.queues.group_headers import GROUP_HEADER_ENCODED
 from leveret.broker.queues.replicated.message_attributes import (
@@ -31,7 +32,7 @@ from leveret.broker.queues.replicated.message_attributes import (
 )
 from leveret.broker.wire_types import wire_type
 
-from .owner_checks import parse_owner
+from .owner_checks import parse_owner_header
 
 NO_CC_KEYS: Final[tuple[str, ...]] = ()
 
@@ -62,7 +63,7 @@ class CheckedProperties(NamedTuple):
     """Whether the message has an expiration or may have a delay."""
     cc_keys: tuple[str, ...]
     """Additional routing keys from the CC and BCC headers."""
-    owner: Fence | KeyClaim | None
+    owner: Fence | KeyClaim | DeliveryClaim | None
 
 
 def check_properties(
@@ -141,8 +142,8 @@ def _extract_cc_keys(header: bytes) -> tuple[bytes, tuple[str, ...]]:
 
 
 @lru_cache(maxsize=256)
-def _decode_owner(encoded: bytes) -> Fence | KeyClaim:
-    return parse_owner(decode_or_none(encoded))
+def _decode_owner(encoded: bytes) -> Fence | KeyClaim | DeliveryClaim:
+    return parse_owner_header(decode_or_none(encoded))
 
 
 def _check_expiration_and_delay(header: bytes, expiration: str | None) -> None:

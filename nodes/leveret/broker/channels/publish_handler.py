@@ -13,6 +13,7 @@ from leveret.amqp.codec import summarize_records
 from leveret.amqp.delivery import Record
 from leveret.amqp.events import split_route
 from leveret.amqp.owners import OWNER, Fence, KeyClaim
+from leveret.amqp.resumption import DeliveryClaim
 from leveret.broker.publishing.batch import (
     ALL_MESSAGES,
     BROKER_IDENTITY,
@@ -259,11 +260,13 @@ class PublishHandler:
             if checked:
                 add(checked, has_attributes=some_have_attributes)
 
-    def _authorize_owner(self, owner: Fence | KeyClaim) -> None:
+    def _authorize_owner(self, owner: Fence | KeyClaim | DeliveryClaim) -> None:
         if self.confirms is None:
             raise errors.precondition_failed(f"the header '{OWNER}' needs publisher confirms")
         self._permissions.check_resource("queue", owner.queue, "read")
-        self._owner_checks = self._owner_checks or OwnerChecks(self._services, self._vhost)
+        self._owner_checks = self._owner_checks or OwnerChecks(
+            self._services, self._vhost, self._connection.session.user
+        )
 
     def _add(
         self,
@@ -274,7 +277,7 @@ class PublishHandler:
         is_traced: bool,
         has_attributes: bool = False,
         cc_keys: tuple[str, ...] = NO_CC_KEYS,
-        owner: Fence | KeyClaim | None = None,
+        owner: Fence | KeyClaim | DeliveryClaim | None = None,
     ) -> None:
         batch, confirms = self.open_batch, self.confirms
         if (

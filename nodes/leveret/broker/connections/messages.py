@@ -34,6 +34,8 @@ class Shutdown(msgspec.Struct, eq=False):
     """An actor message that asks a connection to close and to send its client the reason."""
 
     reason: str
+    ends_sessions: bool = False
+    """Whether resumable consumers lose their messages at once."""
 
 
 class SendHeartbeat:

@@ -6,6 +6,7 @@ import platform
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.amqp.owners import OWNERS_PROPERTY
+from leveret.amqp.resumption import RESUMABLE_PROPERTY
 from leveret.amqp.system_queues import SYSTEM_QUEUES_PROPERTY
 from leveret.transport import Format
 
@@ -98,6 +99,7 @@ class ServerInfo:
             "disk_sync_us": round(self._sync_time_s() * 1e6),
             "stream_keys": self._supports_format(Format.STREAM_KEYS),
             OWNERS_PROPERTY: self._supports_format(Format.OWNERS),
+            RESUMABLE_PROPERTY: self._supports_format(Format.SESSIONS),
             SYSTEM_QUEUES_PROPERTY: self._supports_format(Format.SYSTEM_QUEUES),
         }
         return {**self._properties, **now}

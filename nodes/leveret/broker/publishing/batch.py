@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.actors import tell
 from leveret.amqp.owners import Fence, KeyClaim
+from leveret.amqp.resumption import DeliveryClaim
 from leveret.consensus import Durability
 
 if TYPE_CHECKING:
@@ -151,7 +152,7 @@ class PublishBatch:
             publisher_sequence is not None and publisher_sequence.publisher[:5] == LINK_PREFIX
         )
         """Whether refused messages stay in another queue (see `queues/forwarding.py`)."""
-        self.claim: Fence | KeyClaim | None = None
+        self.claim: Fence | KeyClaim | DeliveryClaim | None = None
         """The messages are stored only if the publisher still owns this queue or key."""
         self.is_from_former_owner = False
         self.records: list[bytes] = []

@@ -9,7 +9,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Final
+
+from msgspec.structs import asdict, replace
 
 from leveret.actors import Ref, tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX, STEP_WORK_MAX
@@ -20,12 +23,14 @@ from .interfaces import QueueActorState, QueueContext, QueueLog
 from .leader.read_ahead import ReadAheadBuffer
 from .leases import DeliveryLease
 from .messages import (
+    AskAboutSession,
     Attach,
     Cancel,
     ConsumerCancelled,
     ConsumerFailed,
     ConsumerTimedOut,
     Deliver,
+    DeliveriesMoved,
     Detach,
     ExclusiveUseConflict,
     Get,
@@ -38,11 +43,12 @@ from .messages import (
     ReattachTimeout,
     ResumeWork,
 )
+from .replicated import commands
 from .replicated.balance import AUTO_ACKNOWLEDGED
 from .replicated.ranges import split_for_peer_message
 
-LeaderRequest = Attach | Cancel | Get | GetCounts | Purge
-_WITHOUT_CONSUMER: Final = (GetCounts, Purge)
+LeaderRequest = Attach | Cancel | Get | GetCounts | Purge | AskAboutSession
+_WITHOUT_CONSUMER: Final = (GetCounts, Purge, AskAboutSession)
 
 REPORT_WORK: Final = 20
 """The microseconds that it takes to report a slow consumer."""
@@ -58,7 +64,7 @@ class LeaderProxy:
         log: QueueLog,
         context: QueueContext,
         actor_state: QueueActorState,
-        ref: Ref[Detach | ReattachTimeout | ResumeWork],
+        ref: Ref[Detach | ReattachTimeout | ResumeWork | protocol.SessionReported],
         send_to_leader: Callable[[protocol.ToLeader], None],
     ) -> None:
         """Serve this node's connections. `ref` is the queue's actor."""
@@ -104,6 +110,8 @@ class LeaderProxy:
         earlier = None
         if isinstance(request, Attach) and request.is_reattach:
             number = request.consumer.number
+            if request.is_unasked:
+                self._pending_reattach_counts[number] += 1
             if self._pending_reattach_counts[number] > 1:
                 # Skip this reattach, because a later one is on its way. The later one wouldn't list
                 # the messages delivered in between.
@@ -139,7 +147,8 @@ class LeaderProxy:
             if not request.id and self._context.format.has_purge_ids:
                 # The time keeps IDs unique across restarts, which reset the numbers.
                 request.id = f"{self._node}.{number}.{self._context.now_ms()}"
-        elif self._log.leader != self._node:  # an older leader knows fewer kinds of request
+        elif type(request) is GetCounts and self._log.leader != self._node:
+            # An older leader knows fewer kinds of request.
             request.includes_waiting, request.is_use = self._context.format.count_options(
                 includes_waiting=request.includes_waiting, is_use=request.is_use
             )
@@ -147,6 +156,30 @@ class LeaderProxy:
             request.consumer.is_subscribed = False
         for leader_message in _encode_request(request, number):
             self._send_to_leader(leader_message)
+        if type(request) is Attach and request.completes_session:
+            report = protocol.SessionReported(request.consumer.number, number)
+            if request.is_reattach:  # An empty command is applied after this node's earlier acks.
+                self._log.submit(commands.settle(self._uid, ()), partial(self._on_flushed, report))
+            else:
+                self._send_to_leader(report)
+
+    def _on_flushed(self, report: protocol.SessionReported, _: object) -> None:
+        tell(self._ref, report)
+
+    def report_session(self, report: protocol.SessionReported) -> None:
+        """Let the leader take back what a reattached consumer has neither listed nor ended."""
+        if self._attachments.get(report.consumer) == report.attachment:
+            self.repeat_outcomes(report.consumer)
+            self._send_to_leader(report)
+
+    def repeat_outcomes(self, consumer_number: int | None = None) -> None:
+        """Send the recent rejections again, and the outcomes of one consumer or of all."""
+        state = self._actor_state
+        if state.recently_rejected:
+            self._send_to_leader(protocol.RecentlyRejected(list(state.recently_rejected)))
+        for outcome in reversed(state.recent_outcomes or ()):  # A message's last one counts.
+            if consumer_number in (None, outcome.consumer):
+                self._send_to_leader(replace(outcome, consumer=protocol.NO_CONSUMER))
 
     def reattach_all(self) -> None:
         """Resynchronize with a new leader, or one that lost its link to this node.
@@ -227,7 +260,7 @@ class LeaderProxy:
                     self._send_to_leader(protocol.ClaimHeld(number, part))
                 timeouts = consumer.timeout_ms, consumer.default_timeout_ms
                 holder = protocol.Attach(0, number, False, 0, False, False, 0, 0, *timeouts, last)
-                self._send_to_leader(holder)
+                self._send_to_leader(_with_session(holder, consumer, is_reattach=True))
 
     def remove_consumer(self, consumer_number: int) -> None:
         """Forget a consumer, and fail its pending request."""
@@ -318,6 +351,8 @@ class LeaderProxy:
                     )
             case Purge(), protocol.Purged():
                 request.reply(answer.count)
+            case AskAboutSession(), protocol.Statuses():
+                request.reply(answer)
 
     def _on_consumer_notice(self, consumer: LocalConsumer, notice: protocol.ConsumerNotice) -> None:
         """Handle an unsolicited message from the leader about a consumer."""
@@ -329,6 +364,9 @@ class LeaderProxy:
                 self._replace_lease()
                 late = ConsumerTimedOut(self._uid, consumer, notice.sequences)
                 tell(consumer.connection, late)
+            case protocol.DeliveriesMoved():
+                tell(consumer.connection, DeliveriesMoved(self._uid, consumer, notice.sequences))
+                self.deliver_buffered(consumer.number, notice.sequences)
             case protocol.ReturnReadAheadMessages():
                 self.return_buffered(consumer.number)
                 if buffer := self.read_ahead_buffers.get(consumer.number):
@@ -369,6 +407,8 @@ class LeaderProxy:
                 if self._lapses.is_watching and not consumer.no_ack and consumer.stream is None
                 else None,
             )
+            if type(leader_message) is protocol.StampedDeliver:
+                message.stamps = leader_message.stamps
             buffer = self.read_ahead_buffers.get(number)
             if buffer is None:
                 self._send_to_connection(message)
@@ -437,6 +477,16 @@ class LeaderProxy:
             )
 
 
+def _with_session(
+    attach: protocol.Attach, consumer: LocalConsumer, *, is_reattach: bool
+) -> protocol.Attach:
+    if (session := consumer.session) is None:
+        return attach
+    return protocol.AttachToSession(
+        **asdict(attach), session=session.key, epoch=session.epoch, is_reattach=is_reattach
+    )
+
+
 def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protocol.ToLeader]:
     """Yield, in order, the protocol messages that send `request` to the leader."""
     match request:
@@ -491,7 +541,8 @@ def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protoco
             *first, last = split_for_peer_message(request.held)
             for part in first:
                 yield protocol.ClaimHeld(consumer.number, part)
-            yield protocol.Attach(*fields, last)
+            attach = protocol.Attach(*fields, last)
+            yield _with_session(attach, consumer, is_reattach=request.is_reattach)
             if consumer.reads_ahead:
                 # Older nodes ignore this message, and send no more than the prefetch.
                 yield protocol.EnableReadAhead(consumer.number)
@@ -501,3 +552,5 @@ def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protoco
             yield protocol.PurgeWithId(request_id, request.id)
         case Purge():
             yield protocol.Purge(request_id)
+        case AskAboutSession():
+            yield replace(request.body, request=request_id)

@@ -19,7 +19,15 @@ from leveret.broker.stream_arguments import START_AT_SEQUENCE, StartPosition
 from leveret.consensus import Durability
 from leveret.storage import ALL_RECORDS, DamagedEntry
 
-from .protocol import DeliveriesWritten, GetOk, QueueCounts, ToFollower, ToLeader
+from .protocol import (
+    AnySessionRequest,
+    DeliveriesWritten,
+    GetOk,
+    QueueCounts,
+    Statuses,
+    ToFollower,
+    ToLeader,
+)
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
@@ -89,6 +97,19 @@ class StreamPosition:
         return repeated
 
 
+class LocalSession(msgspec.Struct):
+    """What makes a consumer resumable.
+
+    is_resuming: its client has yet to name all the deliveries that it holds.
+    is_ended: its client won't come back.
+    """
+
+    key: bytes
+    epoch: int
+    is_resuming: bool
+    is_ended: bool = False
+
+
 class LocalConsumer:
     """A consumer on its client's node. The channel owns it, and the queue's actor uses it."""
 
@@ -111,6 +132,7 @@ class LocalConsumer:
         "priority",
         "reads_ahead",
         "selector",
+        "session",
         "stream",
         "tag",
         "timeout_ms",
@@ -145,6 +167,7 @@ class LocalConsumer:
         self.priority = priority
         self.stream = stream
         """The position in the stream, or None if the queue isn't a stream."""
+        self.session: LocalSession | None = None
         self.selector: bytes | None = None
         """The consumer's encoded message filter, or None to receive all messages."""
         self.timeout_ms: int | None = None
@@ -192,6 +215,8 @@ class Deliver(msgspec.Struct, eq=False):
     """The journal record that must be on disk before a client sees these deliveries."""
     lease: DeliveryLease | None = None
     """None if no other consumer can get these messages instead."""
+    stamps: Sequence[int] = ()
+    """Empty unless the consumer is resumable. See `delivery_ids`."""
 
     @property
     def is_end_marker(self) -> bool:
@@ -210,6 +235,7 @@ class Deliver(msgspec.Struct, eq=False):
             self.records[at],
             self.required_record,
             self.lease,
+            self.stamps[at],
         )
 
 
@@ -232,6 +258,12 @@ class LeaderChanged(msgspec.Struct):
 
     uid: int
     consumer: LocalConsumer
+
+
+class DeliveriesMoved(LeaderChanged):
+    """Tells a connection which messages a resumable consumer has lost before it reattached."""
+
+    sequences: Sequence[int]
 
 
 class ConsumerCancelled(msgspec.Struct):
@@ -305,10 +337,15 @@ class Attach(QueueRequest[None]):
         self._start = None if consumer.stream is None else consumer.stream.start
         self.is_reattach = is_reattach
         """Whether this reattaches an existing consumer. No caller waits for the reply then."""
+        self.completes_session = consumer.session is not None and not consumer.session.is_resuming
+        """Whether `held` is all that a resumable consumer has."""
+        self.is_unasked = False
+        """Whether this reattach answers no `LeaderChanged`."""
 
     def update_from(self, other: Attach) -> None:
         """Copy the unacknowledged messages and stream position from a later attach request."""
         self.held, self._start = other.held, other._start
+        self.completes_session = other.completes_session
 
     @property
     def start(self) -> StartPosition:
@@ -399,6 +436,14 @@ class Purge(QueueRequest[int]):
     """
 
     id = ""
+
+
+class AskAboutSession(QueueRequest[Statuses]):
+    """Asks a queue to pass a request to its leader, under a request ID of its own."""
+
+    def __init__(self, body: AnySessionRequest) -> None:
+        super().__init__()
+        self.body = body
 
 
 class RoleChanged:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, cast, get_args
 
 import msgspec
 
+from leveret.amqp.resumption import Status
 from leveret.broker.stream_arguments import StartPosition
 from leveret.broker.stream_keys import KeyQuery
 
@@ -234,6 +235,57 @@ class AttachWithSelector(Attach, frozen=True, tag="select"):
     selector: bytes
 
 
+class AttachToSession(Attach, frozen=True, tag="attach to session"):
+    """Register a resumable consumer. Like all messages about sessions, it needs format 10."""
+
+    session: bytes
+    epoch: int
+    is_reattach: bool
+
+
+class SessionReported(_WireMessage, frozen=True, tag="session reported"):
+    """Says that an attachment has listed all its messages, and that its earlier acks are stored."""
+
+    consumer: int
+    attachment: int
+
+
+class Suspend(_WireMessage, frozen=True, tag="suspend"):
+    """Replaces `Detach` for a resumable consumer that may come back."""
+
+    consumer: int
+
+
+class SessionRequest(_WireMessage, frozen=True):
+    """A request with the sequence number and stamp of each delivery. The reply is `Statuses`."""
+
+    request: int
+    session: bytes
+    deliveries: Sequence[tuple[int, int]]
+
+
+class CheckSession(SessionRequest, frozen=True, tag="check session"):
+    """Asks what has become of the deliveries."""
+
+
+class ResumeSession(SessionRequest, frozen=True, tag="resume session"):
+    """Keeps the first `held_count` deliveries for the next attachment, and removes the others."""
+
+    epoch: int
+    held_count: int
+
+
+class FindEarlier(SessionRequest, frozen=True, tag="find earlier"):
+    """Asks about earlier copies of the deliveries. Each status is `HELD` or `REMOVED`."""
+
+
+class AbandonSession(SessionRequest, frozen=True, tag="abandon session"):
+    """Ends a session without a grace period."""
+
+
+AnySessionRequest = CheckSession | FindEarlier | ResumeSession | AbandonSession
+
+
 class EnableReadAhead(_WireMessage, frozen=True, tag="ahead"):
     """Allows the leader to send a consumer more than its prefetch. Its node buffers the excess."""
 
@@ -396,6 +448,8 @@ class PurgeWithId(Purge, frozen=True, tag="purge-id"):
 LeaderRequest = (
     Attach
     | AttachWithSelector
+    | AttachToSession
+    | AnySessionRequest
     | AttachToStream
     | AttachByKey
     | Cancel
@@ -437,6 +491,8 @@ ToLeader = (
     | StreamFilterValues
     | SeenByClient
     | Detach
+    | Suspend
+    | SessionReported
     | KnownConsumers
     | UndeliveredFrom
     | ConsumerNodes
@@ -463,6 +519,12 @@ class Deliver(_WireMessage, frozen=True, tag="deliver"):
     sequences: Sequence[int]
     redelivered: Sequence[bool]
     records: Sequence[RawBytes]
+
+
+class StampedDeliver(Deliver, frozen=True, tag="deliver stamped"):
+    """Deliveries for a resumable consumer. See `delivery_ids`."""
+
+    stamps: Sequence[int]
 
 
 class Resync(_WireMessage, frozen=True, tag="again"):
@@ -538,6 +600,13 @@ class Purged(_WireMessage, frozen=True, tag="purged"):
     count: int
 
 
+class Statuses(_WireMessage, frozen=True, tag="statuses"):
+    """What has become of a session's deliveries. See `resumption.Resumed`."""
+
+    statuses: Sequence[Status]
+    unbroken_since: int
+
+
 class ActiveConsumerChanged(_WireMessage, frozen=True, tag="active"):
     """Tells a consumer that it is now the single active consumer, or no longer is (stamp 0)."""
 
@@ -546,6 +615,12 @@ class ActiveConsumerChanged(_WireMessage, frozen=True, tag="active"):
 
 class AckTimedOut(_WireMessage, frozen=True, tag="timeout"):
     """Tells a consumer that it missed its ack timeout. It loses these messages and gets no more."""
+
+    sequences: Sequence[int]
+
+
+class DeliveriesMoved(_WireMessage, frozen=True, tag="moved"):
+    """Tells a resumable consumer that it has reattached too late to keep these messages."""
 
     sequences: Sequence[int]
 
@@ -563,8 +638,12 @@ class RequeueReceipt(ReturnReadAheadMessages, frozen=True, tag="requeue receipt"
     sequences: Sequence[int]
 
 
-LeaderReply = Done | StreamAttached | InExclusiveUse | GetEmpty | GetOk | QueueCounts | Purged
-ConsumerNotice = ActiveConsumerChanged | AckTimedOut | ReturnReadAheadMessages | RequeueReceipt
+LeaderReply = (
+    Done | StreamAttached | InExclusiveUse | GetEmpty | GetOk | QueueCounts | Purged | Statuses
+)
+ConsumerNotice = (
+    ActiveConsumerChanged | AckTimedOut | DeliveriesMoved | ReturnReadAheadMessages | RequeueReceipt
+)
 """The messages about a consumer that the leader sends without being asked.
 
 They are wrapped in a `Reply` that carries the ID of the consumer's attach request."""
@@ -582,6 +661,7 @@ class Reply(msgspec.Struct, frozen=True, gc=False):
 
 ToFollower = (
     Deliver
+    | StampedDeliver
     | Reply
     | Resync
     | RequestRecoveryReport

@@ -46,6 +46,7 @@ from .leader_handoff import LeaderHandoff
 from .leader_proxy import LeaderProxy
 from .logs.shard import Shard
 from .messages import (
+    AskAboutSession,
     Attach,
     Cancel,
     CommandsApplied,
@@ -90,6 +91,8 @@ QueueMessage = (
     | Get
     | GetCounts
     | Purge
+    | AskAboutSession
+    | protocol.SessionReported
     | LeaderAction[Any]
     | RoleChanged
     | CommandsApplied
@@ -258,7 +261,7 @@ class QueueActor(Actor[QueueMessage]):
                     self._send_in_parts(release, is_urgent=message.is_urgent)
                 for number in self._proxy.read_ahead_buffers:
                     self._proxy.deliver_buffered(number, message.sequences)
-            case Get() | GetCounts() | Attach() | Cancel() | Purge():
+            case Get() | GetCounts() | Attach() | Cancel() | Purge() | AskAboutSession():
                 leader = self._leader
                 if not (type(message) is GetCounts and leader and leader.is_count_current):
                     self._flush_unless_drained()
@@ -271,6 +274,9 @@ class QueueActor(Actor[QueueMessage]):
                 else:
                     if self._actor_state.pending_publishes:
                         self._submit_publishes()
+                    if type(message) is Attach and message.completes_session:
+                        while self._actor_state.pending_removals:  # They precede its report.
+                            self._batcher.submit_removals(self._leader)
                     self._proxy.forward_request(message)
             case ConfirmedSettle():
                 self._settle_confirmed(message)
@@ -330,7 +336,13 @@ class QueueActor(Actor[QueueMessage]):
                     self._send_in_parts(
                         protocol.SeenByClient(message.consumer.number, message.held)
                     )
-                self._send_to_leader(protocol.Detach(message.consumer.number))
+                if (session := message.consumer.session) is None or session.is_ended:
+                    self._send_to_leader(protocol.Detach(message.consumer.number))
+                else:
+                    self._send_to_leader(protocol.Suspend(message.consumer.number))
+            case protocol.SessionReported():
+                if not self._is_released:
+                    self._proxy.report_session(message)
             case RoleChanged():
                 self._update_role()
                 self._check_for_lost_link()

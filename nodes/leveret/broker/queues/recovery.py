@@ -17,8 +17,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Final
 
-from msgspec.structs import replace
-
 from leveret.actors import tell
 from leveret.transport.timing import SILENT_REPORT_TIMEOUT_S
 
@@ -50,7 +48,12 @@ NODE_TIMEOUT_MS: Final = 5_000
 REATTACH_TIMEOUT_S: Final = 0.2
 """The timeout for a connection to reattach its consumers. It may be stuck sending to its client."""
 
-_READ_REQUEST_TYPES: Final = (protocol.Get, protocol.GetCounts, protocol.Purge)
+_READ_REQUEST_TYPES: Final = (
+    protocol.Get,
+    protocol.GetCounts,
+    protocol.Purge,
+    protocol.SessionRequest,
+)
 
 
 class LeaderRecovery:
@@ -232,10 +235,7 @@ class RecoveryReporter:
                     commands.settle(self._uid, ()), lambda _: self._on_flushed(report_request)
                 )
             return
-        if actor_state.recently_rejected:
-            send_to_leader(protocol.RecentlyRejected(list(actor_state.recently_rejected)))
-        for outcome in reversed(actor_state.recent_outcomes or ()):  # A message's last one counts.
-            send_to_leader(replace(outcome, consumer=protocol.NO_CONSUMER))
+        proxy.repeat_outcomes()
         send_to_leader(protocol.RecoveryReported(self.pending_requests.pop(leader)))
 
     def _on_flushed(self, report_request: tuple[int, int]) -> None:

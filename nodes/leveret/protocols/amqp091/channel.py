@@ -9,15 +9,24 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, ClassVar, Final, Protocol
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX, run_one_slice
-from leveret.amqp import errors, failover, spec
-from leveret.amqp.delivery import encode_get_ok
+from leveret.amqp import errors, failover, resumption, spec
+from leveret.amqp.delivery import ResumableDeliverEncoder, encode_get_ok
 from leveret.amqp.events import Ack, Publish
 from leveret.amqp.method import Method
 from leveret.amqp.owners import OWNER, OWNER_QUEUE, KeyClaim, add_grant
+from leveret.amqp.resumption import SESSION_ARGUMENT
 from leveret.broker.channels.channel import Channel, ReplyWriter
 from leveret.broker.channels.confirms import ConfirmTracker
+from leveret.broker.channels.consumer_entry import ConsumerEntry
 from leveret.broker.channels.interfaces import Connection
-from leveret.broker.channels.operations import bindings, consumers, exchanges, owners, queues
+from leveret.broker.channels.operations import (
+    bindings,
+    consumers,
+    exchanges,
+    owners,
+    queues,
+    sessions,
+)
 from leveret.broker.channels.operations.names import no_queue_error
 from leveret.broker.channels.owner_checks import parse_owner
 from leveret.broker.channels.state import Pipeline
@@ -29,6 +38,7 @@ from leveret.broker.stream_arguments import is_stream
 from leveret.task_protocol.failures import DEAD_LETTER_QUERY
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE
+from leveret.transport import Format
 
 from . import confirmed_acks, direct_reply_to, outcomes, queue_declare
 
@@ -338,6 +348,9 @@ class Amqp091Channel(Channel):
                 self.publish_handler.flush_responses()
                 self._write(reply)
             return None
+        make_resumable = None
+        if SESSION_ARGUMENT in method.arguments:
+            make_resumable = partial(self._make_resumable, method.arguments[SESSION_ARGUMENT])
         tag = await consumers.consume(
             self,
             method.queue,
@@ -345,6 +358,7 @@ class Amqp091Channel(Channel):
             no_ack=method.no_ack,
             exclusive=method.exclusive,
             arguments=method.arguments,
+            make_resumable=make_resumable,
         )
         if method.nowait:
             self.delivery_handler.start_deliveries(tag)
@@ -353,6 +367,12 @@ class Amqp091Channel(Channel):
         if entry is not None and entry.consumer.stream is None and entry.grant is None:
             self.reply_after_catalog()
         return partial(self._write_consume_ok, tag)
+
+    def _make_resumable(self, argument: object, entry: ConsumerEntry) -> None:
+        if self.services.supports_format(Format.SESSIONS):
+            tag = entry.consumer.tag or ""
+            entry.consumer.session = sessions.parse_session(self, tag, argument)
+            entry.encoder = ResumableDeliverEncoder(self.number, tag)
 
     def _write_consume_ok(self, tag: str) -> None:
         reply_tag = tag
@@ -401,6 +421,10 @@ class Amqp091Channel(Channel):
         self.connection.depend_on(self.reply_record, 1)
         return None
 
+    async def _request(self, method: spec.BasicRequest) -> ReplyWriter:
+        make_reply = await sessions.handle_request(self, method.payload)
+        return lambda: self._write(spec.BasicRequestOk(payload=resumption.encode(make_reply())))
+
     async def _commit(self, _: spec.TxCommit) -> Method:
         """Publish the transaction's messages, and then apply its acks and rejections.
 
@@ -427,6 +451,7 @@ class Amqp091Channel(Channel):
         spec.BasicConsume: _consume,
         spec.BasicCancel: _cancel,
         spec.BasicGet: _get,
+        spec.BasicRequest: _request,
         spec.TxCommit: _commit,
     }
 

@@ -270,12 +270,17 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
         self._output.channels.add(channel)
         self.out.append(close_frame)
         if channel:
+            # The other errors may come from a failure of the cluster, which sessions must survive.
+            if isinstance(error, errors.AmqpError) and error.reply_code == spec.PRECONDITION_FAILED:
+                self._channels[channel].delivery_handler.end_sessions()
             self._end_channel(self._channels[channel])
         else:
             self._close_after_reply()
 
     def _end_channel(self, channel: Amqp091Channel) -> None:
         """Drop a channel. If the client has sent a close, answer it, even if we sent one too."""
+        if channel.is_close_requested:
+            channel.delivery_handler.end_sessions()
         self._drop_channel(channel.number)
         if channel.is_close_requested:
             self.write(channel.number, spec.ChannelCloseOk())
@@ -325,6 +330,7 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
 
     def _send_close_ok(self) -> None:
         for channel in list(self._channels.values()):
+            channel.delivery_handler.end_sessions()
             channel.publish_handler.write_confirms()
             self._end_channel(channel)
         self._release_resources()

@@ -14,6 +14,7 @@ from leveret.amqp import errors
 from leveret.amqp.owners import OWNER
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.consumer_entry import ConsumerEntry
+from leveret.broker.channels.delivery_checks import has_sessions
 from leveret.broker.channels.positions import POSITION_ARGUMENT, POSITION_NAME_MAX, PositionHeader
 from leveret.broker.labels import MessageLabels
 from leveret.broker.queue_traits import traits_of
@@ -60,7 +61,7 @@ from .requests import (
 )
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from leveret.amqp.fields import Value
     from leveret.broker.channels.state import ChannelState
@@ -85,6 +86,7 @@ async def consume(
     exclusive: bool = False,
     arguments: Mapping[str, Value] = NO_ARGUMENTS,
     selector: bytes | None = None,
+    make_resumable: Callable[[ConsumerEntry], None] | None = None,
 ) -> str:
     """Add a consumer to the queue `name`, and return its tag.
 
@@ -92,6 +94,7 @@ async def consume(
     `DeliveryHandler.start_deliveries`.
 
     selector: an encoded filter expression that selects the messages to deliver.
+    make_resumable: gives the consumer its session, if the queue allows one.
     """
     connection = channel.connection
     name = resolve_queue_name(channel, name)
@@ -154,6 +157,8 @@ async def consume(
         auto_ack=no_ack,
     )
     entry.position_header = position_header
+    if make_resumable is not None and not no_ack and has_sessions(queue):
+        make_resumable(entry)
     channel.consumers[tag] = entry
     if channel.ack_handler.shared_prefetch is not None:
         channel.ack_handler.shared_prefetch.add_consumer(entry)

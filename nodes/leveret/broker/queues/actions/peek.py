@@ -131,7 +131,7 @@ def peek_message(
         returns=state.requeue_counts.get(sequence, 0),
         due_ms=leader.date_of(state.attribute("due", sequence)) if status == "delayed" else 0,
         expires_ms=leader.date_of(state.attribute("deadline", sequence)),
-        holder=None if holder is None else holder.key,
+        holder=None if holder is None or holder.is_away else holder.key,
         held_since_ms=0 if holder is None else leader.date_of(holder.held_messages[sequence]),
     )
 

@@ -91,7 +91,7 @@ class AutoDeleter:
             and subscribed_before
             and not self._dispatcher.subscribed_count
         ):
-            if not self._is_auto_delete_deferred:
+            if not (self._is_auto_delete_deferred or self._dispatcher.awaits_consumer()):
                 self._delete_if_leader(on_done or _ignore)
                 return
             self.start_grace_period()
@@ -106,6 +106,8 @@ class AutoDeleter:
         self.deadline_ms, end_of_wait = math.inf, self._context.clock_corrections.end_of_wait
         if self._dispatcher.subscribed_count:
             self._grace_started_ms = None
+            return
+        if self._dispatcher.awaits_consumer():
             return
         if self._grace_started_ms is not None:
             self.deadline_ms = end_of_wait(self._grace_started_ms, GRACE_PERIOD_MS, now_ms)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Final, NamedTuple
 
+from leveret.broker.queues.protocol import NO_CONSUMER
 from leveret.broker.queues.replicated.state import Location
 
 from .selection import SelectorMatches
@@ -45,6 +46,7 @@ class Consumer:
         "exclusive",
         "failed_requeues",
         "held_messages",
+        "is_away",
         "is_parked",
         "key",
         "newest_delivered",
@@ -56,6 +58,7 @@ class Consumer:
         "reads_ahead",
         "seen_by_client",
         "selection",
+        "session",
         "timeout_ms",
         "unwritten_bytes",
         "unwritten_count",
@@ -77,6 +80,10 @@ class Consumer:
         default_timeout_ms: int = 0,
     ) -> None:
         self.key = key
+        self.session = b""
+        """The key of its session, if it is resumable."""
+        self.is_away = False
+        """Whether it only keeps messages for a session that is awaited. See `sessions`."""
         self.attachment = attachment
         """The ID of the request that registered this consumer.
 
@@ -129,6 +136,12 @@ class Consumer:
     def read_ahead_count(self) -> int:
         """The number of read-ahead messages that are buffered on the consumer's node."""
         return max(len(self.held_messages) - self.prefetch, 0) if self.reads_ahead else 0
+
+    def may_claim_from(self, holder: Consumer) -> bool:
+        """Return whether this consumer continues the work of `holder`."""
+        if not holder.is_away:
+            return holder.key == self.key
+        return holder.session in (b"", self.session) or self.key[1] == NO_CONSUMER
 
     def scale_window(self, count: int, size_bytes: int, now_ms: int) -> None:
         """Adapt the window to the distance, after another node has reported written deliveries."""

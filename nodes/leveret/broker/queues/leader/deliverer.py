@@ -10,12 +10,13 @@ from __future__ import annotations
 import itertools
 from functools import partial
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from leveret.actors import tell
 from leveret.amqp.delivery import with_header
 from leveret.amqp.fields import Long
 from leveret.broker.queues import protocol
+from leveret.broker.queues.delivery_ids import SHARED_FLAG, stamp_of
 from leveret.broker.queues.group_headers import FENCING_TOKEN_HEADER
 from leveret.broker.queues.interfaces import removal_durability
 from leveret.broker.queues.messages import ResumeWork
@@ -84,7 +85,10 @@ class Deliverer:
         for consumer, deliveries in dispatcher.dispatch(self._sender.can_send_to):
             if consumer.no_ack:
                 dropped += map(_sequence_of, deliveries)
-            self._sender.deliver(consumer, deliveries, partial(self.read_batch, consumer))
+            if consumer.session:
+                self._deliver_stamped(consumer, deliveries)
+            else:
+                self._sender.deliver(consumer, deliveries, partial(self.read_batch, consumer))
             if dispatcher.is_crowded:
                 dispatcher.park_if_busy(consumer)
         if dispatcher.has_more_to_dispatch:
@@ -107,6 +111,15 @@ class Deliverer:
             messages.order.should_advance_watermark() or messages.order.awaited
         ) and dispatcher.subscribed_count:
             self.advance_watermark()
+
+    def _deliver_stamped(self, consumer: Consumer, deliveries: list[Delivery]) -> None:
+        stamps: list[int] = []
+        read_batch = partial(self.read_batch, consumer, stamps=stamps)
+
+        def make_message(*fields: Any) -> protocol.Deliver:  # noqa: ANN401 - those of `Deliver`
+            return protocol.StampedDeliver(*(*fields, stamps.copy()))
+
+        self._sender.deliver(consumer, deliveries, read_batch, make_message)
 
     def advance_watermark(self) -> None:
         """Submit a command that advances the delivery watermark, unless one is already pending."""
@@ -140,12 +153,24 @@ class Deliverer:
         self._messages.order.on_watermark_applied()
         self.watermark_count += 1
 
-    def read_batch(self, consumer: Consumer, deliveries: Sequence[Delivery]) -> DeliveryBatch:
+    def read_batch(
+        self, consumer: Consumer, deliveries: Sequence[Delivery], stamps: list[int] | None = None
+    ) -> DeliveryBatch:
         """Return the sequence numbers, redelivered flags and records to send.
 
         Bytes added to the stored messages count toward the consumer's window, too.
+
+        stamps: a list whose contents are replaced with the messages' stamps.
         """
         state, records = self._messages.state, read_records(self._log, deliveries)
+        if stamps is not None:
+            assert state.sessions is not None, "a session is stored before its first delivery"
+            shared_below = state.sessions.shared_below
+            stamps[:] = [
+                stamp_of(state, sequence, record)
+                + SHARED_FLAG * (is_redelivered and sequence < shared_below)
+                for (sequence, _, is_redelivered), record in zip(deliveries, records, strict=True)
+            ]
         if (
             self._messages.features.tracks_delivery_count
             or self._messages.groups is not None

@@ -76,12 +76,13 @@ class DeliverySender:
         consumer: Consumer,
         deliveries: list[Delivery],
         make_batch: Callable[[Sequence[Delivery]], DeliveryBatch],
+        make_message: Callable[..., protocol.Deliver] = protocol.Deliver,
     ) -> None:
         """Send `deliveries` to a consumer. `make_batch` reads their records from the log."""
         node, number = consumer.key
         if node == self._context.node:
             self._deliver_locally(
-                protocol.Deliver(number, consumer.attachment, *make_batch(deliveries))
+                make_message(number, consumer.attachment, *make_batch(deliveries))
             )
             return
         start, totals = 0, list(accumulate(map(_size_of, deliveries), initial=0))
@@ -90,7 +91,7 @@ class DeliverySender:
             sequences, redelivered, records = make_batch(deliveries[start:stop])
             if max(map(len, records), default=0) >= ATTACHMENT_BYTES_MIN:
                 records = cast("list[bytes]", list(map(attach_if_large, records)))  # as they arrive
-            message = protocol.Deliver(number, consumer.attachment, sequences, redelivered, records)
+            message = make_message(number, consumer.attachment, sequences, redelivered, records)
             self._context.send_to_peer(node, self._uid, message)
             start = stop
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from itertools import takewhile
 from operator import is_not
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from leveret.actors.pacing import STEP_BYTES_MAX
 
@@ -20,6 +20,9 @@ from .consumer import Consumer, ConsumerKey, Delivery
 from .limits import BURST_MAX
 from .single_active import SingleActiveConsumer
 from .tracker import MessageTracker
+
+if TYPE_CHECKING:
+    from .sessions import SessionKeeper
 
 MESSAGE_COST_BYTES: Final = 1024
 """The fixed cost of each message, which counts toward `STEP_BYTES_MAX` along with its
@@ -48,6 +51,8 @@ class Dispatcher:
         self.has_more_to_dispatch = False
         """Whether the last `dispatch` stopped early, so that more messages may be deliverable."""
         self.single_active = SingleActiveConsumer()
+        self.sessions: SessionKeeper | None = None
+        """None until the queue has had a resumable consumer."""
         self.consumers: dict[ConsumerKey, Consumer] = {}
         self._departed: tuple[Consumer, ...] = ()
         """The last removed consumer, and the earlier one that received the newest message."""
@@ -152,6 +157,10 @@ class Dispatcher:
         """Return whether a single active consumer has taken over since the last call."""
         self._eligible_consumers()  # This chooses it.
         return self.single_active.take_activation()
+
+    def awaits_consumer(self) -> bool:
+        """Return whether a resumable consumer may still come back."""
+        return self.sessions is not None and self.sessions.is_waiting()
 
     def has_exclusive_consumer(self) -> bool:
         """Return whether the queue has an exclusive consumer."""
@@ -309,6 +318,8 @@ class Dispatcher:
             return round_robins
         active = self.single_active.active
         if active not in next(round_robins, ()):
+            if self.sessions is not None and self.sessions.keeps_messages():
+                return ()
             waiting = (one for one in self.consumers.values() if one in self._subscribed)
             active = self.single_active.choose_active(waiting, self.messages.now_ms)
         return () if active is None else ((active,),)

@@ -55,6 +55,10 @@ class IncrementalWork:
         if on_done is not None:
             on_done()
 
+    def after_pending(self, action: Callable[[], None]) -> None:
+        """Call `action` after the pending jobs, or at once if there are none."""
+        self.run(lambda _: None, (), action)
+
     def step(self) -> None:
         """Run the next step of the pending jobs."""
         self._remaining_in_step = STEP_MESSAGES_MAX
@@ -101,6 +105,13 @@ class TimedPart(Protocol):
     @property
     def deadline_ms(self) -> float:
         """When the leader must flush next for this part's sake, or infinity."""
+
+
+class BackgroundPart(TimedPart, Protocol):
+    """A timed part that runs after the deliveries of a flush."""
+
+    def on_deadline(self, now_ms: int, /) -> None:
+        """Do the work that is due."""
 
 
 class WakeTimer:

@@ -10,11 +10,13 @@ dispatch    chooses the consumer for each ready message
 deliverer   reads the messages and sends them
 settler     drops, dead-letters and purges messages
 outcomes    retries, expires and keeps messages for their consumers
+sessions    keeps the deliveries of resumable consumers
 waiting     holds the requests that can't be answered yet
 """
 
 from __future__ import annotations
 
+import math
 from contextlib import contextmanager
 from functools import partial
 from operator import attrgetter
@@ -24,6 +26,7 @@ from leveret.actors import tell
 from leveret.broker.publishing.lag import BACKLOG_MAX, ConsumerLag
 from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
+from leveret.broker.queues.logs.shard import Shard
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.provisional_ttl import orphaned_at_ms
 from leveret.broker.queues.replicated import commands, machine
@@ -44,6 +47,7 @@ from .outcomes import OutcomeHandler
 from .overflow import Overflow
 from .read_ahead import ReadAhead
 from .requeue_sample import RequeueSample
+from .sessions import SessionKeeper
 from .settler import Settler
 from .single_active import REATTACH_GRACE_MS
 from .tracker import MessageTracker
@@ -58,7 +62,7 @@ if TYPE_CHECKING:
     from leveret.storage import DamagedEntry, EntryView
 
     from .dead_letterer import DeadLetterer
-    from .incremental import TimedPart
+    from .incremental import BackgroundPart, TimedPart
 
 
 DEFERRING_BACKLOG_MIN: Final = 1_000
@@ -157,7 +161,7 @@ class QueueLeader(Leader):
         self._body_measurer = BodySizeMeasurer(uid, log, self.messages.on_measured)
         if features.max_length_bytes is not None:
             self._body_measurer.start(self._state)
-        self._background_parts = (
+        self._background_parts: tuple[BackgroundPart, ...] = (
             self.dead_letterer,
             self.auto_deleter,
             self.dispatcher.single_active,
@@ -207,8 +211,24 @@ class QueueLeader(Leader):
         self._deliverer.fencing_tokens = actor_state.delivery_tokens
         if actor_state.had_consumer:
             self.auto_deleter.start_grace_period()
+        if self._state.sessions is not None:
+            last_entry: float = math.inf
+            if isinstance(self._log, Shard) and self.trusted_handoff_term == self.term - 1:
+                last_entry = self._log.role_entry  # This is the first leader of its term.
+            self._sessions.take_over(self._state.sessions, last_entry)
         with self.auto_deleter.defer_auto_delete():
             yield
+
+    @property
+    def _sessions(self) -> SessionKeeper:
+        """The keeper of the sessions. It is created on first use, so other queues pay nothing."""
+        if (keeper := self.dispatcher.sessions) is None:
+            keeper = self.dispatcher.sessions = SessionKeeper(
+                self, self._sender, self._log, self._context
+            )
+            self._background_parts = (keeper, *self._background_parts)
+            self._timed_parts += (keeper,)
+        return keeper
 
     def stop(self, actor_state: QueueActorState) -> list[protocol.ToLeader]:
         """Stop leading. Report what was never delivered, and where the consumers are."""
@@ -255,6 +275,7 @@ class QueueLeader(Leader):
         has_work = self.is_running_action or self.is_busy or self.messages.has_attributes
         has_work = has_work or bool(self.rule_check.actions or self._waiting.requests)
         has_work = has_work or bool(self.outcomes and self.outcomes.pending_count)
+        has_work = has_work or bool(self.dispatcher.sessions and not self._sessions.is_idle)
         return not (has_work or self.dispatcher.consumers or self._features.has_idle_expiry)
 
     @property
@@ -323,8 +344,10 @@ class QueueLeader(Leader):
 
     def check_invariants(self) -> None:
         """Raise `AssertionError` if the bookkeeping is wrong. Simulators call it between steps."""
-        consumers = self.dispatcher.consumers.values()
-        self.messages.check_invariants(consumers, has_all=not self.incremental_work.pending_jobs)
+        away = self._sessions.away_consumers() if self.dispatcher.sessions else []
+        consumers = [*self.dispatcher.consumers.values(), *(away or ())]
+        has_all = away is not None and not self.incremental_work.pending_jobs
+        self.messages.check_invariants(consumers, has_all=has_all)
         self.dispatcher.check_invariants()
 
     def check_idle(self) -> None:
@@ -560,7 +583,7 @@ class QueueLeader(Leader):
 
     # Requeues and timers
 
-    def _requeue(
+    def requeue(
         self, consumer: Consumer, sequences: Sequence[int], *, delivered: bool, failed: bool = False
     ) -> None:
         """Requeue messages that a consumer returned, or held when it failed."""
@@ -568,7 +591,7 @@ class QueueLeader(Leader):
             marked := consumer.failed_requeues.intersection(sequences)
         ):
             consumer.failed_requeues -= marked
-            self._requeue(consumer, sorted(marked), delivered=delivered, failed=True)
+            self.requeue(consumer, sorted(marked), delivered=delivered, failed=True)
             sequences = [sequence for sequence in sequences if sequence not in marked]
         if delivered:
             self.requeue_sample.record(self._state, sequences)
@@ -596,7 +619,7 @@ class QueueLeader(Leader):
     def _requeue_deferred(self, consumer: Consumer) -> None:
         sequences, consumer.deferred_requeues = consumer.deferred_requeues, []
         if sequences:
-            self.incremental_work.run(partial(self._requeue, consumer, delivered=True), sequences)
+            self.incremental_work.run(partial(self.requeue, consumer, delivered=True), sequences)
 
     def _on_requeue_applied(
         self, sequences: Sequence[int], _: object, *, is_blocking: bool
@@ -631,13 +654,17 @@ class QueueLeader(Leader):
         """Cancel consumers that missed their ack timeout, and requeue the overdue messages."""
         consumers = self.dispatcher.consumers.values()
         for consumer, sequences in self._timeouts.find_overdue(consumers, now_ms):
+            if consumer.session and self.dispatcher.consumers.get(consumer.key) is not consumer:
+                continue  # It has left during the scan.
             subscribed_before = self.dispatcher.subscribed_count
             self.dispatcher.unsubscribe(consumer)
+            if consumer.session:
+                self._sessions.on_timed_out(consumer)
             for part in split_for_peer_message(sequences):
                 self._sender.send_reply(
                     consumer.key[0], consumer.attachment, protocol.AckTimedOut(part)
                 )
-            requeue = partial(self._requeue, consumer, delivered=True, failed=True)
+            requeue = partial(self.requeue, consumer, delivered=True, failed=True)
             self.incremental_work.run(requeue, sequences)
             self.auto_deleter.on_consumer_left(subscribed_before)
 
@@ -750,7 +777,7 @@ class QueueLeader(Leader):
                 release = partial(self.messages.release, consumer, marks=message.delivered)
                 self.incremental_work.run(release, message.sequences)
             case protocol.Requeue() if consumer:
-                requeue = partial(self._requeue, consumer, delivered=message.delivered)
+                requeue = partial(self.requeue, consumer, delivered=message.delivered)
                 self.incremental_work.run(requeue, message.sequences)
             case protocol.SeenByClient() if consumer:
                 if (seen := consumer.seen_by_client) is None:
@@ -778,9 +805,9 @@ class QueueLeader(Leader):
             case protocol.EnableReadAhead() if consumer:
                 consumer.reads_ahead = node != self._context.node
                 self._may_read_ahead |= consumer.reads_ahead
-            case protocol.Detach():
+            case protocol.Detach() | protocol.Suspend():
                 self._claimed_sequences.pop((node, message.consumer), None)
-                self._remove_consumer(consumer)
+                self._remove_consumer(consumer, may_resume=type(message) is protocol.Suspend)
             case protocol.Cancel():
                 if consumer and self._is_needed_for_submitted(consumer):
                     self._waiting.add(Kind.NEEDED_CANCEL, partial(self._cancel, node, message))
@@ -801,9 +828,17 @@ class QueueLeader(Leader):
                         self._remove_consumer(consumer)
             case protocol.UndeliveredFrom() if message.term == self.trusted_handoff_term:
                 self.messages.ready.lower_watermark(message.first_undelivered)
+                if self.dispatcher.sessions and not self._state.cleared:
+                    self._sessions.release_unclaimed(message.first_undelivered)
             case protocol.Purge():
                 self.auto_deleter.last_used_ms = self._log.now_ms()
                 self._waiting.add(Kind.PURGE, partial(self._purge, node, message))
+            case protocol.SessionReported() if consumer:
+                if consumer.attachment == message.attachment:
+                    self._sessions.on_reported(consumer)
+            case protocol.SessionRequest():
+                reply = partial(self._sender.send_reply, node, message.request)
+                self._sessions.handle_request(message, reply)
 
     def _handle_outcome(
         self,
@@ -848,6 +883,10 @@ class QueueLeader(Leader):
 
     def _attach_consumer(self, node: int, message: protocol.Attach) -> None:
         key = node, message.consumer
+        if type(message) is protocol.AttachToSession and not self._sessions.admit(node, message):
+            self._claimed_sequences.pop(key, None)
+            self._sender.send_reply(node, message.request, protocol.InExclusiveUse())
+            return
         known = self.dispatcher.consumers.get(key)
         if known is not None:
             self.dispatcher.remove_consumer(known)
@@ -885,9 +924,15 @@ class QueueLeader(Leader):
         self.dispatcher.add_consumer(consumer, is_subscribed=message.is_subscribed)
         if message.is_subscribed:
             self._expects_consumers_until_ms = 0
+        claim: Callable[[Consumer, Sequence[int]], None] = self.messages.claim_held
+        if type(message) is protocol.AttachToSession:
+            self._sessions.attach(consumer, message)
+            claim = self._sessions.claim
+        elif self.dispatcher.sessions and not message.no_ack:
+            self._sessions.on_ordinary_consumer()
         self._unfinished_claims += 1
         self.incremental_work.run(
-            partial(self.messages.claim_held, consumer),
+            partial(claim, consumer),
             claims,
             partial(self._on_claimed, consumer),
         )
@@ -896,7 +941,11 @@ class QueueLeader(Leader):
             self.incremental_work.run(
                 partial(self.messages.requeue, known), list(known.held_messages)
             )
-        done = partial(self._sender.send_reply, node, message.request, protocol.Done())
+        self._confirm_attach(consumer)
+
+    def _confirm_attach(self, consumer: Consumer) -> None:
+        node = consumer.key[0]
+        done = partial(self._sender.send_reply, node, consumer.attachment, protocol.Done())
         ready = self.messages.ready
         self._submitted.hurry()
         if ready.count and (ready.uncleared or self.messages.order.should_advance_watermark()):
@@ -904,6 +953,8 @@ class QueueLeader(Leader):
             # consume-ok.
             self._deliverer.advance_watermark()
             self._waiting.add(Kind.DELIVERY, done)
+        elif consumer.session:
+            self._sessions.after_log(done)
         else:
             done()
 
@@ -1026,11 +1077,16 @@ class QueueLeader(Leader):
             held = [sequence for sequence in sequences if sequence in consumer.held_messages]
             self._annotations.add(self._state, held, message.headers, offset)
 
-    def _remove_consumer(self, consumer: Consumer | None) -> None:
-        if consumer is not None:
+    def _remove_consumer(self, consumer: Consumer | None, *, may_resume: bool = True) -> None:
+        if consumer is not None and consumer.session and may_resume:
+            self._requeue_deferred(consumer)
+            self._sessions.suspend(consumer)
+        elif consumer is not None:
+            if consumer.session:
+                self._sessions.close(consumer)
             subscribed_before = self.dispatcher.subscribed_count
             self.dispatcher.remove_consumer(consumer)
-            requeue = partial(self._requeue, consumer, delivered=True, failed=True)
+            requeue = partial(self.requeue, consumer, delivered=True, failed=True)
             held, seen = list(consumer.held_messages), consumer.seen_by_client
             if seen is None:
                 # It is unknown which messages reached the client, but read-ahead messages beyond
@@ -1072,5 +1128,7 @@ class QueueLeader(Leader):
             for consumer in consumers:
                 self._remove_consumer(consumer)
         self.dispatcher.reattaching.pop(node, None)
+        if self.dispatcher.sessions:
+            self._sessions.keep_acked(node)
         self.messages.on_node_lost(node)
         self._submitted.reports.pop(node, None)

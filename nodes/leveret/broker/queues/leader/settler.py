@@ -180,9 +180,12 @@ class Settler:
         self.dead_letter_or_drop(self._messages.withdraw_held(consumer, sequences), "rejected")
 
     def reject_ready(self, sequences: Sequence[int]) -> None:
-        """Dead-letter or drop ready messages that were rejected under an earlier leader."""
+        """Dead-letter or drop ready or kept messages whose rejection has missed the leader."""
         ready = self._messages.ready.among(list(dict.fromkeys(sequences)))
         self._messages.withdraw(ready)
+        for sequence in sequences:
+            if (holder := self._messages.holder_of(sequence)) is not None and holder.is_away:
+                ready += self._messages.withdraw_held(holder, (sequence,))
         self.dead_letter_or_drop(ready, "rejected")
 
     def finish_requeue(self, sequences: Iterable[int]) -> None:

@@ -20,6 +20,7 @@ actor, each live message is in exactly one `MessageState`, as `check_invariants`
 | settling              | withdrawn  | `withdraw_settling`                           |
 | settling, withdrawn   | ready      | `restore_to_ready`                            |
 | settling, withdrawn   | delayed    | `restore_to_delayed`                          |
+| acked                 | held       | `hold_acked`                                  |
 | acked                 | ready      | `on_node_lost`                                |
 
 The log can remove a message in any state. Counts see that at once, and `on_settled` cleans up when
@@ -65,7 +66,7 @@ class MessageState(Enum):
     DELAYED = auto()
     """It waits for its due time (see `timers`). A retry then also waits for its turn."""
     HELD = auto()
-    """A consumer has it, in one of its prefetch slots."""
+    """A consumer has it, in one of its prefetch slots. That consumer may be away (`sessions`)."""
     ACKED = auto()
     """Its consumer has settled it, and that consumer's node submits the removal."""
     SETTLING = auto()
@@ -241,9 +242,21 @@ class MessageTracker:
         """Return the consumer that holds a message, or None."""
         return self._holders.get(sequence)
 
+    def held_below(self, stop: int) -> list[int]:
+        """Return the held messages whose sequence numbers are below `stop`."""
+        return [sequence for sequence in self._holders if sequence < stop]
+
     def is_acked(self, sequence: int) -> bool:
         """Return whether a message was acknowledged, and its removal is pending."""
         return sequence in self._acked
+
+    def acked_by(self, sequence: int) -> Consumer | None:
+        """Return the last holder of a message whose removal is pending."""
+        return self._acked.get(sequence)
+
+    def acked_on(self, node: int) -> dict[int, Consumer]:
+        """Return the messages whose removal `node` submits, with their last holders."""
+        return {s: consumer for s, consumer in self._acked.items() if consumer.key[0] == node}
 
     def awaited_removals(self, node: int) -> list[int]:
         """Return the messages that were acknowledged on `node`, and still hold up their groups."""
@@ -507,16 +520,21 @@ class MessageTracker:
     def claim_held(self, consumer: Consumer, sequences: Iterable[int]) -> None:
         """Let a reattached `consumer` hold the messages that it received earlier.
 
-        Each must be ready, or held by the same consumer's previous attachment.
+        Each must be ready, or held by the same consumer's previous attachment, or kept for it.
         """
         for sequence in sequences:
             if (holder := self._holders.get(sequence)) is not None:
-                if holder.key == consumer.key:
+                if consumer.may_claim_from(holder):
                     del holder.held_messages[sequence]
                     self._hold(consumer, sequence)
             elif self.is_ready(sequence) and self.state.is_live(sequence):
                 self._take_ready(sequence, was_delivered=True)
                 self._hold(consumer, sequence)
+
+    def hold_acked(self, consumer: Consumer, sequence: int) -> None:
+        """Let `consumer` hold an acknowledged message, whose removal may never reach the log."""
+        del self._acked[sequence]
+        self._hold(consumer, sequence)
 
     def _hold(self, consumer: Consumer, sequence: int) -> None:
         self._holders[sequence] = consumer
@@ -682,7 +700,7 @@ class MessageTracker:
         If the commands reach the log after all, `on_settled` removes the messages from wherever
         they are by then.
         """
-        lost = [sequence for sequence, one in self._acked.items() if one.key[0] == node]
+        lost = self.acked_on(node)
         for sequence in lost:
             del self._acked[sequence]
         self._make_ready(lost, delivered=True)

@@ -185,6 +185,11 @@ class Shard:
         return self._group.commit_index
 
     @property
+    def role_entry(self) -> int:
+        """The last log entry that this node had applied when its role last changed."""
+        return self._role_entry
+
+    @property
     def is_remote(self) -> bool:
         """Whether this node has no replica of the shard, so that `state` returns None."""
         return self._group.is_remote

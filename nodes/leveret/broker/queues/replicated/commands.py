@@ -459,6 +459,26 @@ class EnqueueAsOwner(AddMessages, tag=74):
     provisional: tuple[bytes, int] | None = None
 
 
+# Resumable consumers. A command gets the reply STALE unless its `term` is 0 or that of its entry.
+
+
+@_declare(Format.SESSIONS, Waits.ALL_DELIVERIES, creates_queue=True)
+class SetSession(QueueCommand, tag=80):
+    """Store a `StoredSession`, or remove it."""
+
+    term: int
+    key: bytes
+    session: tuple[int, int, int] | None
+
+
+@_declare(Format.SESSIONS, Waits.NOTHING, creates_queue=True)
+class SetShared(QueueCommand, tag=81):
+    """Record that consumers without a session may have held the messages below `sequence`."""
+
+    term: int
+    sequence: int
+
+
 # Streams
 
 

@@ -39,6 +39,7 @@ from .live_parts import LivePart, live_parts
 from .message_attributes import MessageAttributes
 from .owners import Owner, Owners
 from .ranges import to_ranges
+from .sessions import StoredSession, StoredSessions
 from .snapshot import SnapshotWriter
 from .speculation import Speculation
 from .state import ProvisionalDeadline, QueueState, Range, RetryState
@@ -585,6 +586,25 @@ class ShardMachine:
         owner.replaced_claims_ms = ()
         return self._enqueue_checked(queue, origin, command)
 
+    # Resumable consumers
+
+    def _set_session(self, queue: QueueState, _: _Origin, command: commands.SetSession) -> object:
+        if command.term not in (0, self.term):
+            return STALE
+        queue.sessions = queue.sessions or StoredSessions()
+        if command.session is None:
+            queue.sessions.by_key.pop(command.key, None)
+        else:
+            queue.sessions.by_key[command.key] = StoredSession(*command.session)
+        return OK
+
+    def _set_shared(self, queue: QueueState, _: _Origin, command: commands.SetShared) -> object:
+        if command.term not in (0, self.term):
+            return STALE
+        queue.sessions = queue.sessions or StoredSessions()
+        queue.sessions.shared_below = command.sequence
+        return OK
+
     # Streams
 
     def _index_keys(self, queue: QueueState, _: _Origin, command: commands.IndexKeys) -> object:
@@ -671,6 +691,8 @@ class ShardMachine:
             _handle(commands.ReleaseOwner, _release_owner),
             _handle(commands.EvictOwner, _evict_owner),
             _handle(commands.EnqueueAsOwner, _enqueue_as_owner),
+            _handle(commands.SetSession, _set_session),
+            _handle(commands.SetShared, _set_shared),
             _handle(commands.IndexKeys, _index_keys),
             _handle(commands.RemoveKeyed, _remove_keyed),
             _handle(commands.StoreOffset, _store_offset),

@@ -30,6 +30,7 @@ from .balance import RETRIED_IN_PLACE, Totals
 from .deduplication import DeduplicationTable
 from .key_index import KeyIndex
 from .owners import Owners
+from .sessions import StoredSessions
 from .speculation import Speculation
 from .stream_state import StreamState
 
@@ -53,6 +54,7 @@ _SPECULATION_POSITION: Final = 13
 _PROVISIONAL_POSITION: Final = 14
 _OWNERS_POSITION: Final = 15
 _RETRIES_POSITION: Final = 16
+_SESSIONS_POSITION: Final = 17
 
 _INVERTED_FLAGS: Final = b"\x01".ljust(256, b"\x00")
 
@@ -265,6 +267,7 @@ class QueueState:
         "purge_counts",
         "requeue_counts",
         "retries",
+        "sessions",
         "size_bytes",
         "speculation",
         "stream",
@@ -360,6 +363,8 @@ class QueueState:
         """None until the first transient message. Only later ones may skip the commit."""
         self.owners: Owners | None = None
         """None until the first claim."""
+        self.sessions: StoredSessions | None = None
+        """None until the first resumable consumer."""
         # The next five aren't stored, because a snapshot has only entries that are on disk.
         self.synced_entry = 0
         """The last log entry with messages that may be delivered only after their sync."""
@@ -950,6 +955,8 @@ class QueueState:
                 for sequence, retry in self.retries.items()
             )
             wire += [*[None] * (_RETRIES_POSITION - len(wire)), retries]
+        if self.sessions is not None:
+            wire += [*[None] * (_SESSIONS_POSITION - len(wire)), self.sessions.to_wire()]
         return wire
 
     @classmethod
@@ -962,6 +969,8 @@ class QueueState:
             None,
         )[:7]
         state = cls(cast("int", uid))
+        if len(wire) > _SESSIONS_POSITION and (sessions := wire[_SESSIONS_POSITION]) is not None:
+            state.sessions = StoredSessions.from_wire(cast("Sequence[Any]", sessions))
         if len(wire) > _OWNERS_POSITION and wire[_OWNERS_POSITION] is not None:
             state.owners = Owners.from_wire(cast("Sequence[Any]", wire[_OWNERS_POSITION]))
         if len(wire) > _PROVISIONAL_POSITION and wire[_PROVISIONAL_POSITION] is not None:

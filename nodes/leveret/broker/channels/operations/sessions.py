@@ -1,0 +1,149 @@
+"""The requests of resumable consumers.
+
+Spec: docs/reference/amqp.md, "Resumable consumers".
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+from weakref import WeakMethod
+
+from leveret.amqp import errors, resumption
+from leveret.amqp.resumption import EPOCH_MAX, SESSION_ARGUMENT, TAG_BYTES_MAX, Status
+from leveret.broker.channels.delivery_checks import has_sessions
+from leveret.broker.channels.owner_checks import is_valid_name
+from leveret.broker.queues import protocol
+from leveret.broker.queues.delivery_ids import NO_MESSAGE, parse_id, session_key
+from leveret.broker.queues.messages import AskAboutSession, LocalConsumer, LocalSession
+from leveret.transport import Format
+
+from .names import check_permission, lookup_queue
+from .requests import request_unless_deleted, sync_catalog
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from leveret.broker.channels.state import ChannelState
+    from leveret.catalog.model import Queue
+
+
+def parse_session(channel: ChannelState, tag: str, argument: object) -> LocalSession:
+    """Return the session that a consumer asks for, or raise the error 406."""
+    match argument:
+        case [str(name), int(epoch)] if (
+            is_valid_name(name) and 0 <= epoch <= EPOCH_MAX and len(tag.encode()) <= TAG_BYTES_MAX
+        ):
+            key = session_key(channel.connection.session.user, name)
+            return LocalSession(key, int(epoch), is_resuming=epoch > 0)
+    raise errors.precondition_failed(
+        f"invalid arg '{SESSION_ARGUMENT}': expected [name, epoch], and a consumer tag of up to "
+        f"{TAG_BYTES_MAX} bytes"
+    )
+
+
+async def handle_request(channel: ChannelState, payload: bytes) -> Callable[[], resumption.Reply]:
+    """Carry out a basic.request. Call the result when the reply is written, for its delivery tags.
+
+    Raises:
+        AmqpError: 403 without permission, 404 without a leader, 406 for an invalid request.
+    """
+    try:
+        request = resumption.decode_request(payload)
+    except (ValueError, RecursionError) as error:
+        raise errors.precondition_failed(f"invalid request: {error}") from None
+    await check_permission(channel, "queue", request.queue, "read")
+    await sync_catalog(channel)
+    if not channel.services.supports_format(Format.SESSIONS):
+        raise errors.precondition_failed(
+            "consumers cannot resume until all nodes of the cluster are upgraded and running"
+        )
+    queue = lookup_queue(channel, request.queue)
+    if queue is not None and not has_sessions(queue):
+        queue = None
+    key = session_key(channel.connection.session.user, request.session)
+    if isinstance(request, resumption.Resume):
+        return await _resume(channel, queue, key, request)
+    if isinstance(request, resumption.Abandon):
+        await _ask(channel, queue, protocol.AbandonSession(0, key, ()))
+        return resumption.Abandoned
+    deliveries = _parse_ids(queue, request.ids)
+    if isinstance(request, resumption.FindEarlier):
+        answer = await _ask(channel, queue, protocol.FindEarlier(0, key, deliveries))
+        return lambda: resumption.FoundEarlier([s is Status.HELD for s in answer.statuses])
+    answer = await _ask(channel, queue, protocol.CheckSession(0, key, deliveries))
+    return lambda: resumption.Checked(list(answer.statuses))
+
+
+def _parse_ids(queue: Queue | None, ids: Sequence[str]) -> list[tuple[int, int]]:
+    if queue is None:
+        return [(NO_MESSAGE, 0)] * len(ids)
+    return [parse_id(delivery_id, queue.uid) for delivery_id in ids]
+
+
+async def _ask(
+    channel: ChannelState, queue: Queue | None, request: protocol.AnySessionRequest
+) -> protocol.Statuses:
+    answer = None
+    if queue is not None:
+        answer = await request_unless_deleted(channel, queue, AskAboutSession(request))
+    return answer or protocol.Statuses([Status.QUEUE_DELETED] * len(request.deliveries), 0)
+
+
+async def _resume(
+    channel: ChannelState, queue: Queue | None, key: bytes, request: resumption.Resume
+) -> Callable[[], resumption.Resumed]:
+    count = len(request.held)
+    deliveries = _parse_ids(queue, request.held + request.acked)
+    consumer = None if queue is None else _resuming_consumer(channel, queue, key, request.epoch)
+    resume = protocol.ResumeSession(0, key, deliveries, request.epoch, count)
+    answer = await _ask(channel, queue, resume)
+
+    def finish() -> resumption.Resumed:
+        held = list(answer.statuses[:count])
+        sequences = [
+            sequence if status is Status.HELD else NO_MESSAGE
+            for (sequence, _), status in zip(deliveries, held, strict=False)
+        ]
+        tags = {}
+        if queue is not None and consumer is not None:
+            tags = channel.delivery_handler.resume(
+                queue.uid, consumer, filter(None, sequences), is_last=request.is_last
+            )
+        return resumption.Resumed(
+            held,
+            [tags.get(sequence, 0) for sequence in sequences],
+            list(answer.statuses[count:]),
+            answer.unbroken_since,
+        )
+
+    return finish
+
+
+def _resuming_consumer(
+    channel: ChannelState, queue: Queue, key: bytes, epoch: int
+) -> LocalConsumer:
+    """Return the session's consumer on this channel, or a new one that counts as cancelled."""
+    cancelled = channel.ack_handler.cancelled_consumers
+    subscribed = {entry.consumer: entry.uid for entry in channel.consumers.values()}
+    for consumer, uid in (subscribed | cancelled).items():
+        session = consumer.session
+        if session is not None and (uid, session.key, session.epoch) == (queue.uid, key, epoch):
+            if not session.is_resuming:
+                raise errors.precondition_failed(f"the session has already resumed epoch {epoch}")
+            return consumer
+    consumer = LocalConsumer(
+        number=channel.services.next_consumer_number(),
+        connection=channel.connection.ref,
+        channel=channel.number,
+        tag="",
+        no_ack=False,
+        exclusive=False,
+        prefetch=0,
+        priority=0,
+    )
+    consumer.is_subscribed = False
+    consumer.session = LocalSession(key, epoch, is_resuming=True)
+    consumer.default_timeout_ms = channel.services.consumer_timeout_ms
+    consumer.get_unacked_sequences = WeakMethod(channel.delivery_handler.sequences_held_by)
+    cancelled[consumer] = queue.uid
+    return consumer

@@ -1,0 +1,431 @@
+"""Keeps the deliveries of resumable consumers while they are away, and gives them back.
+
+A session is *awaited* from the loss of its consumer until its node has reported all that its client
+holds, or its grace period ends. Its messages stay held meanwhile, by consumers that are *away*.
+A new leader doesn't know who has what. So it holds, as *unclaimed*, what its sessions may have.
+
+Spec: docs/decisions/0022-tasks-use-only-amqp.md.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+from leveret.amqp.resumption import GRACE_S, Status
+from leveret.broker.queues import protocol
+from leveret.broker.queues.delivery_ids import NO_MESSAGE, stamp_of
+from leveret.broker.queues.replicated import commands, machine
+from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
+from leveret.broker.queues.replicated.sessions import UNBOUNDED, StoredSession, StoredSessions
+
+from .consumer import WINDOW_MESSAGES, Consumer
+from .earlier_copies import find_earlier_copies
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from leveret.broker.queues.interfaces import QueueContext, QueueLog
+
+    from .delivery_sender import DeliverySender
+    from .queue_leader import QueueLeader
+
+GRACE_MS: Final = round(1000 * GRACE_S)
+STALL_MS: Final = 2_000
+"""A leader whose timer is this late was frozen, so nobody could resume."""
+AWAITED_MAX: Final = 10_000
+"""While a queue waits for so many sessions, further ones get no grace period."""
+
+
+@dataclass(slots=True, eq=False)
+class _Session:
+    key: bytes
+    epoch: int
+    unbroken_since: int
+    held_below: int = UNBOUNDED
+    consumer: Consumer | None = None
+    away: set[Consumer] = field(default_factory=set)
+
+
+def _absent_holder(session: bytes) -> Consumer:
+    holder = Consumer((0, 0), prefetch=0, no_ack=False, exclusive=False)
+    holder.session = session
+    holder.is_away = True
+    return holder
+
+
+class SessionKeeper:
+    """The part of a queue's leader that serves resumable consumers."""
+
+    def __init__(
+        self, leader: QueueLeader, sender: DeliverySender, log: QueueLog, context: QueueContext
+    ) -> None:
+        self._sender = sender
+        self._leader = leader
+        self._messages = leader.messages
+        self._dispatcher = leader.dispatcher
+        self._work = leader.incremental_work
+        self._log = log
+        self._corrections = context.clock_corrections
+        self._sessions: dict[bytes, _Session] = {}
+        self._awaited: dict[_Session, int] = {}
+        """When each grace period began, oldest first."""
+        self._unclaimed = _absent_holder(b"")
+        self._claimants: dict[bytes, int] = {}
+        """The sessions that may have unclaimed messages, and below which sequence number."""
+        self._shared_below = (leader.state.sessions or StoredSessions()).shared_below
+        self._pending_commands = 0
+        self.deadline_ms: float = math.inf
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether there is no session, and no request is unanswered."""
+        return not (self._sessions or self._pending_commands)
+
+    def is_waiting(self) -> bool:
+        """Return whether a consumer may still come back."""
+        return bool(self._awaited)
+
+    def keeps_messages(self) -> bool:
+        """Return whether a consumer that is awaited may be working on a message."""
+        holders = [self._unclaimed]
+        for session in self._awaited:
+            holders += filter(None, (session.consumer, *session.away))
+        return any(holder.held_messages for holder in holders)
+
+    # A new leader
+
+    def take_over(self, stored: StoredSessions, last_entry: float) -> None:
+        """Hold what an earlier leader may have delivered. It knew no entry after `last_entry`."""
+        if not stored.by_key:
+            return
+        state = self._messages.state
+        for key, fields in sorted(stored.by_key.items()):
+            session = self._sessions[key] = _Session(key, *fields)
+            self._claimants[key] = session.held_below = min(session.held_below, state.next_sequence)
+            self._start_grace(session)
+        stop = max(self._claimants.values())
+        watermark = min(stop, state.delivery_watermark)
+        candidates = sorted(sequence for sequence in state.cleared if watermark <= sequence < stop)
+        if state.first_sequence < watermark:
+            for low, high in state.live_ranges(state.first_sequence, watermark - 1):
+                candidates += range(low, high + 1)
+        self._messages.now_ms = self._log.now_ms()
+        self._work.run(partial(self._hold_unclaimed, last_entry), candidates)
+        for session in self._sessions.values():  # The next leader then holds back no later work.
+            if session.held_below < stored.by_key[session.key].held_below:
+                self._store(session)
+
+    def _hold_unclaimed(self, last_entry: float, sequences: Sequence[int]) -> None:
+        messages = self._messages
+        may_be_held = [
+            sequence
+            for sequence in sequences
+            if (location := messages.state.locate(sequence)) is not None
+            and location.entry <= last_entry
+            and messages.ready.is_redelivered(sequence)
+            and messages.state.attribute("due", sequence) <= messages.now_ms
+        ]
+        messages.claim_held(self._unclaimed, may_be_held)
+
+    def release_unclaimed(self, first: int) -> None:
+        """Make the unclaimed messages from `first` on ready, because no session has them."""
+
+        def release() -> None:
+            free = [sequence for sequence in self._unclaimed.held_messages if sequence >= first]
+            self._work.run(partial(self._messages.release, self._unclaimed, marks=False), free)
+
+        self._work.after_pending(release)
+
+    # Consumers
+
+    def admit(self, node: int, attach: protocol.AttachToSession) -> bool:
+        """Remove the session's previous consumer. Return False if that one is the newer."""
+        session = self._sessions.get(attach.session)
+        if session is None:
+            return True
+        previous = session.consumer
+        is_taken = previous is not None and previous.key != (node, attach.consumer)
+        if attach.epoch < session.epoch or (attach.epoch == session.epoch and is_taken):
+            return False
+        self._evict(session)
+        return True
+
+    def attach(self, consumer: Consumer, attach: protocol.AttachToSession) -> None:
+        """Register an admitted consumer. It gets no new messages before `on_reported`."""
+        session = self._open(attach.session, attach.epoch, attach.epoch + attach.is_reattach)
+        session.consumer = consumer
+        consumer.session = session.key
+        consumer.window_messages = 0
+        self._store(session)
+
+    def claim(self, consumer: Consumer, sequences: Sequence[int]) -> None:
+        """Give a consumer the messages that its channel has, unless they have moved."""
+        below = self._claimants.get(consumer.session, 0)
+        unclaimed = self._unclaimed.held_messages
+        allowed = [s for s in sequences if s < below or s not in unclaimed]
+        self._messages.claim_held(consumer, allowed)
+        if moved := [s for s in sequences if s not in consumer.held_messages]:
+            notice = protocol.DeliveriesMoved(moved)
+            self._sender.send_reply(consumer.key[0], consumer.attachment, notice)
+
+    def on_reported(self, consumer: Consumer) -> None:
+        """Take back what a consumer hasn't named, and deliver to it, once the log is current."""
+        session = self._sessions[consumer.session]
+
+        def finish() -> None:
+            if session.consumer is not consumer:
+                return
+            self._stop_waiting(session)
+            self._release(session, self._messages.requeue)
+            if consumer.held_messages and self._messages.features.single_active_consumer:
+                consumer.activation_stamp = consumer.activation_stamp or 1
+            consumer.window_messages = WINDOW_MESSAGES
+            self._dispatcher.unpark(consumer)
+
+        consumers = self._dispatcher.consumers.values()
+        if self._shared_below == UNBOUNDED and all(c.session or c.no_ack for c in consumers):
+            self._set_shared_below(self._messages.ready.first_undelivered)
+        self.after_log(finish)
+
+    def on_ordinary_consumer(self) -> None:
+        """Note that a consumer without a session may hold any message from now on."""
+        if self._shared_below != UNBOUNDED:
+            self._set_shared_below(UNBOUNDED)
+
+    def suspend(self, consumer: Consumer) -> None:
+        """Keep the messages of a consumer whose connection or node is lost."""
+        session = self._sessions[consumer.session]
+        self._evict(session)
+        if (seen := consumer.seen_by_client) is not None:
+            unseen = [sequence for sequence in consumer.held_messages if sequence not in seen]
+            self._work.run(partial(self._messages.requeue, consumer, delivered=False), unseen)
+        if len(self._awaited) > AWAITED_MAX:
+            self._expire(session)
+            return
+        ready = self._messages.ready
+        session.held_below = max(ready.first_undelivered, max(ready.state.cleared, default=0) + 1)
+        self._store(session)
+
+    def close(self, consumer: Consumer) -> None:
+        """End the session of a consumer that has left for good. The caller removes the consumer."""
+        session = self._sessions[consumer.session]
+        session.consumer = None
+        self._expire(session)
+
+    def on_timed_out(self, consumer: Consumer) -> None:
+        """Record that the queue takes messages from a consumer that is still there."""
+        session = self._sessions[consumer.session]
+        session.unbroken_since = session.epoch + 1
+        self._store(session)
+
+    def keep_acked(self, node: int) -> None:
+        """Keep the messages whose acknowledgements may be lost along with `node`."""
+        for sequence, consumer in self._messages.acked_on(node).items():
+            session = self._sessions.get(consumer.session)
+            if session in self._awaited and consumer.is_away:
+                session.away.add(consumer)
+                self._messages.hold_acked(consumer, sequence)
+
+    def _open(self, key: bytes, epoch: int, unbroken_since: int) -> _Session:
+        session = self._sessions.setdefault(key, _Session(key, epoch, unbroken_since))
+        if epoch > session.epoch:
+            self._evict(session)
+        session.epoch = epoch
+        session.held_below = UNBOUNDED
+        if not self._work.pending_jobs:
+            session.away = {holder for holder in session.away if holder.held_messages}
+        self._start_grace(session)
+        return session
+
+    def _evict(self, session: _Session) -> None:
+        if (consumer := session.consumer) is None:
+            return
+        session.consumer = None
+        session.away.add(consumer)
+        consumer.is_away = True
+        consumer.reads_ahead = False  # Nobody would answer a recall.
+        self._start_grace(session)
+        subscribed_before = self._dispatcher.subscribed_count
+        self._dispatcher.remove_consumer(consumer)
+        self._leader.auto_deleter.on_consumer_left(subscribed_before)
+
+    # The grace period
+
+    def _start_grace(self, session: _Session) -> None:
+        self._awaited.pop(session, None)
+        self._awaited[session] = now_ms = self._log.now_ms()
+        self.deadline_ms = min(self.deadline_ms, now_ms + GRACE_MS)
+
+    def _stop_waiting(self, session: _Session) -> None:
+        self._awaited.pop(session, None)
+        self._leader.auto_deleter.on_consumers_changed()
+
+    def on_deadline(self, now_ms: int) -> None:
+        """End the grace periods that are over."""
+        while self._awaited:
+            session, start_ms = next(iter(self._awaited.items()))
+            self.deadline_ms = self._corrections.end_of_wait(start_ms, GRACE_MS, now_ms)
+            if now_ms < self.deadline_ms:
+                return
+            if now_ms > self.deadline_ms + STALL_MS:
+                self._start_grace(session)
+            else:
+                self._expire(session)
+        self.deadline_ms = math.inf
+
+    def _expire(self, session: _Session) -> None:
+        """Free a session's messages, once no later leader can believe that it still has them."""
+        self._stop_waiting(session)
+        if session.consumer is None:
+            del self._sessions[session.key]
+        session.unbroken_since = session.epoch + 1
+        requeue = partial(self._leader.requeue, delivered=True, failed=True)
+        self._store(session, partial(self._release, session, requeue))
+
+    def _release(
+        self, session: _Session, requeue: Callable[[Consumer, Sequence[int]], None]
+    ) -> None:
+        away = session.away
+        session.away = set()
+        for holder in sorted(away, key=lambda holder: min(holder.held_messages, default=0)):
+            self._work.run(partial(requeue, holder), list(holder.held_messages))
+        below = self._claimants.pop(session.key, 0)
+        if below and not any(other >= below for other in self._claimants.values()):
+            self.release_unclaimed(max(self._claimants.values(), default=0))
+
+    # Requests
+
+    def handle_request(
+        self, request: protocol.SessionRequest, reply: Callable[[protocol.Statuses], None]
+    ) -> None:
+        """Handle a request. Who holds what is answered once the log shows that this node leads."""
+        session = self._sessions.get(request.session)
+        statuses: list[Status] = []
+        if isinstance(request, protocol.AbandonSession):
+            if session is not None:
+                self._evict(session)
+                self._expire(session)
+            self.after_log(partial(reply, protocol.Statuses(statuses, 0)))
+        elif isinstance(request, protocol.ResumeSession):
+            self._resume(request, reply)
+        elif isinstance(request, protocol.FindEarlier):
+            find_earlier_copies(self._leader, [s for s, _ in request.deliveries], reply)
+        else:
+
+            def check(positions: Sequence[int]) -> None:
+                statuses.extend(
+                    self._status(request.session, *request.deliveries[at]) for at in positions
+                )
+
+            answer = partial(reply, protocol.Statuses(statuses, 0))
+            self._work.run(check, range(len(request.deliveries)), partial(self.after_log, answer))
+
+    def _resume(
+        self, request: protocol.ResumeSession, reply: Callable[[protocol.Statuses], None]
+    ) -> None:
+        """Keep deliveries for the attachment that follows, and remove the acknowledged ones."""
+        messages = self._messages
+        known = self._sessions.get(request.session)
+        is_full = known is None and len(self._awaited) >= AWAITED_MAX
+        if is_full or (known is not None and request.epoch < known.epoch):
+            reply(protocol.Statuses([Status.MOVED] * len(request.deliveries), request.epoch + 1))
+            return
+        session = self._open(request.session, request.epoch, request.epoch)
+        holder = _absent_holder(session.key)
+        session.away.add(holder)
+        statuses: list[Status] = []
+
+        def resume(positions: Sequence[int]) -> None:
+            acked: list[int] = []
+            for at in positions:
+                sequence, stamp = request.deliveries[at]
+                status = Status.MOVED
+                if holder in session.away:  # Otherwise the session has ended between two steps.
+                    status = self._take(holder, sequence, stamp)
+                if status is Status.HELD and at >= request.held_count:
+                    acked += messages.withdraw_held(holder, (sequence,))
+                statuses.append(status)
+            if acked:
+                self._leader.settler.drop(acked, ACKNOWLEDGED)
+
+        def answer() -> None:
+            reply(protocol.Statuses(statuses, session.unbroken_since))
+
+        self._store(session)
+        self._work.run(resume, range(len(request.deliveries)), partial(self.after_log, answer))
+
+    def _take(self, holder: Consumer, sequence: int, stamp: int) -> Status:
+        status = self._status(holder.session, sequence, stamp)
+        if status is Status.HELD:
+            self._messages.claim_held(holder, (sequence,))
+        elif status is Status.SETTLING and self._messages.is_acked(sequence):
+            # The node that has the acknowledgement may never store it.
+            self._messages.hold_acked(holder, sequence)
+            return Status.HELD
+        return status
+
+    def _status(self, key: bytes, sequence: int, stamp: int) -> Status:
+        messages = self._messages
+        state = messages.state
+        if not NO_MESSAGE < sequence < state.next_sequence:
+            return Status.QUEUE_DELETED
+        if (location := state.locate(sequence)) is None:
+            return Status.REMOVED
+        if stamp != stamp_of(state, sequence, self._leader.read_record(location)):
+            return Status.MOVED if sequence in state.retries else Status.QUEUE_DELETED
+        holder = messages.holder_of(sequence) or messages.acked_by(sequence)
+        if holder is self._unclaimed:
+            is_own = sequence < self._claimants.get(key, 0)
+        elif holder is not None:
+            is_own = holder.session == key
+        elif messages.is_ready(sequence):
+            is_own = messages.ready.is_redelivered(sequence)
+        else:
+            return Status.MOVED if messages.is_delayed(sequence) else Status.SETTLING
+        if not is_own:
+            return Status.MOVED
+        return Status.SETTLING if messages.is_acked(sequence) else Status.HELD
+
+    # The log
+
+    @property
+    def _term(self) -> int:
+        return self._leader.term if self._log.is_durable else 0
+
+    def _store(self, session: _Session, then: Callable[[], None] | None = None) -> None:
+        stored = None
+        if session.key in self._sessions:
+            stored = StoredSession(session.epoch, session.unbroken_since, session.held_below)
+        command = commands.SetSession(self._leader.uid, self._term, session.key, stored)
+        self._submit(command.encode(), then)
+
+    def _set_shared_below(self, sequence: int) -> None:
+        self._shared_below = sequence
+        self._submit(commands.SetShared(self._leader.uid, self._term, sequence).encode(), None)
+
+    def after_log(self, then: Callable[[], None]) -> None:
+        """Call `then` once the log has applied all earlier commands, if this node still leads."""
+        self._submit(commands.settle(self._leader.uid, ()), then)
+
+    def _submit(self, command: bytes, then: Callable[[], None] | None) -> None:
+        leader = self._leader
+
+        def on_applied(reply: object) -> None:
+            self._pending_commands -= 1
+            is_leading = leader.is_current and leader.term == self._log.term
+            if then is not None and is_leading and reply != machine.STALE:
+                self._work.after_pending(then)
+                leader.schedule_flush()
+
+        self._pending_commands += 1
+        self._log.submit(command, on_applied)
+
+    def away_consumers(self) -> list[Consumer] | None:
+        """Return the holders that aren't attached, or None while some are being released."""
+        if self._pending_commands:
+            return None
+        assert self._claimants or self._work.pending_jobs or not self._unclaimed.held_messages
+        return [self._unclaimed, *(holder for session in self._awaited for holder in session.away)]

@@ -1,0 +1,282 @@
+"""A queue keeps a resumable consumer's deliveries for a grace period. The tests speak raw AMQP."""
+
+from __future__ import annotations
+
+from urllib.parse import urlsplit
+
+import pytest
+import trio
+
+from chaos.simulation.client import ChannelClosed, SimulationClient
+from leveret import testing
+from leveret.amqp import Ack, ContentReceived, Properties, resumption, spec
+from leveret.amqp.owners import OWNER
+from leveret.amqp.resumption import GRACE_S, SESSION_ARGUMENT, Status
+from leveret.broker.queues.leader import sessions
+from leveret.task_protocol.outcomes import OUTCOME_QUEUE
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+HELD, MOVED, REMOVED = Status.HELD, Status.MOVED, Status.REMOVED
+
+
+class Client:
+    """One session. It remembers the ID and tag of each body."""
+
+    def __init__(self, name):
+        self.name = name
+        self.epoch = -1
+        self.ids, self.tags, self.shared = {}, {}, set()
+
+    async def connect(self, url):
+        address = urlsplit(url)
+        self.wire = SimulationClient(address.hostname, address.port)
+        await self.wire.open(within_s=20)
+        await self.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
+        self.epoch += 1
+        return self
+
+    async def call(self, method, reply):
+        return await self.wire.call(method, reply, within_s=20)
+
+    async def consume(self, url, prefetch=0):
+        await self.connect(url)
+        await self.call(spec.BasicQos(prefetch_count=prefetch), spec.BasicQosOk)
+        arguments = {SESSION_ARGUMENT: [self.name, self.epoch]} if self.name else {}
+        consume = spec.BasicConsume(queue="q", consumer_tag="c", arguments=arguments)
+        await self.call(consume, spec.BasicConsumeOk)
+        return self
+
+    async def receive(self, within_s=0.5):
+        bodies = ""
+        while event := await self.wire.next_event(within_s=within_s):
+            if isinstance(event, ContentReceived):
+                bodies += (body := event.body.decode())
+                tag = event.method.consumer_tag
+                self.ids[body] = (tag + "\0").split("\0")[1]
+                self.tags[body] = event.method.delivery_tag
+                if tag.endswith(resumption.SHARED_MARK):
+                    self.shared.add(body)
+                within_s = 0.5
+        return bodies
+
+    async def ask(self, request):
+        method = spec.BasicRequest(payload=resumption.encode(request))
+        return resumption.decode_reply((await self.call(method, spec.BasicRequestOk)).payload)
+
+    async def resume(self, held, acked="", **options):
+        ids = [[self.ids[body] for body in bodies] for bodies in (held, acked)]
+        reply = await self.ask(resumption.Resume("q", self.name, self.epoch, *ids, **options))
+        self.tags.update(zip(held, reply.tags, strict=True))
+        return reply
+
+    async def ack(self, bodies):
+        for body in bodies:
+            await self.wire.send(spec.BasicAck(delivery_tag=self.tags[body]))
+
+    async def may_report(self, body):
+        claim = resumption.DeliveryClaim("q", self.ids[body], self.name)
+        await self.wire.publish("", "results", b"", Properties(headers={OWNER: [*claim]}))
+        return isinstance(await self.wire.next_event(within_s=20), Ack)
+
+
+async def publish(url, bodies, headers=None, **queue):
+    client = await Client("").connect(url)
+    await client.call(spec.QueueDeclare(queue="results", durable=True), spec.QueueDeclareOk)
+    declare = spec.QueueDeclare(queue="q", **{"durable": True} | queue)
+    await client.call(declare, spec.QueueDeclareOk)
+    for body in bodies:
+        properties = Properties(delivery_mode=2, correlation_id=body.lower(), headers=headers)
+        await client.wire.publish("", "q", body.encode(), properties)
+    await client.receive()
+    await client.wire.close()
+
+
+async def holding(url, bodies, prefetch=0, **queue):
+    await publish(url, bodies, **queue)
+    ann = await Client("ann").consume(url, prefetch)
+    assert await ann.receive() == bodies[: prefetch or None]
+    return ann
+
+
+@pytest.mark.parametrize(
+    "queue",
+    [
+        {},
+        {"durable": False},
+        {"auto_delete": True},
+        {"arguments": {"x-expires": 2000}},
+        {"arguments": {"x-max-priority": 3}},
+        {"arguments": {"x-queue-type": "quorum", "x-delivery-limit": 0}},
+    ],
+    ids=str,
+)
+async def test_a_resume_keeps_settles_and_returns_deliveries(queue):
+    async with testing.broker() as b:
+        ann = await holding(b.url, "abc", **queue)
+        ann.wire.drop()
+        await trio.sleep(GRACE_S - 1)
+        await ann.consume(b.url, prefetch=1)
+        reply = await ann.resume("a", "b")
+        assert (reply.held, reply.acked, reply.unbroken_since) == ([HELD], [HELD], 0)
+        assert await ann.receive(2 * GRACE_S) == ""
+        await ann.ack("a")
+        assert await ann.receive() == "c"
+        checked = await ann.ask(resumption.Check("q", "ann", [*ann.ids.values()]))
+        assert checked.statuses == [REMOVED, REMOVED, HELD]
+
+
+@pytest.mark.parametrize("node", [1, 2, 3])
+@pytest.mark.parametrize("fault", ["kill", "stop", "restart all", "none"])
+async def test_deliveries_wait_through_the_loss_of_nodes_while_new_work_flows(node, fault):
+    async with testing.cluster(3) as c:
+        other = c.urls[node % 3]
+        await publish(c.urls[0], "")
+        ann = await holding(c.urls[node - 1], "abc")
+        if fault == "restart all":
+            for number in 1, 2, 3:
+                await c.kill(number)
+            await trio.sleep(3 * GRACE_S)
+            async with trio.open_nursery() as nursery:
+                for number in 1, 2, 3:
+                    nursery.start_soon(c.start, number)
+        elif fault != "none":
+            await getattr(c, fault)(node)
+        bob = await Client("bob").consume(other)
+        if fault != "none":
+            await publish(other, "n")
+            assert await bob.receive(3) == "n"
+        old_wire = ann.wire
+        await ann.connect(other)  # like a stopping worker, which no longer consumes
+        assert await ann.may_report("a")
+        assert (await ann.resume("a", is_last=False)).held == [HELD]
+        assert (await ann.resume("b", "c")).held == [HELD]
+        await old_wire.close()
+        assert await bob.receive(GRACE_S + 1) == ""
+        await ann.ack("a")
+        await ann.wire.close()
+        assert await bob.receive() == "b"
+        assert not bob.shared
+
+
+async def test_a_second_restart_holds_back_no_later_work():
+    async with testing.broker() as b:
+        await holding(b.url, "a")
+        await b.restart()
+        await publish(b.url, "n")
+        await b.restart()
+        bob = await Client("bob").consume(b.url)
+        assert await bob.receive() == "n"
+        assert await bob.receive(GRACE_S) == "a"
+
+
+async def test_after_the_grace_only_deliveries_that_nobody_has_are_resumed():
+    async with testing.broker() as b:
+        ann = await holding(b.url, "ab")
+        bob = await Client("bob").consume(b.url, prefetch=1)
+        ann.wire.drop()
+        assert await bob.receive(GRACE_S - 0.1) == ""
+        assert await bob.receive() == "a"
+        await ann.consume(b.url)
+        reply = await ann.resume("b", "a")
+        assert (reply.held, reply.acked, reply.unbroken_since) == ([HELD], [MOVED], 1)
+        assert not await ann.may_report("a")
+        assert await bob.may_report("a")
+        await bob.ack("a")
+        assert not await ann.may_report("a")
+
+
+@pytest.mark.parametrize("ending", ["close", "abandon", "bound"])
+async def test_the_grace_can_end_early(ending, monkeypatch):
+    async with testing.broker() as b:
+        ann = await holding(b.url, "a")
+        bob = await Client("bob").consume(b.url)
+        if ending == "close":
+            await ann.wire.close()
+        elif ending == "abandon":
+            await bob.ask(resumption.Abandon("q", "ann"))
+        else:
+            monkeypatch.setattr(sessions, "AWAITED_MAX", 0)
+            ann.wire.drop()
+        assert await bob.receive() == "a"
+
+
+async def test_an_id_does_not_name_a_retry_or_a_message_of_a_new_queue():
+    async with testing.broker() as b:
+        ann = await holding(b.url, "a")
+        retry = {"x-delivery-tag": 1, "x-outcome": "retry", "x-delay": 10, "x-attempts": 1}
+        await ann.call(spec.QueueDeclare(queue=OUTCOME_QUEUE, arguments=retry), spec.QueueDeclareOk)
+        await trio.sleep(1)
+        await ann.consume(b.url)
+        assert (await ann.resume("", "a")).acked == [MOVED]
+        assert await ann.receive() == "a"
+        await ann.call(spec.QueueDelete(queue="q"), spec.QueueDeleteOk)
+        await publish(b.url, "a")
+        await ann.consume(b.url)
+        assert await ann.may_report("a")
+        assert (await ann.resume("", "a")).acked == [Status.QUEUE_DELETED]
+        assert await ann.receive() == "a"
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_single_active_consumer_stays_active_during_its_grace(restarts):
+    async with testing.broker() as b:
+        ann = await holding(b.url, "ab", 1, arguments={"x-single-active-consumer": True})
+        ann.wire.drop()
+        if restarts:
+            await b.restart()
+        bob = await Client("").consume(b.url)
+        assert await bob.receive(3) == ""
+        await ann.consume(b.url, 1)
+        await ann.resume("a")
+        await trio.sleep(1)
+        await ann.ack("a")
+        assert await ann.receive() == "b"
+        ann.wire.drop()
+        assert await bob.receive(GRACE_S + 1) == "b"
+
+
+async def test_a_redelivery_says_whether_an_ordinary_consumer_may_have_held_it():
+    async with testing.broker() as b:
+        ann = await holding(b.url, "ab", 1)
+        plain = await Client("").consume(b.url)
+        assert await plain.receive() == "b"
+        assert plain.ids == {"b": ""}
+        await b.restart()
+        await ann.consume(b.url)
+        await ann.resume("a")
+        assert await ann.receive() == "b"
+        assert ann.shared == {"b"}
+
+
+async def test_an_earlier_copy_is_found_until_it_is_settled():
+    async with testing.broker() as b:
+        ann = await holding(b.url, "abA")
+        request = resumption.FindEarlier("q", "ann", [*ann.ids.values()])
+        assert (await ann.ask(request)).is_held == [False, False, True]
+        await ann.ack("a")
+        assert not any((await ann.ask(request)).is_held)
+
+
+async def test_thousands_of_deliveries_are_resumed_in_parts():
+    bodies = "".join(map(chr, range(0x4E00, 0x4E00 + 3000)))
+    async with testing.broker() as b:
+        ann = await holding(b.url, bodies)
+        await b.restart()
+        await ann.consume(b.url)
+        assert {*(await ann.resume(bodies[:1500], is_last=False)).held} == {HELD}
+        assert {*(await ann.resume("", bodies[1500:-1])).acked} == {HELD}
+        assert await ann.receive() == bodies[-1]
+
+
+async def test_invalid_requests_and_outdated_epochs_are_refused():
+    async with testing.broker() as b:
+        ann = await holding(b.url, "a")
+        bob = await Client("bob").connect(b.url)
+        for request in 7, resumption.Check("q", "bob", ["?"]), resumption.Resume("q", "bob", 0):
+            with pytest.raises(ChannelClosed, match="406"):
+                await bob.ask(request)
+        with pytest.raises(ChannelClosed, match="406"):
+            await Client(7).consume(b.url)
+        with pytest.raises(ChannelClosed, match="403"):
+            await Client("ann").consume(b.url)
+        assert await ann.may_report("a")
