@@ -497,6 +497,15 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ),
         needs="has_owners",
     ),
+    "new-leader-keeps-nothing": Mutation(
+        "a new leader delivers the messages of a resumable consumer that is away",
+        SourceEdit(
+            "leveret.broker.queues.leader.sessions:SessionKeeper._hold_unclaimed",
+            "messages.claim_held(self._unclaimed, may_be_held)",
+            "pass",
+        ),
+        needs="has_sessions",
+    ),
     "key-granted-twice": Mutation(
         "a claim without a grace period gets a key that has an owner",
         SourceEdit(_REPLICATED_PACKAGE + "owners:Owner.claim", "return None", "return 0"),

@@ -36,6 +36,7 @@ from chaos.simulation.odd_nodes import OddRun, OddScenario, generate_odd_scenari
 from chaos.simulation.outcomes import OutcomeClients
 from chaos.simulation.owners import OwnerClients
 from chaos.simulation.route_changes import RouteClients
+from chaos.simulation.sessions import SessionClients
 from chaos.simulation.storage_invariants import StorageInvariants
 from chaos.simulation.stream_keys import StreamKeyClients, uses_stream_keys
 from chaos.simulation.stream_protocol import StreamProtocolClients, uses_stream_protocol
@@ -135,6 +136,11 @@ class SimulationPlan:
     def has_owners(self) -> bool:
         """Whether clients that compete for a queue take part."""
         return self._allows_extensions and self.seed % 4 == 0
+
+    @property
+    def has_sessions(self) -> bool:
+        """Whether resumable consumers take part."""
+        return self._allows_extensions and self.seed % 4 == 3
 
     @property
     def has_outcomes(self) -> bool:
@@ -442,6 +448,7 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
     stream_keys = StreamKeyClients(clients)
     groups = GroupClients(clients)
     owners = OwnerClients(clients)
+    sessions = SessionClients(clients)
     outcomes = OutcomeClients(clients)
     routes = RouteClients(clients, pause_s=1.5, patience_s=2 * RECOVERY_TIMEOUT_S)
     queues = QUEUES if stream is None else (*QUEUES, STREAM)
@@ -470,6 +477,8 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
                 publishing.start_soon(routes.run)
             if plan.has_owners:
                 publishing.start_soon(owners.run)
+            if plan.has_sessions:
+                publishing.start_soon(sessions.run)
             if plan.has_outcomes:
                 publishing.start_soon(outcomes.run, consuming)
             problems: list[str] = []
@@ -498,6 +507,8 @@ async def _run_phases(world: SimulatedCluster, plan: SimulationPlan, history: Hi
         problems += await routes.find_problems()
         if plan.has_owners:
             problems += await owners.find_problems()
+        if plan.has_sessions:
+            problems += await sessions.find_problems()
         if plan.has_outcomes:
             problems += await outcomes.find_problems()
         await drain_queues(world, clients, history, stream)

@@ -13,6 +13,8 @@ from leveret.amqp import Ack, ContentReceived, Properties, resumption, spec
 from leveret.amqp.owners import OWNER
 from leveret.amqp.resumption import GRACE_S, SESSION_ARGUMENT, Status
 from leveret.broker.queues.leader import sessions
+from leveret.client import sockets
+from leveret.client.address import Address
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -30,7 +32,10 @@ class Client:
     async def connect(self, url):
         address = urlsplit(url)
         self.wire = SimulationClient(address.hostname, address.port)
-        await self.wire.open(within_s=20)
+        self.wire.drop()  # The brokers are in memory, so its own socket is of no use.
+        stream = await sockets.dial(Address(address.hostname, address.port), None, None)
+        self.wire._socket = stream._socket
+        await self.wire._handshake()
         await self.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
         self.epoch += 1
         return self

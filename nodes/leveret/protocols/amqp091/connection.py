@@ -270,9 +270,6 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
         self._output.channels.add(channel)
         self.out.append(close_frame)
         if channel:
-            # The other errors may come from a failure of the cluster, which sessions must survive.
-            if isinstance(error, errors.AmqpError) and error.reply_code == spec.PRECONDITION_FAILED:
-                self._channels[channel].delivery_handler.end_sessions()
             self._end_channel(self._channels[channel])
         else:
             self._close_after_reply()
