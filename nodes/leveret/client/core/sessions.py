@@ -166,7 +166,7 @@ class Session:
         tag = message.delivery_tag
         if delivery_id in self._settled:
             if self._settled[delivery_id] is None:
-                self._send(None, tag)
+                self._send_settlement(None, tag)
                 return False
             del self._settled[delivery_id]
         if (earlier := self.held.get(delivery_id)) is not None:
@@ -239,7 +239,7 @@ class Session:
         message.delivery_tag = tag
         message._epoch = self._settlements.epoch
 
-    def _send(self, settlement: Settlement | None, tag: int) -> None:
+    def _send_settlement(self, settlement: Settlement | None, tag: int) -> None:
         if settlement is None:
             self._settlements.settle(tag, multiple=False, refuse=False, requeue=False)
         else:
@@ -304,7 +304,7 @@ class Session:
             return
         settlement = self._settled[delivery_id]
         if status is Status.HELD:
-            self._send(settlement, tag)
+            self._send_settlement(settlement, tag)
         if status not in _NOT_STORED or (settlement is not None and settlement.requeues):
             del self._settled[delivery_id]
 
