@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 import pytest
 import trio
 
 from chaos.simulation.client import ChannelClosed, SimulationClient
+from chaos.simulation.world import AMQP_PORT, run_simulated_cluster, wait_until
 from leveret import testing
 from leveret.amqp import Ack, ContentReceived, Properties, resumption, spec
 from leveret.amqp.owners import OWNER
 from leveret.amqp.resumption import GRACE_S, SESSION_ARGUMENT, Status
 from leveret.broker.queues.leader import sessions
-from leveret.client import sockets
+from leveret.client import connect, lowlevel, sockets
 from leveret.client.address import Address
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE
+from tests.support.http_api import managed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 HELD, MOVED, REMOVED = Status.HELD, Status.MOVED, Status.REMOVED
@@ -29,13 +31,18 @@ class Client:
         self.epoch = -1
         self.ids, self.tags, self.shared = {}, {}, set()
 
-    async def connect(self, url):
+    @staticmethod
+    async def open_wire(url):
         address = urlsplit(url)
-        self.wire = SimulationClient(address.hostname, address.port)
-        self.wire.drop()  # The brokers are in memory, so its own socket is of no use.
+        wire = SimulationClient(address.hostname, address.port)
+        wire.drop()  # The brokers are in memory, so its own socket is of no use.
         stream = await sockets.dial(Address(address.hostname, address.port), None, None)
-        self.wire._socket = stream._socket
-        await self.wire._handshake()
+        wire._socket = stream._socket
+        await wire._handshake()
+        return wire
+
+    async def connect(self, url):
+        self.wire = await self.open_wire(url)
         await self.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
         self.epoch += 1
         return self
@@ -251,6 +258,91 @@ async def test_a_redelivery_says_whether_an_ordinary_consumer_may_have_held_it()
         await ann.resume("a")
         assert await ann.receive() == "b"
         assert ann.shared == {"b"}
+
+
+async def test_only_its_user_or_an_operator_can_end_a_session():
+    async with managed() as (cluster, apis, *_):
+        await apis[1].call("PUT", "/api/users/eve", {"password": "pw", "tags": ""})
+        everything = dict.fromkeys(("configure", "write", "read"), ".*")
+        await apis[1].call("PUT", "/api/permissions/%2F/eve", everything)
+        ann = await holding(cluster.url, "a")
+        (listed,) = await apis[1].get("/api/connections")
+        bob = await Client("bob").consume(cluster.url)
+        address = urlsplit(cluster.url)
+        async with (
+            connect(f"amqp://eve:pw@{address.hostname}:{address.port}") as connection,
+            connection.channel() as channel,
+        ):
+            resume = resumption.Resume("q", "ann", 5, acked=[ann.ids["a"]])
+            assert (await lowlevel.request(channel, resume, resumption.Resumed)).acked == [MOVED]
+            await lowlevel.abandon_session(channel, "q", "ann")
+        assert await bob.receive(2 * GRACE_S) == ""
+        await apis[1].call("DELETE", f"/api/connections/{quote(listed['name'])}")
+        assert await bob.receive() == "a"
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_a_kept_message_blocks_its_group_and_survives_a_purge(restarts):
+    async with testing.broker() as b:
+        ordered = {"headers": {"x-message-group": "g"}, "arguments": {"x-group-limit": 1}}
+        ann = await holding(b.url, "a", **ordered)
+        ann.wire.drop()
+        if restarts:
+            await b.restart()
+        await publish(b.url, "b", **ordered)
+        bob = await Client("bob").consume(b.url)
+        assert await bob.receive() == ""
+        assert (await bob.call(spec.QueuePurge(queue="q"), spec.QueuePurgeOk)).message_count == 1
+        if restarts:  # Nobody knows whether it was delivered.
+            with pytest.raises(ChannelClosed, match="not empty"):
+                await bob.call(spec.QueueDelete(queue="q", if_empty=True), spec.QueueDeleteOk)
+            bob = await Client("cid").consume(b.url)
+        assert await bob.receive(GRACE_S) == "a"
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+def test_a_node_that_was_cut_off_resumes_for_its_client(is_late, monkeypatch):
+    async def open_wire(host):
+        wire = SimulationClient(host, AMQP_PORT)
+        await wire.open(within_s=10)
+        return wire
+
+    async def main(world):
+        world.use_single_shard()
+        world.start()
+        assert await wait_until(lambda: world.are_all_serving, within_s=30)
+        await trio.sleep(5)
+        nodes = sorted(world.nodes, key=lambda node: node == world.leader(1))
+        lone, *others = (world.hosts[node].address for node in nodes)
+        links = [link for other in others for link in ((lone, other), (other, lone))]
+        ann = await holding(lone, "abc")
+        bob = await Client("bob").consume(others[0])
+        for link in links:
+            world.network.block(*link)
+        for other in others:
+            world.network.reset_connections(lone, other)
+        await ann.ack("a")
+        expire = {"x-delivery-tag": ann.tags["b"], "x-outcome": "expired"}
+        await ann.wire.send(spec.QueueDeclare(queue=OUTCOME_QUEUE, nowait=True, arguments=expire))
+
+        async def wait(duration_s):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(ann.receive, duration_s)  # It has to send heartbeats.
+                return await bob.receive(duration_s)
+
+        assert await wait(GRACE_S + 3 if is_late else 3) == ("abc" if is_late else "")
+        for link in links:
+            world.network.unblock(*link)
+        assert await wait(GRACE_S + 1) == ""
+        assert ann.tags == {"a": 1, "b": 2, "c": 3}
+        assert await ann.may_report("c") != is_late
+        if is_late:
+            await ann.ack("c")
+            await wait(1)
+            assert await bob.may_report("c")
+
+    monkeypatch.setattr(Client, "open_wire", staticmethod(open_wire))
+    run_simulated_cluster(1, main)
 
 
 async def test_an_earlier_copy_is_found_until_it_is_settled():

@@ -97,6 +97,9 @@ async def _resume(
     consumer = None if queue is None else _resuming_consumer(channel, queue, key, request.epoch)
     resume = protocol.ResumeSession(0, key, deliveries, request.epoch, count)
     answer = await _ask(channel, queue, resume)
+    if queue is not None:
+        ends = zip(deliveries[count:], answer.statuses[count:], strict=True)
+        _count_acks(channel, queue.uid, [s for (s, _), status in ends if status is Status.HELD])
 
     def finish() -> resumption.Resumed:
         held = list(answer.statuses[:count])
@@ -117,6 +120,16 @@ async def _resume(
         )
 
     return finish
+
+
+def _count_acks(channel: ChannelState, uid: int, sequences: Sequence[int]) -> None:
+    services = channel.services
+    services.counters.settled += len(sequences)
+    for counts in services.counters, services.counters.queues[uid], channel.counts:
+        counts.acknowledged += len(sequences)
+    if sequences and uid not in services.recorder.untraced_queues:
+        client = channel.ack_handler.client_identity
+        services.recorder.on_settled(uid, client, "acknowledged", sequences)
 
 
 def _resuming_consumer(

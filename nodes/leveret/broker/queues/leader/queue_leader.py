@@ -216,8 +216,11 @@ class QueueLeader(Leader):
             if isinstance(self._log, Shard) and self.trusted_handoff_term == self.term - 1:
                 last_entry = self._log.role_entry  # This is the first leader of its term.
             self._sessions.take_over(self._state.sessions, last_entry)
+            self._sessions.is_taking_over = True
         with self.auto_deleter.defer_auto_delete():
             yield
+        if self.dispatcher.sessions:
+            self._sessions.is_taking_over = False
 
     @property
     def _sessions(self) -> SessionKeeper:
@@ -524,6 +527,8 @@ class QueueLeader(Leader):
             self._is_head_unknown or self._overflow.has_more_excess
         )
         is_too_high = has_excess or self._is_expiry_unknown or self.messages.is_count_too_high
+        if self.dispatcher.sessions and self.incremental_work.pending_jobs:
+            return True  # Unclaimed messages may be about to return.
         return is_too_high or self._is_releasing_retries
 
     def _is_behind_consumers(self) -> bool:
@@ -987,6 +992,9 @@ class QueueLeader(Leader):
         if isinstance(message, protocol.CountWaiting):
             ready += self._delayed_count + self.reserved_count + self.dead_letterer.waiting_count
             unacked -= self.reserved_count
+            if self.dispatcher.sessions:
+                ready += self._sessions.unclaimed_count
+                unacked -= self._sessions.unclaimed_count
         elif self._features.is_delay_queue:  # Otherwise it would always look empty.
             ready += self._delayed_count
             if type(message) is not protocol.PeekCounts:  # Monitoring adds them itself.

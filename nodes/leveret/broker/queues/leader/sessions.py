@@ -4,12 +4,13 @@ A session is *awaited* from the loss of its consumer until its node has reported
 holds, or its grace period ends. Its messages stay held meanwhile, by consumers that are *away*.
 A new leader doesn't know who has what. So it holds, as *unclaimed*, what its sessions may have.
 
-Spec: docs/decisions/0022-tasks-use-only-amqp.md.
+Spec: docs/decisions/0022-tasks-need-nothing-of-the-broker-but-amqp.md.
 """
 
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -68,11 +69,15 @@ class SessionKeeper:
         self._dispatcher = leader.dispatcher
         self._work = leader.incremental_work
         self._log = log
+        self._context = context
         self._corrections = context.clock_corrections
         self._sessions: dict[bytes, _Session] = {}
         self._awaited: dict[_Session, int] = {}
         """When each grace period began, oldest first."""
         self._unclaimed = _absent_holder(b"")
+        self._candidates: Sequence[int] = ()
+        """The messages that may be unclaimed, in ascending order."""
+        self.is_taking_over = False
         self._claimants: dict[bytes, int] = {}
         """The sessions that may have unclaimed messages, and below which sequence number."""
         self._shared_below = (leader.state.sessions or StoredSessions()).shared_below
@@ -83,6 +88,11 @@ class SessionKeeper:
     def is_idle(self) -> bool:
         """Whether there is no session, and no request is unanswered."""
         return not (self._sessions or self._pending_commands)
+
+    @property
+    def unclaimed_count(self) -> int:
+        """The number of held messages that may never have been delivered."""
+        return len(self._unclaimed.held_messages)
 
     def is_waiting(self) -> bool:
         """Return whether a consumer may still come back."""
@@ -108,10 +118,12 @@ class SessionKeeper:
             self._start_grace(session)
         stop = max(self._claimants.values())
         watermark = min(stop, state.delivery_watermark)
-        candidates = sorted(sequence for sequence in state.cleared if watermark <= sequence < stop)
+        candidates: list[int] = []
         if state.first_sequence < watermark:
             for low, high in state.live_ranges(state.first_sequence, watermark - 1):
                 candidates += range(low, high + 1)
+        candidates += sorted(s for s in state.cleared if watermark <= s < stop)
+        self._candidates = candidates
         self._messages.now_ms = self._log.now_ms()
         self._work.run(partial(self._hold_unclaimed, last_entry), candidates)
         for session in self._sessions.values():  # The next leader then holds back no later work.
@@ -132,12 +144,15 @@ class SessionKeeper:
 
     def release_unclaimed(self, first: int) -> None:
         """Make the unclaimed messages from `first` on ready, because no session has them."""
+        at = bisect_left(self._candidates, first)
+        free = self._candidates[at:]
+        self._candidates = self._candidates[:at]
+        self._work.run(partial(self._messages.release, self._unclaimed, marks=False), free)
 
-        def release() -> None:
-            free = [sequence for sequence in self._unclaimed.held_messages if sequence >= first]
-            self._work.run(partial(self._messages.release, self._unclaimed, marks=False), free)
-
-        self._work.after_pending(release)
+    def _remove_claimant(self, key: bytes) -> None:
+        below = self._claimants.pop(key, 0)
+        if below and not any(other >= below for other in self._claimants.values()):
+            self.release_unclaimed(max(self._claimants.values(), default=0))
 
     # Consumers
 
@@ -185,6 +200,8 @@ class SessionKeeper:
             consumer.window_messages = WINDOW_MESSAGES
             self._dispatcher.unpark(consumer)
 
+        if self.is_taking_over:  # The recovery has waited for the log, and a purge may be next.
+            self._remove_claimant(session.key)
         consumers = self._dispatcher.consumers.values()
         if self._shared_below == UNBOUNDED and all(c.session or c.no_ack for c in consumers):
             self._set_shared_below(self._messages.ready.first_undelivered)
@@ -270,7 +287,7 @@ class SessionKeeper:
             self.deadline_ms = self._corrections.end_of_wait(start_ms, GRACE_MS, now_ms)
             if now_ms < self.deadline_ms:
                 return
-            if now_ms > self.deadline_ms + STALL_MS:
+            if now_ms > self.deadline_ms + STALL_MS or self._context.is_draining:
                 self._start_grace(session)
             else:
                 self._expire(session)
@@ -292,9 +309,7 @@ class SessionKeeper:
         session.away = set()
         for holder in sorted(away, key=lambda holder: min(holder.held_messages, default=0)):
             self._work.run(partial(requeue, holder), list(holder.held_messages))
-        below = self._claimants.pop(session.key, 0)
-        if below and not any(other >= below for other in self._claimants.values()):
-            self.release_unclaimed(max(self._claimants.values(), default=0))
+        self._remove_claimant(session.key)
 
     # Requests
 

@@ -82,6 +82,41 @@ class MessageState(Enum):
 class MessageTracker:
     """Knows the `MessageState` of each message."""
 
+    __slots__ = (
+        "__weakref__",
+        "_acked",
+        "_deliveries_before_retries",
+        "_exempt_retries",
+        "_first_new",
+        "_format",
+        "_has_overdue_timers",
+        "_held_redelivered",
+        "_holders",
+        "_log",
+        "_never_due_from_ms",
+        "_new_attempts",
+        "_ready_retries",
+        "_removing",
+        "_scanned_until",
+        "_settling",
+        "_unready_sizes",
+        "_unseen_removals",
+        "_withdrawn",
+        "_without_expiry_timer",
+        "features",
+        "groups",
+        "is_catching_up",
+        "is_ready",
+        "now_ms",
+        "order",
+        "ready",
+        "selections",
+        "state",
+        "timers",
+        "unparked",
+        "waiting_retries",
+    )
+
     def __init__(
         self,
         state: QueueState,
