@@ -24,7 +24,7 @@ from leveret import testing
 from leveret.client import Channel, blocking, connect, sockets
 from leveret.node.configuration.sections import ConsensusSection
 from leveret.tasks import App
-from leveret.tasks.worker.leases import REDELIVERY_GRACE_S
+from leveret.tasks.worker.timing import NEWS_TIMEOUT_S
 from leveret.testing.blocking import broker
 from leveret.testing.disk import MemoryDisk
 from leveret.testing.tasks import worker
@@ -289,7 +289,7 @@ async def test_another_worker_starts_a_held_task_in_time_if_the_node_fails_durin
                 await trio.sleep(phase_s)
                 await message.nack()
                 deadline_s = trio.current_time() + PAUSE_MAX_S
-                await trio.sleep(REDELIVERY_GRACE_S - 0.1)
+                await trio.sleep(NEWS_TIMEOUT_S - 0.1)
                 async with worker(second, here.healthy_url, hostname="second"):
                     here.network.cut(node, FAULTS["silent"])
                     with trio.fail_at(deadline_s):
@@ -354,7 +354,7 @@ async def test_a_redelivered_task_takes_three_round_trips_for_checks_and_one_for
         async with worker(app, here.url):
             here.network.reply_delay_s = round_trip_s
             await message.nack()
-            await trio.sleep(round_trip_s + REDELIVERY_GRACE_S)
+            await trio.sleep(round_trip_s + NEWS_TIMEOUT_S)
             began_s = trio.current_time()
             await started.wait()
             round_trips = round((trio.current_time() - began_s) / round_trip_s)

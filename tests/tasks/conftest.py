@@ -2,6 +2,7 @@ import pytest
 
 from leveret.tasks import App
 from leveret.tasks.app import base
+from leveret.transport import Format
 from tests.support.drops import no_unexpected_drops  # noqa: F401 - a fixture
 from tests.support.tasks.projects import Project
 
@@ -24,3 +25,11 @@ def celery_project(tmp_path, leveret_blocking_broker, monkeypatch):
     monkeypatch.delenv("DJANGO_SETTINGS_MODULE", raising=False)
     with Project(tmp_path) as project:
         yield project
+
+
+@pytest.fixture(params=["resumable", "fallback"])
+def scheme(request, monkeypatch):
+    """Run a test with resumable deliveries, and in a format that lacks them."""
+    if request.param == "fallback":
+        monkeypatch.setattr(Format, "SESSIONS", 99)
+    return request.param

@@ -1,6 +1,7 @@
 """A long task whose worker loses its node goes on there, and does not begin elsewhere."""
 
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -9,14 +10,17 @@ from leveret.client import ConnectionClosed, connect
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import App
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.worker import Worker, leases
+from leveret.tasks.worker import Worker
 from leveret.tasks.worker.attempt import Attempt
 from leveret.tasks.worker.claim import StartClaim
+from leveret.tasks.worker.fallback import leases
 from leveret.tasks.worker.request_tracker import RequestTracker
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
 
 LONG_S = 60
+
+pytestmark = pytest.mark.usefixtures("scheme")
 
 
 class Process:
@@ -83,11 +87,12 @@ async def test_a_task_that_has_just_begun_goes_on_when_its_node_stops(autojump_c
         assert 0 == await left(group.url)
 
 
+@pytest.mark.parametrize("scheme", ["fallback"], indirect=True)
 @pytest.mark.parametrize("number", [1, 2, 3])
 async def test_after_a_shared_fault_only_the_tasks_that_nobody_runs_start(
     autojump_clock, monkeypatch, number
 ):
-    monkeypatch.setattr(leases, "REDELIVERY_GRACE_S", LONG_S)  # the recovery must end the wait
+    monkeypatch.setattr(leases, "NEWS_TIMEOUT_S", LONG_S)  # the recovery must end the wait
     runs = []
     first, second = Process("first", runs), Process("second", runs)
     async with cluster(3) as group:
@@ -140,11 +145,16 @@ async def test_a_task_that_ends_while_leases_restart_is_reported_as_finished(
     )
     app.conf.broker_url = leveret_broker.url
     attempt = Attempt(
-        None, request, None, queue="", facts=None, claim=StartClaim(request, None, None)
+        None,
+        request,
+        SimpleNamespace(is_resumable=False),
+        queue="",
+        facts=None,
+        claim=StartClaim(request, None, None),
     )
     attempt.claim.started_at = 0.0
     registry.add(attempt)
-    answer = leases.hold_lease_queue
+    answer = leases.hold_worker_queue
 
     async def elected_first(channel, task_status):
         await trio.sleep(3)
@@ -155,13 +165,12 @@ async def test_a_task_that_ends_while_leases_restart_is_reported_as_finished(
         async with link.connection.channel() as channel:
             with trio.move_on_after(12):
                 await ours.run(channel)
-        monkeypatch.setattr(leases, "hold_lease_queue", elected_first)
+        monkeypatch.setattr(leases, "hold_worker_queue", elected_first)
         async with link.connection.channel() as channel:
             nursery.start_soon(ours.run, channel)
             await trio.sleep(1)
             await ours.announce_finished(request)
             registry.remove(attempt)
-            ours.release(request)
             await trio.sleep(12)
 
             assert await leases.Leases(link, RequestTracker()).has_finished_elsewhere(
@@ -175,6 +184,7 @@ async def _within(scope, made, task_status):
         await made.run(task_status=task_status)
 
 
+@pytest.mark.parametrize("scheme", ["fallback"], indirect=True)
 async def test_a_worker_that_runs_its_prefetched_tasks_as_it_stops_runs_a_redelivered_one(
     autojump_clock,
 ):

@@ -7,17 +7,23 @@ from functools import partial
 import pytest
 import trio
 
-from leveret.client import Claim, NotFound, connect, sockets
+from leveret.client import Channel, Claim, NotFound, connect, sockets
 from leveret.task_protocol.failures import failed_queue_name
 from leveret.task_protocol.ids import new_id
-from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.names import LEASE_EXCHANGE, RESULT_STREAM
 from leveret.task_protocol.results import STATE_HEADER
 from leveret.tasks import App, chord
+from leveret.tasks.protocol.message import RESENT_HEADER
+from leveret.tasks.worker.crash_journal import CrashJournal
+from leveret.tasks.worker.poison_tasks import connect_and_publish_crash_report
 from leveret.testing.tasks import worker
 from tests.support.virtual_time import takes, until
 
 TAKEOVER_S = 15
 RECONNECT_S = 15
+
+only_fallback = pytest.mark.parametrize("scheme", ["fallback"], indirect=True)
+only_resumable = pytest.mark.parametrize("scheme", ["resumable"], indirect=True)
 
 
 class Network:
@@ -61,6 +67,7 @@ class Shop:
         self.url, self.runs, self.notes, self.endings = url, [], [], {}
         self.networks, self._may_end = defaultdict(Network), defaultdict(trio.Event)
         self.keeps_failed = True
+        self.journals = {}
         self.app = self._make_app("caller")
         self.ship, self.note, self.refund = (
             self.app.tasks[one] for one in ("ship", "note", "refund")
@@ -96,7 +103,11 @@ class Shop:
     def worker(self, name):
         connect_to = partial(connect, dial=self.networks[name].dial)
         return worker(
-            self._make_app(name), self.url, hostname=f"{name}@host", connect_to=connect_to
+            self._make_app(name),
+            self.url,
+            hostname=f"{name}@host",
+            connect_to=connect_to,
+            record=self.journals.get(name),
         )
 
     async def end(self, name, ending="succeeds"):
@@ -134,7 +145,7 @@ class Shop:
 
 
 @pytest.fixture
-def shop(leveret_broker, autojump_clock):
+def shop(scheme, leveret_broker, autojump_clock):
     return Shop(leveret_broker.url)
 
 
@@ -220,6 +231,7 @@ async def test_a_refused_task_runs_again_if_its_new_owner_is_lost_too(shop):
 
 
 @pytest.mark.parametrize("runtime_s", [0, 3])
+@only_fallback
 async def test_a_former_owner_that_stayed_connected_is_refused_and_requeues(shop, runtime_s):
     async with shop.running(shop.ship.s().set(link_error=[shop.refund.s()])) as result:
         await trio.sleep(runtime_s)
@@ -234,6 +246,7 @@ async def test_a_former_owner_that_stayed_connected_is_refused_and_requeues(shop
 
 
 @pytest.mark.parametrize("keeps_failed", [False, True])
+@only_fallback
 async def test_a_former_owners_failure_is_refused_however_soon_it_comes(shop, keeps_failed):
     shop.keeps_failed = keeps_failed
     async with shop.running(shop.ship.s()) as result:
@@ -244,6 +257,7 @@ async def test_a_former_owners_failure_is_refused_however_soon_it_comes(shop, ke
         assert ([], 0) == (await shop.stored_states(result.id), await shop.count_failed_calls())
 
 
+@only_fallback
 async def test_a_returning_dead_letter_is_not_refused_for_an_earlier_takeover(shop):
     deaths = [{"queue": "celery", "reason": "rejected", "count": 1}]
     async with shop.running(shop.ship.s().set(headers={"x-death": deaths})) as result:
@@ -254,13 +268,14 @@ async def test_a_returning_dead_letter_is_not_refused_for_an_earlier_takeover(sh
         assert ["FAILURE"] == await shop.stored_states(result.id)
 
 
-async def test_a_long_task_starts_elsewhere_ten_seconds_after_its_worker_is_lost(shop):
+async def test_a_long_task_starts_elsewhere_ten_seconds_after_its_worker_is_lost(shop, scheme):
     async with shop.running(shop.ship.s()):
         await trio.sleep(12)  # until it counts as long
         shop.networks["first"].cut()
 
         try:
-            with takes(10, 16):  # The second worker asks every 5 s.
+            # With leases, the second worker asks every 5 s.
+            with takes(10, 16) if scheme == "fallback" else takes(8.9, 10):
                 await until(lambda: "second" in shop.runs)
         finally:
             await shop.mend("first")
@@ -269,6 +284,7 @@ async def test_a_long_task_starts_elsewhere_ten_seconds_after_its_worker_is_lost
 
 
 @pytest.mark.parametrize(("runtime_s", "is_refused"), [(1.7, False), (2, True)])
+@only_fallback
 async def test_a_former_owners_success_is_refused_after_two_seconds(shop, runtime_s, is_refused):
     async with shop.running(shop.ship.s()) as result:
         async with connect(shop.url) as connection, connection.channel() as channel:
@@ -278,3 +294,108 @@ async def test_a_former_owners_success_is_refused_after_two_seconds(shop, runtim
 
         assert ([] if is_refused else ["SUCCESS"]) == await shop.stored_states(result.id)
         await shop.end("second")
+
+
+@only_resumable
+@pytest.mark.parametrize("away_s", [5, TAKEOVER_S])
+async def test_current_workers_need_neither_leases_nor_the_version_of_an_id(
+    shop, away_s, monkeypatch
+):
+    looks = []
+    monkeypatch.setattr("leveret.tasks.worker.fallback.ids.UUID", looks.append)
+    async with shop.running(shop.ship.s()) as result:
+        await trio.sleep(12)
+        shop.networks["first"].cut()
+        await trio.sleep(away_s)
+        await shop.mend("first")
+        await shop.end("first")
+        await shop.end("second")
+
+        assert (["first", "second"] if away_s == TAKEOVER_S else ["first"]) == shop.runs
+        assert (shop.runs[-1], []) == (await result, looks)
+        async with connect(shop.url) as connection, connection.channel() as channel:
+            with pytest.raises(NotFound):
+                await channel.declare_exchange(LEASE_EXCHANGE, passive=True)
+
+
+@only_resumable
+async def test_an_own_id_is_skipped_after_a_lost_ack_and_runs_when_it_is_used_again(shop):
+    call = shop.ship.s().set(task_id="order-7")
+    async with shop.running(call):
+        shop.networks["first"].cuts_at = b"\x00\x3c\x00\x50"  # basic.ack
+        await shop.end("first")
+        await trio.sleep(TAKEOVER_S)
+        runs_of_first_call = list(shop.runs)
+        await shop.app.call_async(call)
+        await trio.sleep(1)
+        shop.networks["second"].cut()
+        await shop.mend("first")
+        await shop.mend("second")
+        await shop.end("second")
+
+        assert (["first"], ["first", "second", "first"]) == (runs_of_first_call, shop.runs)
+
+
+async def test_second_copies_wait_for_the_running_call_and_are_then_skipped(shop):
+    async with shop.running(shop.ship.s()) as result:
+        await trio.sleep(12)
+        for _ in range(2):  # one for each worker
+            await shop.app.call_async(
+                shop.ship.s(), task_id=result.id, headers={RESENT_HEADER: True}
+            )
+        await trio.sleep(TAKEOVER_S)
+        await shop.end("first")
+        await shop.end("second")
+        await trio.sleep(TAKEOVER_S)
+
+        assert ["first"] == shop.runs
+
+
+@only_resumable
+@pytest.mark.parametrize("leveret_settings", [{"limits.consumer_timeout_s": 20}])
+async def test_a_task_that_outlasts_the_consumer_timeout_runs_once(shop):
+    async with shop.running(shop.ship.s()) as result:
+        await trio.sleep(50)
+        await shop.end("first")
+        await shop.end("second")
+
+        assert ("first", ["first"]) == (await result, shop.runs)
+
+
+@only_resumable
+@pytest.mark.parametrize("resumes", [(False, True), (True, False)], ids=["old first", "new first"])
+@pytest.mark.parametrize("away_s", [0, TAKEOVER_S])
+async def test_workers_with_and_without_resumption_respect_each_other(
+    shop, resumes, away_s, monkeypatch
+):
+    choices, consume = iter(resumes), Channel.consume
+
+    def consume_as_chosen(*args, resumable=False, **options):
+        return consume(*args, resumable=resumable and next(choices), **options)
+
+    monkeypatch.setattr(Channel, "consume", consume_as_chosen)
+    async with shop.running(shop.ship.s().set(link=[shop.note.s()])):
+        shop.networks["first"].cut()
+        await trio.sleep(away_s)
+        await shop.mend("first")
+        await shop.end("first")
+        await shop.end("second")
+        await trio.sleep(TAKEOVER_S)
+
+        assert (["first", "second"] if away_s else ["first"]) == shop.runs
+        assert shop.runs[-1:] == shop.notes
+
+
+@only_resumable
+async def test_a_crash_report_ends_the_grace(shop):
+    shop.journals["first"] = journal = CrashJournal()
+    async with shop.running(shop.ship.s()):
+        shop.networks["first"].cut()
+        await connect_and_publish_crash_report([shop.url], journal.collect_report("signal 9"))
+        await trio.sleep(0.5)
+        runs = list(shop.runs)
+        await shop.mend("first")
+        await shop.end("first")
+        await shop.end("second")
+
+        assert ["first", "second"] == runs

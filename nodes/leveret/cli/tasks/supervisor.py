@@ -133,7 +133,10 @@ class _WorkerSupervisor:
             if self._is_stopping or (
                 self._crash_journal.stopped_cleanly and not self._is_restart_requested
             ):
-                sys.exit(code if self._crash_journal.stopped_cleanly else 0)
+                if self._crash_journal.stopped_cleanly:
+                    sys.exit(code)
+                self._publish_report(self._crash_journal.collect_report(exit_reason))
+                sys.exit(0)
             if (
                 not self._crash_journal.is_ready
                 and not self._is_restart_requested
@@ -164,13 +167,7 @@ class _WorkerSupervisor:
         pid = os.getpid()
         # Processes that a task forks also run this handler, so check the PID.
         atexit.register(lambda: self._crash_journal.mark_stopped() if os.getpid() == pid else None)
-        if (crash_report.suspects or crash_report.unstored_results) and self._crash_journal.urls:
-
-            async def report_crash() -> None:
-                with trio.move_on_after(CRASH_REPORT_TIMEOUT_S), suppress(ClientError):
-                    await connect_and_publish_crash_report(self._crash_journal.urls, crash_report)
-
-            trio.run(report_crash)
+        self._publish_report(crash_report)
         if quick_crashes > IMMEDIATE_RESTARTS_MAX:
             time.sleep(min(2 ** (quick_crashes - IMMEDIATE_RESTARTS_MAX - 1), RESTART_DELAY_MAX_S))
         open_pipes = [signal_pipe]  # closed only once, because its number may be used again
@@ -178,6 +175,15 @@ class _WorkerSupervisor:
             after_in_child=lambda: os.close(open_pipes.pop()) if open_pipes else None
         )
         return SupervisedProcess(self._crash_journal, crash_report, signal_pipe)
+
+    def _publish_report(self, report: CrashReport) -> None:
+        async def publish() -> None:
+            with trio.move_on_after(CRASH_REPORT_TIMEOUT_S), suppress(ClientError):
+                await connect_and_publish_crash_report(self._crash_journal.urls, report)
+
+        has_content = report.suspects or report.unstored_results or report.sessions
+        if has_content and self._crash_journal.urls:
+            trio.run(publish)
 
     def _forward_signal(self, signal_number: int, _frame: FrameType | None) -> None:
         """Forward a signal to the worker.

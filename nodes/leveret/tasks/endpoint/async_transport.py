@@ -55,9 +55,10 @@ if TYPE_CHECKING:
     )
     from contextlib import AbstractAsyncContextManager
 
-    from leveret.client import Channel, Claim, Connection, Ownership
+    from leveret.client import Channel, Connection
     from leveret.client import Queue as DeclaredQueue
     from leveret.client.core.message import BaseMessage
+    from leveret.client.core.owners import Owner
     from leveret.tasks.routing import Queue
 
     from .batch import OutgoingBatch, OutgoingMessage
@@ -255,7 +256,7 @@ class AsyncTransport:
         batch: OutgoingBatch,
         channel: Channel | None = None,
         *,
-        owner: Ownership | Claim | None = None,
+        owner: Owner | None = None,
     ) -> None:
         """Publish a batch, and wait until the broker has confirmed all its messages.
 
@@ -283,7 +284,7 @@ class AsyncTransport:
             await self._declare(operation)
 
     async def _publish(
-        self, channel: Channel, owner: Ownership | Claim | None, batch: OutgoingBatch
+        self, channel: Channel, owner: Owner | None, batch: OutgoingBatch
     ) -> list[ClientError | None]:
         messages = batch.messages
         return await channel.publish_all(

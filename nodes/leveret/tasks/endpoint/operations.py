@@ -14,7 +14,6 @@ from typing import TypeAlias, TypeVar
 from leveret.amqp.fields import Value
 from leveret.client import (
     Channel,
-    Claim,
     Deliveries,
     Message,
     Properties,
@@ -23,6 +22,7 @@ from leveret.client import (
     lowlevel,
 )
 from leveret.client.any_client import completed
+from leveret.client.core.owners import Owner
 from leveret.client.loops import current_loop
 
 T = TypeVar("T")
@@ -37,7 +37,7 @@ class OperationChannel:
     owner: on an async channel, the claim under which it publishes.
     """
 
-    def __init__(self, channel: Channel | blocking.Channel, owner: Claim | None = None) -> None:
+    def __init__(self, channel: Channel | blocking.Channel, owner: Owner | None = None) -> None:
         assert owner is None or isinstance(channel, Channel)
         self._channel, self._owner = channel, owner
 

@@ -225,6 +225,8 @@ class Request:
     _saved_context = cast("Context | None", None)
     task_context = cast("Any", None)
     """In a worker, what builds the task's follow-ups: see `worker/task_context.py`."""
+    _resumable_id = ""
+    """The queue's name for the message, if the worker can resume its delivery."""
     _receipt = cast("Any", None)
     """In a worker, how it got this attempt: see `worker/ownership.py`."""
     earlier_retries = cast("list[Retry] | None", None)
@@ -248,7 +250,8 @@ class Request:
     @property
     def request_dict(self) -> dict[str, Any]:
         """The attributes and the custom headers, for handlers of `task_received`."""
-        attributes = {name: one for name, one in vars(self).items() if name != "_receipt"}
+        private = "_receipt", "_resumable_id"
+        attributes = {name: value for name, value in vars(self).items() if name not in private}
         return {**attributes, **self.headers}
 
     _request_dict = request_dict  # pretix uses Celery's private name

@@ -44,7 +44,6 @@ if TYPE_CHECKING:
     from .crash_journal import CrashJournal
     from .duplicates import DuplicateFilter
     from .executor import TaskExecutor
-    from .leases import Leases
     from .reporter import OutcomeReporter
     from .worker_state import WorkerState
 
@@ -73,13 +72,11 @@ class WorkerActor(Actor[WorkerMessage]):
     def __init__(
         self,
         worker: WorkerState,
-        leases: Leases,
         duplicates: DuplicateFilter,
         journal: CrashJournal | None,
     ) -> None:
         self.ref = WorkerMailbox(worker.hostname)
         self._worker, self._attempts = worker, worker.registry
-        self._leases = leases
         self._duplicates = duplicates
         self._journal = journal
 
@@ -155,9 +152,8 @@ class WorkerActor(Actor[WorkerMessage]):
 
     def _on_deliveries_lost(self) -> None:
         for attempt in self._attempts:
-            if attempt.delivery.is_stale:
+            if attempt.delivery.is_stale or attempt.delivery.is_suspended:
                 attempt.withdraw()
-        self._leases.on_deliveries_lost()
 
     def _on_stalled(self, stall: Stalled) -> None:
         for attempt in stall.attempts:
@@ -178,7 +174,6 @@ class WorkerActor(Actor[WorkerMessage]):
         attempt.has_succeeded = outcome is not None and outcome.state == states.SUCCESS
         if self._journal is not None:
             self._journal.task_finished(request)
-        self._leases.release(request)
         self._duplicates.on_stop(
             request,
             has_finished=ending.has_finished,

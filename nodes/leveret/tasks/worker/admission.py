@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from functools import partial
 from typing import TYPE_CHECKING, Any
 
-import trio
-
-from leveret.client import Message
+from leveret.client import Message, lowlevel
 from leveret.task_protocol import clock
 from leveret.tasks.calls.message_groups import retry_headers
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.utils.functional import LRUCache
 
 from .attempt import Attempt
 from .claim import StartClaim
@@ -24,8 +20,8 @@ from .decisions import (
     decide_action,
 )
 from .delays import overflow_delay_s, postpone
-from .duplicates import REMEMBERED_TASKS_MAX, DuplicateFilter, attempt_key, is_generated_id
-from .held_messages import HeldMessages, RequeueMessage
+from .duplicates import attempt_key
+from .held_messages import RequeueMessage
 from .ownership import TaskOwnership
 from .permits import WAITING_TASKS_MAX, ClusterLimiter
 
@@ -34,7 +30,6 @@ if TYPE_CHECKING:
     from leveret.tasks.task import Task
 
     from .crash_journal import CrashJournal
-    from .leases import Leases
     from .worker_state import WorkerState
 
 
@@ -60,26 +55,18 @@ class Admission:
         worker: WorkerState,
         transport: AsyncTransport,
         *,
-        held_messages: HeldMessages,
-        leases: Leases,
         ownership: TaskOwnership,
-        duplicates: DuplicateFilter,
         cluster_limiter: ClusterLimiter,
         journal: CrashJournal | None,
     ) -> None:
-        self._worker, self._app, self._pools = worker, worker.app, worker.pools
+        self._worker, self._app = worker, worker.app
         self._transport = transport
-        self._held_messages = held_messages
         self._ownership = ownership
-        self._leases = leases
-        self._duplicates = duplicates
         self._cluster_limiter = cluster_limiter
         self._journal = journal
         self._is_acks_late_set = worker.app.conf.is_set("task_acks_late")
         self._can_isolate = worker.pools.has_processes
         self._accept = serialization.content_types(worker.app.conf.accept_content)
-        self._held_redeliveries = LRUCache(REMEMBERED_TASKS_MAX)
-        """For each attempt key, how often the worker had reconnected when it began to wait."""
 
     def decode(self, delivery: Message, queue: str) -> Attempt:
         """Return the attempt that a delivery asks for.
@@ -91,6 +78,7 @@ class Admission:
             request = message.decode(delivery.properties, delivery.body, self._accept)
         except Exception as error:  # messages are untrusted
             raise InvalidMessage(error) from error
+        request._resumable_id = lowlevel.delivery_id(delivery)
         request.hostname = self._worker.hostname
         if request.retries:  # a direct reply could overtake the state RETRY
             request.direct_reply_to = None
@@ -130,7 +118,6 @@ class Admission:
         """
         request, facts, registry = attempt.request, attempt.facts, self._worker.registry
         if facts.is_redelivered:
-            facts.has_generated_id = is_generated_id(request.id)
             facts.unfinished_runs = registry.crash_counts.unfinished_runs(attempt_key(request))
         if self._can_isolate:
             facts.is_name_isolated = registry.crash_counts.is_isolated(request.task)
@@ -154,17 +141,14 @@ class Admission:
             RequeueMessage: the worker is shutting down.
         """
         request, delivery, facts = attempt.request, attempt.delivery, replace(attempt.facts)
+        scheme = self._ownership.previous_scheme(delivery)
         if action is Action.WAIT:
-            await self._wait_for_previous_worker(request)
+            await scheme.wait_for_news(request, facts)
             facts.has_waited = True
         elif action is Action.LOOK_UP:
-            facts.has_finished = await self._leases.has_finished_elsewhere(
-                request, self._held_messages
-            ) or await self._duplicates.is_duplicate(request)
-            if not delivery.is_stale:
-                self._held_redeliveries.pop(attempt_key(request), None)
+            facts.has_finished = await scheme.has_finished(request, request._receipt)
         elif action is Action.CLAIM:
-            if await self._ownership.take_over(request):
+            if await scheme.take_over(request, request._receipt):
                 facts.needs_claim = False
             else:
                 facts.has_finished = None  # its owner may have finished it meanwhile
@@ -174,25 +158,12 @@ class Admission:
             delivery,
             facts.delay_s,
             retry_headers(request) if request.retries else None,
+            name=self._ownership.call_name(request, delivery),
         ):
             return None
         else:
             facts.can_postpone = False
         return facts
-
-    async def _wait_for_previous_worker(self, request: Request) -> None:
-        """Hold a redelivered task, unless this worker was holding it when its connection broke."""
-        recoveries = self._transport.connection.recoveries
-        if self._held_redeliveries.setdefault(attempt_key(request), recoveries) == recoveries:
-            wait = partial(self._leases.wait_for_previous_worker, trio.current_time())
-            try:
-                # Holding it lets the next message in, which only helps if that one can start.
-                is_busy = self._pools.count_waiting() > self._worker.prefetch.extra_count
-                await (wait() if is_busy else self._held_messages.hold_until(wait))
-            except RequeueMessage:
-                if self._worker.is_giving_back:
-                    raise
-                await wait()  # Run it like the other prefetched tasks, or it would be held again.
 
     def _delay_s(self, task: Task[..., Any, Any], request: Request, delivery: Message) -> float:
         """Return how long a task must wait: for its ETA, or because too many wait for permits."""

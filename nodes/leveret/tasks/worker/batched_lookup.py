@@ -18,11 +18,14 @@ from leveret.tasks.endpoint.async_transport import AsyncTransport, retry_backoff
 
 log = logging.getLogger("leveret.tasks.worker")
 
+K = TypeVar("K")
 T = TypeVar("T")
 BATCH_DELAY_S: Final = 0.01
 """How long a lookup waits to be batched with others."""
 LOOKUP_TIMEOUT_S: Final = 30.0
 """How long a failing lookup is retried, for example while a queue has no leader."""
+CHECK_CHANNELS_MAX: Final = 100
+"""How many checks of ownership may be pending. Each has a channel, so that they share a sync."""
 RETRY_DELAY_MAX_S: Final = 0.5
 
 
@@ -37,25 +40,42 @@ def lookup_channel(transport: AsyncTransport) -> Iterator[Channel]:
         transport.background.start_soon(channel.close)
 
 
-class _LookupBatch(Generic[T]):
+@contextmanager
+def cancel_on_interruption(transport: AsyncTransport) -> Iterator[None]:
+    """End the block if the connection breaks, or the client would repeat its request later."""
+    interrupted = lowlevel.connection_core(transport.connection).interrupted
+    scope = trio.CancelScope()
+
+    def cancel(_: object) -> None:
+        scope.cancel()
+
+    interrupted.add_callback(cancel)
+    try:
+        with scope:
+            yield
+    finally:
+        interrupted.remove_callback(cancel)
+
+
+class _LookupBatch(Generic[K, T]):
     def __init__(self) -> None:
-        self.ids: set[str] = set()
-        self.results: dict[str, T] | None = None
+        self.ids: set[K] = set()
+        self.results: dict[K, T] | None = None
         self.is_started = False
         self.done = trio.Event()
 
 
-class BatchedLookup(Generic[T]):
+class BatchedLookup(Generic[K, T]):
     """Combines concurrent lookups by ID into batches.
 
     `fetch` gets the set of IDs in a batch, and is retried after a `ClientError`.
     """
 
-    def __init__(self, fetch: Callable[[set[str]], Awaitable[dict[str, T]]]) -> None:
+    def __init__(self, fetch: Callable[[set[K]], Awaitable[dict[K, T]]]) -> None:
         self._fetch = fetch
-        self._next_batch = _LookupBatch[T]()
+        self._next_batch = _LookupBatch[K, T]()
 
-    async def get(self, id_: str) -> T | None:
+    async def get(self, id_: K) -> T | None:
         """Return the value for `id_`, or None if there is none or the lookup failed."""
         while True:
             batch = self._next_batch
@@ -75,7 +95,7 @@ class BatchedLookup(Generic[T]):
             if batch.results is not None:  # otherwise the fetching task was cancelled
                 return batch.results.get(id_)
 
-    async def _fetch_with_retry(self, ids: set[str]) -> dict[str, T]:
+    async def _fetch_with_retry(self, ids: set[K]) -> dict[K, T]:
         deadline = trio.current_time() + LOOKUP_TIMEOUT_S
         backoff = retry_backoff(RETRY_DELAY_MAX_S)
         while True:

@@ -64,10 +64,10 @@ class StartClaim:
         """End the wait. The first call records the start, also in the crash journal.
 
         Raises:
-            RequeueMessage: the claim is closed, or the broker has taken the message back.
+            RequeueMessage: the claim is closed, or the broker may have taken the message back.
         """
         with self._lock:
-            if self.is_closed or self._delivery.is_stale:
+            if self.is_closed or self._delivery.is_stale or self._delivery.is_suspended:
                 raise RequeueMessage
             self.waits_for = None
             if self.started_at is None:

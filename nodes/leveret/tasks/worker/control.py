@@ -52,8 +52,8 @@ CONTROL_QUEUE_ARGUMENTS: Final[dict[str, int | str]] = {
 CommandHandler = Callable[["WorkerState", dict[str, Any]], object]
 COMMANDS: Final[dict[str, CommandHandler]] = {}
 MARKER_HEADER: Final = "mark"
-"""The header of a marker message that a worker publishes to the revocation stream at start-up. When
-the marker comes back, the worker has read all earlier revocations."""
+"""The header of a marker message that a worker publishes to the revocation stream. When the marker
+comes back, the worker has read all earlier revocations."""
 _KOMBU_QUEUE_FIELDS: Final = (
     *("binding_arguments", "consumer_arguments", "expires", "max_length"),
     *("max_length_bytes", "message_ttl", "no_declare"),
@@ -156,19 +156,23 @@ async def consume_revocation_stream(
 ) -> None:
     """Apply the stored task revocations and crash reports, then new ones, until cancelled."""
     await channel.declare_queue(REVOCATION_STREAM, arguments=REVOCATION_STREAM_ARGUMENTS)
-    # The marker has empty stamps, so other workers revoke nothing.
     marker = new_id()
-    await channel.publish(
-        b"",
-        REVOCATION_STREAM,
-        properties=Properties(headers={STAMPS_HEADER: "{}", MARKER_HEADER: marker}),
-    )
+    await publish_marker(channel, marker)
     async for message in channel.consume(REVOCATION_STREAM, offset="first"):
-        if message.headers.get(MARKER_HEADER) == marker:
+        found = str(message.headers.get(MARKER_HEADER))
+        if found == marker:
             worker.revocations_loaded.set()
+        elif found in worker.awaited_markers:
+            worker.awaited_markers[found].set()
         else:
             mailbox.send(RevocationRead(message))
         await message.ack()
+
+
+async def publish_marker(channel: Channel, marker: str) -> None:
+    """Append a marker to the revocation stream. Its empty stamps revoke nothing."""
+    properties = Properties(headers={STAMPS_HEADER: "{}", MARKER_HEADER: marker})
+    await channel.publish(b"", REVOCATION_STREAM, properties=properties)
 
 
 def apply_revocation(registry: RequestTracker, message: Message) -> None:

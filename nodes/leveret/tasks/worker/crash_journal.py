@@ -6,12 +6,14 @@ dies, its successor learns from the journal:
 - which tasks may have caused the crash,
 - which tasks were acknowledged early, so that nobody else will report their failure,
 - which results reached their callers but aren't stored yet. Those tasks must not run again.
+- the sessions of its consumers, whose deliveries needn't wait for it any longer.
 """
 
 from __future__ import annotations
 
 import json
 import pickle
+from collections import deque
 from dataclasses import dataclass, field
 from mmap import mmap
 from typing import Final
@@ -27,6 +29,9 @@ SLOT_BYTES: Final = 256 * 1024
 """The size of one journal slot. It can be large, because unwritten pages use no memory."""
 _SLOT_HEADER_BYTES: Final = 5
 """Each slot starts with a state byte and a four-byte length."""
+SESSIONS_MAX: Final = 800
+"""So many fit into a slot. After a crash, earlier ones wait for the end of their grace period."""
+_SESSIONS_OFFSET: Final = (SLOT_COUNT + 1) * SLOT_BYTES
 _STARTING, _LISTENING, _READY, _STOPPED = range(4)
 _FREE, _RUNNING, _REPLIED = range(3)
 
@@ -38,7 +43,8 @@ class CrashReport:
     suspects: the attempt key and name of each task that ran in the process.
     acknowledged_tasks: the pickled requests whose messages were already acknowledged.
     unstored_results: a pickled (routing key, content header, body) for each direct reply.
-    is_published: whether the suspects and results have been sent to the broker.
+    sessions: the queue and session name of each consumer.
+    is_published: whether the report has been sent to the broker.
     """
 
     exit_reason: str = ""
@@ -46,6 +52,7 @@ class CrashReport:
     acknowledged_tasks: list[bytes] = field(default_factory=list)
     unstored_results: list[bytes] = field(default_factory=list)
     is_published: bool = False
+    sessions: list[tuple[str, str]] = field(default_factory=list)
 
 
 class CrashJournal:
@@ -63,7 +70,8 @@ class CrashJournal:
 
     def __init__(self) -> None:
         # Slot 0 holds the worker's state and URLs.
-        self._memory = mmap(-1, (SLOT_COUNT + 1) * SLOT_BYTES)
+        self._memory = mmap(-1, _SESSIONS_OFFSET + SLOT_BYTES)
+        self._sessions: deque[tuple[str, str]] = deque(maxlen=SESSIONS_MAX)
         self._free_offsets = [slot * SLOT_BYTES for slot in range(SLOT_COUNT, 0, -1)]
         self._offset_by_request: dict[int, int] = {}
         """The offset of each task's slot, by the `id()` of its request."""
@@ -104,6 +112,11 @@ class CrashJournal:
     @urls.setter
     def urls(self, urls: list[str]) -> None:
         self._write_slot(1, json.dumps(urls).encode())
+
+    def consumer_started(self, queue: str, session: str) -> None:
+        """Record the session of a resumable consumer."""
+        self._sessions.append((queue, session))
+        self._write_slot(_SESSIONS_OFFSET, pickle.dumps(list(self._sessions)))
 
     def _read_slot(self, offset: int) -> bytes:
         size = int.from_bytes(self._memory[offset + 1 : offset + _SLOT_HEADER_BYTES])
@@ -167,6 +180,9 @@ class CrashJournal:
                 if pickled:
                     report.acknowledged_tasks.append(pickled)
             self._memory[offset] = _FREE
+        if sessions := self._read_slot(_SESSIONS_OFFSET):
+            report.sessions = pickle.loads(sessions)  # noqa: S301 - written by our own process
+        self._memory[_SESSIONS_OFFSET] = _FREE
         self._memory[0] = _STARTING
         return report
 

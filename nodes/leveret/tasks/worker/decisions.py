@@ -23,7 +23,7 @@ class Action(Enum):
     """What to do next with a delivery."""
 
     WAIT = auto()
-    """Give the previous worker's lease or crash report time to arrive, then decide again."""
+    """Wait for news of the previous worker, such as a crash report, then decide again."""
     LOOK_UP = auto()
     """Find out whether the attempt has finished, then decide again."""
     SKIP = auto()
@@ -51,8 +51,6 @@ class DeliveryFacts:
     is_redelivered: bool = False
     is_resent: bool = False
     """Whether the sender may have published the message before."""
-    has_generated_id: bool = True
-    """Only such a task can be leased."""
     can_isolate: bool = True
     """Whether the worker has child processes."""
     unfinished_runs: int = 0
@@ -73,11 +71,9 @@ class DeliveryFacts:
 
 def decide_action(facts: DeliveryFacts) -> Action:
     """Return what to do next with a delivery."""
-    if facts.is_redelivered and not (facts.has_waited or facts.starts_after_confirm):
-        # A crash report shows that the previous worker is dead, so no lease will come.
-        expects_news = not facts.unfinished_runs if facts.can_isolate else facts.has_generated_id
-        if expects_news:
-            return Action.WAIT
+    has_news = facts.has_waited or (facts.can_isolate and facts.unfinished_runs)
+    if facts.is_redelivered and not (has_news or facts.starts_after_confirm):
+        return Action.WAIT
     if facts.has_finished is None and (facts.is_redelivered or facts.is_resent):
         return Action.LOOK_UP
     if facts.has_finished:

@@ -12,13 +12,10 @@ from copy import copy
 from typing import Any, Final
 
 from leveret.client import ClientError, Message, outcomes
-from leveret.task_protocol.ids import new_id
 from leveret.tasks.calls.message_groups import GROUP_FIRST_HEADER
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import Request
-
-from .duplicates import attempt_key, is_generated_id
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -57,6 +54,8 @@ async def postpone(
     delivery: Message,
     delay_s: float,
     headers: dict[str, Any] | None = None,
+    *,
+    name: str,
 ) -> bool:
     """Republish a message with a broker delay of `delay_s`, and acknowledge the original.
 
@@ -65,7 +64,7 @@ async def postpone(
     if not transport.connection.capabilities.is_leveret:
         return False
     try:
-        await republish(transport, request, delivery, delay_s, headers)
+        await republish(transport, request, delivery, delay_s, headers, name=name)
     except ClientError as error:
         log.info(
             "could not postpone task %s through the broker, so this worker keeps the task until "
@@ -83,8 +82,12 @@ async def republish(
     delivery: Message,
     delay_s: float = 0,
     headers: dict[str, Any] | None = None,
+    *,
+    name: str,
 ) -> None:
     """Replace a message with a copy in the same queue. Only Leveret applies the delay.
+
+    name: from `TaskOwnership.call_name`.
 
     Raises:
         ClientError: the broker didn't accept the copy.
@@ -104,8 +107,7 @@ async def republish(
     if request.delivery_info["redelivered"]:
         properties.headers[message.RESENT_HEADER] = True
     # Use a sequence number, so the broker drops the duplicate if we die before the ack.
-    name = attempt_key(request).replace(".", "/") if is_generated_id(request.id) else new_id()
-    publisher = f"eta/{name}", count
+    publisher = f"eta/{name.replace('.', '/')}", count
     async with transport.connection.channel(publisher=publisher) as channel:
         await channel.publish(delivery.body, queue, properties=properties, mandatory=True)
     if delivery.is_settled:

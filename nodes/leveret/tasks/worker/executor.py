@@ -171,10 +171,11 @@ class TaskExecutor:
         is_needed = attempt.withdrawn_from is Resource.ASYNCIO_LOOP or not (
             attempt.can_release or self._worker.is_giving_back
         )
-        if is_needed and not attempt.task.ordered_by:
+        if is_needed and not (attempt.task.ordered_by or attempt.delivery.is_suspended):
             try:
                 async with self._republishing:
-                    await republish(self._transport, attempt.request, attempt.delivery)
+                    name = self._ownership.call_name(attempt.request, attempt.delivery)
+                    await republish(self._transport, attempt.request, attempt.delivery, name=name)
             except ClientError:
                 if attempt.delivery.is_settled:
                     raise

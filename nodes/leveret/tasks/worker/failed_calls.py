@@ -15,13 +15,11 @@ from leveret.client.fallback import is_dead_lettered
 from leveret.client.outcomes import ack_as_failed, describe_failure, keep_failed
 from leveret.task_protocol import clock
 from leveret.task_protocol.failures import FAILURE_HEADER
-from leveret.task_protocol.ids import new_id
 from leveret.tasks import states
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol import message
 
-from .duplicates import attempt_key, is_generated_id
 from .ownership import TaskOwnership
 
 if TYPE_CHECKING:
@@ -142,7 +140,8 @@ class FailedCallKeeper:
                 serializer = (task and task.serializer) or self._app.conf.task_serializer
                 properties, body = message.encode(request, serializer=serializer, now=clock.now())
             async with self._channels:
-                await self._store(request, outcome, properties, body)
+                name = self._ownership.call_name(request, delivery)
+                await self._store(request, outcome, properties, body, name=name)
         except OwnershipLost:
             raise
         except (ClientError, TypeError, ValueError) as error:
@@ -153,10 +152,15 @@ class FailedCallKeeper:
         return None
 
     async def _store(
-        self, request: Request, outcome: TaskOutcome, original: Properties, body: bytes
+        self,
+        request: Request,
+        outcome: TaskOutcome,
+        original: Properties,
+        body: bytes,
+        *,
+        name: str,
     ) -> None:
         # If this worker dies now, the call fails once more, and the broker drops the second copy.
-        name = attempt_key(request) if is_generated_id(request.id) else new_id()
         previous = str(original.headers and original.headers.get(FAILURE_HEADER))
         publisher = f"failed/{name}/{crc32(body, crc32(previous.encode(errors='replace')))}", 1
         route = request.delivery_info

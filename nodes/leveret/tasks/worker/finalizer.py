@@ -63,7 +63,7 @@ from leveret.tasks.workflows.messages import convert_result_for_destination
 
 from . import follow_ups
 from .delays import limit_blocking_delay
-from .duplicates import RETRIED_ATTEMPT_HEADER, attempt_number
+from .duplicates import DELIVERY_HEADER, RETRIED_ATTEMPT_HEADER, attempt_number
 from .held_messages import HeldMessages, RequeueMessage
 from .ownership import TaskOwnership
 from .pools import thread_pool
@@ -601,6 +601,8 @@ class TaskFinalizer:
         if is_retried_in_place and not is_branch:
             run_headers[RETRIED_ATTEMPT_HEADER] = attempt_number(request)
         attempt = attempt_number(request) if ends_attempt and not is_branch else None
+        if ends_attempt and request._resumable_id:
+            run_headers[DELIVERY_HEADER] = request._resumable_id
         try:
             outgoing = state_message(
                 meta, *addressing, finished_attempt=attempt, run_headers=run_headers

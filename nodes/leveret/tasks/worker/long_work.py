@@ -8,7 +8,9 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from leveret.amqp.system_queues import system_mark
 from leveret.client import ClientError
+from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import LEASE_EXCHANGE
 from leveret.task_protocol.work_reports import (
     HANGING_AFTER_S,
@@ -21,7 +23,7 @@ from leveret.task_protocol.work_reports import (
     WorkReport,
 )
 
-from .leases import hold_lease_queue
+from .timing import LEASE_EXPIRY_S
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -69,7 +71,7 @@ class LongWorkReporter:
     async def _report_until_done(self, channel: Channel) -> None:
         bound: set[str] = set()
         async with trio.open_nursery() as nursery:
-            queue = await nursery.start(hold_lease_queue, channel)
+            queue = await nursery.start(hold_worker_queue, channel)
             while wanted := {report.to_key() for report in self._poll()}:
                 for key in sorted(wanted - bound):
                     await channel.bind_queue(queue, LEASE_EXCHANGE, key)
@@ -113,3 +115,19 @@ class LongWorkReporter:
             else:
                 watch.work, watch.progressed_s = work, now_s
         self._watches.update((key, _Watch(work, now_s, now_s)) for key, work in running.items())
+
+
+async def hold_worker_queue(channel: Channel, task_status: trio.TaskStatus[str]) -> None:
+    """Declare a queue for this worker's bindings, and consume it so that it doesn't expire.
+
+    Other workers' probe messages are discarded. A probe only tests whether it can be routed.
+    """
+    name = f"celery.worker.{new_id()}"
+    await channel.declare_exchange(LEASE_EXCHANGE)
+    await channel.declare_queue(
+        name, arguments={"x-expires": int(LEASE_EXPIRY_S * 1000), **system_mark("lock")}
+    )
+    async with channel.consume(name, no_ack=True) as probes:
+        task_status.started(name)
+        async for _ in probes:
+            pass

@@ -48,7 +48,7 @@ class TakenOver(Struct, frozen=True):
 
 
 class DeliveriesLost(Struct, frozen=True):
-    """The connection broke, so the broker gives the unsettled messages to other workers."""
+    """The connection broke, so other workers may get the tasks that wait here."""
 
 
 class Stalled(Struct, frozen=True):

@@ -18,9 +18,10 @@ import pickle
 import time
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
-from leveret.client import Channel, ClientError, Properties, connect
+from leveret.client import Channel, ClientError, Properties, connect, lowlevel
 from leveret.task_protocol.names import REVOCATION_STREAM
 from leveret.tasks.control import STAMPS_HEADER
 from leveret.tasks.endpoint.async_transport import AsyncTransport
@@ -70,7 +71,7 @@ async def connect_and_publish_crash_report(urls: Sequence[str], report: CrashRep
 
 
 async def publish_crash_report(channel: Channel, report: CrashReport) -> None:
-    """Publish a dead process's unstored results and its suspected tasks."""
+    """Publish a dead process's unstored results and suspected tasks, and then free its tasks."""
     for pickled_result in report.unstored_results:
         routing_key, header, body = pickle.loads(pickled_result)  # noqa: S301 - written by our own process
         await channel.publish(body, routing_key, properties=Properties.decode(header))
@@ -82,6 +83,9 @@ async def publish_crash_report(channel: Channel, report: CrashReport) -> None:
             properties=_crash_report_properties(runs, names, SUSPECT_ISOLATION_S),
         )
     report.is_published = True
+    with suppress(ClientError):  # then the tasks wait for the end of the grace period
+        for queue, session in report.sessions:
+            await lowlevel.abandon_session(channel, queue, session)
 
 
 class CrashCounts:

@@ -31,7 +31,6 @@ from leveret.tasks.exceptions import (
     WorkerLostError,
 )
 from leveret.tasks.execution.runner import TaskOutcome
-from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import Request
 
@@ -45,7 +44,6 @@ from .events import REASON_EXPIRED, REASON_TERMINATED
 from .failed_calls import NOT_A_TASK, FailedCallKeeper
 from .finalizer import TaskFinalizer
 from .held_messages import HeldMessages, RequeueMessage
-from .leases import LEASED_WITHIN_S
 from .mailbox import TakenOver
 from .ownership import TaskOwnership
 from .pools import fail_abandoned_task
@@ -57,7 +55,6 @@ if TYPE_CHECKING:
     from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.task import Task
 
-    from .leases import Leases
     from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -78,7 +75,6 @@ class OutcomeReporter:
         held_messages: HeldMessages,
         failed_calls: FailedCallKeeper,
         unique_keys: UniqueKeyManager,
-        leases: Leases,
         ownership: TaskOwnership,
     ) -> None:
         self._app, self._registry, self._events = worker.app, worker.registry, worker.events
@@ -88,8 +84,7 @@ class OutcomeReporter:
         self._ownership = ownership
         self._failed_calls = failed_calls
         self._unique_keys = unique_keys
-        self._leases = leases
-        self.unknown_tasks = UnknownTasks(transport, held_messages)
+        self.unknown_tasks = UnknownTasks(transport, held_messages, ownership)
 
     # Messages that don't run
 
@@ -214,11 +209,7 @@ class OutcomeReporter:
             )
         except OwnershipLost:
             self._worker.tell(TakenOver(attempt))
-            if not (delivery.is_stale or delivery.is_settled):
-                # It may be a second copy of the message. Until the new owner has a lease, the next
-                # worker would take the task over again, and so on without end.
-                with suppress(RequeueMessage):
-                    await self._held_messages.hold_for(LEASED_WITHIN_S)
+            await self._ownership.scheme(delivery).on_refused(delivery)
             settlement = Settlement.REQUEUE
         except ClientError as error:
             log.warning(
@@ -263,10 +254,7 @@ class OutcomeReporter:
                 is_sent = await delivery.ack()
         except AlreadySettled:
             return
-        if not is_sent:
-            await self._leases.announce_finished(request)
-        elif is_step(request):  # Other workers can't find its outcome among the stored results.
-            self._leases.announce_if_interrupted(request)
+        await self._ownership.scheme(delivery).on_acknowledged(request, is_sent=is_sent)
 
     async def _report_outcome(
         self,

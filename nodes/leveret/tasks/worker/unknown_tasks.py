@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.protocol.message import Request
 
+    from .ownership import TaskOwnership
+
 log = logging.getLogger("leveret.tasks.worker")
 
 DELAY_MIN_S: Final = 1.0
@@ -63,7 +65,10 @@ class _MissingTask:
 class UnknownTasks:
     """Decides whether the call of an unknown task waits for another worker, and returns it."""
 
-    def __init__(self, transport: AsyncTransport, held_messages: HeldMessages) -> None:
+    def __init__(
+        self, transport: AsyncTransport, held_messages: HeldMessages, ownership: TaskOwnership
+    ) -> None:
+        self._ownership = ownership
         self._transport = transport
         self._held_messages = held_messages
         self._by_queue: dict[str, dict[str, _MissingTask]] = {}
@@ -104,11 +109,14 @@ class UnknownTasks:
         else:
             return False
         headers = {UNKNOWN_SINCE_HEADER: since_ms, **retry_headers(request)}
-        if await postpone(self._transport, request, delivery, max(delay_s, -waited_s), headers):
+        name = self._ownership.call_name(request, delivery)
+        if await postpone(
+            self._transport, request, delivery, max(delay_s, -waited_s), headers, name=name
+        ):
             return True
         await self._held_messages.hold_for(delay_s)
         try:
-            await republish(self._transport, request, delivery, headers=headers)
+            await republish(self._transport, request, delivery, headers=headers, name=name)
         except ClientError as error:
             # If this user may not publish, the call can't carry the time of its first delivery.
             if isinstance(error, ChannelClosed) and missing.runnable_at < missing.checked_at:

@@ -22,7 +22,10 @@ from leveret.client import (
     ConnectionClosed,
     ConsumerCancelled,
     connect,
+    lowlevel,
 )
+from leveret.client.deliveries import Deliveries
+from leveret.task_protocol.ids import new_id
 from leveret.tasks import signals
 from leveret.tasks.app import App
 from leveret.tasks.beat import Beat
@@ -57,10 +60,10 @@ from .early_acks import EarlyAckBatcher
 from .events import HEARTBEAT_INTERVAL_S
 from .executor import TaskExecutor
 from .failed_calls import FailedCallKeeper
+from .fallback.scheme import OwnershipByTaskId
 from .finalizer import TaskFinalizer
 from .garbage import GarbageCollectorTuner
 from .held_messages import HeldMessages
-from .leases import Leases
 from .long_work import LongWorkReporter
 from .mailbox import Delivered, DeliveriesLost, Resize, WorkerMailbox
 from .ownership import TaskOwnership
@@ -68,8 +71,10 @@ from .poison_tasks import publish_crash_report
 from .pools import PROCESSES, SOLO, THREADS, ExecutionPools, thread_pool
 from .pools.processes import ProcessPool
 from .reporter import OutcomeReporter
+from .resumable import OwnershipByMessage
 from .stalls import share_waiting_tasks, watch_asyncio_loop, watch_slots
 from .timer import Timer, TimerEntry
+from .timing import CONSUMER_TIMEOUT_S
 from .unique_keys import UniqueKeyManager
 from .unknown_tasks import UnknownTasks
 from .worker_state import WorkerState
@@ -257,9 +262,8 @@ class Worker(WorkerState):
             AsyncExitStack() as cleanup,
         ):
             self.events.connection = transport.connection
-            leases = Leases(transport, self.registry)
             duplicates = DuplicateFilter(self.app, transport)
-            actor = WorkerActor(self, leases, duplicates, self._journal)
+            actor = WorkerActor(self, duplicates, self._journal)
             self._mailbox = mailbox = actor.ref
             cleanup.callback(mailbox.close)
             background.start_soon(actor.run)
@@ -282,7 +286,6 @@ class Worker(WorkerState):
                 partial(self.events.run, heartbeat_s=self._heartbeat_s),
                 partial(control.serve_control_requests, self, mailbox),
                 partial(control.consume_revocation_stream, self, mailbox),
-                leases.run,
                 direct_replies.run,
             ):
                 background.start_soon(_run_with_restarts, transport.connection, work)
@@ -304,8 +307,9 @@ class Worker(WorkerState):
                     task_channel,
                     task_nursery,
                     held_messages=held_messages,
-                    leases=leases,
-                    duplicates=duplicates,
+                    ownership=self._start_ownership(
+                        transport, background, held_messages, duplicates
+                    ),
                     direct_replies=direct_replies,
                 )
                 conf = self.app.conf
@@ -331,6 +335,18 @@ class Worker(WorkerState):
                 )
             background.cancel_scope.cancel()
 
+    def _start_ownership(
+        self,
+        transport: AsyncTransport,
+        background: trio.Nursery,
+        held_messages: HeldMessages,
+        duplicates: DuplicateFilter,
+    ) -> TaskOwnership:
+        by_message = OwnershipByMessage(self, transport, held_messages, duplicates)
+        fallback = OwnershipByTaskId(self, transport, held_messages, duplicates)
+        background.start_soon(_run_with_restarts, transport.connection, fallback.leases.run)
+        return TaskOwnership(transport, by_message=by_message, fallback=fallback)
+
     def _build_pipeline(
         self,
         transport: AsyncTransport,
@@ -338,11 +354,9 @@ class Worker(WorkerState):
         nursery: trio.Nursery,
         *,
         held_messages: HeldMessages,
-        leases: Leases,
-        duplicates: DuplicateFilter,
+        ownership: TaskOwnership,
         direct_replies: DirectReplySender,
     ) -> Pipeline:
-        ownership = TaskOwnership(transport, leases)
         finalizer = TaskFinalizer(
             self.app, transport, held_messages, direct_replies, ownership, task_channel=task_channel
         )
@@ -351,10 +365,7 @@ class Worker(WorkerState):
         admission = Admission(
             self,
             transport,
-            held_messages=held_messages,
             ownership=ownership,
-            leases=leases,
-            duplicates=duplicates,
             cluster_limiter=limiter,
             journal=self._journal,
         )
@@ -366,7 +377,6 @@ class Worker(WorkerState):
             ownership=ownership,
             failed_calls=FailedCallKeeper(self.app, task_channel, held_messages, ownership),
             unique_keys=unique_keys,
-            leases=leases,
         )
         executor = TaskExecutor(
             self,
@@ -512,13 +522,8 @@ class Worker(WorkerState):
                         restart_at = trio.current_time() + RETRY_DELAY_S
                         try:
                             await transport.declare(queue)
-                            async with channel.consume(
-                                queue.name,
-                                prefetch=0,
-                                arguments={
-                                    **DELIVER_BEFORE_SYNC_ARGUMENTS,
-                                    **(queue.consumer_arguments or {}),
-                                },
+                            async with self._open_consumer(
+                                transport.connection, channel, queue
                             ) as deliveries:
                                 if queue.name not in self._consumer_scopes:
                                     self._consumer_scopes[queue.name] = scope
@@ -579,6 +584,19 @@ class Worker(WorkerState):
             await self._stop_requested.wait()
             self._start_consuming = None
             consuming.cancel_scope.cancel()
+
+    def _open_consumer(self, connection: Connection, channel: Channel, queue: Queue) -> Deliveries:
+        session = new_id()
+        lowlevel.name_sessions(channel, session)
+        if self._journal is not None:
+            self._journal.consumer_started(queue.name, session)
+        arguments: dict[str, Any] = {
+            **DELIVER_BEFORE_SYNC_ARGUMENTS,
+            **(queue.consumer_arguments or {}),
+        }
+        if connection.capabilities.is_leveret:
+            arguments.setdefault("x-consumer-timeout", CONSUMER_TIMEOUT_S * 1000)
+        return channel.consume(queue.name, prefetch=0, arguments=arguments, resumable=True)
 
     async def _update_prefetch(self, channel: Channel) -> None:
         self.prefetch_count = self.prefetch.count

@@ -68,6 +68,8 @@ class WorkerState:
         self.prefetch_count = 0
         self.revocations_loaded = trio.Event()
         """Set once the revocations from before the worker's start have been read."""
+        self.awaited_markers: dict[str, trio.Event] = {}
+        """The events to set when the revocation stream has been read up to these markers."""
         self._autoscaler = scaling
         self.pools = pools
         self._processes = processes

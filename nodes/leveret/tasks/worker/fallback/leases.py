@@ -19,43 +19,33 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.amqp import spec
-from leveret.amqp.system_queues import system_mark
 from leveret.client import ClientError, Properties, Unroutable, lowlevel
-from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import LEASE_EXCHANGE
-
-from .batched_lookup import BatchedLookup, lookup_channel
-from .duplicates import attempt_key, is_generated_id
+from leveret.tasks.execution.step_errors import is_step
+from leveret.tasks.worker.batched_lookup import BatchedLookup, lookup_channel
+from leveret.tasks.worker.duplicates import attempt_key
+from leveret.tasks.worker.long_work import hold_worker_queue
+from leveret.tasks.worker.timing import (
+    ACK_IN_DOUBT_S,
+    FINISHED_RETENTION_S,
+    NEWS_TIMEOUT_S,
+    POLL_INTERVAL_S,
+    RECOVERY_SKEW_S,
+    SAME_FAULT_S,
+)
 
 if TYPE_CHECKING:
     from leveret.client import Channel
     from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.protocol.message import Request
-
-    from .held_messages import HeldMessages
-    from .request_tracker import RequestTracker
+    from leveret.tasks.worker.attempt import Attempt
+    from leveret.tasks.worker.held_messages import HeldMessages
+    from leveret.tasks.worker.request_tracker import RequestTracker
 
 log = logging.getLogger("leveret.tasks.worker")
 
-POLL_INTERVAL_S: Final = 5.0
-"""The interval between checks for long-running tasks. A task that is running at two consecutive
-checks gets a lease."""
-LEASED_WITHIN_S: Final = 2 * POLL_INTERVAL_S
-LEASE_EXPIRY_S: Final = 10.0
-"""How long leases outlive a lost worker. This is much longer than a reconnect takes."""
-FINISHED_RETENTION_S: Final = 600.0
-"""How long a worker announces the end of a task that it couldn't acknowledge. Other workers need
-this, because the task may store no result."""
-ACK_IN_DOUBT_S: Final = 5.0
-"""For how long a sent acknowledgement may have been lost, if the connection then breaks."""
 ACKS_IN_DOUBT_MAX: Final = 32
-"""How many of them are announced. Each costs a binding, and other workers wait only briefly."""
-REDELIVERY_GRACE_S: Final = 1.0
-"""The longest wait for the lease or crash report of a redelivered task's previous worker."""
-RECOVERY_SKEW_S: Final = 0.5
-"""How much later than this worker another one may recover from the same fault."""
-SAME_FAULT_S: Final = 2.0
-"""For how long after that a redelivery is put down to the same fault."""
+"""How many acknowledgements are announced. Each costs a binding, and others wait only briefly."""
 CLEANUP_TIMEOUT_S: Final = 1.0
 _FINISHED_PREFIX: Final = "ended."
 """The routing key prefix that marks a task as finished."""
@@ -85,6 +75,8 @@ class Leases:
     async def run(self, channel: Channel) -> None:
         """Lease long-running tasks, until cancelled."""
         self._lease_queue = ""
+        if self._transport.connection.recoveries:  # the last one may have come during a restart
+            self._on_deliveries_lost()
         try:
             await self._maintain_leases(channel)
         finally:
@@ -102,6 +94,10 @@ class Leases:
                 self._sleep_scope = trio.CancelScope()
                 running = self._running_keys()
                 self._leased_keys |= running & previously_running
+                if self._leased_keys:
+                    self._leased_keys &= {
+                        attempt_key(attempt.request) for attempt in self._registry
+                    }
                 previously_running = running
                 now = trio.current_time()
                 self._finished_until = {
@@ -111,7 +107,7 @@ class Leases:
                     _FINISHED_PREFIX + key for key in self._finished_until
                 }
                 if wanted and not self._lease_queue:
-                    self._lease_queue = await nursery.start(hold_lease_queue, channel)
+                    self._lease_queue = await nursery.start(hold_worker_queue, channel)
                 for key in sorted(wanted - bound, key=self._binding_order):
                     await channel.bind_queue(self._lease_queue, LEASE_EXCHANGE, key)
                 for key in bound - wanted:
@@ -125,15 +121,21 @@ class Leases:
         return -self._finished_until.get(key.removeprefix(_FINISHED_PREFIX), math.inf)
 
     def _running_keys(self) -> set[str]:
-        return {attempt_key(one.request) for one in self._registry.active}
+        return {
+            attempt_key(attempt.request)
+            for attempt in self._registry.active
+            if _needs_lease(attempt)
+        }
 
     async def _follow_recoveries(self, nursery: trio.Nursery) -> None:
         recovery = trio.CancelScope()
         while True:
             await self._transport.connection.wait_interrupted()
+            self._on_deliveries_lost()
             recovery.cancel()
             recovery = trio.CancelScope()
-            nursery.start_soon(self._follow_recovery, recovery)
+            if not self._transport.connection.capabilities.resumable_consumers:
+                nursery.start_soon(self._follow_recovery, recovery)
 
     async def _follow_recovery(self, scope: trio.CancelScope) -> None:
         with scope, suppress(ClientError):
@@ -167,18 +169,13 @@ class Leases:
         """Announce the end of a task that was just acknowledged, if the connection breaks soon."""
         self._recent_acks.append((trio.current_time(), attempt_key(request)))
 
-    def on_deliveries_lost(self) -> None:
+    def _on_deliveries_lost(self) -> None:
         """Lease running tasks and announce recent ends, before the broker redelivers them."""
         self._leased_keys |= self._running_keys()
         for acked_at, key in self._recent_acks:
             if trio.current_time() < acked_at + ACK_IN_DOUBT_S:
                 self._finished_until[key] = acked_at + FINISHED_RETENTION_S
         self._sleep_scope.cancel()
-
-    def release(self, request: Request) -> None:
-        """Drop the lease of a task that no longer runs here."""
-        if self._leased_keys:
-            self._leased_keys.discard(attempt_key(request))
 
     # Other workers' leases
 
@@ -187,7 +184,7 @@ class Leases:
 
         If this worker has just reconnected, the other one has had the same time to do so.
         """
-        with trio.move_on_at(delivered_at + REDELIVERY_GRACE_S):
+        with trio.move_on_at(delivered_at + NEWS_TIMEOUT_S):
             await self._others_recovered.wait()
 
     async def has_finished_elsewhere(self, request: Request, held_messages: HeldMessages) -> bool:
@@ -196,8 +193,6 @@ class Leases:
         Raises:
             RequeueMessage: this worker began to shut down during the wait.
         """
-        if not is_generated_id(request.id):
-            return False
         key, delay_s = attempt_key(request), POLL_INTERVAL_S / 32
         while (
             lease_prefix := await self._remote_leases.get(key)
@@ -232,17 +227,8 @@ class Leases:
         return {key: prefix for (prefix, key), error in found if error is None}
 
 
-async def hold_lease_queue(channel: Channel, task_status: trio.TaskStatus[str]) -> None:
-    """Declare this worker's lease queue, and consume it so that it doesn't expire.
-
-    Other workers' probe messages are discarded. A probe only tests whether it can be routed.
-    """
-    name = f"celery.worker.{new_id()}"
-    await channel.declare_exchange(LEASE_EXCHANGE)
-    await channel.declare_queue(
-        name, arguments={"x-expires": int(LEASE_EXPIRY_S * 1000), **system_mark("lock")}
-    )
-    async with channel.consume(name, no_ack=True) as probes:
-        task_status.started(name)
-        async for _ in probes:
-            pass
+def _needs_lease(attempt: Attempt) -> bool:
+    if not attempt.delivery.is_resumable:
+        return True
+    # A step that was acknowledged early has no message, so the nodes would take it for lost.
+    return not attempt.facts.acks_late and is_step(attempt.request)

@@ -1,0 +1,43 @@
+"""The times that decide when a task may move to another worker, and their relations.
+
+None of them decides whether a task is lost. The broker's are in `leveret.amqp.resumption`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from leveret.amqp.resumption import GRACE_S, WAIT_MAX_S
+
+UNCHECKED_S: Final = 2.0
+"""How long a worker on an unbroken connection publishes without a check, which saves a sync. No
+failure is reported without a check, so a quicker takeover only repeats a report."""
+NEWS_TIMEOUT_S: Final = 1.0
+"""The longest wait for the crash report or lease of a redelivered task's previous worker."""
+POLL_INTERVAL_S: Final = 5.0
+"""The longest time between two questions about a call that runs elsewhere."""
+CONSUMER_TIMEOUT_S: Final = 365 * 86_400
+"""It overrides the queue's timeout, which would restart a longer task without end. With 0, the list
+of problems would ignore a worker that holds messages."""
+
+# Only for the fallback
+
+LEASED_WITHIN_S: Final = 2 * POLL_INTERVAL_S
+"""A task that is running at two consecutive polls gets a lease."""
+LEASE_EXPIRY_S: Final = 10.0
+"""How long leases outlive a lost worker."""
+CLAIM_GRACE_S: Final = 1.0
+"""How long a worker that has claimed an attempt gets to defend it against the next one."""
+FINISHED_RETENTION_S: Final = 600.0
+"""How long a worker announces the end of a task that it couldn't acknowledge."""
+ACK_IN_DOUBT_S: Final = 5.0
+"""For how long a sent acknowledgement may have been lost, if the connection then breaks."""
+RECOVERY_SKEW_S: Final = 0.5
+"""How much later than this worker another one may recover from the same fault."""
+SAME_FAULT_S: Final = 2.0
+"""For how long after that a redelivery is put down to the same fault."""
+
+assert UNCHECKED_S < GRACE_S, "a delivery must not move while its outcome is unchecked"
+assert WAIT_MAX_S <= LEASE_EXPIRY_S, "a lost worker's tasks must wait no longer than for a lease"
+assert RECOVERY_SKEW_S < NEWS_TIMEOUT_S, "a shared fault must shorten the wait for leases"
+assert ACK_IN_DOUBT_S + LEASE_EXPIRY_S < FINISHED_RETENTION_S, "an end must outlast a redelivery"
