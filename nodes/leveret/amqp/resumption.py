@@ -115,6 +115,17 @@ class FoundEarlier(msgspec.Struct, tag="found-earlier"):
     is_held: list[bool]
 
 
+class Extend(msgspec.Struct, tag="extend"):
+    """Restarts a running grace period, because the client is back but can't resume yet."""
+
+    queue: _Name
+    session: _Name
+
+
+class Extended(msgspec.Struct, tag="extended"):
+    """The reply to `Extend`."""
+
+
 class Abandon(msgspec.Struct, tag="abandon"):
     """Ends a session at once, because its client is known to be dead."""
 
@@ -135,8 +146,8 @@ class DeliveryClaim(NamedTuple):
     kind: str = "delivery"
 
 
-Request = Resume | Check | FindEarlier | Abandon
-Reply = Resumed | Checked | FoundEarlier | Abandoned
+Request = Resume | Check | FindEarlier | Extend | Abandon
+Reply = Resumed | Checked | FoundEarlier | Extended | Abandoned
 
 encode: Final = msgspec.msgpack.Encoder().encode
 _requests: Final[msgspec.msgpack.Decoder[Request]] = msgspec.msgpack.Decoder(Request)

@@ -25,7 +25,7 @@ from .core.channel import ChannelCore
 from .core.connection import State
 from .core.consumer import DEFAULT_PREFETCH, consume_arguments
 from .core.content import header_template
-from .core.message import BaseMessage
+from .core.message import BaseMessage, MessageSession
 from .core.owners import (
     Claim,
     Holder,
@@ -36,7 +36,7 @@ from .core.owners import (
     owner_request,
 )
 from .core.requests import REPLY_QUEUE, reply_destination
-from .core.sessions import STILL_OWN, R, Session, read_reply, request_method
+from .core.sessions import STILL_OWN, R, read_reply, request_method
 from .core.window import PendingPublish
 from .declarations import ChannelDeclarations
 from .deliveries import Deliveries
@@ -504,12 +504,12 @@ class Channel(ChannelDeclarations):
             >>> async def may_ship(channel: Channel, order: Message) -> bool:
             ...     return all(await channel.check_held([order]))
         """
-        ids_by_session: dict[Session, list[str]] = {}
+        ids_by_session: dict[MessageSession, list[str]] = {}
         for message in messages:
             session = _session_of(message)
             if not message._is_dropped:
                 ids_by_session.setdefault(session, []).append(message._delivery_id)
-        held: set[tuple[Session, str]] = set()
+        held: set[tuple[MessageSession, str]] = set()
         for session, delivery_ids in ids_by_session.items():
             for part in session.split(delivery_ids):
                 reply = await self._ask(Check(session.queue, session.name, part), Checked)
@@ -859,7 +859,7 @@ class Channel(ChannelDeclarations):
         await self._connection._limit(self._loop.wait_for(core.reply_consumer.started))
 
 
-def _session_of(message: BaseMessage) -> Session:
+def _session_of(message: BaseMessage) -> MessageSession:
     if message._session is None:
         raise Misuse(
             "the broker can't say who holds this message. Consume with resumable=True, and check "

@@ -279,11 +279,15 @@ class FindEarlier(SessionRequest, frozen=True, tag="find earlier"):
     """Asks about earlier copies of the deliveries. Each status is `HELD` or `REMOVED`."""
 
 
+class ExtendGrace(SessionRequest, frozen=True, tag="extend grace"):
+    """Restarts a session's grace period, if it is running."""
+
+
 class AbandonSession(SessionRequest, frozen=True, tag="abandon session"):
     """Ends a session without a grace period."""
 
 
-AnySessionRequest = CheckSession | FindEarlier | ResumeSession | AbandonSession
+AnySessionRequest = CheckSession | FindEarlier | ResumeSession | ExtendGrace | AbandonSession
 
 
 class EnableReadAhead(_WireMessage, frozen=True, tag="ahead"):

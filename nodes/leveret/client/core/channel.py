@@ -32,7 +32,7 @@ from leveret.client.errors import (
 from .consumer import ChannelConsumers, ConsumerCore
 from .message import BaseMessage
 from .outcome import Outcome
-from .owners import Owner, Ownership, needs_check, owner_arguments, to_wire
+from .owners import Holder, Owner, Ownership, needs_check, owner_arguments, to_wire
 from .pending_calls import MethodCall, PendingCalls, ReplyTypes
 from .requests import PendingRequests
 from .settlements import Settlements
@@ -377,6 +377,11 @@ class ChannelCore:
         self.confirm_window.check_encodable(pending)
         if owner is not None:
             pending.owner = owner
+            # The broker can't tell a lost delivery from its return to the same consumer.
+            is_lost = isinstance(owner, Holder) and owner.delivery._is_dropped
+            if is_lost and not self.confirm_window.has_fixed_numbers:
+                pending.refuse_former_owner()
+                return pending
             if needs_check(owner, routing_key):
                 pending.name_owner(self._wire)
         if declare is not None:

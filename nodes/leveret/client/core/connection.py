@@ -570,7 +570,8 @@ class ConnectionCore:
         )
         self._recovery = TopologyRecovery(self.wire, control, self._on_recovered)
         control.open()
-        self._recovery.start()
+        sessions = [channel.sessions for channel in self.channels.values()]
+        self._recovery.start([request for group in sessions for request in group.extend_requests()])
 
     def _on_recovered(self) -> None:
         self.state = State.READY

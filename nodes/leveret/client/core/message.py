@@ -2,20 +2,40 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
-from typing import Final
+from typing import Final, Protocol
 
 from leveret.amqp import Delivery, Properties
 from leveret.amqp.fields import Table
 from leveret.client.errors import AlreadySettled
 
-from .sessions import ChannelSessions, Session, Settlement
-from .settlements import DeliveryEpoch, Release, Settlements
+from .outcome import Outcome
+from .settlements import Arrival, DeliveryEpoch, Release, Settlement, Settlements
 
 STREAM_OFFSET: Final = "x-stream-offset"
 """The consumer argument that says where to start in a stream.
 
 Each delivery has its own offset in a header of the same name."""
+
+
+class MessageSession(Protocol):
+    """What a resumable message knows of its `sessions.Session`."""
+
+    queue: str
+    name: str
+
+    def on_settled(
+        self, message: BaseMessage, settlement: Settlement | None, *, is_sent: bool
+    ) -> bool: ...
+
+    def on_confirmed_ack(
+        self, message: BaseMessage, answer: Outcome[bool | None], *, took_effect: bool | None
+    ) -> None: ...
+
+    def drop(self, message: BaseMessage) -> None: ...
+
+    def split(self, delivery_ids: list[str]) -> Iterator[list[str]]: ...
 
 
 class BaseMessage(Delivery):
@@ -43,13 +63,12 @@ class BaseMessage(Delivery):
     """The delivery epoch (one opening of the channel) in which the message arrived.
 
     It is None once the message is settled."""
-    _session: Session | None
+    _session: MessageSession | None
     """The session of a resumable message. Only such a message has the next four attributes."""
     _delivery_id: str
     _is_dropped: bool
     _may_be_shared: bool
-    _arrival: tuple[int, int]
-    """How often its channel had been lost, and its first delivery tag."""
+    _arrival: Arrival
     remaining: int
     """The number of messages left in the queue. Only `get` sets this attribute."""
 
@@ -144,8 +163,9 @@ class BaseMessage(Delivery):
         epoch = self._epoch
         if epoch is None:
             raise self._already_settled_error()
-        if multiple and (sessions := self._settlements.sessions) and not self.is_stale:
-            multiple = self._settle_earlier(sessions, refuse=refuse, requeue=requeue)
+        if multiple and (settle_earlier := self._settlements.settle_earlier) and not self.is_stale:
+            arrival = None if self._session is None else self._arrival
+            multiple = settle_earlier(self.delivery_tag, arrival, refuse=refuse, requeue=requeue)
         self._epoch = settlement = None
         if self._session is not None and (refuse or release):
             send = partial(
@@ -170,17 +190,6 @@ class BaseMessage(Delivery):
         if self._session is not None:
             self._session.on_settled(self, settlement, is_sent=True)
         return True
-
-    def _settle_earlier(self, sessions: ChannelSessions, *, refuse: bool, requeue: bool) -> bool:
-        """Settle the earlier resumable messages. Return whether `multiple` may cover the others.
-
-        It may not if this message has a new tag, because later messages may have lower ones.
-        """
-        position = sessions.loss_count, self.delivery_tag
-        arrival = position if self._session is None else self._arrival
-        for message in sessions.held_before(arrival):
-            message._settle(refuse=refuse, requeue=requeue)
-        return arrival == position
 
     def _settle_at_resume(self, settlement: Settlement | None) -> bool:
         """Keep a settlement whose channel is lost. Return False if the message is stale."""

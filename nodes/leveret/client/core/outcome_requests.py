@@ -9,12 +9,11 @@ from leveret.amqp import spec
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE, Answer, OutcomeRequest
 
 from .pending_calls import MethodCall
-from .sessions import Settlement
+from .settlements import Settlement, Settlements
 
 if TYPE_CHECKING:
     from .channel import ChannelCore
     from .message import BaseMessage
-    from .settlements import Settlements
 
 
 def send(channel: ChannelCore, message: BaseMessage, request: OutcomeRequest) -> MethodCall:

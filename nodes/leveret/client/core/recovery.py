@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from leveret.amqp import spec
 from leveret.client.errors import ConnectionLost, NotFound, ResourceLocked
@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("leveret.client")
 
+DECLARATIONS_PER_EXTENSION: Final = 20
+"""How many declarations may use up the grace of resumable consumers. Each may take a few syncs."""
+
 
 class TopologyRecovery:
     """Redeclares the topology on the open `channel`, and then calls `on_recovered`."""
@@ -36,9 +39,16 @@ class TopologyRecovery:
         self._wire = wire
         self._topology = channel.topology
         self._on_recovered = on_recovered
+        self._extend_requests: list[spec.BasicRequest] = []
+        self._extend_calls: list[MethodCall] = []
 
-    def start(self) -> None:
-        """Redeclare all recorded exchanges, queues and bindings."""
+    def start(self, extend_requests: list[spec.BasicRequest]) -> None:
+        """Redeclare all recorded exchanges, queues and bindings.
+
+        extend_requests: sent again and again in between, if there is much to declare.
+        """
+        if len(self._topology) > DECLARATIONS_PER_EXTENSION:
+            self._extend_requests = extend_requests
         # An object may disappear between its declaration and its binding, such as an auto-delete
         # exchange whose last queue was on the lost node. So try a second time.
         self._declare_all(lambda: self._declare_all(None))
@@ -91,9 +101,25 @@ class TopologyRecovery:
             if not remaining and self._wire.failure is None:
                 on_done()
 
-        for name, method in declarations:
+        interval = max(DECLARATIONS_PER_EXTENSION, len(self._extend_requests))
+        for index, (name, method) in enumerate(declarations):
+            if index % interval == 0:
+                self._extend_grace()
             call = self.channel.call(method, DECLARATION_REPLIES)
             call.on_done = partial(on_reply, name=name)
+
+    def _extend_grace(self) -> None:
+        for request in self._extend_requests:
+            call = self.channel.call(request, spec.BasicRequestOk)
+            call.on_done = self._on_extended
+            self._extend_calls.append(call)
+
+    def _on_extended(self, call: MethodCall) -> None:
+        """Give up a request that has failed. Each repetition could wait long for a leader."""
+        if call.error is not None:
+            self._extend_requests = [r for r in self._extend_requests if r is not call.method]
+            for later in self._extend_calls:
+                later.is_abandoned |= later.method is call.method
 
     def _record_new_name(self, name: str, call: MethodCall) -> None:
         """Record the new name of a server-named queue."""

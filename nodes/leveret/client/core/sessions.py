@@ -13,18 +13,16 @@ import logging
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice, takewhile
-from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 from leveret.amqp import resumption, spec
-from leveret.amqp.resumption import Check, Checked, Resume, Resumed, Status
+from leveret.amqp.resumption import Check, Checked, Extend, Resume, Resumed, Status
 from leveret.client.errors import ClientError, is_transient
 
+from .message import BaseMessage
 from .outcome import Outcome
 from .pending_calls import MethodCall
-
-if TYPE_CHECKING:
-    from .message import BaseMessage
-    from .settlements import Settlements
+from .settlements import Arrival, Settlement, Settlements
 
 log = logging.getLogger("leveret.client")
 
@@ -36,16 +34,6 @@ REMEMBERED_MAX: Final = 100_000
 """Beyond this, a session forgets the oldest settlements that it has sent."""
 STILL_OWN: Final = frozenset((Status.HELD, Status.QUEUE_DELETED))
 _NOT_STORED: Final = frozenset((Status.HELD, Status.SETTLING))
-
-
-class Settlement(NamedTuple):
-    """A way to settle a delivery, other than an ack. `send` takes the current delivery tag.
-
-    requeues: it is sent only once, because a second one could hit the message's next delivery.
-    """
-
-    send: Callable[[int], None]
-    requeues: bool = False
 
 
 class ChannelSessions:
@@ -80,7 +68,7 @@ class ChannelSessions:
         """Return a new session, or None if this channel can't resume deliveries."""
         if not self.settlements.can_resume:
             return None
-        self.settlements.sessions = self
+        self.settlements.settle_earlier = self._settle_earlier
         for session in list(self._sessions):
             if not session.has_consumer:
                 session.forget_stored()
@@ -103,6 +91,11 @@ class ChannelSessions:
     def is_suspended(self, session: Session) -> bool:
         """Return whether a session waits for its resume."""
         return session in self._suspended
+
+    def extend_requests(self) -> list[spec.BasicRequest]:
+        """Return the requests that give the sessions more time for their resume."""
+        sessions = self._sessions if self.settlements.can_resume else ()
+        return [request_method(Extend(session.queue, session.name)) for session in sessions]
 
     def on_reopened(self) -> None:
         """Resume the sessions of cancelled consumers. The others follow their basic.consume."""
@@ -130,14 +123,18 @@ class ChannelSessions:
         for session in list(self._sessions):
             session.end()
 
-    def held_before(self, arrival: tuple[int, int]) -> list[BaseMessage]:
-        """Return the unsettled messages that came before one with this `_arrival`."""
-        return [
-            message
-            for session in self._sessions
-            for message in takewhile(lambda held: held._arrival < arrival, session.held.values())
-            if not message.is_settled
-        ]
+    def _settle_earlier(
+        self, tag: int, arrival: Arrival | None, *, refuse: bool, requeue: bool
+    ) -> bool:
+        position = self.loss_count, tag
+        last = arrival or position
+        for session in list(self._sessions):
+            for message in list(
+                takewhile(lambda held: held._arrival < last, session.held.values())
+            ):
+                if not message.is_settled:
+                    message._settle(refuse=refuse, requeue=requeue)
+        return last == position
 
 
 class Session:

@@ -8,17 +8,15 @@ because `multiple` would cover unsettled deliveries too.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from struct import Struct
-from typing import TYPE_CHECKING, Final, Literal
+from typing import Final, Literal, NamedTuple, Protocol
 
 from leveret.amqp import Method, spec
 
 from .transaction import Transaction
 from .wire import Wire
-
-if TYPE_CHECKING:
-    from .sessions import ChannelSessions
 
 _pack_ack: Final = Struct(">BHIIQBB").pack
 _ACK_SIZE: Final = 13
@@ -29,6 +27,25 @@ Release = Literal["marked", "unmarked"]
 """Whether a released message is marked as redelivered.
 
 An unmarked one may arrive out of order, so only the program can ask for that."""
+Arrival = tuple[int, int]
+"""Orders resumable messages: how often the channel had been lost, and the first delivery tag."""
+
+
+class Settlement(NamedTuple):
+    """A way to settle a delivery, other than an ack. `send` takes the current delivery tag.
+
+    requeues: it is sent only once, because a second one could hit the message's next delivery.
+    """
+
+    send: Callable[[int], None]
+    requeues: bool = False
+
+
+class SettleEarlier(Protocol):
+    """Settles the resumable messages that a settlement with `multiple` covers."""
+
+    def __call__(self, tag: int, arrival: Arrival | None, *, refuse: bool, requeue: bool) -> bool:
+        """Return whether to keep `multiple`. After a resume, later messages may have lower tags."""
 
 
 class DeliveryEpoch:
@@ -138,7 +155,7 @@ class Settlements:
         """The number of acks and rejections that were dropped because the channel had been lost."""
         self._channel_number = channel_number
         self._transaction = transaction
-        self.sessions: ChannelSessions | None = None
+        self.settle_earlier: SettleEarlier | None = None
         """Set once the channel has had a resumable consumer."""
 
     @property

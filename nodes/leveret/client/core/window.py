@@ -94,6 +94,16 @@ class PendingPublish(Outcome[None]):
             entry = encode_table({OWNER: to_wire(self.owner)})[4:]
             self.header, self.names_owner = with_table_entry(self.header, entry), True
 
+    def refuse_former_owner(self) -> None:
+        """Fail the message, because its owner has lost its work."""
+        assert self.owner is not None
+        self.fail(
+            OwnershipLost(
+                f"the broker refused the message for {self.destination_text}, because "
+                f"its sender no longer owns the work in queue {self.owner.queue!r}"
+            )
+        )
+
     @property
     def destination_text(self) -> str:
         """The message's destination, for error messages."""
@@ -294,12 +304,7 @@ class ConfirmWindow:
         if not nack.requeue and 0 <= index < len(self._unconfirmed):
             publish = self._unconfirmed[index]
             if publish.owner is not None:
-                publish.fail(
-                    OwnershipLost(
-                        f"the broker refused the message for {publish.destination_text}, because "
-                        f"its sender no longer owns the work in queue {publish.owner.queue!r}"
-                    )
-                )
+                publish.refuse_former_owner()
         self.confirm(nack.delivery_tag, multiple=nack.multiple, refused=True)
 
     def _settle(self, publish: PendingPublish, *, refused: bool) -> None:

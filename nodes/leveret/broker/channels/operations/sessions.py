@@ -66,6 +66,9 @@ async def handle_request(channel: ChannelState, payload: bytes) -> Callable[[], 
     if isinstance(request, resumption.Abandon):
         await _ask(channel, queue, protocol.AbandonSession(0, key, ()))
         return resumption.Abandoned
+    if isinstance(request, resumption.Extend):
+        await _ask(channel, queue, protocol.ExtendGrace(0, key, ()))
+        return resumption.Extended
     deliveries = _parse_ids(queue, request.ids)
     if isinstance(request, resumption.FindEarlier):
         answer = await _ask(channel, queue, protocol.FindEarlier(0, key, deliveries))

@@ -324,6 +324,10 @@ class SessionKeeper:
                 self._evict(session)
                 self._expire(session)
             self.after_log(partial(reply, protocol.Statuses(statuses, 0)))
+        elif isinstance(request, protocol.ExtendGrace):
+            if session in self._awaited:
+                self._start_grace(session)
+            reply(protocol.Statuses(statuses, 0))  # A later leader starts a grace period anyway.
         elif isinstance(request, protocol.ResumeSession):
             self._resume(request, reply)
         elif isinstance(request, protocol.FindEarlier):
