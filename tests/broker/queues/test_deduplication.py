@@ -207,8 +207,8 @@ def test_a_snapshot_without_publishers_keeps_version_1() -> None:
 
 
 def test_a_snapshot_in_a_newer_format_is_refused() -> None:
-    with pytest.raises(NewerFormat, match="has format 12, but the newest supported format is 11"):
-        ShardMachine().restore(msgpack.packb([12, [], []]))
+    with pytest.raises(NewerFormat, match="has format 13, but the newest supported format is 12"):
+        ShardMachine().restore(msgpack.packb([13, [], []]))
 
 
 # What a client says

@@ -6,6 +6,7 @@ from typing import get_args
 
 import pytest
 
+from leveret.amqp.resumption import Status
 from leveret.broker.queues import protocol
 from leveret.broker.queues.protocol import (
     LinkMessage,
@@ -92,6 +93,23 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
     (protocol.Release(1, [2]), ("unstarted", 1, (2,), False)),
     (protocol.RequeueInOrder(1, [2], True), ("requeue in order", 1, (2,), True)),
     (protocol.CommandApplied(1, ("full", 3)), ("applied", 1, ("full", 3))),
+    (
+        protocol.AttachToSession(1, 4, True, 9, False, False, 0, 0, None, 30, [5], b"s", 2, True),
+        ("attach to session", 1, 4, True, 9, False, False, 0, 0, None, 30, (5,), b"s", 2, True),
+    ),
+    (protocol.SessionReported(4, 1), ("session reported", 4, 1)),
+    (protocol.Suspend(4), ("suspend", 4)),
+    (protocol.CheckSession(1, b"s", [(5, 7)]), ("check session", 1, b"s", ((5, 7),))),
+    (protocol.FindEarlier(1, b"s", [(5, 7)]), ("find earlier", 1, b"s", ((5, 7),))),
+    (protocol.ResumeSession(1, b"s", [(5, 7)], 2, 1), ("resume session", 1, b"s", ((5, 7),), 2, 1)),
+    (protocol.ExtendGrace(1, b"s", []), ("extend grace", 1, b"s", ())),
+    (protocol.AbandonSession(1, b"s", []), ("abandon session", 1, b"s", ())),
+    (
+        protocol.StampedDeliver(4, 1, [5], [True], [b"m"], [7]),
+        ("deliver stamped", 4, 1, (5,), (True,), (b"m",), (7,)),
+    ),
+    (Reply(1, protocol.Statuses([Status.MOVED], 2)), ("reply", 1, "statuses", (3,), 2)),
+    (Reply(1, protocol.DeliveriesMoved([5])), ("reply", 1, "moved", (5,))),
     (Reply(1, protocol.Done()), ("reply", 1, "ok")),
     (Reply(1, protocol.StreamAttached(8)), ("reply", 1, "following", 8)),
     (Reply(1, protocol.InExclusiveUse()), ("reply", 1, "exclusive")),

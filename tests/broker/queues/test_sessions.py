@@ -17,6 +17,7 @@ from leveret.broker.queues.leader import sessions
 from leveret.client import connect, lowlevel, sockets
 from leveret.client.address import Address
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE
+from leveret.transport import Format
 from tests.support.http_api import managed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -343,6 +344,28 @@ def test_a_node_that_was_cut_off_resumes_for_its_client(is_late, monkeypatch):
 
     monkeypatch.setattr(Client, "open_wire", staticmethod(open_wire))
     run_simulated_cluster(1, main)
+
+
+async def test_an_older_format_ignores_sessions(monkeypatch):
+    monkeypatch.setattr(Format, "SESSIONS", 99)
+    async with testing.broker() as b:
+        ann = await holding(b.url, "a")
+        assert ann.ids == {"a": ""}
+        bob = await Client("bob").consume(b.url)
+        with pytest.raises(ChannelClosed, match="upgraded"):
+            await ann.ask(resumption.Check("q", "ann", []))
+        assert await bob.receive() == "a"
+
+
+async def test_a_consumer_timeout_breaks_a_session():
+    async with testing.broker() as b:
+        ann = await holding(b.url, "a", arguments={"x-consumer-timeout": 3000})
+        bob = await Client("bob").consume(b.url)
+        assert await bob.receive(4) == "a"
+        await bob.ack("a")
+        await ann.consume(b.url)
+        reply = await ann.resume("", "a")
+        assert (reply.acked, reply.unbroken_since) == ([REMOVED], 1)
 
 
 async def test_an_earlier_copy_is_found_until_it_is_settled():

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from itertools import takewhile
 from operator import is_not
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from leveret.actors.pacing import STEP_BYTES_MAX
 
@@ -21,9 +21,6 @@ from .limits import BURST_MAX
 from .single_active import SingleActiveConsumer
 from .tracker import MessageTracker
 
-if TYPE_CHECKING:
-    from .sessions import SessionKeeper
-
 MESSAGE_COST_BYTES: Final = 1024
 """The fixed cost of each message, which counts toward `STEP_BYTES_MAX` along with its
 size."""
@@ -31,6 +28,16 @@ size."""
 PARKING_CONSUMERS_MIN: Final = 64
 """Once a queue has this many consumers, those without credit are parked, so that a round doesn't
 grow with the number of busy consumers."""
+
+
+class AwaitedSessions(Protocol):
+    """The resumable consumers that a queue waits for."""
+
+    def is_waiting(self) -> bool:
+        """Return whether there are any."""
+
+    def keeps_messages(self) -> bool:
+        """Return whether one of them may be working on a message."""
 
 
 class Dispatcher:
@@ -51,7 +58,7 @@ class Dispatcher:
         self.has_more_to_dispatch = False
         """Whether the last `dispatch` stopped early, so that more messages may be deliverable."""
         self.single_active = SingleActiveConsumer()
-        self.sessions: SessionKeeper | None = None
+        self.sessions: AwaitedSessions | None = None
         """None until the queue has had a resumable consumer."""
         self.consumers: dict[ConsumerKey, Consumer] = {}
         self._departed: tuple[Consumer, ...] = ()

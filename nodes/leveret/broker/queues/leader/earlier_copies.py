@@ -13,11 +13,11 @@ from leveret.broker.queues.protocol import Statuses
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from .queue_leader import QueueLeader
+    from .session_host import SessionHost
 
 
 def find_earlier_copies(
-    leader: QueueLeader, sequences: Sequence[int], reply: Callable[[Statuses], None]
+    leader: SessionHost, sequences: Sequence[int], reply: Callable[[Statuses], None]
 ) -> None:
     """Reply, for each message, whether a consumer holds an earlier copy."""
     held_ids: set[str] = set()
@@ -41,7 +41,7 @@ def find_earlier_copies(
     leader.incremental_work.after_pending(start)
 
 
-def _read_correlation_id(leader: QueueLeader, sequence: int) -> str | None:
+def _read_correlation_id(leader: SessionHost, sequence: int) -> str | None:
     if (location := leader.state.locate(sequence)) is None:
         return None
     try:

@@ -90,6 +90,7 @@ class QueueLeader(Leader):
         "_has_replicated_state",
         "_is_expiry_unknown",
         "_is_finalizing",
+        "_keeper",
         "_lapse_barrier",
         "_lapses",
         "_may_read_ahead",
@@ -127,6 +128,7 @@ class QueueLeader(Leader):
         self._state = QueueState(uid) if state is None else state
         self.messages = MessageTracker(self._state, features, log, context.format)
         self.dispatcher = Dispatcher(self.messages)
+        self._keeper: SessionKeeper | None = None
         self._overflow = Overflow(self.messages)
         self.messages.scan_new_messages(log.now_ms())
         self.lag = ConsumerLag()
@@ -219,16 +221,15 @@ class QueueLeader(Leader):
             self._sessions.is_taking_over = True
         with self.auto_deleter.defer_auto_delete():
             yield
-        if self.dispatcher.sessions:
+        if self._keeper:
             self._sessions.is_taking_over = False
 
     @property
     def _sessions(self) -> SessionKeeper:
         """The keeper of the sessions. It is created on first use, so other queues pay nothing."""
-        if (keeper := self.dispatcher.sessions) is None:
-            keeper = self.dispatcher.sessions = SessionKeeper(
-                self, self._sender, self._log, self._context
-            )
+        if (keeper := self._keeper) is None:
+            keeper = self._keeper = SessionKeeper(self, self._sender, self._log, self._context)
+            self.dispatcher.sessions = keeper
             self._background_parts = (keeper, *self._background_parts)
             self._timed_parts += (keeper,)
         return keeper
@@ -278,7 +279,7 @@ class QueueLeader(Leader):
         has_work = self.is_running_action or self.is_busy or self.messages.has_attributes
         has_work = has_work or bool(self.rule_check.actions or self._waiting.requests)
         has_work = has_work or bool(self.outcomes and self.outcomes.pending_count)
-        has_work = has_work or bool(self.dispatcher.sessions and not self._sessions.is_idle)
+        has_work = has_work or bool(self._keeper and not self._sessions.is_idle)
         return not (has_work or self.dispatcher.consumers or self._features.has_idle_expiry)
 
     @property
@@ -347,7 +348,7 @@ class QueueLeader(Leader):
 
     def check_invariants(self) -> None:
         """Raise `AssertionError` if the bookkeeping is wrong. Simulators call it between steps."""
-        away = self._sessions.away_consumers() if self.dispatcher.sessions else []
+        away = self._sessions.away_consumers() if self._keeper else []
         consumers = [*self.dispatcher.consumers.values(), *(away or ())]
         has_all = away is not None and not self.incremental_work.pending_jobs
         self.messages.check_invariants(consumers, has_all=has_all)
@@ -527,7 +528,7 @@ class QueueLeader(Leader):
             self._is_head_unknown or self._overflow.has_more_excess
         )
         is_too_high = has_excess or self._is_expiry_unknown or self.messages.is_count_too_high
-        if self.dispatcher.sessions and self.incremental_work.pending_jobs:
+        if self._keeper and self.incremental_work.pending_jobs:
             return True  # Unclaimed messages may be about to return.
         return is_too_high or self._is_releasing_retries
 
@@ -833,7 +834,7 @@ class QueueLeader(Leader):
                         self._remove_consumer(consumer)
             case protocol.UndeliveredFrom() if message.term == self.trusted_handoff_term:
                 self.messages.ready.lower_watermark(message.first_undelivered)
-                if self.dispatcher.sessions and not self._state.cleared:
+                if self._keeper and not self._state.cleared:
                     self._sessions.release_unclaimed(message.first_undelivered)
             case protocol.Purge():
                 self.auto_deleter.last_used_ms = self._log.now_ms()
@@ -933,7 +934,7 @@ class QueueLeader(Leader):
         if type(message) is protocol.AttachToSession:
             self._sessions.attach(consumer, message)
             claim = self._sessions.claim
-        elif self.dispatcher.sessions and not message.no_ack:
+        elif self._keeper and not message.no_ack:
             self._sessions.on_ordinary_consumer()
         self._unfinished_claims += 1
         self.incremental_work.run(
@@ -992,7 +993,7 @@ class QueueLeader(Leader):
         if isinstance(message, protocol.CountWaiting):
             ready += self._delayed_count + self.reserved_count + self.dead_letterer.waiting_count
             unacked -= self.reserved_count
-            if self.dispatcher.sessions:
+            if self._keeper:
                 ready += self._sessions.unclaimed_count
                 unacked -= self._sessions.unclaimed_count
         elif self._features.is_delay_queue:  # Otherwise it would always look empty.
@@ -1136,7 +1137,7 @@ class QueueLeader(Leader):
             for consumer in consumers:
                 self._remove_consumer(consumer)
         self.dispatcher.reattaching.pop(node, None)
-        if self.dispatcher.sessions:
+        if self._keeper:
             self._sessions.keep_acked(node)
         self.messages.on_node_lost(node)
         self._submitted.reports.pop(node, None)

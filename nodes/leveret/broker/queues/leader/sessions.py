@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.interfaces import QueueContext, QueueLog
 
     from .delivery_sender import DeliverySender
-    from .queue_leader import QueueLeader
+    from .session_host import SessionHost
 
 GRACE_MS: Final = round(1000 * GRACE_S)
 STALL_MS: Final = 2_000
@@ -61,7 +61,7 @@ class SessionKeeper:
     """The part of a queue's leader that serves resumable consumers."""
 
     def __init__(
-        self, leader: QueueLeader, sender: DeliverySender, log: QueueLog, context: QueueContext
+        self, leader: SessionHost, sender: DeliverySender, log: QueueLog, context: QueueContext
     ) -> None:
         self._sender = sender
         self._leader = leader
