@@ -357,14 +357,14 @@ async def test_a_task_with_a_future_eta_waits_in_the_broker(app, leveret_worker,
     async with leveret_worker(app, concurrency=1) as worker:
         begun = round(trio.current_time())
         for _ in range(3):
-            await as_celery_calls(worker, note.s("late"), countdown=3600)
+            await as_celery_calls(worker, note.s("late"), countdown=700)
         await (await note.send("now"))
         assert [] == worker.registry.scheduled
-        await trio.sleep(3700)
+        await trio.sleep(720)
 
     assert "now" == ran[0][0]
     assert ["late"] * 3 == [what for what, _ in ran[1:]]
-    assert all(3600 <= at - begun <= 3602 for _, at in ran[1:])
+    assert all(700 <= at - begun <= 702 for _, at in ran[1:])
 
 
 async def as_celery_calls(worker, sig, **options):
