@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-import sys
 from pathlib import Path
 
 import pika
@@ -16,16 +15,11 @@ from leveret.cli.ctl.command import ctl
 from leveret.cli.exits import BadConfiguration
 from tests.cluster.conftest import Cluster
 from tests.support import nodes
+from tests.support.cluster.ctl import ctl as run_ctl
 
 
 def back_up(data: Path, to: Path) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "leveret.cli.main", "ctl", "backup", "--data-dir", data, to],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    return run_ctl("backup", "--data-dir", str(data), str(to))
 
 
 def data_of(member: nodes.LeveretProcess) -> Path:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 import tarfile
 from pathlib import Path
 
@@ -12,6 +10,7 @@ import pika
 from pika.adapters.blocking_connection import BlockingChannel
 
 from tests.cluster.conftest import NodeMaker, Opener
+from tests.support.cluster.ctl import ctl as run_ctl
 from tests.support.waiting import WITHIN_S
 from tests.support.write_released_data import ARCHIVE, DEFINITIONS
 
@@ -32,10 +31,9 @@ MESSAGES = {
 
 
 def ctl(data: Path, *arguments: str) -> str:
-    program = [sys.executable, "-m", "leveret.cli.main", "ctl"]
-    return subprocess.run(
-        [*program, *arguments, "--data-dir", str(data)], check=True, capture_output=True, text=True
-    ).stdout
+    done = run_ctl(*arguments, "--data-dir", str(data))
+    assert done.returncode == 0, done.stderr
+    return done.stdout
 
 
 def contains(now: object, then: object) -> bool:

@@ -1,7 +1,7 @@
 """Forks Python programs from a process that has already imported what they need.
 
 Imports are four fifths of the time that a node takes to start. Tests of the start itself use fresh
-processes. So do workers, for which the order of imports matters. The fork server of
+processes. So does gevent, which must patch before any import. The fork server of
 `multiprocessing` doesn't fit: a process has only one, and it imports the main module in each child.
 """
 
@@ -21,6 +21,7 @@ from collections.abc import Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from tempfile import TemporaryFile
+from types import ModuleType
 from typing import IO, Any
 
 NODE = """
@@ -29,6 +30,9 @@ import leveret.cli.node, leveret.server.application, leveret.server.environment
 CTL = """
 from leveret.cli.ctl.command import commands_by_subject
 commands_by_subject()
+"""
+TASKS = """
+import leveret.cli.main, leveret.tasks
 """
 CLIENTS = """
 import leveret.client, pika
@@ -72,7 +76,7 @@ def fork_server(imports: str, _key: object = None) -> ForkServer:
 
 
 class ForkedProcess:
-    """A `python -m MODULE` or `python SCRIPT`, with the arguments and methods of `Popen`."""
+    """A Python module, script or `-c` command, with the arguments and methods of `Popen`."""
 
     def __init__(
         self,
@@ -108,16 +112,19 @@ class ForkedProcess:
         if self.poll() is None:
             os.kill(self.pid, number)
 
+    def terminate(self) -> None:
+        self.send_signal(signal.SIGTERM)
+
     def kill(self) -> None:
         self.send_signal(signal.SIGKILL)
 
 
 def run_forked(
-    imports: str, args: Sequence[str], *, timeout: float
+    imports: str, args: Sequence[str], *, timeout: float, cwd: Path | None = None
 ) -> subprocess.CompletedProcess[str]:
     """Run a program to its end, and capture its output."""
     with TemporaryFile("r") as stdout, TemporaryFile("r") as stderr:
-        process = ForkedProcess(fork_server(imports), args, stdout=stdout, stderr=stderr)
+        process = ForkedProcess(fork_server(imports), args, stdout=stdout, stderr=stderr, cwd=cwd)
         try:
             code = process.wait(timeout)
         finally:
@@ -173,6 +180,11 @@ def _run_program(arguments: list[str], environment: dict[str, str], folder: str)
         sys.argv = arguments[1:]
         sys.path.insert(0, folder)
         runpy.run_module(arguments[1], run_name="__main__", alter_sys=True)
+    elif arguments[0] == "-c":
+        sys.argv = ["-c", *arguments[2:]]
+        sys.path.insert(0, folder)
+        main = sys.modules["__main__"] = ModuleType("__main__")
+        exec(arguments[1], vars(main))
     else:
         sys.argv = arguments
         sys.path.insert(0, str(Path(arguments[0]).parent))

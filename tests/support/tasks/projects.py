@@ -1,11 +1,13 @@
 """A project that imports Celery, with workers and callers in processes of their own."""
 
 import json
+import sys
 import textwrap
 from contextlib import ExitStack
 
-from tests.support.tasks.commands import run, running
-from tests.support.waiting import wait_until
+from tests.support.forking import TASKS, ForkedProcess, fork_server, run_forked
+from tests.support.tasks.commands import running
+from tests.support.waiting import WITHIN_S, wait_until
 
 HEAD = """
 from leveret.tasks import install_as_celery
@@ -101,7 +103,19 @@ class Project(ExitStack):
 
     def start(self, verb, *options):
         main = "from leveret.cli.main import main; main()"
-        return self.start_python("-c", main, "-A", "proj", verb, "--as-celery", *options)
+        command = ["-c", main, "-A", "proj", verb, "--as-celery", *options]
+        if "gevent" in options:
+            return self.start_python(*command)
+        # The project's first line imports the same as the server, so the order of imports is kept.
+        server = fork_server(TASKS, "workers")
+        with (self.folder / f"{len(self._processes)}.log").open("wb") as log:
+            process = ForkedProcess(
+                server, [sys.executable, *command], stdout=log, stderr=log, cwd=self.folder
+            )
+        self.callback(process.wait, WITHIN_S)
+        self.callback(process.terminate)
+        self._processes.append(process)
+        return process
 
     def start_python(self, *command):
         log = f"{len(self._processes)}.log"
@@ -110,7 +124,10 @@ class Project(ExitStack):
 
     def call(self, text):
         """Run a caller, and return the words that it prints."""
-        return run(["-c", "from proj import *\n" + textwrap.dedent(text)], self.folder).split()
+        command = [sys.executable, "-c", "from proj import *\n" + textwrap.dedent(text)]
+        done = run_forked(TASKS, command, timeout=WITHIN_S, cwd=self.folder)
+        assert done.returncode == 0, done.stderr[-3000:]
+        return done.stdout.split()
 
     def notes(self, count=0):
         """Return the sorted notes, once there are `count` of them."""
