@@ -118,6 +118,13 @@ def test_publishers_wait_and_consumers_work_if_only_a_minority_has_room(
         assert not await is_confirmed(client, QUEUE, b"x", 1)
 
         assert await drain(world, leader) >= 2
+        if not is_second_down:
+            # Consuming makes room on the second node. Then the group does without the full one.
+            assert await wait_until(
+                lambda: replicas(world, leader).disk_space.low_nodes == {full}, within_s=20
+            )
+            await publish(await connected(world, leader), 1)
+            leave_free(world, full, None)
         assert await has_caught_up(world, full)
 
     play(main)

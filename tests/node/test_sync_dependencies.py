@@ -190,6 +190,7 @@ def test_written_and_synced_queues_do_not_delay_each_others_confirms() -> None:
 
     async def main(world) -> float:
         (node,) = await start(world)
+        await trio.sleep(13)  # A new node's first snapshots need syncs of their own.
         client, neighbour = await connected(world, node), await connected(world, node)
         set_syncs(world, SYNC_S)
         began_s = trio.current_time()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from chaos.simulation import disk
 from chaos.simulation.world import SimulatedCluster
 from leveret.amqp import ContentReceived, spec
 from leveret.amqp.properties import Properties
@@ -222,7 +223,9 @@ def test_publishes_share_log_entries_for_10_ms_unless_a_consumer_waits(nodes) ->
 
 
 @pytest.mark.parametrize("sync_s", [0.0001, 1])
-def test_a_close_waits_for_the_sync_but_not_for_the_deferral(sync_s) -> None:
+def test_a_close_waits_for_the_sync_but_not_for_the_deferral(sync_s, monkeypatch) -> None:
+    monkeypatch.setattr(disk, "SYNC_PENDING_PROBABILITY", 1)  # No sync is cut short.
+
     async def main(world: SimulatedCluster) -> None:
         (node,) = await start(world)
         set_syncs(world, sync_s)

@@ -226,7 +226,7 @@ def test_only_an_affected_route_waits_for_the_catalog(catalogs, monkeypatch, hel
     )
 
     async def main(world) -> None:
-        node = next(one for one in await start(world) if one != world.leader(0))
+        node = next(one for one in await start(world, held_format) if one != world.leader(0))
         catalog = catalogs[world.leader(0)]
         assert held_format == catalog.model.format
         affected, other = await connected(world, node), await connected(world, node)

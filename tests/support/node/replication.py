@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from math import inf
+
 import trio
 
 from chaos.simulation.client import SimulationClient
@@ -40,7 +42,19 @@ def set_syncs(world: SimulatedCluster, seconds: float) -> None:
         host.disk.faults.sync_duration_range_s = (seconds, seconds)
 
 
-async def start(world: SimulatedCluster) -> list[NodeId]:
+def _has_settled(world: SimulatedCluster, held_format: int | None) -> bool:
+    """Return whether the nodes have agreed on a format, and leaders stay where they are."""
+    newest = held_format or min(host.newest_format for host in world.hosts.values())
+    return all(
+        replicas._formats.agreed() == newest
+        and group.leader is not None
+        and not replicas._balancer._should_request_leadership(group, now_s=inf)
+        for replicas in map(world.replicas, world.nodes)
+        for group in replicas.groups
+    )
+
+
+async def start(world: SimulatedCluster, held_format: int | None = None) -> list[NodeId]:
     """Start a cluster with the queues `written` and `synced` in one log; its leader comes first."""
     world.use_single_shard()
     world.start()
@@ -50,7 +64,8 @@ async def start(world: SimulatedCluster) -> list[NodeId]:
         declare = spec.QueueDeclare(queue=queue, durable=True, arguments=arguments)
         await client.call(declare, spec.QueueDeclareOk)
     client.drop()
-    await trio.sleep(15)  # until the nodes have agreed on a format, and leaders stay where they are
+    assert await wait_until(lambda: _has_settled(world, held_format), within_s=30)
+    await trio.sleep(2)  # A node that starts assumes that it has granted leases.
     return sorted(world.nodes, key=lambda node: node != world.leader(SHARD))
 
 
