@@ -76,8 +76,12 @@ def test_a_peek_names_the_consumer_that_holds_a_message(
 def test_a_peek_begins_where_it_is_told_and_ends_before_it_is_too_much(
     cluster: Cluster, name: str, connect: Opener
 ) -> None:
-    connect(cluster.url(0)).channel().queue_declare(name, durable=True)
-    publish(cluster.url(0), name, [b"%04d" % number for number in range(2_500)])
+    channel = connect(cluster.url(0)).channel()
+    channel.queue_declare(name, durable=True)
+    channel.tx_select()  # A confirm for each message would take 2,500 syncs.
+    for number in range(2_500):
+        channel.basic_publish("", name, b"%04d" % number)
+    channel.tx_commit()
 
     def payloads(**arguments: object) -> list[str]:
         return [seen.payload for seen in peek(cluster, 1, name, **arguments)]
