@@ -31,9 +31,18 @@ def test_a_simulated_takeover_is_deterministic(seed):
     assert first == second
 
 
-def test_generated_tasks_find_a_missing_fence():
-    missing = SourceEdit(
-        "leveret.broker.queues.replicated.owners:Owner.claim", "return None", "return 0"
-    )
-    with source_edits_applied([missing]):
+BY_MESSAGE = "leveret.tasks.worker.resumable:OwnershipByMessage"
+MISSING_FENCES = {
+    "resumable": [
+        SourceEdit(f"{BY_MESSAGE}.claim_for", "Holder(receipt.delivery, needs_check)", "None"),
+        SourceEdit(f"{BY_MESSAGE}.confirm", "not receipt.may_be_acknowledged", "False"),
+    ],
+    "fallback": [
+        SourceEdit("leveret.broker.queues.replicated.owners:Owner.claim", "return None", "return 0")
+    ],
+}
+
+
+def test_generated_tasks_find_a_missing_fence(scheme):
+    with source_edits_applied(MISSING_FENCES[scheme]):
         assert any("former owner" in one for seed in range(20) for one in run(seed, "away"))
