@@ -146,7 +146,9 @@ async def test_a_task_that_waits_for_a_blocked_loop_goes_to_another_consumer(
         with blocked_loop():
             await until(lambda: COMMANDS["ping"](running, {}) is NO_REPLY)
             result = await save.send()
-            await until(lambda: (one := running.registry.find(result.id)) and (is_known or one.pid))
+            await until(
+                lambda: (one := running.registry.find(result.id)) and (is_known or one.claim.pid)
+            )
             monkeypatch.setattr(stalls, "BLOCKED_AFTER_S", 0.01)
             async with channel.consume("celery", no_ack=True) as deliveries:
                 assert result.id == (await anext(aiter(deliveries))).headers["id"]
