@@ -38,7 +38,7 @@ class QueueFormat:
     def confirmed_settle(self, uid: int, ranges: Iterable[Range], outcome: int) -> bytes:
         """Return the command that removes messages and, if it can, replies which still existed."""
         version = self._version()
-        if version < commands.SettleAndReport.first_format:
+        if version < Format.SETTLE_AND_REPORT:
             return commands.settle(uid, ranges)
         return commands.SettleAndReport(
             uid, commands.to_bounds(ranges), outcome if version >= Format.BALANCES else 0
@@ -66,7 +66,7 @@ class QueueFormat:
     @property
     def has_annotations(self) -> bool:
         """Whether the log stores the annotations of messages."""
-        return self._version() >= commands.Annotate.first_format
+        return self._version() >= Format.ANNOTATIONS
 
     @property
     def has_recovery_reports(self) -> bool:
@@ -76,37 +76,37 @@ class QueueFormat:
     @property
     def has_stream_keys(self) -> bool:
         """Whether a stream can have an index of its keys."""
-        return self._version() >= commands.IndexKeys.first_format
+        return self._version() >= Format.STREAM_KEYS
 
     @property
     def has_message_groups(self) -> bool:
         """Whether the log stores groups, and clears single messages beyond the watermark."""
-        return self._version() >= commands.SetGroups.first_format
+        return self._version() >= Format.MESSAGE_GROUPS
 
     @property
     def has_admission(self) -> bool:
         """Whether the log admits messages one by one, and knows the consumers' credit."""
-        return self._version() >= commands.Admit.first_format
+        return self._version() >= Format.ADMISSION
 
     @property
     def has_due_watermark(self) -> bool:
         """Whether delayed messages can have their own delivery watermark."""
-        return self._version() >= commands.AdvanceDueWatermark.first_format
+        return self._version() >= Format.DUE_WATERMARK
 
     @property
     def has_labels(self) -> bool:
         """Whether a move can be stored with a label."""
-        return self._version() >= commands.Label.first_format
+        return self._version() >= Format.LABELS
 
     @property
     def has_purge_ids(self) -> bool:
         """Whether the log counts the messages that each purge has removed."""
-        return self._version() >= commands.Purge.first_format
+        return self._version() >= Format.PURGE
 
     @property
     def can_set_deadline(self) -> bool:
         """Whether the expiry time of a stored message can be replaced."""
-        return self._version() >= commands.SetDeadline.first_format
+        return self._version() >= Format.SET_DEADLINE
 
     @property
     def keeps_tombstones(self) -> bool:
@@ -121,7 +121,7 @@ class QueueFormat:
     @property
     def has_intake(self) -> bool:
         """Whether a queue can be blocked, and its leader can be asked for room."""
-        return self._version() >= commands.SetIntake.first_format
+        return self._version() >= Format.INTAKE
 
     @property
     def can_enqueue_bounded(self) -> bool:
@@ -141,17 +141,17 @@ class QueueFormat:
     @property
     def has_owners(self) -> bool:
         """Whether the log can refuse the commands of a queue's former owner."""
-        return self._version() >= commands.Claim.first_format
+        return self._version() >= Format.OWNERS
 
     @property
     def has_provisional_deadlines(self) -> bool:
         """Whether messages can be stored before their TTL is proven."""
-        return self._version() >= commands.FinalizeDeadlines.first_format
+        return self._version() >= Format.PROVISIONAL_DEADLINES
 
     @property
     def can_enqueue_transient(self) -> bool:
         """Whether transient messages can be applied before they are synced."""
-        return self._version() >= commands.EnqueueTransient.first_format
+        return self._version() >= Format.TRANSIENT_MESSAGES
 
 
 FIRST_FORMAT: Final = QueueFormat(lambda: 1)
