@@ -11,9 +11,9 @@ from leveret.tasks import App, chord
 pytestmark = pytest.mark.usefixtures("leveret_deliver_twice")
 
 
-@pytest.mark.parametrize("is_durable", [True, False])
+@pytest.mark.parametrize(("is_durable", "resumable"), [(True, False), (False, False), (True, True)])
 async def test_each_message_comes_twice_and_the_repeat_is_marked(
-    leveret_cluster, autojump_clock, is_durable
+    leveret_cluster, autojump_clock, is_durable, resumable
 ):
     seen = []
     async with connect(leveret_cluster.url) as connection, connection.channel() as channel:
@@ -21,7 +21,7 @@ async def test_each_message_comes_twice_and_the_repeat_is_marked(
         for body in b"a", b"b":
             await channel.publish(body, "q")
         with trio.move_on_after(2):
-            async for message in channel.consume("q"):
+            async for message in channel.consume("q", resumable=resumable):
                 seen.append((message.body, message.redelivered))
                 await message.ack()
 

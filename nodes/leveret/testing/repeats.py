@@ -12,6 +12,8 @@ from leveret.amqp.blocked import ALARM_RESERVE
 from leveret.broker.channels.ack_handler import AckHandler
 from leveret.broker.channels.transaction import AckOutcome
 from leveret.broker.channels.unacked import UnackedMessage
+from leveret.client.core.message import BaseMessage
+from leveret.client.core.sessions import Session
 from leveret.tasks import states
 from leveret.tasks.execution import runner
 from leveret.tasks.protocol.message import Request
@@ -29,7 +31,7 @@ def deliver_twice() -> Iterator[None]:
     A message comes again after its first acknowledgement, a task runs again after it has succeeded,
     and a step runs again before its result is recorded.
     """
-    with _losing_first_acks(), _repeating_tasks(), killing("during_step"):
+    with _losing_first_acks(), _forgetting_acks(), _repeating_tasks(), killing("during_step"):
         yield
 
 
@@ -58,6 +60,17 @@ def _losing_first_acks() -> AbstractContextManager[object]:
         apply(handler, "ack", rest)
 
     return patch.object(AckHandler, "_apply_outcome", apply_second_acks)
+
+
+def _forgetting_acks() -> AbstractContextManager[object]:
+    """Keep a resumable consumer from hiding the repeat of a message that it has acknowledged."""
+    on_delivery = Session.on_delivery
+
+    def deliver_again(session: Session, message: BaseMessage, delivery_id: str) -> bool:
+        session._settled.pop(delivery_id, None)
+        return on_delivery(session, message, delivery_id)
+
+    return patch.object(Session, "on_delivery", deliver_again)
 
 
 def _repeating_tasks() -> AbstractContextManager[object]:
