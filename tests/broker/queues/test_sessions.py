@@ -182,6 +182,15 @@ async def test_a_second_restart_holds_back_no_later_work():
         assert await bob.receive(GRACE_S) == "a"
 
 
+async def test_the_grace_ends_after_a_restart_even_if_nobody_uses_the_queue():
+    async with testing.broker() as b:
+        await holding(b.url, "a")
+        await b.restart()
+        await trio.sleep(GRACE_S + 1)
+        bob = await Client("").connect(b.url)
+        assert (await bob.call(spec.QueuePurge(queue="q"), spec.QueuePurgeOk)).message_count == 1
+
+
 async def test_after_the_grace_only_deliveries_that_nobody_has_are_resumed():
     async with testing.broker() as b:
         ann = await holding(b.url, "ab")
@@ -196,6 +205,40 @@ async def test_after_the_grace_only_deliveries_that_nobody_has_are_resumed():
         assert await bob.may_report("a")
         await bob.ack("a")
         assert not await ann.may_report("a")
+
+
+@pytest.mark.parametrize("fault", ["cut", "close", "restart"])
+@pytest.mark.parametrize("returns", [True, False])
+async def test_the_first_consumer_back_from_a_long_outage_waits_for_the_others(fault, returns):
+    async with testing.broker() as b:
+        ann = await holding(b.url, "ab")
+        bob = await Client("bob").consume(b.url)
+        for client in bob, ann:
+            if fault == "close":
+                await client.wire.close()
+            client.wire.drop()
+        if fault == "restart":
+            await b.restart()
+        await trio.sleep(10 * GRACE_S)
+        await bob.consume(b.url)
+        await bob.resume("")
+        assert await bob.receive(1.5) == ""
+        if returns:
+            await ann.consume(b.url, prefetch=1)
+            assert (await ann.resume("a")).held == [HELD]
+            assert await bob.receive() == "b"
+        else:
+            assert await bob.receive(1.5) == "ab"
+
+
+async def test_a_message_that_breaks_each_connection_reaches_its_delivery_limit():
+    async with testing.broker() as b:
+        ann = await holding(b.url, "a", arguments={"x-queue-type": "quorum", "x-delivery-limit": 1})
+        for expected in "a", "a", "":
+            ann.wire.drop()
+            await ann.consume(b.url)
+            await ann.resume("")
+            assert await ann.receive() == expected
 
 
 @pytest.mark.parametrize("ending", ["close", "abandon", "bound"])

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from leveret.amqp.resumption import GRACE_S, Status
+from leveret.amqp.resumption import GRACE_S, RECONNECT_DELAY_MAX_S, Status
 from leveret.broker.queues import protocol
 from leveret.broker.queues.delivery_ids import NO_MESSAGE, stamp_of
 from leveret.broker.queues.replicated import commands, machine
@@ -24,6 +24,7 @@ from leveret.broker.queues.replicated.sessions import UNBOUNDED, StoredSession, 
 
 from .consumer import WINDOW_MESSAGES, Consumer
 from .earlier_copies import find_earlier_copies
+from .late_sessions import LateSessions
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
     from .session_host import SessionHost
 
 GRACE_MS: Final = round(1000 * GRACE_S)
+PAUSE_MS: Final = round(1000 * RECONNECT_DELAY_MAX_S) + 500
+"""How long a consumer that is back too late waits for those that have shared its fault."""
 STALL_MS: Final = 2_000
 """A leader whose timer is this late was frozen, so nobody could resume."""
 AWAITED_MAX: Final = 10_000
@@ -48,6 +51,8 @@ class _Session:
     held_below: int = UNBOUNDED
     consumer: Consumer | None = None
     away: set[Consumer] = field(default_factory=set)
+    unnamed: set[int] = field(default_factory=set)
+    """The messages that its latest report has left out."""
 
 
 def _absent_holder(session: bytes) -> Consumer:
@@ -81,6 +86,9 @@ class SessionKeeper:
         self._claimants: dict[bytes, int] = {}
         """The sessions that may have unclaimed messages, and below which sequence number."""
         self._shared_below = (leader.state.sessions or StoredSessions()).shared_below
+        self._late = LateSessions()
+        self._paused: dict[_Session, Consumer] = {}
+        self._paused_at_ms = 0
         self._pending_commands = 0
         self.deadline_ms: float = math.inf
 
@@ -194,11 +202,10 @@ class SessionKeeper:
             if session.consumer is not consumer:
                 return
             self._stop_waiting(session)
-            self._release(session, self._messages.requeue)
+            self._return_unnamed(session)
             if consumer.held_messages and self._messages.features.single_active_consumer:
                 consumer.activation_stamp = consumer.activation_stamp or 1
-            consumer.window_messages = WINDOW_MESSAGES
-            self._dispatcher.unpark(consumer)
+            self._deliver_after_late_sessions(session, consumer)
 
         if self.is_taking_over:  # The recovery has waited for the log, and a purge may be next.
             self._remove_claimant(session.key)
@@ -206,6 +213,37 @@ class SessionKeeper:
         if self._shared_below == UNBOUNDED and all(c.session or c.no_ack for c in consumers):
             self._set_shared_below(self._messages.ready.first_undelivered)
         self.after_log(finish)
+
+    def _return_unnamed(self, session: _Session) -> None:
+        """Count a return if it happens twice in a row, because the message may break the link."""
+        earlier = session.unnamed
+        session.unnamed = set()
+
+        def requeue(holder: Consumer, sequences: Sequence[int]) -> None:
+            session.unnamed.update(sequences)
+            self._messages.requeue(holder, [s for s in sequences if s not in earlier])
+            if again := [s for s in sequences if s in earlier]:
+                self._leader.requeue(holder, again, delivered=True, failed=True)
+
+        self._release(session, requeue)
+
+    def _deliver_after_late_sessions(self, session: _Session, consumer: Consumer) -> None:
+        if not self._paused:
+            self._paused_at_ms = self._log.now_ms()
+        self._paused[session] = consumer
+        self._late.on_reported(session.key)
+        if self._late.expected:
+            self.deadline_ms = min(self.deadline_ms, self._paused_at_ms + PAUSE_MS)
+        else:
+            self._end_pause()
+
+    def _end_pause(self) -> None:
+        self._late.expected.clear()
+        for session, consumer in self._paused.items():
+            if session.consumer is consumer:
+                consumer.window_messages = WINDOW_MESSAGES
+                self._dispatcher.unpark(consumer)
+        self._paused.clear()
 
     def on_ordinary_consumer(self) -> None:
         """Note that a consumer without a session may hold any message from now on."""
@@ -229,6 +267,7 @@ class SessionKeeper:
     def close(self, consumer: Consumer) -> None:
         """End the session of a consumer that has left for good. The caller removes the consumer."""
         session = self._sessions[consumer.session]
+        self._record_end(session)
         session.consumer = None
         self._expire(session)
 
@@ -281,7 +320,17 @@ class SessionKeeper:
         self._leader.auto_deleter.on_consumers_changed()
 
     def on_deadline(self, now_ms: int) -> None:
-        """End the grace periods that are over."""
+        """End the waits that are over."""
+        self._end_grace_periods(now_ms)
+        if self._paused:
+            end_ms = self._corrections.end_of_wait(self._paused_at_ms, PAUSE_MS, now_ms)
+            if now_ms < end_ms:
+                self.deadline_ms = min(self.deadline_ms, end_ms)
+            else:
+                self._end_pause()
+                self._leader.schedule_flush()
+
+    def _end_grace_periods(self, now_ms: int) -> None:
         while self._awaited:
             session, start_ms = next(iter(self._awaited.items()))
             self.deadline_ms = self._corrections.end_of_wait(start_ms, GRACE_MS, now_ms)
@@ -290,8 +339,16 @@ class SessionKeeper:
             if now_ms > self.deadline_ms + STALL_MS or self._context.is_draining:
                 self._start_grace(session)
             else:
+                self._record_end(session)
                 self._expire(session)
         self.deadline_ms = math.inf
+
+    def _record_end(self, session: _Session) -> None:
+        holders = [session.consumer, *session.away]
+        if session.key in self._claimants:
+            holders.append(self._unclaimed)
+        had_messages = any(holder.held_messages for holder in filter(None, holders))
+        self._late.on_ended(session.key, self._log.now_ms(), had_messages=had_messages)
 
     def _expire(self, session: _Session) -> None:
         """Free a session's messages, once no later leader can believe that it still has them."""
