@@ -81,7 +81,7 @@ async def test_a_task_that_has_just_begun_goes_on_when_its_node_stops(autojump_c
             first_worker_only = list(runs)
             await other.add_queue(second.app.routes.queue("celery"))
             await group.stop(1)
-            await trio.sleep(2 * LONG_S)
+            await trio.sleep(LONG_S + 20)
 
         assert (["first"], ["first", "end"]) == (first_worker_only, runs)
         assert 0 == await left(group.url)

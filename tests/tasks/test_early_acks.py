@@ -112,7 +112,7 @@ async def test_tasks_that_start_together_share_a_request(autojump_clock, monkeyp
     app = farm(starts, seconds=10)
     async with broker() as node, worker(app, node.url, concurrency=50):
         await call(app, 500)
-        await trio.sleep(200)
+        await trio.sleep(130)
 
     assert [1] * 500 == list(starts.values())
     assert (0 < len(requests) < 100) if is_leveret else not requests

@@ -75,15 +75,15 @@ async def test_a_countdown_that_two_workers_gave_back_runs_once(
 ):
     """The first one died before it had acknowledged the message of a caller of Celery."""
     async with leveret_worker(app):
-        call = app.tasks["note"].s("late").clone(task_id=new_id(), countdown=3600)
+        call = app.tasks["note"].s("late").clone(task_id=new_id(), countdown=60)
         outgoing = app.outgoing(call, chain=())
         del outgoing.properties.headers["x-delay"]
         async with connect(app.conf.broker_url) as connection, connection.channel() as channel:
             for _ in range(2):
                 await channel.publish(outgoing.body, "celery", properties=outgoing.properties)
-        await trio.sleep(3500)
+        await trio.sleep(55)
         assert [] == runs
-        await trio.sleep(200)
+        await trio.sleep(60)
 
     assert ["late"] == runs
 

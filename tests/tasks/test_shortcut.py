@@ -164,7 +164,9 @@ async def test_others_see_a_result_as_soon_as_the_caller_has_it(app, add, levere
         assert 1 == len(found)
 
 
-async def test_a_late_result_is_only_stored(app, told, leveret_worker, autojump_clock):
+async def test_a_late_result_is_only_stored(app, told, leveret_worker, autojump_clock, monkeypatch):
+    monkeypatch.setitem(globals(), "RECENT_S", 10)
+
     @app.task
     async def slow():
         await trio.sleep(2 * RECENT_S)
