@@ -2,6 +2,7 @@
 
 The client is made of bytes: it hangs up without reading what has come, so that each time there
 are messages which are committed, and of which it does not know.
+`tests/broker/publishing/test_numbered_cluster.py` simulates the combinations of these faults.
 """
 
 from __future__ import annotations
@@ -153,7 +154,7 @@ def send_through(
     for turn in range(3):
         url = cluster.url(leader + at + turn)
         sender.connect(url)
-        sender.publish(WINDOW)
+        sender.publish(300 if turn else WINDOW)  # This fills the window again.
         known = sender.confirmed + 300
         sender.read_confirms(known)
         sender.confirmed = known  # one confirm may cover many more, even all of them
@@ -173,16 +174,8 @@ def send_through(
 
 @pytest.mark.parametrize(
     ("at", "victims"),
-    [(0, []), (1, []), (0, [0]), (1, [1]), (1, [0]), (1, [0, 1]), (0, [0, 1, 2])],
-    ids=[
-        "connection to the leader",
-        "connection to a follower",
-        "leader with the publisher",
-        "the publisher's node",
-        "leader",
-        "leader and the publisher's node",
-        "all nodes",
-    ],
+    [(1, []), (1, [0]), (0, [0, 1, 2])],
+    ids=["connection", "leader", "all nodes"],
 )
 def test_what_a_publisher_sends_again_after_its_node_and_the_leader_died_is_stored_once_in_order(
     at: int,
