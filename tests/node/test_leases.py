@@ -242,6 +242,8 @@ MISTAKES = {
         SourceEdit("leveret.catalog.apply_tracker:ApplyTracker.wait", "known_nodes", "up_nodes"),
     ),
 }
+KNOWN_SEEDS = {"a new leader only waits for a timeout": [16]}
+"""A search tries these seeds first, because they have found the mistake before."""
 
 
 @pytest.mark.parametrize("seed", range(30))
@@ -256,7 +258,7 @@ def test_no_node_acts_on_a_lease_that_has_ended(scenario: str, seed: int) -> Non
 def test_some_seed_finds_a_planted_mistake(mistake: str) -> None:
     scenario, edit = MISTAKES[mistake]
     with source_edits_applied([edit]):
-        assert any(map(scenario, range(30)))
+        assert any(map(scenario, [*KNOWN_SEEDS.get(mistake, []), *range(30)]))
 
 
 def test_a_node_with_slow_links_gets_a_longer_lease_and_delivers() -> None:

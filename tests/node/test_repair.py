@@ -202,10 +202,11 @@ def test_a_node_that_lost_its_end_votes_only_after_it_has_asked_all_others() -> 
     def consumed(seed: int) -> list[int]:
         return run_simulated_cluster(seed, after_a_truncated_and_a_lagging_node_met)[0]
 
-    for mistake in ("incomplete-journal-votes", "lost-end-not-copied"):
+    for mistake, known_seed in {"incomplete-journal-votes": 1, "lost-end-not-copied": 6}.items():
         # A mistake loses messages only if the lagging node wins the election.
+        seeds = [known_seed, *range(1, 20)]
         with mutated(mistake):
-            losing_seed = next(seed for seed in range(1, 20) if consumed(seed) == ALL)
+            losing_seed = next(seed for seed in seeds if consumed(seed) == ALL)
         assert consumed(losing_seed) == [*range(COUNT + 5)]
 
 

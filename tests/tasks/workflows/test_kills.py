@@ -4,6 +4,9 @@ import pytest
 
 from tests.tasks.workflows.kills import MISTAKES, run, run_with_mistake
 
+KNOWN_SEEDS = {"the last outcome of a step counts": [4]}
+"""A search tries these seeds first, because they have found the mistake before."""
+
 
 @pytest.mark.parametrize(
     ("fault", "node_count"),
@@ -15,4 +18,6 @@ def test_orders_end_and_are_charged_once_whatever_is_killed(fault, node_count):
 
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_the_simulation_finds_a_planted_mistake(mistake):
-    assert any(run_with_mistake(mistake, seed) for seed in range(20))
+    seeds = [*KNOWN_SEEDS.get(mistake, []), *range(20)]
+
+    assert any(run_with_mistake(mistake, seed) for seed in seeds)
