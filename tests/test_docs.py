@@ -27,6 +27,7 @@ from leveret.cli.main import cli
 from leveret.node.configuration.sources import load_config
 from leveret.tasks.config.settings import SETTINGS
 from tests.support import draw_architecture, nodes, write_readme, write_reference
+from tests.support.cluster.ctl import ctl
 from tests.support.code_blocks import FENCE, ROOT, Block, blocks_of, run_program, with_numbers
 
 PAGES = sorted(
@@ -319,8 +320,9 @@ def test_the_programs_of_a_page_print_what_it_says(page: str, tmp_path: Path) ->
 
 def listed_problems(folder: Path) -> set[tuple[str, str]]:
     """Return the problems of the node with this data folder, except those of the machine."""
-    command = [sys.executable, "-m", "leveret.cli.main", "ctl", "list_problems", "--json"]
-    listed = json.loads(subprocess.check_output([*command, "--data-dir", str(folder)]))
+    done = ctl("list_problems", "--json", "--data-dir", str(folder))
+    assert done.returncode == 0, done.stderr
+    listed = json.loads(done.stdout)
     return {(one["kind"], one["subject"]) for one in listed if one["vhost"]}
 
 

@@ -11,7 +11,9 @@ import re
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from chaos.command import run
 from leveret.cli.chaos.plan import steps_from_json
 from tests.chaos.command import chaos
 
@@ -65,7 +67,7 @@ def test_a_host_with_two_nodes_is_lost_for_ever_and_all_goes_on(tmp_path: Path) 
     """Each queue has a copy on each of three hosts; others get those of the lost one."""
     code, text = chaos(
         *("run", "--profile", "short", "--seconds", "3", "--seed", "6", "--keep", str(tmp_path)),
-        *("--nodes", "5", "--hosts", "3", "--faults", "lost-host"),
+        *("--nodes", "5", "--hosts", "3", "--faults", "lost-host", "--rate", "5"),
     )
     [folder] = tmp_path.iterdir()
     last = text.splitlines()[-1]
@@ -75,10 +77,15 @@ def test_a_host_with_two_nodes_is_lost_for_ever_and_all_goes_on(tmp_path: Path) 
     assert "`lost-host` hit nodes 1, 4 " in text
 
 
-def test_more_hosts_than_nodes_are_refused() -> None:
-    code, text = chaos("run", "--nodes", "3", "--hosts", "5")
+def refusal_of(*options: str) -> str:
+    result = CliRunner().invoke(run, options, catch_exceptions=False)
+    assert 2 == result.exit_code
+    return result.output
 
-    assert 2 == code
+
+def test_more_hosts_than_nodes_are_refused() -> None:
+    text = refusal_of("--nodes", "3", "--hosts", "5")
+
     assert "3 nodes have 3 hosts at most" in text
 
 
@@ -91,16 +98,14 @@ def test_a_folder_of_something_else_is_refused_in_words(tmp_path: Path) -> None:
 
 
 def test_a_kind_of_fault_that_is_not_known_is_refused_with_those_that_are() -> None:
-    code, text = chaos("run", "--faults", "kill,earthquake")
+    text = refusal_of("--faults", "kill,earthquake")
 
-    assert 2 == code
     assert "earthquake: there are kill, " in text
 
 
 def test_of_rabbitmq_faults_of_processes_alone_can_be_drawn() -> None:
-    code, text = chaos("run", "--broker", "rabbitmq", "--faults", "wipe,partition")
+    text = refusal_of("--broker", "rabbitmq", "--faults", "wipe,partition")
 
-    assert 2 == code
     assert "of RabbitMQ there are kill, " in text
 
 
