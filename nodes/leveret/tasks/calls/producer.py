@@ -218,9 +218,10 @@ class Producer(SignatureApp):
         return result
 
     def build_unsent(
-        self, task: Signature, unsent: UnsentCall, options: Mapping[str, Any]
+        self, task: Signature, unsent: UnsentCall | None = None, **options: Any
     ) -> tuple[OutgoingBatch, UniqueKey | None]:
         """Do all that `call` does before it sends, but don't contact the broker."""
+        unsent = unsent or UnsentCall(self)
         batch_token = capturing_batch.set(None)
         unsent_token = unsent_call.set(unsent)
         try:

@@ -113,7 +113,7 @@ def serialize_call(
 def _build(
     app: Producer, call: Signature, unsent: UnsentCall, **options: object
 ) -> tuple[OutgoingBatch, UniqueKey | None]:
-    batch, key = app.build_unsent(call, unsent, options)
+    batch, key = app.build_unsent(call, unsent, **options)
     send_after_publish(batch.messages, after_task_publish.filtered(_is_tracer))
     return batch, key
 
