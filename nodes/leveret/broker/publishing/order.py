@@ -166,7 +166,7 @@ class ConnectionOrder:
         self.open_batches: dict[Callable[[], None], None] = {}
         """For each batch that a channel is filling, the callback that sends it."""
         self.batches: dict[OrderedBatch, int] = {}
-        """The unapplied batches, each with the uid of its only queue once that has it, or 0."""
+        """The unapplied batches, each with the uid of its only queue after it arrives, or 0."""
         self.record = 0
         """The journal record for which the deliveries of the applied batches wait."""
         self._route = "", ""

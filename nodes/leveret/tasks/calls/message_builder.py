@@ -312,7 +312,7 @@ def send_after_publish(messages: Iterable[OutgoingMessage], signal: Signal) -> N
             accept = frozenset({properties.content_type or ""})
             request = message.decode(properties, outgoing.body, accept)
             context = outgoing.context or copy_context()
-            # What a handler sends now can no longer join the message's batch.
+            # A handler's own calls can no longer join the message's batch.
             context.run(capturing_batch.set, None)
             context.run(unsent_call.set, None)
             context.run(

@@ -142,7 +142,7 @@ class WaitingRequests:
             run()
             return
         if kind not in (Kind.DELIVERY, Kind.NEXT_STEP):
-            request.needs += (Wait.LEADER,)  # What it waits for may leave the leader with work.
+            request.needs += (Wait.LEADER,)  # The awaited event may leave the leader with work.
         self.requests.append(request)
 
     def resume(self, *, is_busy: bool) -> bool:

@@ -1,4 +1,4 @@
-"""What a call's hooks would have seen at the call, for those that must wait for the commit."""
+"""The context of a call, for the hooks that must wait for the commit."""
 
 from __future__ import annotations
 
