@@ -24,6 +24,9 @@ RECONNECT_S = 15
 
 only_fallback = pytest.mark.parametrize("scheme", ["fallback"], indirect=True)
 only_resumable = pytest.mark.parametrize("scheme", ["resumable"], indirect=True)
+with_consumer_timeout = pytest.mark.parametrize(
+    "leveret_settings", [{"limits.consumer_timeout_s": 3}]
+)
 
 
 class Network:
@@ -67,6 +70,7 @@ class Shop:
         self.url, self.runs, self.notes, self.endings = url, [], [], {}
         self.networks, self._may_end = defaultdict(Network), defaultdict(trio.Event)
         self.keeps_failed = True
+        self.settings = {}
         self.journals = {}
         self.app = self._make_app("caller")
         self.ship, self.note, self.refund = (
@@ -76,6 +80,7 @@ class Shop:
     def _make_app(self, name):
         app = App("shop", broker=self.url, backend="rpc://", set_as_current=False)
         app.conf.task_keep_failed = self.keeps_failed
+        app.conf.update(self.settings)
 
         @app.task(name="ship", bind=True, shared=False)
         async def ship(task):
@@ -124,7 +129,7 @@ class Shop:
         """Yield the result of a call that runs on the first of two workers."""
         await trio.sleep(5)  # until the node has agreed on its format
         with trio.fail_after(300):
-            async with self.app.open(), self.worker("first"):
+            async with self.app.open(), self.worker("first") as self.first_worker:
                 result = await self.app.call_async(call)
                 await trio.sleep(0.1)
                 async with self.worker("second"):
@@ -336,6 +341,20 @@ async def test_an_own_id_is_skipped_after_a_lost_ack_and_runs_when_it_is_used_ag
         assert (["first"], ["first", "second", "first"]) == (runs_of_first_call, shop.runs)
 
 
+async def test_a_second_copy_waits_for_a_call_that_was_acknowledged_early(shop):
+    shop.settings["task_acks_late"] = False
+    async with shop.running(shop.ship.s()) as result:
+        shop.first_worker.stop()  # so that the other worker gets the copy
+        await trio.sleep(12)
+        await shop.app.call_async(shop.ship.s(), task_id=result.id, headers={RESENT_HEADER: True})
+        await trio.sleep(TAKEOVER_S)
+        await shop.end("first")
+        await shop.end("second")
+        await trio.sleep(TAKEOVER_S)
+
+        assert ("first", ["first"]) == (await result, shop.runs)
+
+
 async def test_second_copies_wait_for_the_running_call_and_are_then_skipped(shop):
     async with shop.running(shop.ship.s()) as result:
         await trio.sleep(12)
@@ -352,9 +371,44 @@ async def test_second_copies_wait_for_the_running_call_and_are_then_skipped(shop
 
 
 @only_resumable
-@pytest.mark.parametrize("leveret_settings", [{"limits.consumer_timeout_s": 20}])
-async def test_a_task_that_outlasts_the_consumer_timeout_runs_once(shop):
+@with_consumer_timeout
+async def test_the_consumer_timeout_frees_the_task_of_a_frozen_worker(shop):
+    shop.settings["broker_heartbeat"] = 0
     async with shop.running(shop.ship.s()) as result:
+        shop.networks["first"].mended = trio.Event()  # silent, but still connected
+        await trio.sleep(TAKEOVER_S)
+        runs = list(shop.runs)
+        await shop.mend("first")
+        await shop.end("first")
+        await shop.end("second")
+
+        assert ("second", ["first", "second"]) == (await result, runs)
+
+
+@only_resumable
+@with_consumer_timeout
+async def test_the_consumer_timeout_frees_a_task_that_waits_in_a_live_worker(shop):
+    shop.settings["task_default_rate_limit"] = "1/h"
+    await trio.sleep(5)
+    async with shop.app.open(), shop.worker("first"):
+        for _ in range(2):
+            await shop.app.call_async(shop.ship.s())
+        await trio.sleep(0.1)
+        async with shop.worker("second"):
+            await trio.sleep(TAKEOVER_S)
+            await shop.end("first")
+            await shop.end("second")
+
+            assert ["first", "second"] == shop.runs
+
+
+@only_resumable
+@with_consumer_timeout
+@pytest.mark.parametrize("is_stopping", [False, True])
+async def test_a_task_that_outlasts_the_consumer_timeout_runs_once(shop, is_stopping):
+    async with shop.running(shop.ship.s()) as result:
+        if is_stopping:
+            shop.first_worker.stop()
         await trio.sleep(50)
         await shop.end("first")
         await shop.end("second")

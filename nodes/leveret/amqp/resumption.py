@@ -16,7 +16,9 @@ import msgspec
 RESUMABLE_PROPERTY: Final = "resumable_consumers"
 """The server property that says whether the cluster's format has resumable consumers."""
 SESSION_ARGUMENT: Final = "x-leveret-session"
-"""The consumer argument with a session's name and epoch."""
+"""The consumer argument with a session's name and epoch, and optionally `suspends_on_timeout`."""
+TIMED_OUT: Final = "delivery acknowledgement timed out; resume the deliveries that are in progress"
+"""The text of the channel error with which a consumer timeout suspends a session."""
 ID_SEPARATOR: Final = "\0"
 """What stands between the consumer tag and the delivery ID in basic.deliver."""
 SHARED_MARK: Final = "\0shared"
@@ -63,6 +65,7 @@ class Resume(msgspec.Struct, tag="resume"):
     """Moves a session's `held` deliveries to this channel, and acknowledges the `acked` ones.
 
     is_last: no further part follows, so the queue takes back the deliveries that weren't named.
+    suspends_on_timeout: as in `SESSION_ARGUMENT`, for a session whose consumer is cancelled.
     """
 
     queue: _Name
@@ -71,6 +74,7 @@ class Resume(msgspec.Struct, tag="resume"):
     held: _Ids = []
     acked: _Ids = []
     is_last: bool = True
+    suspends_on_timeout: bool = False
 
 
 class Resumed(msgspec.Struct, tag="resumed"):

@@ -64,6 +64,14 @@ def name_sessions(channel: Channel, name: str) -> None:
     channel._core.sessions.use_name(name)
 
 
+def suspend_on_timeout(channel: Channel, on_timeout: Callable[[], object]) -> None:
+    """Let later resumable consumers keep their deliveries through a consumer timeout.
+
+    on_timeout: must give back the suspended deliveries that nobody is working on.
+    """
+    channel._core.sessions.on_timeout = on_timeout
+
+
 async def request(channel: Channel, question: Request, reply_type: type[R]) -> R:
     """Send a request about sessions, and return its reply. It is repeated after a reconnect."""
     return await channel._ask(question, reply_type)

@@ -20,6 +20,7 @@ from leveret.actors import ActorStopped, EagerTask, current_turn, require_task, 
 from leveret.actors.pacing import BURST_STEPS_MAX, Steps, run_one_slice, wait_for_slice
 from leveret.amqp import errors
 from leveret.amqp.events import split_route
+from leveret.amqp.resumption import TIMED_OUT
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.broker.publishing.publisher_sequence import PublisherSequence
@@ -279,6 +280,12 @@ class Channel(ChannelState):
                 self.ack_handler.revoke(consumer, notice.sequences)
             case LeaderChanged():
                 self.delivery_handler.on_leader_changed(uid, consumer)
+            case ConsumerTimedOut() if consumer.session and consumer.session.suspends_on_timeout:
+                is_subscribed = self.delivery_handler.has_consumer(uid, consumer)
+                is_own = is_subscribed or consumer in self.ack_handler.cancelled_consumers
+                if is_own and not self.is_closed:
+                    error = errors.precondition_failed(TIMED_OUT)
+                    self.connection.on_channel_error(self.number, error)
             case ConsumerTimedOut():
                 self.delivery_handler.on_timed_out(notice)
                 if consumer.tag is not None:  # basic.get has no subscription to cancel

@@ -483,7 +483,11 @@ def _with_session(
     if (session := consumer.session) is None:
         return attach
     return protocol.AttachToSession(
-        **asdict(attach), session=session.key, epoch=session.epoch, is_reattach=is_reattach
+        **asdict(attach),
+        session=session.key,
+        epoch=session.epoch,
+        is_reattach=is_reattach,
+        suspends_on_timeout=session.suspends_on_timeout,
     )
 
 

@@ -102,12 +102,14 @@ class LocalSession(msgspec.Struct):
 
     is_resuming: its client has yet to name all the deliveries that it holds.
     is_ended: its client won't come back.
+    suspends_on_timeout: a consumer timeout closes its channel, and starts the grace period.
     """
 
     key: bytes
     epoch: int
     is_resuming: bool
     is_ended: bool = False
+    suspends_on_timeout: bool = False
 
 
 class LocalConsumer:

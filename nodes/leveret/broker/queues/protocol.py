@@ -241,6 +241,7 @@ class AttachToSession(Attach, frozen=True, tag="attach to session"):
     session: bytes
     epoch: int
     is_reattach: bool
+    suspends_on_timeout: bool
 
 
 class SessionReported(_WireMessage, frozen=True, tag="session reported"):

@@ -18,6 +18,7 @@ from leveret.amqp import Method, Properties, spec
 from leveret.amqp.events import Ack, ContentReceived
 from leveret.amqp.fields import Table, Value, encode_shortstr
 from leveret.amqp.frames import encode_content
+from leveret.amqp.resumption import TIMED_OUT
 from leveret.amqp.system_queues import SYSTEM_ARGUMENT
 from leveret.client.errors import (
     ChannelClosed,
@@ -620,6 +621,10 @@ class ChannelCore:
             self._pending_calls.oldest.method, spec.ChannelClose
         ):
             self.close_with_error(error)
+            return
+        if self._wire.is_robust and self.sessions.on_timeout and TIMED_OUT in close.reply_text:
+            self.on_connection_lost(error)
+            self.sessions.on_timeout()
             return
         culprits: Sequence[Outcome[object] | PendingPublish] = []
         suspect = self._pending_calls.find_failed_call(cause, error.reply_text)

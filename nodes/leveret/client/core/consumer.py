@@ -114,7 +114,7 @@ class ConsumerCore:
         if self.ownership is not None:
             arguments[RESUME_ARGUMENT] = to_wire(self.ownership)
         if self.session is not None:
-            arguments[SESSION_ARGUMENT] = [self.session.name, self.session.epoch]
+            arguments[SESSION_ARGUMENT] = self.session.argument
         return arguments
 
     def track_offsets(self) -> None:

@@ -16,6 +16,7 @@ from itertools import islice, takewhile
 from typing import Final, TypeVar
 
 from leveret.amqp import resumption, spec
+from leveret.amqp.fields import Value
 from leveret.amqp.resumption import Check, Checked, Extend, Resume, Resumed, Status
 from leveret.client.errors import ClientError, is_transient
 
@@ -47,6 +48,8 @@ class ChannelSessions:
         self.name = ""
         """The unique start of the sessions' names."""
         self.on_stale: Callable[[BaseMessage], object] | None = None
+        self.on_timeout: Callable[[], object] | None = None
+        """If set, a consumer timeout only suspends the deliveries, and then this is called."""
         self.resumed: Outcome[None] = Outcome()
         """Done unless a session waits for its resume."""
         self.resumed.succeed(None)
@@ -145,6 +148,7 @@ class Session:
         self.name = name
         self.epoch = 0
         self.has_consumer = True
+        self.suspends_on_timeout = channel.on_timeout is not None
         self.held: dict[str, BaseMessage] = {}
         """In the order of their arrival."""
         self._channel = channel
@@ -155,6 +159,13 @@ class Session:
         """The confirmed acks that have lost their reply, each with its epoch and its answer."""
         self._check_at_count = SETTLEMENTS_PER_CHECK
         self._pending_check_count = 0
+
+    @property
+    def argument(self) -> list[Value]:
+        """The value of the consumer argument that names this session."""
+        if self.suspends_on_timeout:
+            return [self.name, self.epoch, True]
+        return [self.name, self.epoch]
 
     # Deliveries
 
@@ -260,6 +271,7 @@ class Session:
                 held=[key for key in part if key not in acked],
                 acked=[key for key in part if key in acked],
                 is_last=part is parts[-1],
+                suspends_on_timeout=self.suspends_on_timeout,
             )
             self._channel.send_call(_internal_call(request, partial(self._on_resumed, request)))
 

@@ -146,7 +146,7 @@ class Admission:
             await scheme.wait_for_news(request, facts)
             facts.has_waited = True
         elif action is Action.LOOK_UP:
-            facts.has_finished = await scheme.has_finished(request, request._receipt)
+            facts.has_finished = await self._ownership.has_finished(request, facts)
         elif action is Action.CLAIM:
             if await scheme.take_over(request, request._receipt):
                 facts.needs_claim = False

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
     from leveret.tasks.endpoint.operations import Operation
     from leveret.tasks.protocol.message import Request
 
+    from .decisions import DeliveryFacts
+
 
 class TaskOwnership:
     """Checks that a worker's attempts are still its own."""
@@ -51,6 +53,18 @@ class TaskOwnership:
         if delivery.is_resumable and not lowlevel.is_shared(delivery):
             return self._by_message
         return self._fallback
+
+    async def has_finished(self, request: Request, facts: DeliveryFacts) -> bool:
+        """Return whether a redelivered or resent attempt has finished. Wait while it runs."""
+        receipt: Receipt = request._receipt
+        scheme = self.previous_scheme(receipt.delivery)
+        may_have_lease = scheme is self._fallback or not facts.acks_late
+        if facts.is_resent and receipt.delivery.is_resumable and may_have_lease:
+            # The first copy's worker may hold either its message or a lease.
+            if await self._by_message.has_finished(request, receipt):
+                return True
+            scheme = self._fallback
+        return await scheme.has_finished(request, receipt)
 
     def call_name(self, request: Request, delivery: Message | None) -> str:
         """Return a publisher name, by which the broker drops what the next worker repeats."""

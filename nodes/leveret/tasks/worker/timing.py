@@ -16,9 +16,6 @@ NEWS_TIMEOUT_S: Final = 1.0
 """The longest wait for the crash report or lease of a redelivered task's previous worker."""
 POLL_INTERVAL_S: Final = 5.0
 """The longest time between two questions about a call that runs elsewhere."""
-CONSUMER_TIMEOUT_S: Final = 365 * 86_400
-"""It overrides the queue's timeout, which would restart a longer task without end. With 0, the list
-of problems would ignore a worker that holds messages."""
 
 # Only for the fallback
 

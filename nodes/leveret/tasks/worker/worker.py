@@ -74,7 +74,6 @@ from .reporter import OutcomeReporter
 from .resumable import OwnershipByMessage
 from .stalls import share_waiting_tasks, watch_asyncio_loop, watch_slots
 from .timer import Timer, TimerEntry
-from .timing import CONSUMER_TIMEOUT_S
 from .unique_keys import UniqueKeyManager
 from .unknown_tasks import UnknownTasks
 from .worker_state import WorkerState
@@ -268,6 +267,7 @@ class Worker(WorkerState):
             cleanup.callback(mailbox.close)
             background.start_soon(actor.run)
             background.start_soon(_report_interruptions, transport.connection, mailbox)
+            lowlevel.suspend_on_timeout(task_channel, partial(mailbox.send, DeliveriesLost()))
             direct_replies = DirectReplySender(transport, self, background, self._journal)
             if self._journal is not None:
                 self._journal.urls = self.app.broker_urls(self.app.conf.broker_write_url)
@@ -522,9 +522,7 @@ class Worker(WorkerState):
                         restart_at = trio.current_time() + RETRY_DELAY_S
                         try:
                             await transport.declare(queue)
-                            async with self._open_consumer(
-                                transport.connection, channel, queue
-                            ) as deliveries:
+                            async with self._open_consumer(channel, queue) as deliveries:
                                 if queue.name not in self._consumer_scopes:
                                     self._consumer_scopes[queue.name] = scope
                                     task_status.started()
@@ -585,7 +583,7 @@ class Worker(WorkerState):
             self._start_consuming = None
             consuming.cancel_scope.cancel()
 
-    def _open_consumer(self, connection: Connection, channel: Channel, queue: Queue) -> Deliveries:
+    def _open_consumer(self, channel: Channel, queue: Queue) -> Deliveries:
         session = new_id()
         lowlevel.name_sessions(channel, session)
         if self._journal is not None:
@@ -594,8 +592,6 @@ class Worker(WorkerState):
             **DELIVER_BEFORE_SYNC_ARGUMENTS,
             **(queue.consumer_arguments or {}),
         }
-        if connection.capabilities.is_leveret:
-            arguments.setdefault("x-consumer-timeout", CONSUMER_TIMEOUT_S * 1000)
         return channel.consume(queue.name, prefetch=0, arguments=arguments, resumable=True)
 
     async def _update_prefetch(self, channel: Channel) -> None:

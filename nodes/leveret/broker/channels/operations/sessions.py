@@ -30,11 +30,16 @@ if TYPE_CHECKING:
 def parse_session(channel: ChannelState, tag: str, argument: object) -> LocalSession:
     """Return the session that a consumer asks for, or raise the error 406."""
     match argument:
-        case [str(name), int(epoch)] if (
-            is_valid_name(name) and 0 <= epoch <= EPOCH_MAX and len(tag.encode()) <= TAG_BYTES_MAX
+        case [str(name), int(epoch), *options] if (
+            options in ([], [True])
+            and is_valid_name(name)
+            and 0 <= epoch <= EPOCH_MAX
+            and len(tag.encode()) <= TAG_BYTES_MAX
         ):
             key = session_key(channel.connection.session.user, name)
-            return LocalSession(key, int(epoch), is_resuming=epoch > 0)
+            return LocalSession(
+                key, int(epoch), is_resuming=epoch > 0, suspends_on_timeout=bool(options)
+            )
     raise errors.precondition_failed(
         f"invalid arg '{SESSION_ARGUMENT}': expected [name, epoch], and a consumer tag of up to "
         f"{TAG_BYTES_MAX} bytes"
@@ -97,7 +102,7 @@ async def _resume(
 ) -> Callable[[], resumption.Resumed]:
     count = len(request.held)
     deliveries = _parse_ids(queue, request.held + request.acked)
-    consumer = None if queue is None else _resuming_consumer(channel, queue, key, request.epoch)
+    consumer = None if queue is None else _resuming_consumer(channel, queue, key, request)
     resume = protocol.ResumeSession(0, key, deliveries, request.epoch, count)
     answer = await _ask(channel, queue, resume)
     if queue is not None:
@@ -136,9 +141,10 @@ def _count_acks(channel: ChannelState, uid: int, sequences: Sequence[int]) -> No
 
 
 def _resuming_consumer(
-    channel: ChannelState, queue: Queue, key: bytes, epoch: int
+    channel: ChannelState, queue: Queue, key: bytes, request: resumption.Resume
 ) -> LocalConsumer:
     """Return the session's consumer on this channel, or a new one that counts as cancelled."""
+    epoch = request.epoch
     cancelled = channel.ack_handler.cancelled_consumers
     subscribed = {entry.consumer: entry.uid for entry in channel.consumers.values()}
     for consumer, uid in (subscribed | cancelled).items():
@@ -158,7 +164,9 @@ def _resuming_consumer(
         priority=0,
     )
     consumer.is_subscribed = False
-    consumer.session = LocalSession(key, epoch, is_resuming=True)
+    consumer.session = LocalSession(
+        key, epoch, is_resuming=True, suspends_on_timeout=request.suspends_on_timeout
+    )
     consumer.default_timeout_ms = channel.services.consumer_timeout_ms
     consumer.get_unacked_sequences = WeakMethod(channel.delivery_handler.sequences_held_by)
     cancelled[consumer] = queue.uid

@@ -59,6 +59,7 @@ class Consumer:
         "seen_by_client",
         "selection",
         "session",
+        "suspends_on_timeout",
         "timeout_ms",
         "unwritten_bytes",
         "unwritten_count",
@@ -82,6 +83,7 @@ class Consumer:
         self.key = key
         self.session = b""
         """The key of its session, if it is resumable."""
+        self.suspends_on_timeout = False
         self.is_away = False
         """Whether it only keeps messages for a session that is awaited. See `sessions`."""
         self.attachment = attachment

@@ -662,6 +662,11 @@ class QueueLeader(Leader):
         for consumer, sequences in self._timeouts.find_overdue(consumers, now_ms):
             if consumer.session and self.dispatcher.consumers.get(consumer.key) is not consumer:
                 continue  # It has left during the scan.
+            if consumer.suspends_on_timeout:  # A live client resumes what it is working on.
+                notice = protocol.AckTimedOut(())
+                self._sender.send_reply(consumer.key[0], consumer.attachment, notice)
+                self._remove_consumer(consumer)
+                continue
             subscribed_before = self.dispatcher.subscribed_count
             self.dispatcher.unsubscribe(consumer)
             if consumer.session:
@@ -932,6 +937,7 @@ class QueueLeader(Leader):
             self._expects_consumers_until_ms = 0
         claim: Callable[[Consumer, Sequence[int]], None] = self.messages.claim_held
         if type(message) is protocol.AttachToSession:
+            consumer.suspends_on_timeout = message.suspends_on_timeout
             self._sessions.attach(consumer, message)
             claim = self._sessions.claim
         elif self._keeper and not message.no_ack:

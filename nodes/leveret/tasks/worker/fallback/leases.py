@@ -21,7 +21,6 @@ import trio
 from leveret.amqp import spec
 from leveret.client import ClientError, Properties, Unroutable, lowlevel
 from leveret.task_protocol.names import LEASE_EXCHANGE
-from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.worker.batched_lookup import BatchedLookup, lookup_channel
 from leveret.tasks.worker.duplicates import attempt_key
 from leveret.tasks.worker.long_work import hold_worker_queue
@@ -230,5 +229,6 @@ class Leases:
 def _needs_lease(attempt: Attempt) -> bool:
     if not attempt.delivery.is_resumable:
         return True
-    # A step that was acknowledged early has no message, so the nodes would take it for lost.
-    return not attempt.facts.acks_late and is_step(attempt.request)
+    # After an early acknowledgement, no message shows that the task is running. A second copy would
+    # start, and the nodes would take a step for lost.
+    return not attempt.facts.acks_late
