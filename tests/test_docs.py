@@ -29,6 +29,7 @@ from leveret.tasks.config.settings import SETTINGS
 from tests.support import draw_architecture, nodes, write_readme, write_reference
 from tests.support.cluster.ctl import ctl
 from tests.support.code_blocks import FENCE, ROOT, Block, blocks_of, run_program, with_numbers
+from tests.support.waiting import wait_for
 
 PAGES = sorted(
     path
@@ -313,9 +314,20 @@ def test_the_programs_of_a_page_print_what_it_says(page: str, tmp_path: Path) ->
     broker.start()
     try:
         run_programs(ROOT / page, tmp_path, broker, arguments)
-        assert set() == listed_problems(tmp_path / "data") - REAL_PROBLEMS.get(page, set())
+        check_problems(tmp_path / "data", REAL_PROBLEMS.get(page, ()))
     finally:
         assert broker.stop() == 0
+
+
+def check_problems(folder: Path, allowed=()) -> None:
+    """On a busy machine, a message may wait long enough to be listed until the next scan."""
+
+    def unexpected() -> set[tuple[str, str]]:
+        problems = listed_problems(folder).difference(allowed)
+        assert {kind for kind, _ in problems} <= {"backlog"}, problems
+        return problems
+
+    wait_for(set(), unexpected)
 
 
 def listed_problems(folder: Path) -> set[tuple[str, str]]:
@@ -423,7 +435,7 @@ def test_the_guide_to_tasks_has_programs_that_run(
                 printed[program] = run_program(block, tmp_path, numbers)
         plugin = ["-p", "no:leveret", "-p", "leveret.pytest_plugin", "-p", "no:trio"]
         subprocess.run([sys.executable, "-m", "pytest", "-q", *plugin], check=True, timeout=120)
-        assert set() == listed_problems(tmp_path / "data")
+        check_problems(tmp_path / "data")
     finally:
         worker.stop()
         assert broker.stop() == 0
@@ -459,7 +471,7 @@ def test_the_guide_to_tasks_has_a_django_project_that_works(
         worker.launch()
         buy = "from orders.buying import buy; print(buy().get(timeout=30))"
         bought = subprocess.run([*manage, "shell", "-c", buy], stdout=subprocess.PIPE, check=True)
-        assert set() == listed_problems(tmp_path / "data")
+        check_problems(tmp_path / "data")
     finally:
         worker.stop()
         assert broker.stop() == 0
@@ -483,7 +495,7 @@ def test_a_tls_listener_made_as_the_guide_says_serves_a_client(tmp_path: Path) -
     broker.start()
     try:
         printed = run_program(program, tmp_path, {r"\b5671\b": plain + 1})
-        assert set() == listed_problems(tmp_path / "data")
+        check_problems(tmp_path / "data")
     finally:
         broker.stop()
 
@@ -525,14 +537,14 @@ def test_a_cluster_is_restored_as_the_guide_says(tmp_path: Path) -> None:
         run_program(receive, tmp_path, {r"\b5672\b": port})
         run_command(restore_queue.replace("orders", "greetings"))
         assert run_program(receive, tmp_path, {r"\b5672\b": port}) == "Hello, hare!\n"
-        assert set() == listed_problems(data)
+        check_problems(data)
         broker.stop()
         broker = nodes.LeveretProcess(
             [*start.split()[1:], *listen], [port], tmp_path / "restored.log"
         )
         broker.start()
         printed = run_program(receive, tmp_path, {r"\b5672\b": port})
-        assert set() == listed_problems(Path(start.partition("--data-dir ")[2].split()[0]))
+        check_problems(Path(start.partition("--data-dir ")[2].split()[0]))
     finally:
         broker.stop()
 
