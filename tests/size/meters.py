@@ -64,6 +64,7 @@ SMALL_CACHES = dict.fromkeys(
         "REMEMBERED_TASKS_MAX",
         "RESULT_PREFETCH",
         "SAMPLE_MESSAGES_MAX",
+        "SETTLEMENTS_PER_CHECK",
     ),
     4,
 )
