@@ -63,14 +63,14 @@ def far_ahead(put: Callable[[object, str, object], None]) -> None:
 @pytest.mark.usefixtures("_far_ahead")
 def test_what_is_read_ahead_comes_back_as_if_it_had_never_left() -> None:
     recalls = marked = seen = 0
-    for seed in range(20):
+    for seed in range(60):
         chaos = FewConsumers(seed, is_calm=True)
         check(chaos)
         recalls += chaos.cluster.recalls
         marked += chaos.cluster.marked_unseen
         seen += len(chaos.cluster.seen)
 
-    assert recalls > 10
+    assert recalls > 30
     # Where several parts come back one after the other, it is not known of each who saw it.
     assert marked < seen / 1_000
 
