@@ -78,6 +78,7 @@ def test_a_transient_queue_that_fills_the_memory_blocks_publishers_until_it_is_c
     make_node: NodeMaker, connect: Opener, publish: Callable[..., Publisher]
 ) -> None:
     node = make_node()
+    node.may_fork = False  # The sizes below are those of a fresh process.
     node.start()
     used_bytes = call_node_blocking(data_of(node), "status", NodeStatus).memory_bytes
     assert used_bytes is not None
