@@ -18,7 +18,7 @@ from leveret.broker.queues.leader.dispatch import (
     PARKING_CONSUMERS_MIN,
     Dispatcher,
 )
-from leveret.broker.queues.leader.order import WATERMARK_STEP
+from leveret.broker.queues.leader.order import WATERMARK_STEP, ArrivalOrder
 from leveret.broker.queues.leader.overflow import Overflow
 from leveret.broker.queues.leader.tracker import MessageTracker
 from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
@@ -621,11 +621,9 @@ def test_a_consumer_that_leaves_passes_its_turn_on() -> None:
 def test_batched_dispatch_equals_dispatch_one_by_one(
     batches, gone, mark, prefetch, no_ack, others
 ) -> None:
-    def rounds(*, is_one_by_one: bool) -> list[object]:
+    def rounds() -> list[object]:
         state = queue_with(0)
         dispatcher, only = new_dispatcher(state), consumer(1, prefetch=prefetch, no_ack=no_ack)
-        if is_one_by_one:
-            dispatcher.messages.take_fresh_batch = lambda *_: []
         dispatcher.add_consumer(only)
         for number, (limit, priority) in enumerate(others, 2):
             dispatcher.add_consumer(consumer(number, prefetch=limit, priority=priority))
@@ -647,7 +645,10 @@ def test_batched_dispatch_equals_dispatch_one_by_one(
             dispatcher.messages.mark_acked(list(only.held_messages))
         return seen
 
-    assert rounds(is_one_by_one=True) == rounds(is_one_by_one=False)
+    batched = rounds()
+    with pytest.MonkeyPatch.context() as patches:
+        patches.setattr(ArrivalOrder, "take_fresh_batch", lambda *_: [])
+        assert rounds() == batched
 
 
 def test_dispatch_skips_consumers_without_credit() -> None:
