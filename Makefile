@@ -69,7 +69,7 @@ test-slow: $(VENV)/.installed ## the slow tests, the site, and old dependencies
 	@$(BIN)/python .ci/stages.py --background site,quick-oldest,client-oldest slow
 
 # CI=true seeds all randomness, so that results are reproducible; see tests/conftest.py.
-ci: $(VENV)/.installed ## in half an hour: test and then test-slow, measuring each test
+ci: $(VENV)/.installed ## in 45 minutes: test and then test-slow, measuring each test
 	@rm -rf $(MEASUREMENTS)
 	@CI=true MEASURE=--measure=$(MEASUREMENTS) $(BIN)/python .ci/stages.py test test-slow
 

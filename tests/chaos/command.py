@@ -19,7 +19,7 @@ def chaos(*arguments: str, hash_seed: str = "random") -> tuple[int, str]:
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=3 * 3600,  # `make test-slow` gives simulations only the CPU time that is left
+        timeout=3 * 3600,  # `make soak` gives simulations only the CPU time that is left
         check=False,
     )
     print(done.stdout)
