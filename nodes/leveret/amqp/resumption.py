@@ -20,9 +20,9 @@ SESSION_ARGUMENT: Final = "x-leveret-session"
 TIMED_OUT: Final = "delivery acknowledgement timed out; resume the deliveries that are in progress"
 """The text of the channel error with which a consumer timeout suspends a session."""
 ID_SEPARATOR: Final = "\0"
-"""What stands between the consumer tag and the delivery ID in basic.deliver."""
+"""The separator between the consumer tag and the delivery ID in basic.deliver."""
 SHARED_MARK: Final = "\0shared"
-"""What follows the ID of a redelivery that a consumer without a session may have held."""
+"""The suffix for the ID of a redelivery that a consumer without a session may have held."""
 ID_BYTES_MAX: Final = 42
 TAG_BYTES_MAX: Final = 200
 IDS_MAX: Final = 2_000
@@ -47,7 +47,7 @@ _Ids = Annotated[list[str], msgspec.Meta(max_length=IDS_MAX)]
 
 
 class Status(IntEnum):
-    """What has become of a delivery."""
+    """The state of a delivery."""
 
     HELD = 0
     """It is still the session's, or nobody else has it."""

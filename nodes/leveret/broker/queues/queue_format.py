@@ -135,7 +135,7 @@ class QueueFormat:
 
     @property
     def can_report_submitted(self) -> bool:
-        """Whether a leader can be told of those messages without a request for counts."""
+        """Whether a node can report those messages to a leader without a request for counts."""
         return self._version() >= Format.REPORT_SUBMITTED
 
     @property

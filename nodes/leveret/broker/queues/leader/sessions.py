@@ -373,7 +373,7 @@ class SessionKeeper:
     def handle_request(
         self, request: protocol.SessionRequest, reply: Callable[[protocol.Statuses], None]
     ) -> None:
-        """Handle a request. Who holds what is answered once the log shows that this node leads."""
+        """Handle a request. Name the holders only once the log shows that this node leads."""
         session = self._sessions.get(request.session)
         statuses: list[Status] = []
         if isinstance(request, protocol.AbandonSession):
