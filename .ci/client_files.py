@@ -9,7 +9,7 @@ from pathlib import Path
 
 from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
-PACKAGES = ("amqp", "cli/tasks", "client", "task_protocol", "tasks")
+PACKAGES = ("amqp", "cli/tasks", "client", "extensions", "task_protocol", "tasks")
 # The parts of other packages that the task commands need.
 MODULES = (
     *(f"cli/{name}.py" for name in ("__init__", "autoreload", "exits", "formatting")),

@@ -71,6 +71,7 @@ def is_pure(path: Path) -> bool:
     parts = path.relative_to(ROOT).parts
     return (
         "amqp" in parts
+        or "extensions" in parts
         or path.name == "machine.py"
         or parts[2:4] in {("broker", "routing"), ("client", "core")}
         or parts[:2] == ("chaos", "checkers")
@@ -121,8 +122,6 @@ def test_amqp_imports_the_standard_library_and_itself_alone(path: Path) -> None:
         if imported.split(".")[0] not in sys.stdlib_module_names
         and not f"{imported}.".startswith("leveret.amqp.")
     }
-    if path.name == "resumption.py":  # Its payloads aren't AMQP, and the codec doesn't import it.
-        foreign.discard("msgspec")
     assert foreign == set()
 
 
@@ -130,7 +129,6 @@ def test_only_amqp091_knows_the_frames_and_methods_of_its_protocol() -> None:
     # The broker and all protocols share the errors, the format of messages and queues' marks.
     shared = re.compile(
         r"leveret\.amqp(\.(definitions|editing|errors|fields|owners|properties|system_queues)(\.\w+)?"
-        r"|\.resumption(\.\w+)?"
         r"|\.delivery(\.(Record|encode_record|encode_route|record_offsets|\w*with_\w+))?"
         r"|\.codec(\.summarize_records)?|\.events(\.split_route)?|\.subpriorities(\.\w+)?)?"
     )

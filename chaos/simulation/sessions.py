@@ -16,8 +16,9 @@ import trio
 
 from chaos.simulation.client import ChannelClosed, ConnectionLost, SimulationClient
 from chaos.simulation.workload import SimulatedClients
-from leveret.amqp import Ack, ContentReceived, resumption, spec
-from leveret.amqp.resumption import GRACE_S, ID_SEPARATOR, SESSION_ARGUMENT, Status
+from leveret.amqp import Ack, ContentReceived, spec
+from leveret.extensions import requests, resumption
+from leveret.extensions.resumption import GRACE_S, ID_SEPARATOR, SESSION_ARGUMENT, Status
 
 QUEUE: Final = "resumed"
 PREFETCH: Final = 4
@@ -91,8 +92,8 @@ class SessionClients:
         if may_end:
             session.resumed_s = -inf
         sent_s = trio.current_time()
-        method = spec.BasicRequest(payload=resumption.encode(request))
-        reply = resumption.decode_reply((await client.call(method, spec.BasicRequestOk)).payload)
+        method = spec.BasicRequest(payload=requests.encode(request))
+        reply = requests.decode_reply((await client.call(method, spec.BasicRequestOk)).payload)
         assert isinstance(reply, resumption.Resumed)
         if trio.current_time() < safe_until_s and reply.unbroken_since > session.resumed_epoch:
             self._problems.append(f"sessions: the grace of {session.name} has ended early")

@@ -8,10 +8,10 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from leveret.amqp.resumption import GRACE_S
 from leveret.client import Consumer, Holder, Misuse, OwnershipLost, blocking, connect, outcomes
 from leveret.client.core import connection as connection_core
 from leveret.client.core import sessions
+from leveret.extensions.resumption import GRACE_S
 from leveret.testing import broker, cluster
 from leveret.testing.blocking import broker as blocking_broker
 from tests.support.client.links import Link

@@ -28,6 +28,7 @@ ALSO_TESTED_BY = {
     "nodes/leveret/broker/queues/replicated/": (UPGRADES,),
     "nodes/leveret/protocols/amqp091/": (*SIMULATIONS, "tests/broker", "tests/conformance"),
     "nodes/leveret/server/": ("tests/cluster", "tests/node"),
+    "nodes/leveret/extensions/": ("tests/broker", "tests/client"),
     "nodes/leveret/task_protocol/": ("tests/tasks",),
     "docs/": ("tests/test_docs.py",),
     "docs/examples/": ("tests/conformance/test_examples.py", "tests/test_deploying.py"),

@@ -39,7 +39,7 @@ def draw() -> str:
     _column(picture, "A program that uses it", program, (split, WIDTH - MARGIN), PROGRAM)
     captions = [
         "A package may import those below it in its column.",
-        "A node also imports task_protocol and amqp, but never tasks.",
+        "A node also imports task_protocol, extensions and amqp, but never tasks.",
         *(
             f"Upward, by name and only on use: {lower} imports {' and '.join(higher)}."
             for lower, higher in UPWARD_IMPORTS.items()

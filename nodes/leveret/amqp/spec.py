@@ -490,7 +490,7 @@ class BasicNack(Method, ids=(60, 120), sender="both"):
 
 
 class BasicRequest(Method, ids=(60, 1000), sender="client", synchronous=True):
-    """Leveret's method basic.request. `resumption` declares its payloads."""
+    """Leveret's method basic.request. `leveret.extensions` declares its payloads."""
 
     payload: LongStr
 

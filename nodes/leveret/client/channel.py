@@ -15,7 +15,8 @@ from typing import Self
 from leveret.amqp import Properties, spec
 from leveret.amqp.fields import Value
 from leveret.amqp.owners import NEVER_MS
-from leveret.amqp.resumption import GRACE_S, Check, Checked, Request
+from leveret.extensions.requests import Request
+from leveret.extensions.resumption import GRACE_S, Check, Checked
 
 from . import tracing
 from .callbacks import check_sync
@@ -26,6 +27,7 @@ from .core.connection import State
 from .core.consumer import DEFAULT_PREFETCH, consume_arguments
 from .core.content import header_template
 from .core.message import BaseMessage, MessageSession
+from .core.named_requests import R, read_reply, request_method
 from .core.owners import (
     Claim,
     Holder,
@@ -36,7 +38,7 @@ from .core.owners import (
     owner_request,
 )
 from .core.requests import REPLY_QUEUE, reply_destination
-from .core.sessions import STILL_OWN, R, read_reply, request_method
+from .core.sessions import STILL_OWN
 from .core.window import PendingPublish
 from .declarations import ChannelDeclarations
 from .deliveries import Deliveries

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from leveret.amqp.resumption import Abandon, Abandoned, DeliveryClaim, Request
+from leveret.extensions.requests import Request
+from leveret.extensions.resumption import Abandon, Abandoned, DeliveryClaim
 
 from .core import owners
 
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from .core.channel import ChannelCore
     from .core.connection import ConnectionCore
     from .core.message import BaseMessage
-    from .core.sessions import R
+    from .core.named_requests import R
     from .deliveries import Deliveries
 
 
@@ -73,7 +74,7 @@ def suspend_on_timeout(channel: Channel, on_timeout: Callable[[], object]) -> No
 
 
 async def request(channel: Channel, question: Request, reply_type: type[R]) -> R:
-    """Send a request about sessions, and return its reply. It is repeated after a reconnect."""
+    """Send a basic.request, and return its reply. It is repeated after a reconnect."""
     return await channel._ask(question, reply_type)
 
 

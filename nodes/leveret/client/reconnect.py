@@ -6,7 +6,7 @@ import logging
 from random import Random
 from typing import Final
 
-from leveret.amqp.resumption import RECONNECT_DELAY_MAX_S
+from leveret.extensions.resumption import RECONNECT_DELAY_MAX_S
 
 from .address import Address, ConnectionTarget, announced_addresses, merge_addresses
 from .core.connection import is_permanent_refusal

@@ -6,7 +6,6 @@ from typing import get_args
 
 import pytest
 
-from leveret.amqp.resumption import Status
 from leveret.broker.queues import protocol
 from leveret.broker.queues.protocol import (
     LinkMessage,
@@ -16,6 +15,7 @@ from leveret.broker.queues.protocol import (
     parse_peer_message,
 )
 from leveret.broker.stream_keys import KeyQuery
+from leveret.extensions.resumption import Status
 from tests.support.links import carried
 
 RELEASED: list[tuple[Message, tuple[object, ...]]] = [

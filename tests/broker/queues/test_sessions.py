@@ -10,12 +10,13 @@ import trio
 from chaos.simulation.client import ChannelClosed, SimulationClient
 from chaos.simulation.world import AMQP_PORT, run_simulated_cluster, wait_until
 from leveret import testing
-from leveret.amqp import Ack, ContentReceived, Properties, resumption, spec
+from leveret.amqp import Ack, ContentReceived, Properties, spec
 from leveret.amqp.owners import OWNER
-from leveret.amqp.resumption import GRACE_S, SESSION_ARGUMENT, Status
 from leveret.broker.queues.leader import sessions
 from leveret.client import connect, lowlevel, sockets
 from leveret.client.address import Address
+from leveret.extensions import requests, resumption
+from leveret.extensions.resumption import GRACE_S, SESSION_ARGUMENT, Status
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE
 from leveret.transport import Format
 from tests.support.http_api import managed
@@ -73,8 +74,8 @@ class Client:
         return bodies
 
     async def ask(self, request):
-        method = spec.BasicRequest(payload=resumption.encode(request))
-        return resumption.decode_reply((await self.call(method, spec.BasicRequestOk)).payload)
+        method = spec.BasicRequest(payload=requests.encode(request))
+        return requests.decode_reply((await self.call(method, spec.BasicRequestOk)).payload)
 
     async def resume(self, held, acked="", **options):
         ids = [[self.ids[body] for body in bodies] for bodies in (held, acked)]

@@ -20,7 +20,6 @@ from leveret.actors import ActorStopped, EagerTask, current_turn, require_task, 
 from leveret.actors.pacing import BURST_STEPS_MAX, Steps, run_one_slice, wait_for_slice
 from leveret.amqp import errors
 from leveret.amqp.events import split_route
-from leveret.amqp.resumption import TIMED_OUT
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.broker.publishing.publisher_sequence import PublisherSequence
@@ -34,6 +33,7 @@ from leveret.broker.queues.messages import (
     QueueFailed,
 )
 from leveret.catalog.catalog import ChangeRefused
+from leveret.extensions.resumption import TIMED_OUT
 from leveret.storage import ALL_RECORDS
 
 from .interfaces import Connection

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Final
 import outcome
 
 from leveret.actors import tell
-from leveret.amqp.resumption import Status
 from leveret.broker.queue_traits import traits_of
 from leveret.broker.queues import protocol
 from leveret.broker.queues.messages import AskAboutSession, QueueGone
 from leveret.broker.stream_arguments import is_stream
+from leveret.extensions.resumption import Status
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.amqp import errors
 from leveret.amqp.owners import OWNER, Fence, KeyClaim
-from leveret.amqp.resumption import DeliveryClaim, Status
 from leveret.broker.queues.delivery_ids import NO_MESSAGE, parse_id, session_key
 from leveret.broker.queues.protocol import CheckSession
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.owners import WHOLE_QUEUE
+from leveret.extensions.resumption import DeliveryClaim, Status
 from leveret.transport import Format
 
 from .delivery_checks import DeliveryCheck, has_sessions

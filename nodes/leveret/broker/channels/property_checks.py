@@ -21,7 +21,6 @@ from leveret.amqp.properties import (
     flags,
     with_reply_to,
 )
-from leveret.amqp.resumption import DeliveryClaim
 from leveret.broker.direct_reply_to import REPLY_QUEUE, ReplyConsumer
 from leveret.broker.queues.group_headers import GROUP_HEADER_ENCODED
 from leveret.broker.queues.replicated.message_attributes import (
@@ -31,6 +30,7 @@ from leveret.broker.queues.replicated.message_attributes import (
     read_delay,
 )
 from leveret.broker.wire_types import wire_type
+from leveret.extensions.resumption import DeliveryClaim
 
 from .owner_checks import parse_owner_header
 

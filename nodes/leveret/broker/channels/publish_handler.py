@@ -13,7 +13,6 @@ from leveret.amqp.codec import summarize_records
 from leveret.amqp.delivery import Record
 from leveret.amqp.events import split_route
 from leveret.amqp.owners import OWNER, Fence, KeyClaim
-from leveret.amqp.resumption import DeliveryClaim
 from leveret.broker.publishing.batch import (
     ALL_MESSAGES,
     BROKER_IDENTITY,
@@ -23,6 +22,7 @@ from leveret.broker.publishing.batch import (
 from leveret.broker.publishing.order import ConnectionOrder
 from leveret.broker.queues.dead_letters import adopt_death_history
 from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
+from leveret.extensions.resumption import DeliveryClaim
 
 from .notifications import firehose_origin
 from .owner_checks import OwnerChecks, needs_log

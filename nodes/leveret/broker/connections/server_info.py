@@ -6,8 +6,8 @@ import platform
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.amqp.owners import OWNERS_PROPERTY
-from leveret.amqp.resumption import RESUMABLE_PROPERTY
 from leveret.amqp.system_queues import SYSTEM_QUEUES_PROPERTY
+from leveret.extensions.resumption import RESUMABLE_PROPERTY
 from leveret.transport import Format
 
 if TYPE_CHECKING:

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.actors import tell
 from leveret.amqp.owners import Fence, KeyClaim
-from leveret.amqp.resumption import DeliveryClaim
 from leveret.consensus import Durability
+from leveret.extensions.resumption import DeliveryClaim
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence

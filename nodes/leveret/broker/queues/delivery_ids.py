@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 from leveret.amqp import errors
-from leveret.amqp.resumption import ID_SEPARATOR, SHARED_MARK
+from leveret.extensions.resumption import ID_SEPARATOR, SHARED_MARK
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

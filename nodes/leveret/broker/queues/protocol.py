@@ -15,9 +15,9 @@ from typing import TYPE_CHECKING, Any, Final, cast, get_args
 
 import msgspec
 
-from leveret.amqp.resumption import Status
 from leveret.broker.stream_arguments import StartPosition
 from leveret.broker.stream_keys import KeyQuery
+from leveret.extensions.resumption import Status
 
 if TYPE_CHECKING:
     RawBytes = bytes | memoryview

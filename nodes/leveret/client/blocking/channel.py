@@ -15,7 +15,6 @@ from typing import Self
 
 from leveret.amqp import Properties
 from leveret.amqp.fields import Value
-from leveret.amqp.resumption import GRACE_S
 from leveret.client import tracing
 from leveret.client.base_connection import CLOSE_TIMEOUT_S
 from leveret.client.callbacks import check_sync
@@ -27,6 +26,7 @@ from leveret.client.core.requests import REPLY_QUEUE, reply_destination
 from leveret.client.errors import ClientError, Misuse, ReplyLost, TimedOut, copy_error
 from leveret.client.payloads import Payload, encode_payload
 from leveret.client.results import Queue, declared_name
+from leveret.extensions.resumption import GRACE_S
 
 from .declarations import ChannelDeclarations
 from .deliveries import Deliveries

@@ -18,7 +18,6 @@ from leveret.amqp import Method, Properties, spec
 from leveret.amqp.events import Ack, ContentReceived
 from leveret.amqp.fields import Table, Value, encode_shortstr
 from leveret.amqp.frames import encode_content
-from leveret.amqp.resumption import TIMED_OUT
 from leveret.amqp.system_queues import SYSTEM_ARGUMENT
 from leveret.client.errors import (
     ChannelClosed,
@@ -29,6 +28,7 @@ from leveret.client.errors import (
     channel_error,
     copy_error,
 )
+from leveret.extensions.resumption import TIMED_OUT
 
 from .consumer import ChannelConsumers, ConsumerCore
 from .message import BaseMessage

@@ -12,7 +12,6 @@ from leveret.amqp import spec
 from leveret.amqp.failover import STREAM_ID_ARGUMENT, split_stream_start
 from leveret.amqp.fields import Table, Value
 from leveret.amqp.owners import HAS_ANOTHER_OWNER, OWNER, RESUME_ARGUMENT, split_grant
-from leveret.amqp.resumption import ID_SEPARATOR, SESSION_ARGUMENT, SHARED_MARK
 from leveret.client.errors import (
     ChannelClosed,
     ClientError,
@@ -21,6 +20,7 @@ from leveret.client.errors import (
     OwnershipLost,
     is_transient,
 )
+from leveret.extensions.resumption import ID_SEPARATOR, SESSION_ARGUMENT, SHARED_MARK
 
 from .message import STREAM_OFFSET, BaseMessage
 from .outcome import Outcome

@@ -7,8 +7,8 @@ from typing import NamedTuple, TypeAlias
 from leveret.amqp import spec
 from leveret.amqp.fields import Table, Value
 from leveret.amqp.owners import GRACE_ARGUMENT, OWNER, OWNER_QUEUE
-from leveret.amqp.resumption import DeliveryClaim
 from leveret.client.capabilities import Capabilities
+from leveret.extensions.resumption import DeliveryClaim
 
 from .message import BaseMessage
 

@@ -13,21 +13,22 @@ import logging
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice, takewhile
-from typing import Final, TypeVar
+from typing import Final
 
-from leveret.amqp import resumption, spec
+from leveret.amqp import spec
 from leveret.amqp.fields import Value
-from leveret.amqp.resumption import Check, Checked, Extend, Resume, Resumed, Status
 from leveret.client.errors import ClientError, is_transient
+from leveret.extensions import resumption
+from leveret.extensions.resumption import Check, Checked, Extend, Resume, Resumed, Status
 
 from .message import BaseMessage
+from .named_requests import read_reply, request_method
 from .outcome import Outcome
 from .pending_calls import MethodCall
 from .settlements import Arrival, Settlement, Settlements
 
 log = logging.getLogger("leveret.client")
 
-R = TypeVar("R", bound=resumption.Reply)
 
 SETTLEMENTS_PER_CHECK: Final = 1_000
 """After this many settlements, a session asks which of them it may forget."""
@@ -350,19 +351,6 @@ class Session:
         self._check_at_count = len(self._settled) + SETTLEMENTS_PER_CHECK
         if not (self.has_consumer or self.held or self._settled):
             self._channel.remove(self)
-
-
-def request_method(request: resumption.Request) -> spec.BasicRequest:
-    """Return the method that carries a request."""
-    return spec.BasicRequest(payload=resumption.encode(request))
-
-
-def read_reply(method: object, kind: type[R]) -> R:
-    """Return the reply that a method carries."""
-    assert isinstance(method, spec.BasicRequestOk)
-    reply = resumption.decode_reply(method.payload)
-    assert isinstance(reply, kind)
-    return reply
 
 
 def _internal_call(request: Resume, on_done: Callable[[MethodCall], None]) -> MethodCall:

@@ -9,12 +9,11 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, ClassVar, Final, Protocol
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX, run_one_slice
-from leveret.amqp import errors, failover, resumption, spec
+from leveret.amqp import errors, failover, spec
 from leveret.amqp.delivery import ResumableDeliverEncoder, encode_get_ok
 from leveret.amqp.events import Ack, Publish
 from leveret.amqp.method import Method
 from leveret.amqp.owners import OWNER, OWNER_QUEUE, KeyClaim, add_grant
-from leveret.amqp.resumption import SESSION_ARGUMENT
 from leveret.broker.channels.channel import Channel, ReplyWriter
 from leveret.broker.channels.confirms import ConfirmTracker
 from leveret.broker.channels.consumer_entry import ConsumerEntry
@@ -23,6 +22,7 @@ from leveret.broker.channels.operations import (
     bindings,
     consumers,
     exchanges,
+    named_requests,
     owners,
     queues,
     sessions,
@@ -35,6 +35,8 @@ from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
 from leveret.broker.stream_arguments import is_stream
+from leveret.extensions.requests import encode as encode_reply
+from leveret.extensions.resumption import SESSION_ARGUMENT
 from leveret.task_protocol.failures import DEAD_LETTER_QUERY
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE
@@ -422,8 +424,8 @@ class Amqp091Channel(Channel):
         return None
 
     async def _request(self, method: spec.BasicRequest) -> ReplyWriter:
-        make_reply = await sessions.handle_request(self, method.payload)
-        return lambda: self._write(spec.BasicRequestOk(payload=resumption.encode(make_reply())))
+        make_reply = await named_requests.handle_request(self, method.payload)
+        return lambda: self._write(spec.BasicRequestOk(payload=encode_reply(make_reply())))
 
     async def _commit(self, _: spec.TxCommit) -> Method:
         """Publish the transaction's messages, and then apply its acks and rejections.

@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from leveret.amqp.resumption import DeliveryClaim, FindEarlier, FoundEarlier, ids_per_request
 from leveret.client import Holder, OwnershipLost, lowlevel
+from leveret.extensions.resumption import DeliveryClaim, FindEarlier, FoundEarlier, ids_per_request
 from leveret.task_protocol.ids import new_id
 from leveret.tasks.endpoint.async_transport import retry_until_quorum
 from leveret.tasks.protocol.message import RESENT_HEADER

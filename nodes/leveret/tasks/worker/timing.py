@@ -1,13 +1,13 @@
 """The times that decide when a task may move to another worker, and their relations.
 
-None of them decides whether a task is lost. The broker's are in `leveret.amqp.resumption`.
+None of them decides whether a task is lost. The broker's are in `leveret.extensions.resumption`.
 """
 
 from __future__ import annotations
 
 from typing import Final
 
-from leveret.amqp.resumption import GRACE_S, WAIT_MAX_S
+from leveret.extensions.resumption import GRACE_S, WAIT_MAX_S
 
 UNCHECKED_S: Final = 2.0
 """How long a worker on an unbroken connection publishes without a check, which saves a sync. No

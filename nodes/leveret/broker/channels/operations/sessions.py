@@ -8,13 +8,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 from weakref import WeakMethod
 
-from leveret.amqp import errors, resumption
-from leveret.amqp.resumption import EPOCH_MAX, SESSION_ARGUMENT, TAG_BYTES_MAX, Status
+from leveret.amqp import errors
 from leveret.broker.channels.delivery_checks import has_sessions
 from leveret.broker.channels.owner_checks import is_valid_name
 from leveret.broker.queues import protocol
 from leveret.broker.queues.delivery_ids import NO_MESSAGE, parse_id, session_key
 from leveret.broker.queues.messages import AskAboutSession, LocalConsumer, LocalSession
+from leveret.extensions import resumption
+from leveret.extensions.resumption import EPOCH_MAX, SESSION_ARGUMENT, TAG_BYTES_MAX, Status
 from leveret.transport import Format
 
 from .names import check_permission, lookup_queue
@@ -46,16 +47,10 @@ def parse_session(channel: ChannelState, tag: str, argument: object) -> LocalSes
     )
 
 
-async def handle_request(channel: ChannelState, payload: bytes) -> Callable[[], resumption.Reply]:
-    """Carry out a basic.request. Call the result when the reply is written, for its delivery tags.
-
-    Raises:
-        AmqpError: 403 without permission, 404 without a leader, 406 for an invalid request.
-    """
-    try:
-        request = resumption.decode_request(payload)
-    except (ValueError, RecursionError) as error:
-        raise errors.precondition_failed(f"invalid request: {error}") from None
+async def handle_request(
+    channel: ChannelState, request: resumption.Request
+) -> Callable[[], resumption.Reply]:
+    """Carry out a request about a session, and return a function that makes the reply."""
     await check_permission(channel, "queue", request.queue, "read")
     await sync_catalog(channel)
     if not channel.services.supports_format(Format.SESSIONS):

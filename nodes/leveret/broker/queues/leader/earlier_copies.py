@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties
-from leveret.amqp.resumption import Status
 from leveret.broker.queues.protocol import Statuses
+from leveret.extensions.resumption import Status
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import Final
 
-from leveret.amqp.resumption import NOTICE_S
+from leveret.extensions.resumption import NOTICE_S
 
 SAME_FAULT_MS: Final = round(1000 * NOTICE_S)
 REMEMBERED_MAX: Final = 1_000

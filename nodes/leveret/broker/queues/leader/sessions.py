@@ -15,12 +15,12 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from leveret.amqp.resumption import GRACE_S, RECONNECT_DELAY_MAX_S, Status
 from leveret.broker.queues import protocol
 from leveret.broker.queues.delivery_ids import NO_MESSAGE, stamp_of
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
 from leveret.broker.queues.replicated.sessions import UNBOUNDED, StoredSession, StoredSessions
+from leveret.extensions.resumption import GRACE_S, RECONNECT_DELAY_MAX_S, Status
 
 from .consumer import WINDOW_MESSAGES, Consumer
 from .earlier_copies import find_earlier_copies

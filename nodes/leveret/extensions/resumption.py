@@ -153,12 +153,6 @@ class DeliveryClaim(NamedTuple):
 Request = Resume | Check | FindEarlier | Extend | Abandon
 Reply = Resumed | Checked | FoundEarlier | Extended | Abandoned
 
-encode: Final = msgspec.msgpack.Encoder().encode
-_requests: Final[msgspec.msgpack.Decoder[Request]] = msgspec.msgpack.Decoder(Request)
-_replies: Final[msgspec.msgpack.Decoder[Reply]] = msgspec.msgpack.Decoder(Reply)
-decode_request: Final = _requests.decode
-decode_reply: Final = _replies.decode
-
 
 def ids_per_request(frame_max: int) -> int:
     """Return how many delivery IDs are sure to fit into one request."""

@@ -1,0 +1,37 @@
+"""Decodes a basic.request, and passes it to the handler of its subject."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, Final
+
+from leveret.amqp import errors
+from leveret.extensions import requests, resumption
+
+from . import sessions
+
+if TYPE_CHECKING:
+    from collections.abc import Awaitable, Callable
+    from types import UnionType
+
+    from leveret.broker.channels.state import ChannelState
+
+    Handler = Callable[[ChannelState, Any], Awaitable[Callable[[], requests.Reply]]]
+
+_HANDLERS: Final[dict[type | UnionType, Handler]] = {
+    resumption.Request: sessions.handle_request,
+}
+"""Each handler checks the user's permissions and the cluster's format itself."""
+
+
+async def handle_request(channel: ChannelState, payload: bytes) -> Callable[[], requests.Reply]:
+    """Carry out a request. Call the result when the reply is written, for its delivery tags.
+
+    Raises:
+        AmqpError: 403 without permission, 404 without a leader, 406 for an invalid request.
+    """
+    try:
+        request = requests.decode_request(payload)
+    except (ValueError, RecursionError) as error:
+        raise errors.precondition_failed(f"invalid request: {error}") from None
+    [handler] = (handler for kind, handler in _HANDLERS.items() if isinstance(request, kind))
+    return await handler(channel, request)

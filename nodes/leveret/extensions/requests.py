@@ -1,0 +1,22 @@
+"""The payloads of basic.request and basic.request-ok.
+
+Each is a struct whose tag is its name. To add a request, list it and its reply here, and give it a
+handler in `broker/channels/operations/named_requests.py`.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from . import resumption
+
+Request = resumption.Request
+Reply = resumption.Reply
+
+encode: Final = msgspec.msgpack.Encoder().encode
+_requests: Final[msgspec.msgpack.Decoder[Request]] = msgspec.msgpack.Decoder(Request)
+_replies: Final[msgspec.msgpack.Decoder[Reply]] = msgspec.msgpack.Decoder(Reply)
+decode_request: Final = _requests.decode
+decode_reply: Final = _replies.decode
