@@ -287,7 +287,8 @@ def _placeholder_exception(
     class_name: str, values: list[object], module: str | None
 ) -> BaseException:
     name = _NON_WORD_CHARACTER.sub("_", class_name.rpartition(".")[2]) or "Exception"
-    error_class = type(name, (Exception,), {"__module__": module or __name__})
+    members = {"__module__": module or __name__, "_is_look_alike": True}
+    error_class = type(name, (Exception,), members)
     error = error_class(*values)
     assert isinstance(error, Exception)
     return error

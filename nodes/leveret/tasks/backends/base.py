@@ -15,9 +15,10 @@ from leveret.tasks import states
 from leveret.tasks.calls.planner import ACCUMULATE_TASK
 from leveret.tasks.canvas import leaf_tasks
 from leveret.tasks.endpoint.result_cache import SAVED
-from leveret.tasks.exceptions import ChordError, TaskRevokedError, TimeoutError, rebuilt  # noqa: A004
+from leveret.tasks.exceptions import ChordError, TaskRevokedError, TimeoutError  # noqa: A004
 from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol.stored_errors import exception_from_dict
 from leveret.tasks.result import result_from_tuple
 from leveret.tasks.runtime.current import current_task
 from leveret.tasks.signature import Signature, signature
@@ -95,7 +96,7 @@ class Backend:
         """Rebuild the exception of a stored result."""
         if not isinstance(exc, Mapping):
             return exc
-        return rebuilt(exc["exc_type"], exc.get("exc_message", ()), exc.get("exc_module"))
+        return exception_from_dict(exc)
 
     def meta_from_decoded(self, meta: dict[str, Any]) -> dict[str, Any]:
         """Replace a serialized exception in `meta` with the exception object, and return `meta`."""

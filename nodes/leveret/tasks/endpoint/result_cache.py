@@ -11,7 +11,6 @@ import logging
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from concurrent.futures import Future
-from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final
 from weakref import WeakValueDictionary, finalize
@@ -28,9 +27,9 @@ from leveret.task_protocol.results import (
     state_properties,
 )
 from leveret.tasks import states
-from leveret.tasks.exceptions import BackendGetMetaError, TaskRevokedError, rebuilt
+from leveret.tasks.exceptions import BackendGetMetaError, TaskRevokedError
 from leveret.tasks.protocol import serialization
-from leveret.tasks.protocol.error_state import STATE_KEY, error_from_state
+from leveret.tasks.protocol.stored_errors import exception_from_dict
 
 from .batch import OutgoingMessage
 
@@ -70,10 +69,7 @@ def decoded_result(meta: TaskMeta) -> object:
     """Return the result value of a state, rebuilding a serialized exception."""
     result = meta.result
     if meta.status in states.EXCEPTION_STATES and isinstance(result, dict) and "exc_type" in result:
-        if STATE_KEY in result:
-            with suppress(Exception):  # its classes may have changed since
-                return error_from_state(result[STATE_KEY])
-        return rebuilt(result["exc_type"], result.get("exc_message", ()), result.get("exc_module"))
+        return exception_from_dict(result)
     if meta.status in states.EXCEPTION_STATES and not isinstance(result, BaseException):
         return TaskRevokedError(str(result)) if meta.status == states.REVOKED else Exception(result)
     return result

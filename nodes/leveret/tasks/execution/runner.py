@@ -31,6 +31,7 @@ from leveret.tasks.exceptions import (
 )
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.stored_errors import TASK_STATE_KEY, task_error_state
 from leveret.tasks.results.join_guard import finishing_tasks, within_task
 from leveret.tasks.runtime import hook_thread
 from leveret.tasks.runtime.async_library import ASYNCIO, TRIO, explain_wrong_library, run_on
@@ -496,8 +497,8 @@ def _strip_runner_frame(tb: Any) -> Any:
     return tb.tb_next if tb is not None and tb.tb_next is not None else tb
 
 
-def exception_to_dict(error: BaseException) -> dict[str, Any]:
-    """Serialize an exception for a result: its type name and JSON-compatible arguments."""
+def exception_to_dict(error: BaseException, *, with_state: bool = True) -> dict[str, Any]:
+    """Serialize an exception for a result: its type name, JSON-compatible arguments and state."""
     if isinstance(error, Retry) and error.exc is not None:
         error = error.exc
     serialized = getattr(error, "serialized_exception", None)
@@ -512,8 +513,10 @@ def exception_to_dict(error: BaseException) -> dict[str, Any]:
         else:
             arguments.append(argument)
     error_class = type(error)
+    state = task_error_state(error) if with_state else None
     return {
         "exc_type": error_class.__qualname__,
         "exc_message": arguments,
         "exc_module": error_class.__module__,
+        **({TASK_STATE_KEY: state} if state else {}),
     }

@@ -32,7 +32,7 @@ def is_step(request: Request) -> bool:
 def step_error_to_dict(error: BaseException) -> dict[str, Any]:
     """Serialize an exception for a result, as `exception_to_dict` does, and add its state."""
     try:
-        serialized = exception_to_dict(error)
+        serialized = exception_to_dict(error, with_state=False)
         if isinstance(error, Exception) and not hasattr(error, "serialized_exception"):
             serialized[STATE_KEY] = error_state(error)
     except Exception:  # noqa: BLE001 - the exception's own methods may raise

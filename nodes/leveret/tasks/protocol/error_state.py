@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import math
+import re
 import sys
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from http import HTTPStatus
+from itertools import takewhile
 from pathlib import Path
 from types import MemberDescriptorType, SimpleNamespace
 from typing import Any, Final
@@ -26,6 +29,8 @@ from .serialization import from_json, json_default
 STATE_KEY: Final = "exc_state"
 """The entry of a serialized exception that holds its state, as JSON text."""
 DEPTH_MAX: Final = 12
+UNCUT_LENGTH_MAX: Final = 200
+_ADDRESS_PATTERN: Final = re.compile(r" at 0x\w+")
 RESPONSE_TEXT_LENGTH_MAX: Final = 64 * 1024
 _COLLECTIONS: Final[dict[str, type]] = {one.__name__: one for one in (list, tuple, set, frozenset)}
 
@@ -38,10 +43,16 @@ def safe_text(error: BaseException) -> str:
         return f"<the text of {type(error).__name__} is not available>"
 
 
-def error_state(error: Exception, *, only_text: str | None = None) -> str:
-    """Return an exception's state as JSON. With `only_text`, store nothing else but the class."""
+def error_state(error: Exception, *, only_text: str | None = None, size: float = math.inf) -> str:
+    """Return an exception's state as JSON. With `only_text`, store nothing else but the class.
+
+    size: long texts and collections are cut, so that the state has about this many characters.
+    """
     if only_text is None:
-        state = _pack_error(error, DEPTH_MAX)
+        budget = _Budget(size)
+        state = _pack_error(error, DEPTH_MAX, budget)
+        if budget.has_cut:
+            state["is_cut"] = True
     else:
         state = {"classes": _class_names(error), "text": only_text, "args": [only_text]}
     return json.dumps(state, default=json_default)
@@ -57,7 +68,67 @@ def error_from_state(state: str) -> Exception:
     return _unpack_error(packed)
 
 
+def has_state(error: Exception) -> bool:
+    """Return whether an exception holds more than its `args`."""
+    return error.__cause__ is not None or any(_attributes(error))
+
+
+def bare_error_from_state(state: str) -> Exception:
+    """Rebuild only an exception's class and text."""
+    packed = json.loads(state)
+    text = packed["text"]
+    return _unpack_error({"classes": packed["classes"], "text": text, "args": [text]})
+
+
+def add_state(error: BaseException, state: str) -> None:
+    """Give an exception the cause and the attributes that its constructor hasn't restored."""
+    packed: Any = from_json(state.encode())
+    missing = dict(packed.get("attributes", {}))
+    # What the constructor has made is better than a stand-in or a cut value.
+    for name, value in _attributes(error):
+        is_argument = any(value is argument for argument in error.args)
+        if name in missing and (
+            (is_argument and not isinstance(value, str | int | float | None))
+            or (packed.get("is_cut") and isinstance(value, str | bytes | list | dict) and value)
+            or _comparable(_pack(value, DEPTH_MAX, _Budget(4 * len(state))))
+            == _comparable(missing[name])
+        ):
+            del missing[name]
+    _set_attributes(error, missing)
+    _set_cause(error, packed)
+
+
+def _comparable(packed: object) -> str:
+    return _ADDRESS_PATTERN.sub("", json.dumps(packed, default=json_default))
+
+
 # Storing
+
+
+@dataclasses.dataclass
+class _Budget:
+    """How many more characters a state may have."""
+
+    remaining: float
+    has_cut: bool = False
+
+    def spend(self, size: int = 8) -> bool:
+        """Count a value, and return whether there is room for it."""
+        self.remaining -= size
+        self.has_cut |= self.remaining < 0
+        return self.remaining >= 0
+
+    def cut(self, text: str | bytes) -> str | bytes:
+        """Return the start of a text. It leaves half of the room for later values."""
+        if len(text) > (length := max(self.remaining / 2, UNCUT_LENGTH_MAX)):
+            text = text[: int(length)]
+            self.has_cut = True
+        self.spend(len(text))
+        return text
+
+    def take(self, items: Iterable[Any]) -> Iterator[Any]:
+        """Yield items while there is room."""
+        return takewhile(lambda _: self.spend(), items)
 
 
 def _class_names(error: BaseException) -> list[tuple[str, str]]:
@@ -68,21 +139,43 @@ def _name_of(kind: type) -> tuple[str, str]:
     return kind.__module__, kind.__qualname__
 
 
-def _pack_error(error: Exception, depth: int) -> dict[str, Any]:
-    state: dict[str, Any] = {
-        "classes": _class_names(error),
-        "text": safe_text(error),
-        "args": [_pack(one, depth) for one in error.args],
-        "attributes": {name: _pack(one, depth) for name, one in _attributes(error)},
-    }
-    if isinstance(error.__cause__, Exception):
-        state["cause"] = _pack(error.__cause__, depth)
+def _pack_error(error: Exception, depth: int, budget: _Budget) -> dict[str, Any]:
+    state: dict[str, Any] = {"classes": _class_names(error), "text": budget.cut(safe_text(error))}
+    budget.spend(len(str(state["classes"])))
     if isinstance(error, ExceptionGroup):
-        state["args"] = [error.message, _pack(list(error.exceptions), depth)]
-    elif hasattr(error, "from_exception_data"):  # pydantic's ValidationError
+        state["args"] = [error.message, ["list", *_pack_members(error, depth - 2, budget)]]
+    else:
+        state["args"] = [_pack(argument, depth, budget) for argument in budget.take(error.args)]
+    state["attributes"] = {name: _pack(value, depth, budget) for name, value in _attributes(error)}
+    if hasattr(error, "from_exception_data"):  # pydantic's ValidationError
         validation: Any = error
-        state["validation"] = [validation.title, _pack(validation.errors(), depth)]
+        lines = validation.errors()
+        if _hides_input(state):
+            lines = [{**line, "input": None} for line in lines]
+        packed = (
+            ["dict", *([key, _pack(value, depth - 2, budget)] for key, value in line.items())]
+            for line in budget.take(lines)
+        )
+        state["validation"] = [validation.title, ["list", *packed]]
+    if isinstance(error.__cause__, Exception):
+        state["cause"] = _pack(error.__cause__, depth, budget)
     return state
+
+
+def _hides_input(state: dict[str, Any]) -> bool:
+    """Return whether a ValidationError comes from a model with `hide_input_in_errors`."""
+    return "input_value=" not in state["text"]
+
+
+def _pack_members(
+    group: ExceptionGroup[Exception], depth: int, budget: _Budget
+) -> Iterator[object]:
+    """Yield a group's exceptions. Even without room, keep one of each class for `except*`."""
+    classes = set()
+    for member in group.exceptions:
+        if budget.spend() or type(member) not in classes:
+            classes.add(type(member))
+            yield ["error", _pack_error(member, depth, budget)]
 
 
 def _attributes(value: object) -> Iterator[tuple[str, object]]:
@@ -98,32 +191,35 @@ def _attributes(value: object) -> Iterator[tuple[str, object]]:
     yield from getattr(value, "__dict__", {}).items()
 
 
-def _pack(value: Any, depth: int) -> object:
+def _pack(value: Any, depth: int, budget: _Budget) -> object:
     """Return JSON data for a value. A list in the result starts with the kind of value."""
     depth -= 1
     if isinstance(value, Enum):
-        return ["enum", _name_of(type(value)), _pack(value.value, depth)]
-    if value is None or isinstance(value, str | int | float | bytes | date | time | Decimal | UUID):
+        return ["enum", _name_of(type(value)), _pack(value.value, depth, budget)]
+    if isinstance(value, str | bytes):
+        return budget.cut(value)
+    if value is None or isinstance(value, int | float | date | time | Decimal | UUID):
         return value
     if isinstance(value, timedelta):
         return ["timedelta", value.days, value.seconds, value.microseconds]
     if isinstance(value, Path):
         return ["path", str(value)]
-    if depth < 0:
+    if depth < 0 or not budget.spend():
         return f"<{type(value).__name__}>"
     if isinstance(value, Exception):
-        return ["error", _pack_error(value, depth)]
+        return ["error", _pack_error(value, depth, budget)]
     if isinstance(value, Mapping):
-        return ["dict", *([_pack(key, depth), _pack(one, depth)] for key, one in value.items())]
+        pairs = budget.take(value.items())
+        return ["dict", *([_pack(part, depth, budget) for part in pair] for pair in pairs)]
     for name, kind in _COLLECTIONS.items():
         if isinstance(value, kind):
-            return [name, *(_pack(one, depth) for one in value)]  # type: ignore[attr-defined]
-    return _pack_object(value, depth)
+            return [name, *(_pack(item, depth, budget) for item in budget.take(value))]  # type: ignore[arg-type]
+    return _pack_object(value, depth, budget)
 
 
-def _pack_object(value: Any, depth: int) -> object:
+def _pack_object(value: Any, depth: int, budget: _Budget) -> object:
     if _is_data_class(type(value)):
-        fields = {name: _pack(one, depth) for name, one in _attributes(value)}
+        fields = {name: _pack(one, depth, budget) for name, one in _attributes(value)}
         return ["object", _name_of(type(value)), fields]
     with suppress(Exception):
         # Leave out the headers of a request and the cookies, because they hold credentials.
@@ -131,16 +227,17 @@ def _pack_object(value: Any, depth: int) -> object:
             headers = {
                 key: one for key, one in value.headers.items() if key.lower() != "set-cookie"
             }
-            return ["response", value.status_code, headers, _response_text(value), _url(value)]
+            text = budget.cut(_response_text(value))
+            return ["response", value.status_code, headers, text, _url(value)]
         if hasattr(value, "method") and hasattr(value, "url"):
             return ["request", str(value.method), _url(value)]
     if type(value).__module__ != "builtins" and hasattr(value, "__dict__"):
         # Keep the plain public attributes, but don't follow the object into the whole program.
         public = ((name, one) for name, one in vars(value).items() if not name.startswith("_"))
-        fields = {name: _pack(one, min(depth, 2)) for name, one in public}
+        fields = {name: _pack(one, min(depth, 2), budget) for name, one in public}
         if fields:
             return ["object", _name_of(type(value)), fields]
-    return repr(value)
+    return budget.cut(repr(value))
 
 
 def _is_data_class(kind: type) -> bool:
@@ -249,9 +346,13 @@ def _new_error(kind: Any, state: dict[str, Any]) -> Exception:
             error = kind.__new__(kind)
     object.__setattr__(error, "args", args)
     _set_attributes(error, state.get("attributes", {}))
+    _set_cause(error, state)
+    return error
+
+
+def _set_cause(error: BaseException, state: dict[str, Any]) -> None:
     if isinstance(cause := _unpack(state.get("cause")), Exception):
         object.__setattr__(error, "__cause__", cause)
-    return error
 
 
 def _set_attributes(target: object, packed: dict[str, Any]) -> None:
@@ -272,7 +373,7 @@ def _validation_error(kind: Any, state: dict[str, Any]) -> Exception:
             if is_known
             else {**line, "type": custom_error(line["type"], line["msg"], line.get("ctx"))}
         )
-    error: Exception = kind.from_exception_data(title, lines)
+    error: Exception = kind.from_exception_data(title, lines, hide_input=_hides_input(state))
     return error
 
 

@@ -18,6 +18,7 @@ from leveret.tasks.execution.runner import Replaced, exception_to_dict
 from leveret.tasks.execution.step_errors import brief_error_to_dict
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.stored_errors import TASK_STATE_KEY
 from leveret.tasks.signature import signature
 
 
@@ -78,14 +79,12 @@ def portable_error(error: BaseException, serializer: str, pickled_as: object = N
         retry.is_separate, retry.batch = error.is_separate, error.batch
         return _Call(_retry, retry, options)
     if isinstance(error, Reject):
-        fallback: tuple[Any, ...] = Reject, (repr(error.reason), error.requeue)
-    else:
-        try:
-            serialized = exception_to_dict(error)
-        except Exception:  # noqa: BLE001 - the exception's own methods may raise
-            serialized = brief_error_to_dict(error)
-        fallback = _UnpicklableError, (portable(serialized, "json"),)
-    return _Call(_load_or_call, _try_dumps(pickled_as or error), *fallback)
+        return _Call(_load_or_call, _try_dumps(error), Reject, (repr(error.reason), error.requeue))
+    try:
+        serialized = exception_to_dict(error, with_state=pickled_as is None)
+    except Exception:  # noqa: BLE001 - the exception's own methods may raise
+        serialized = brief_error_to_dict(error)
+    return _Call(_load_error, _try_dumps(pickled_as or error), portable(serialized, "json"))
 
 
 def _try_dumps(value: object) -> bytes:
@@ -103,6 +102,14 @@ def _load_or_call(pickled: bytes, function: Any, args: tuple[Any, ...]) -> objec
         return pickle.loads(pickled)  # noqa: S301 - from our own process
     except Exception:  # noqa: BLE001 - unpickling may raise anything
         return function(*args)
+
+
+def _load_error(pickled: bytes, serialized: dict[str, Any]) -> object:
+    error = _load_or_call(pickled, _UnpicklableError, (serialized,))
+    if isinstance(error, Exception) and TASK_STATE_KEY in serialized:
+        # Pickle loses the cause, and calls the constructor with arguments that it may not expect.
+        vars(error)[TASK_STATE_KEY] = serialized[TASK_STATE_KEY]
+    return error
 
 
 def _decode(encoded: tuple[str, bytes, object] | None, type_name: str, text: str) -> object:

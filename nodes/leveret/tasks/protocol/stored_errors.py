@@ -1,0 +1,80 @@
+"""Decides how the exception in a result is rebuilt.
+
+A result has Celery's entries: the class name and the `args`. Where those aren't enough, it also has
+the exception's state. A step's exception is rebuilt from its state only. A task's exception still
+goes through its constructor if that works, because programs written for Celery rely on it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from leveret.tasks.exceptions import rebuilt
+
+from .error_state import (
+    STATE_KEY,
+    add_state,
+    bare_error_from_state,
+    error_from_state,
+    error_state,
+    has_state,
+    safe_text,
+)
+
+TASK_STATE_KEY: Final = "exc_task_state"
+"""Like `STATE_KEY`, for a task. Celery and callers before 1.3.0 ignore it."""
+TASK_STATE_SIZE: Final = 64 * 1024
+
+
+def task_error_state(error: BaseException) -> str | None:
+    """Return the state of a task's exception, or None if its class name and `args` say it all."""
+    if not isinstance(error, Exception):
+        return None
+    if TASK_STATE_KEY in vars(error):  # from a child process
+        return str(vars(error)[TASK_STATE_KEY])
+    try:
+        return None if _is_plain(error) else error_state(error, size=TASK_STATE_SIZE)
+    except Exception:  # noqa: BLE001 - the methods of its attributes may raise
+        return error_state(error, only_text=safe_text(error)[: TASK_STATE_SIZE // 2])
+
+
+def _is_plain(error: Exception) -> bool:
+    kind = type(error)
+    is_plain_class = kind.__module__ in {"builtins", rebuilt.__module__} or (
+        kind.__bases__ == (Exception,)
+        and "<locals>" not in kind.__qualname__
+        and vars(kind).keys().isdisjoint({"__init__", "__new__", "__str__"})
+    )
+    return is_plain_class and not (has_state(error) or _wraps_errors(error))
+
+
+def _wraps_errors(error: Exception) -> bool:
+    return isinstance(error, ExceptionGroup) or any(
+        isinstance(argument, Exception) for argument in error.args
+    )
+
+
+def exception_from_dict(stored: Mapping[str, Any]) -> BaseException:
+    """Rebuild the exception of a result. Its classes may have changed since it was stored."""
+    if STATE_KEY in stored:
+        with suppress(Exception):
+            return error_from_state(stored[STATE_KEY])
+    args = stored.get("exc_message", ())
+    constructed = rebuilt(stored["exc_type"], args, stored.get("exc_module"))
+    if (state := stored.get(TASK_STATE_KEY)) is None:
+        return constructed
+    if "_is_look_alike" in vars(type(constructed)):
+        for restore in (error_from_state, bare_error_from_state):
+            with suppress(Exception):
+                return restore(state)
+        return constructed
+    with suppress(Exception):
+        restored = error_from_state(state)
+        if isinstance(restored, type(constructed)):
+            # Many constructors build the text from their arguments, and have now done so twice.
+            if list(constructed.args) != list(args) or _wraps_errors(restored):
+                return restored
+            add_state(constructed, state)
+    return constructed

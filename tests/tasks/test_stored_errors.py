@@ -1,0 +1,125 @@
+"""A caller gets a task's exception with its class, text and attributes."""
+
+import io
+import json
+import pickle
+import subprocess
+import sys
+import threading
+from types import SimpleNamespace
+from urllib.error import HTTPError
+
+import pydantic
+import pytest
+
+from leveret.tasks import App, chord, group
+from leveret.tasks.execution.runner import exception_to_dict
+from leveret.tasks.protocol.stored_errors import TASK_STATE_SIZE, exception_from_dict
+from leveret.tasks.worker.pools.portable import portable_error
+
+
+class StatusError(Exception):
+    def __init__(self, text, *, response):
+        super().__init__(text)
+        self.response = response
+
+
+class NoOrder(LookupError):
+    def __init__(self, order):
+        super().__init__(f"there is no order {order}")
+        self.order = order
+
+
+class Busy(Exception):
+    def __init__(self, text, wait_s=1):
+        super().__init__(text)
+        self.text, self.wait_s, self.lock = text, wait_s, threading.Lock()
+
+
+class Login(pydantic.BaseModel, hide_input_in_errors=True):
+    pin: int
+
+
+def invalid_login():
+    with pytest.raises(pydantic.ValidationError) as raised:
+        Login(pin="secret")
+    return raised.value
+
+
+def received(error):
+    return exception_from_dict(json.loads(json.dumps(exception_to_dict(error))))
+
+
+@pytest.mark.parametrize("in_child", [False, True])
+@pytest.mark.parametrize(
+    ("error", "read"),
+    [
+        (json.JSONDecodeError("Expecting value", "Sure!", 2), lambda error: error.pos),
+        (invalid_login(), lambda error: error.errors()[0]["loc"]),
+        (
+            StatusError("slow down", response=SimpleNamespace(status_code=429, headers={})),
+            lambda error: error.response.status_code,
+        ),
+        (HTTPError("/", 404, "Not Found", {}, io.BytesIO()), lambda error: error.code),
+        (OSError(2, "No such file", "a.pdf"), lambda error: (error.errno, error.filename)),
+        (subprocess.CalledProcessError(1, ["ls"], stderr=b"\xff"), lambda error: error.stderr),
+        (ExceptionGroup("two", [NoOrder(7), KeyError(1)]), lambda error: repr(error.exceptions)),
+        (NoOrder(7), lambda error: error.order),
+        (Busy("later", 5), lambda error: (error.wait_s, error.lock.locked())),
+        (Busy("long" * TASK_STATE_SIZE, 5), lambda error: (error.wait_s, error.text)),
+    ],
+)
+def test_an_exception_keeps_its_class_text_and_attributes(error, read, in_child):
+    sent = pickle.loads(pickle.dumps(portable_error(error, "json"))) if in_child else error
+
+    got = received(sent)
+
+    assert (type(error), str(error), read(error)) == (type(got), str(got), read(got))
+
+
+def test_a_plain_exception_is_stored_as_celery_stores_it():
+    assert {"exc_type", "exc_message", "exc_module"} == exception_to_dict(KeyError(1)).keys()
+
+
+def test_an_input_that_pydantic_hides_is_not_stored():
+    assert "secret" not in str(exception_to_dict(invalid_login()))
+
+
+def test_a_class_that_is_not_imported_keeps_its_bases():
+    stored = json.dumps(exception_to_dict(NoOrder(7))).replace(__name__, "this")
+
+    assert isinstance(exception_from_dict(json.loads(stored)), LookupError)
+    assert "this" not in sys.modules
+
+
+def test_a_large_or_cyclic_state_is_cut():
+    error = json.JSONDecodeError("Expecting value", "x" * 1_000_000, 2)
+    error.related = [error] * 100
+    errors = ExceptionGroup("many", [*[error] * 1000, NoOrder(7)])
+
+    assert len(json.dumps(exception_to_dict(errors))) < 4 * TASK_STATE_SIZE
+    assert 2 == received(errors).exceptions[0].pos
+    assert 7 == received(errors).exceptions[-1].order
+
+
+async def test_every_kind_of_result_raises_the_real_class(leveret_worker, autojump_clock):
+    app = App(backend="rpc://", set_as_current=False)
+
+    @app.task(shared=False)
+    def parse(text):
+        return json.loads(text)
+
+    @app.workflow
+    async def extract(flow):
+        await flow.call(parse, "Sure!")
+
+    def bad():
+        return parse.s("Sure!")
+
+    async with leveret_worker(app):
+        calls = bad(), bad() | parse.s(), group(parse.s("1"), bad()), chord([bad()], parse.s())
+        results = [await app.call_async(call) for call in calls]
+        for result in (*results, app.AsyncResult(results[1].id), await extract.send()):
+            with pytest.raises(json.JSONDecodeError, match="Expecting value"):
+                await result
+        assert "Sure!" == results[0].result.doc
