@@ -263,11 +263,11 @@ def _prepare_result_storage(app: SignatureApp, task: RunnableTask[..., Any, Any]
 def _run_sync_or_async(task: Any, request: Request) -> TaskOutcome:
     if not task.is_async:
         return run_task(task, request)
-    _start_lifespan(task.app._lifespan)
+    start_lifespan(task.app._lifespan)
     return _run_in_new_trio_loop(partial(run_async_task, task, request))
 
 
-def _start_lifespan(lifespan: Lifespan) -> None:
+def start_lifespan(lifespan: Lifespan) -> None:
     """Run the start-up hooks, or wait for the eager call that is running them."""
 
     async def start() -> None:
@@ -285,7 +285,7 @@ def _start_lifespan(lifespan: Lifespan) -> None:
 
 
 def stop_lifespan(lifespan: Lifespan) -> None:
-    """Run the shutdown hooks, if an eager call has run the start-up hooks."""
+    """Run the shutdown hooks, if `start_lifespan` has run the start-up hooks."""
     if lifespan.needs_stop:
         _run_in_new_trio_loop(lifespan.stop)
 

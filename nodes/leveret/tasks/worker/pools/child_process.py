@@ -26,6 +26,7 @@ from leveret.tasks import signals, states
 from leveret.tasks.app.loader import find_app
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.exceptions import SoftTimeLimitExceeded
+from leveret.tasks.execution.eager import start_lifespan, stop_lifespan
 from leveret.tasks.execution.runner import (
     TaskKilled,
     TaskOutcome,
@@ -88,7 +89,14 @@ def run_spawned_child(app_name: str, connection: Connection, log_level: int) -> 
     Thread(target=_exit_with_parent, daemon=True).start()
     app = find_app(app_name)
     app.import_modules()
+    app.runs_tasks = True  # a hook may connect
+    try:
+        start_lifespan(app._lifespan)  # before the first task, whose time limit would count it
+    except Exception:
+        # The hook has succeeded in the worker, so it may need something exclusive, such as a port.
+        log.exception("an on_startup hook failed in a child process, whose tasks run without it")
     loop.run(app)
+    stop_lifespan(app._lifespan)
     exit_timer = Timer(THREADS_TIMEOUT_S, os._exit, [0])
     exit_timer.daemon = True
     exit_timer.start()
