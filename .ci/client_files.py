@@ -12,6 +12,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 PACKAGES = ("amqp", "cli/tasks", "client", "extensions", "task_protocol", "tasks")
 # The parts of other packages that the task commands need.
 MODULES = (
+    "__main__.py",
     *(f"cli/{name}.py" for name in ("__init__", "autoreload", "exits", "formatting")),
     *(f"cli/{name}.py" for name in ("main", "output")),
     *(f"cli/local/{name}.py" for name in ("__init__", "terminal")),

@@ -87,7 +87,7 @@ def test_each_folder_of_the_namespace_is_a_package_with_its_own_types_marker() -
     folders = {path.relative_to(root / "leveret").parts[0] for root in SOURCE_ROOTS
                for path in (root / "leveret").rglob("*.py")}  # fmt: skip
 
-    assert folders == {package.name for package in PACKAGES}
+    assert folders - {"__main__.py"} == {package.name for package in PACKAGES}
     assert [] == [name(package) for package in PACKAGES if not (package / "py.typed").is_file()]
 
 
@@ -104,7 +104,7 @@ def test_the_wheel_holds_both_roots_packages_and_nothing_else(tmp_path: Path) ->
     assert {module(path).replace(".", "/") for path in PRODUCT if path.stem == "__init__"} <= {
         path.removesuffix("/__init__.py") for path in files
     }
-    assert {f"leveret/{package.name}" for package in PACKAGES} == {
+    assert {"leveret/__main__.py", *(f"leveret/{package.name}" for package in PACKAGES)} == {
         "/".join(path.split("/")[:2]) for path in files
     }
 

@@ -241,7 +241,16 @@ def _dump_model(value: object) -> object:
             f"{kind.__name__} cannot be serialized. Use plain data, a dataclass, a pydantic model "
             "or a msgspec struct"
         )
-    return _model_adapter(kind).dump_python(value, mode="json", by_alias=True, round_trip=True)
+    try:
+        return _model_adapter(kind).dump_python(value, mode="json", by_alias=True, round_trip=True)
+    except ValueError as error:
+        if "invalid utf-8" not in str(error):
+            raise
+        raise ValueError(
+            f"{kind.__name__} contains binary bytes, but pydantic writes bytes as UTF-8 text. Add "
+            "this to the model that has the field: model_config = "
+            'ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")'
+        ) from error
 
 
 def _convert_with_pydantic(adapter: Any, data: object) -> object:  # noqa: ANN401

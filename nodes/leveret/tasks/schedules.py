@@ -21,7 +21,9 @@ from .config.crontab_fields import (
     InvalidSchedule,
     ParseException,
     crontab_parser,
+    is_expression,
     parse_field,
+    split_expression,
     weekday,
     yearmonth,
 )
@@ -261,6 +263,8 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
         >>> nightly = crontab(hour=7, minute=30, day_of_week="mon-fri")
         >>> nightly.next_after(datetime(2030, 1, 5, tzinfo=UTC)).isoformat()
         '2030-01-07T07:30:00+00:00'
+        >>> crontab("30 7 * * mon-fri") == nightly
+        True
     """
 
     def __init__(
@@ -280,6 +284,12 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
             self.tz = tz
         elif nowfun is not None and self._zone is None:
             self.tz = _nowfun_timezone(nowfun())
+        if isinstance(minute, str) and is_expression(minute):
+            if any(field != "*" for field in (hour, day_of_week, day_of_month, month_of_year)):
+                raise ParseException(
+                    f"crontab({minute!r}) is a whole cron expression, so remove the other fields"
+                )
+            minute, hour, day_of_month, month_of_year, day_of_week = split_expression(minute)
         # Third-party packages use these Celery attributes to store a crontab.
         self._orig_minute, self._orig_hour = minute, hour
         self._orig_day_of_week, self._orig_day_of_month = day_of_week, day_of_month
@@ -297,12 +307,7 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
         Raises:
             ImproperlyConfigured: it doesn't have five fields.
         """
-        fields = text.split()
-        if len(fields) != 5:
-            raise ImproperlyConfigured(
-                f"a crontab must have five fields, not {len(fields)}: {text!r}"
-            )
-        minute, hour, day, month, weekday = fields
+        minute, hour, day, month, weekday = split_expression(text)
         return cls(minute, hour, weekday, day, month)
 
     @property

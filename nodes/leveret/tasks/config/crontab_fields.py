@@ -108,6 +108,19 @@ class crontab_parser:  # noqa: N801 - Celery's name
         return number
 
 
+def is_expression(text: str) -> bool:
+    """Return whether a text has several fields, unlike "1, 2, 3", which is one field."""
+    return len(re.sub(r"\s*([,/-])\s*", r"\1", text).split()) > 2
+
+
+def split_expression(text: str) -> list[str]:
+    """Return the five fields of a cron expression, or raise ParseException."""
+    fields = text.split()
+    if len(fields) != 5:
+        raise ParseException(f"a crontab must have five fields, not {len(fields)}: {text!r}")
+    return fields
+
+
 def parse_field(spec: CronField, first: int, last: int, field_name: str) -> set[int]:
     """Return the set of values, from `first` to `last`, that a crontab field matches.
 
