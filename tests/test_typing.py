@@ -14,6 +14,7 @@ from leveret import client
 from leveret.client import blocking
 from leveret.tasks import App, AsyncResult, EagerResult, GroupResult, Signature, Task, group
 from leveret.tasks import shared_task
+from leveret.tasks.workflows import Flow
 
 farm = App()
 
@@ -32,6 +33,30 @@ async def of_decorated_tasks() -> None:
     plain.delay("1")  # type: ignore[arg-type]
     await bound.send()  # type: ignore[call-arg]
     await with_options.send("1")  # type: ignore[arg-type]
+
+def function(x: int) -> str: return ""
+async def coroutine(x: int) -> str: return ""
+
+@farm.workflow
+async def child(flow: Flow, x: int) -> str: return ""
+
+async def of_steps(flow: Flow) -> None:
+    assert_type(await flow.call(function, 1), str)
+    await flow.call(function, "1")  # type: ignore
+    assert_type(await flow.call(coroutine, 1), str)
+    await flow.call(coroutine, "1")  # type: ignore
+    assert_type(await flow.call(plain, 1), str)
+    await flow.call(plain, "1")  # type: ignore
+    assert_type(await flow.call(bound, 1), str)
+    await flow.call(bound, "1")  # type: ignore
+    assert_type(await flow.call(child, 1), str)
+    await flow.call(child, "1")  # type: ignore
+    assert_type(await flow.shield(flow.with_options(retries=1).call(function, x=1)), str)
+    assert_type(await flow.call_asyncio(coroutine, 1), str)
+    await flow.start(child, "1")  # type: ignore
+    await flow.call(plain.s(1))
+    async with flow.open_nursery() as nursery:
+        nursery.start_soon(flow.call, function, 1)
 
 @dataclass
 class Order:

@@ -24,6 +24,8 @@ TIMESTAMP_HEADER: Final = "told-at"
 """The header with the time at which a state was reported."""
 TASK_NAME_HEADER: Final = "told-task"
 WORKER_HEADER: Final = "told-worker"
+NOT_A_TASK_HEADER: Final = "told-no-task"
+"""Marks what a workflow run tells those who look at it. Tools that list tasks skip it."""
 RUNTIME_HEADER: Final = "told-runtime"
 """The header with the task's run time in seconds. Tools that list results show it."""
 

@@ -59,7 +59,13 @@ class Shop:
 
 
 @asynccontextmanager
+async def serving(app: App, nodes: int = 1):
+    async with managed(nodes) as here, worker(app, here.cluster.url):
+        yield here
+
+
+@asynccontextmanager
 async def shop_on(nodes: int = 1):
     shop = Shop()
-    async with managed(nodes) as here, worker(shop.app, here.cluster.url):
+    async with serving(shop.app, nodes) as here:
         yield shop, here

@@ -27,6 +27,7 @@ from leveret.task_protocol import states
 from leveret.task_protocol.events import State, Task, Worker
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import (
+    NOT_A_TASK_HEADER,
     RUNTIME_HEADER,
     STATE_HEADER,
     TASK_NAME_HEADER,
@@ -146,6 +147,8 @@ class ResultScan:
         except AmqpError:
             return
         id_, headers = properties.correlation_id or "", properties.headers or {}
+        if NOT_A_TASK_HEADER in headers:
+            return
         meta, state = None, headers.get(STATE_HEADER)
         if not isinstance(state, str):  # from an older worker, or from Celery's rpc://
             meta = _decode_record(record)
@@ -195,6 +198,8 @@ def decode_result(payload: str) -> TaskMeta | None:
 
 def add_result(state: State, meta: TaskMeta, headers: Mapping[str, object]) -> Task | None:
     """Record a stored result as if it were a task event, and return the task."""
+    if NOT_A_TASK_HEADER in headers:
+        return None
     event = truncate_event(dict(_result_to_event(meta, headers)))
     state.event(event, is_fresh=False)
     task = state.tasks.get(meta.task_id)

@@ -10,7 +10,7 @@ import { formatDateTime, formatDuration, formatNumber, pluralize } from "./forma
 import { parseJson, toText } from "./values.js";
 
 const STATES = { RUNNING: ["running", ""], PAUSED: ["paused", "warning"], FAILURE: ["failed", "bad"], SUCCESS: ["succeeded", "good"], CANCELLED: ["cancelled", ""] };
-const STEP_BADGE_KINDS = { done: "good", failed: "bad", retrying: "warning", cancelled: "warning", "timed out": "warning" };
+const STEP_BADGE_KINDS = { done: "good", failed: "bad", retrying: "warning", cancelled: "warning", "timed out": "warning", "set aside": "warning" };
 const RUNS_MAX = 100;
 const EVENTS_MAX = 200;
 
@@ -124,7 +124,7 @@ export function WorkflowRun({ names: [, vhost, workflow = "", id = ""], query })
         <section><h2>Timeline</h2>
           ${run.earlier > 0 && html`<p><a href=${pageUrl(["workflows", vhost, workflow, id], { count: 5 * eventCount })}>Show more of the ${pluralize(run.earlier, "earlier event")}</a></p>`}
           ${run.events.length > 0 && html`<div class="axis quiet" aria-hidden="true"><span><small>0</small><small>${formatSpan(span.toMs - span.fromMs)}</small></span></div>`}
-          ${run.events.map((item, index) => html`<${RunEvent} key=${run.earlier + index} span=${span} event=${item} vhost=${vhost} apiPath=${apiPath} mayRetry=${mayRetry} />`)}
+          ${run.events.map((item, index) => html`<${RunEvent} key=${run.earlier + index} span=${span} event=${item} vhost=${vhost} apiPath=${apiPath} mayRetry=${mayRetry} mayResume=${mayResume} />`)}
         </section>`;
     }}</${Loaded}>`;
 }
@@ -137,7 +137,7 @@ function TimeBar({ fromMs, toMs, span, kind = "" }) {
     <rect x=${left} width=${Math.max(percent(toMs) - left, 1)} height="1" /></svg>`;
 }
 
-function RunEvent({ event, span, vhost, apiPath, mayRetry }) {
+function RunEvent({ event, span, vhost, apiPath, mayRetry, mayResume }) {
   const isWaiting = event.state === "waiting" || event.state === "retrying";
   const toMs = isWaiting ? span.toMs : (event.ended_ms ?? event.at_ms);
   const fromMs = event.ready_ms ?? event.at_ms;
@@ -159,6 +159,7 @@ function RunEvent({ event, span, vhost, apiPath, mayRetry }) {
     ${value && html`<pre>${toText(value)}</pre>`}
     ${event.stack && html`<h3>Traceback</h3><pre>${toText(event.stack)}</pre>`}
     ${mayRetry && event.step && html`<div class="buttons"><${RetryRun} apiPath=${apiPath} step=${event.step} /></div>`}
+    ${mayResume && event.signal_id && !event.state && html`<div class="buttons"><${DiscardSignal} apiPath=${apiPath} id=${event.signal_id} /></div>`}
   </details>`;
 }
 
@@ -167,7 +168,7 @@ function SendSignal({ apiPath, waits }) {
   const run = async ({ name, payload }) => {
     let value;
     try {
-      value = parseJson(payload.trim() || "true");
+      value = parseJson(payload.trim());
     } catch {
       throw new Error('Payload: please write JSON, for example "yes" or {"by": "ada"}');
     }
@@ -176,19 +177,31 @@ function SendSignal({ apiPath, waits }) {
   };
   const fields = [
     { name: "name", label: "Signal", value: names[0] ?? "", isRequired: true, list: names },
-    { name: "payload", label: "Payload", type: "textarea", rows: 2, hint: "JSON. If you leave it empty, the run gets true." },
+    { name: "payload", label: "Payload", type: "textarea", rows: 2, isRequired: true, hint: 'The JSON value that the workflow expects, for example true or {"by": "ada"}' },
   ];
   return html`<${DialogButton} label="Send a signal" submitLabel="Send it" fields=${fields} action=${run} />`;
 }
 
 function CancelRun({ apiPath }) {
-  const run = async ({ force }) => {
-    await request("POST", `${apiPath}/cancel`, { force: force === "on" });
+  const run = async ({ force, terminate }) => {
+    await request("POST", `${apiPath}/cancel`, { force: force === "on", terminate: terminate === "on" });
     return force === "on" ? "The run will end within seconds." : "The run was asked to cancel itself.";
   };
   return html`<${DialogButton} label="Cancel the run" title="Cancel this run?" submitLabel="Cancel it" isDangerous action=${run}
     text="The workflow gets the exception Cancelled, and can undo what it has done."
-    fields=${[{ name: "force", label: "Force: end the run within seconds, whatever it is doing", type: "checkbox" }]} />`;
+    fields=${[
+      { name: "terminate", label: "Terminate: interrupt its running tasks and functions", type: "checkbox" },
+      { name: "force", label: "Force: end the run within seconds, whatever it is doing", type: "checkbox" },
+    ]} />`;
+}
+
+function DiscardSignal({ apiPath, id }) {
+  const run = async () => {
+    await request("POST", `${apiPath}/discard-signal`, { signal_id: id });
+    return "The run continues without the signal.";
+  };
+  return html`<${DialogButton} label="Discard the signal" submitLabel="Discard it" isDangerous action=${run}
+    text="The run continues as if this signal had never come. If the signal has led to further steps, the run pauses until you retry it from the step that waited." />`;
 }
 
 function RetryRun({ apiPath, step }) {

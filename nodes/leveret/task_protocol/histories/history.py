@@ -46,7 +46,10 @@ class History:
         """The reports of steps whose arguments differed in a replay, by step ID."""
         self.direct_sends: dict[str, Record] = {}
         """The calls that the code has sent outside a step, by key."""
+        self.set_aside: dict[str, Record] = {}
+        """The reports of signals that the run doesn't use, by `signal_key`."""
         self.forced_cancel: Record | None = None
+        self.terminating_cancel: Record | None = None
         self.stopped_steps: set[str] = set()
         """The IDs of the steps that a failure had stopped, before the run was reopened."""
         self.reopened_children: set[str] = set()
@@ -193,6 +196,8 @@ class History:
         self._event_count += 1
         record.position = self._event_count
         self.events.append(record)
+        if record.kind == records.CANCEL and record.reason == records.TERMINATE:
+            self.terminating_cancel = self.terminating_cancel or record
         if record.kind == records.CANCEL and record.name == records.FORCED_CANCEL:
             self.forced_cancel = self.forced_cancel or record
         elif record.epoch and not record.format:
@@ -246,6 +251,10 @@ class History:
                 self.warnings[record.place] = record
             case records.DIRECT_SEND if record.key not in self.direct_sends:
                 self.direct_sends[record.key] = record
+            case records.SET_ASIDE:
+                self.set_aside.setdefault(record.key, record)
+                if record.step == records.ANSWERED:
+                    self.pending_requests.pop(record.key, None)
             case records.PAUSED:
                 record.position = self._event_count
                 self.pause_record, self.may_be_listed = record, True
@@ -283,6 +292,7 @@ class History:
             if request.kind != records.SIGNAL or id_ not in self._consumed_ids
         }
         self._event_count, self.direct_sends = 0, {}
+        self.set_aside = {}
         self.has_old_records, self.delivered_position = not record.format, -1
         self._key_renewals, self.stopped_steps, self.reopened_children = {}, set(), set()
         self._start_new_epoch()
@@ -381,6 +391,8 @@ class History:
         kept = set(self.events)
         if self.forced_cancel not in kept:
             self.forced_cancel = None
+        if self.terminating_cancel not in kept:
+            self.terminating_cancel = None
         self._first_by_key_name = {
             name: one for name, one in self._first_by_key_name.items() if one in kept
         }

@@ -29,6 +29,8 @@ FORCED_CANCEL: Final = "forced"
 """The `name` in a cancel record that ends the run, whatever its code does."""
 TIMEOUT: Final = "timeout"
 """The `step` in a forced cancel record that a worker writes when the run's time is up."""
+TERMINATE: Final = "terminate"
+"""The `reason` in a cancel record that also interrupts the running steps."""
 WATCH: Final = "watch"
 """The kind of record by which a caller waits for the run's result, until `due_ms`."""
 QUERY: Final = "query"
@@ -59,6 +61,12 @@ DIRECT_SEND: Final = "direct-send"
 """The code has sent a message outside a step. Earlier releases ignore this record."""
 WARNING: Final = "warning"
 """The kind of record which reports that a replay gave a step other arguments than before."""
+SET_ASIDE: Final = "set-aside"
+"""The kind of record which says why the run doesn't use the signal whose `signal_key` is `key`."""
+ANSWERED: Final = "answered"
+"""The `step` in such a record if the sender of the update has got the reason."""
+DISCARDED: Final = "discarded"
+"""The `reason` in such a record if the code must not see the signal at all."""
 RESTART: Final = "restart"
 PAUSED: Final = "paused"
 RESUMED: Final = "resumed"
@@ -220,6 +228,17 @@ def listing_exchange_name(workflow: str, state: str) -> str:
 def child_cancel_id(key: str, name: str = "") -> str:
     """Return the ID of the record by which a parent cancels the child that has this key."""
     return f"{key}/{name or 'cancel'}"
+
+
+def cancel_record(*, is_forced: bool, terminates: bool) -> Record:
+    """Return a record that cancels a run. It has no ID yet."""
+    name = FORCED_CANCEL if is_forced else ""
+    return Record(CANCEL, name=name, reason=TERMINATE if terminates else "")
+
+
+def signal_key(signal: Record) -> str:
+    """Identify a signal within its history. Other clients than ours may send one without an ID."""
+    return signal.id or f"{signal.position}-{blake2b(signal.body[:64], digest_size=4).hexdigest()}"
 
 
 def history_queue_name(workflow: str, run_id: str) -> str:

@@ -34,7 +34,8 @@ class Event(msgspec.Struct, kw_only=True):
 
     kind: start, restart, function, task, workflow, sleep, signal (a wait for one), condition,
     send, answer, received (a signal or an update), cancel, timeout, version or end.
-    state: for a step, one of waiting, retrying, done, failed, timed out or cancelled.
+    state: for a step, one of waiting, retrying, done, failed, timed out or cancelled. For a
+    received signal, it may be "set aside".
     """
 
     kind: str
@@ -51,6 +52,7 @@ class Event(msgspec.Struct, kw_only=True):
     key: str = ""
     child: str = ""
     """The run ID of a child workflow."""
+    signal_id: str = ""
     value: str = ""
     error: str = ""
     stack: str = ""
@@ -75,8 +77,7 @@ def timeline(history: History) -> list[Event]:
     times = {record.position: record.at_ms for record in history.events} | {0: start_record.at_ms}
     for record in history.events:
         if record.kind == records.SIGNAL:
-            value = _body_preview(record)
-            events.append(Event(kind="received", name=record.name, at_ms=record.at_ms, value=value))
+            events.append(_signal_event(record, history))
         elif record.kind == records.CANCEL and record.step == records.TIMEOUT:
             events.append(Event(kind="timeout", at_ms=record.at_ms))
         elif record.kind == records.VERSION and record.name.startswith("leveret:"):
@@ -113,6 +114,16 @@ def failure_reason(record: Record) -> str:
     event = Event(kind="end", state="failed", at_ms=record.at_ms)
     _add_outcome(event, record)
     return event.error
+
+
+def _signal_event(signal: Record, history: History) -> Event:
+    event = Event(kind="received", name=signal.name, at_ms=signal.at_ms)
+    event.value = _body_preview(signal)
+    event.signal_id = records.signal_key(signal)
+    if (report := history.set_aside.get(event.signal_id)) is not None:
+        event.state = "set aside"
+        event.error = report.body.decode(errors="replace")[:PREVIEW_LENGTH_MAX]
+    return event
 
 
 def _step_event(first_record: Record, history: History) -> Event:

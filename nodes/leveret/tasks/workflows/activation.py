@@ -475,6 +475,20 @@ class WorkflowActivation:
         unstored, sends.unstored = sends.unstored, []
         await self._writer.write(*unstored)
 
+    async def _store_refusals(self) -> None:
+        """Record the signals that were set aside, after their senders have got the reasons."""
+        refusals, self._replay.unstored_refusals = self._replay.unstored_refusals, []
+        for report, error in refusals:
+            log.warning(
+                "the workflow run %s has ignored the signal %s. Reason: %s",
+                self._history_queue,
+                report.name,
+                report.body.decode(),
+            )
+            if report.step == records.ANSWERED and report.key in self._history.pending_requests:
+                await self._writer.reply(self._history.pending_requests.pop(report.key), error)
+        await self._writer.write(*(report for report, _ in refusals))
+
     async def _store_replay_records(self) -> None:
         """Write the records that the replay has produced."""
         replay = self._replay
@@ -482,6 +496,8 @@ class WorkflowActivation:
             await self._writer.write_version(replay.unstored_versions.pop(0))
         if replay.direct_sends.unstored:
             await self._store_direct_sends()
+        if replay.unstored_refusals:
+            await self._store_refusals()
         while replay.warnings:
             warning = replay.warnings.pop(0)
             if warning.place not in self._history.warnings:
@@ -683,7 +699,12 @@ class WorkflowActivation:
         for step_id, first in history.steps.items():
             has_ended = step_id in history.outcomes or step_id in history.closed_steps
             if first.position < forced.position and not has_ended:
-                await self._writer.stop_work(first, history.step_key(step_id), is_forced=True)
+                await self._writer.stop_work(
+                    first,
+                    history.step_key(step_id),
+                    is_forced=True,
+                    terminate=history.terminating_cancel is not None,
+                )
 
     def _end_record(self, meta: TaskMeta, *, is_cancelled: bool = False) -> Record:
         end = Record(records.ENDED, name=meta.status, after=self._history.reopen_count)

@@ -61,7 +61,7 @@ class Attempt:
         self.is_abandoned = self.has_succeeded = False
         self.is_withdrawn = False
         """Whether the function was kept from beginning, so that the attempt doesn't count."""
-        self._has_begun = False
+        self._has_begun = self._is_interrupted = False
         self._heartbeat_count = 0
         self._begin_lock = threading.Lock()
         self._may_begin = may_begin
@@ -101,6 +101,11 @@ class Attempt:
         self._should_stop = self.is_abandoned = True
         self._scope.cancel()
 
+    def interrupt(self) -> None:
+        """Make the attempt raise `Cancelled`. A coroutine is cancelled, but a thread runs on."""
+        self._should_stop = self._is_interrupted = self._may_skip = True
+        self._scope.cancel()
+
     def withdraw(self) -> None:
         """End the attempt if its function still waits for a thread."""
         with self._begin_lock:
@@ -133,6 +138,8 @@ class Attempt:
             self.has_succeeded = True
             return value
         self._should_stop = True
+        if self._is_interrupted:
+            raise Cancelled(CANCELLED_MESSAGE)
         raise TimedOut(f"the step {self._step.name} has timed out")
 
     async def _call_function(self) -> object:

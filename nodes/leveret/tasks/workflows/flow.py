@@ -9,17 +9,18 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine
 from datetime import UTC, datetime
 from functools import cached_property, lru_cache, partial
-from itertools import islice
+from itertools import islice, takewhile
 from random import Random
+from traceback import walk_stack
 from types import CodeType
-from typing import Any, Final, NoReturn, Protocol, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, NoReturn, ParamSpec, Protocol, TypeVar, overload
 from uuid import UUID
 
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import UUID_PATTERN
 from leveret.tasks.protocol.tagged import untag
 from leveret.tasks.runtime.runnable import RunnableTask
-from leveret.tasks.runtime.validation import convert_arguments, convert_result, convert_to
+from leveret.tasks.runtime.validation import convert_arguments, convert_result
 from leveret.tasks.signature import Signature, SignatureApp
 from leveret.tasks.support.introspection import signature_of
 
@@ -30,10 +31,16 @@ from .nursery import BranchGroup, Nursery, returns_coroutine
 from .options import Duration, ErrorClasses, StepOptions, to_seconds
 from .replay import Replay
 from .scheduler import NextKey, Step, StepKind, suspend_branch
+from .signal_filter import SignalFilter, is_wrong_call
+
+if TYPE_CHECKING:
+    from .workflow import Workflow
 
 log = logging.getLogger("leveret.tasks.workflows")
 
 F = TypeVar("F", bound=Callable[..., object])
+P = ParamSpec("P")
+T = TypeVar("T")
 KNOWN_VERSIONS_MAX: Final = 20
 
 
@@ -62,11 +69,14 @@ class WorkflowDefinition:
         """The names with which the code has called `flow.version` in this process."""
         self._signature = signature_of(function)
 
-    def __call__(self, *_: object, **__: object) -> NoReturn:
+    def _refuse_call(self, *_: object, **__: object) -> NoReturn:
         raise TypeError(
             f"workflow {self.name} can't be called directly. Start it with .delay(…). Inside "
             "another workflow, use flow.call"
         )
+
+    if not TYPE_CHECKING:  # or `flow.call` would accept any arguments for a workflow
+        __call__ = _refuse_call
 
     def check(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         """Raise TypeError if the function doesn't take these arguments."""
@@ -81,10 +91,11 @@ class WorkflowDefinition:
 
     def begin(self, replay: Replay, id_: str) -> None:
         """Start a run's workflow function, and execute it until it waits for a step."""
-        replay.start_workflow(partial(self._call_function, Flow(self, replay, id_)))
+        replay.start_workflow(partial(self._call_function, id_))
 
-    def _call_function(self, /, *args: Any, **kwargs: Any) -> Any:
-        typed_args, typed_kwargs = convert_arguments(self.function, args, kwargs)
+    def _call_function(self, id_: str, replay: Replay, /, *args: Any, **kwargs: Any) -> Any:
+        flow = Flow(self, replay, id_)
+        typed_args, typed_kwargs = convert_arguments(self.function, (flow, *args), kwargs)
         return self.function(*typed_args, **typed_kwargs)
 
 
@@ -97,10 +108,20 @@ class StepCaller:
         self._scheduler = replay.scheduler
         self._options = options
 
-    @returns_coroutine
+    @overload
     def call(
-        self, function: Callable[..., Any], /, *args: Any, **kwargs: Any
-    ) -> Coroutine[Any, Any, Any]:
+        self, function: Workflow[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def call(
+        self, function: Callable[P, Coroutine[Any, Any, T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+    @overload
+    def call(
+        self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, T]: ...
+    @returns_coroutine
+    def call(self, function: Any, /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, Any]:
         """Run a function, a task, a signature or a workflow as a step, and return its result.
 
         A function runs in the worker of the run, and gets a copy of the arguments.
@@ -109,13 +130,15 @@ class StepCaller:
 
     @returns_coroutine
     def call_asyncio(
-        self, function: Callable[..., Awaitable[Any]], /, *args: Any, **kwargs: Any
-    ) -> Coroutine[Any, Any, Any]:
+        self, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Coroutine[Any, Any, T]:
         """Run an `async def` on asyncio as a step. All such steps of a worker share one loop."""
         call = calls.snapshot(function, args, kwargs)
         return self._call(call, self._take_key_name(), on_asyncio=True)
 
-    async def start(self, workflow: WorkflowDefinition, /, *args: Any, **kwargs: Any) -> RunHandle:
+    async def start(
+        self, workflow: Workflow[P, Any], /, *args: P.args, **kwargs: P.kwargs
+    ) -> RunHandle:
         """Start an independent run as a step, and return it without waiting for its result."""
         if not isinstance(workflow, WorkflowDefinition):
             raise TypeError(f"flow.start takes a workflow, not {workflow!r}")
@@ -327,12 +350,13 @@ class Flow(StepCaller):
         """
         return await BranchGroup(self._scheduler, (call, *others)).first()
 
-    async def shield(self, call: Awaitable[Any], /) -> Any:
+    async def shield(self, call: Awaitable[T], /) -> T:
         """Run a call that only a forced cancel can stop, such as a refund, and return its result.
 
         If the run is cancelled meanwhile, the next step outside a shield raises `Cancelled`.
         """
-        return await BranchGroup(self._scheduler, (call,)).shield()
+        result: T = await BranchGroup(self._scheduler, (call,)).shield()
+        return result
 
     async def sleep(self, seconds: Duration) -> None:
         """Wait for the given number of seconds, at most ten years.
@@ -351,15 +375,24 @@ class Flow(StepCaller):
         """Wait for a signal or an update, and return its payload, or None after `timeout` seconds.
 
         If the signal has arrived before, this returns at once. `as_type` converts the payload.
+        A signal that doesn't fit is set aside, unless the workflow catches the `ValidationError`.
         """
         name, seconds = f"wait for {signal}", to_seconds(timeout)
         step = self._new_step("signal", name, signal=signal, seconds=seconds)
-        unread = self._scheduler.take_signal(signal, step.step_id)
-        payload = await suspend_branch(step) if unread is None else unread.unwrap()
-        if payload is None:
+        location = None if as_type is Any else self._location()
+        step.signal_filter = SignalFilter(self._replay, as_type, location)
+        outcome = self._scheduler.take_signal(signal, step) or await suspend_branch(step)
+        if outcome is None:
             return None
-        convert = partial(convert_to, payload, as_type)
-        return await convert_or_pause(self._replay, f"the signal {signal}", convert)
+        return await convert_or_pause(self._replay, f"the signal {signal}", outcome.unwrap)
+
+    def _location(self) -> object:
+        """Identify the running branch, and the calls that have led to its current line."""
+        frames = (frame for frame, _ in walk_stack(sys._getframe(1)))
+        own = takewhile(lambda frame: frame.f_code.co_flags & inspect.CO_COROUTINE, frames)
+        return self._scheduler.running_branch.branch_id, *(
+            (frame.f_code, frame.f_lineno) for frame in own
+        )
 
     async def wait_until(
         self,
@@ -422,8 +455,13 @@ class Flow(StepCaller):
                 value = await value
         except Exception as error:
             if call is None:  # the sender's mistake must not fail the run
-                self.logger.warning("ignored the signal %s. Reason: %s", record.name, error)
-            elif not record.reply_to or isinstance(error, Cancelled):
+                self._replay.set_aside(record, error, answers=False)
+            elif isinstance(error, Cancelled):
+                raise
+            elif self._is_senders_fault(record, partial(function, *args)):
+                self._replay.exclude_older_workers()
+                self._replay.set_aside(record, error, answers=False)
+            elif not record.reply_to:
                 raise
             value = error
         finally:
@@ -431,6 +469,10 @@ class Flow(StepCaller):
         if record.reply_to:
             self._scheduler.running_branch.unanswered_signal = record
             await self.answer(value)
+
+    def _is_senders_fault(self, signal: Record, failed_call: partial[Any]) -> bool:
+        replay = self._replay
+        return replay.is_set_aside(signal) or (replay.may_set_aside and is_wrong_call(failed_call))
 
     async def answer(self, value: object) -> None:
         """Send `value` as the reply to the update that `wait_for` returned last.

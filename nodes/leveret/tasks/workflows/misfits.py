@@ -24,11 +24,16 @@ async def convert_or_pause(replay: Replay, subject: str, convert: Callable[[], T
     try:
         return convert()
     except ValidationError as error:
-        is_changed = isinstance(error, ValueChanged) and not isinstance(error, InvalidInstance)
-        if error.is_outdated or is_changed:
+        if is_unrestorable(error):
             replay.scheduler.pause_error = Mismatch(_describe(subject, error))
             await suspend_branch(NurseryJoin())
         raise
+
+
+def is_unrestorable(error: ValidationError) -> bool:
+    """Return whether the value was valid when it was sent, so that its sender isn't to blame."""
+    is_changed = isinstance(error, ValueChanged) and not isinstance(error, InvalidInstance)
+    return error.is_outdated or is_changed
 
 
 def keep_plain(

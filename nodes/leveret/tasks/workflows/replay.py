@@ -2,20 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import contextmanager
 from operator import attrgetter
 from threading import get_ident
 from typing import Any, Final
 
 from outcome import Error, Value
 
+from leveret.client.outcomes import error_summary
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.endpoint.result_cache import decoded_result
-from leveret.tasks.exceptions import UnusableValue
+from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError, UnusableValue
 from leveret.tasks.protocol import serialization
 from leveret.tasks.runtime.send_guard import send_guard
 
@@ -29,6 +31,8 @@ RETIRED_VERSION: Final = "retired"
 OWN_KEYS_VERSION: Final = "leveret: own keys"
 """The name of a version record that Leveret itself writes, when a run first uses keys that earlier
 releases derive differently. Their workers then leave the run to a newer one."""
+SET_ASIDE_VERSION: Final = "leveret: wrong signals are set aside"
+"""Likewise, when a run first survives a signal that would fail it in an earlier release."""
 RULES_FORMAT: Final = 3
 """The first format of records whose writers know the scheduler's `RULES`."""
 WARNINGS_MAX: Final = 10
@@ -54,6 +58,15 @@ class Replay:
         """The reports of steps whose arguments differ from the recorded ones."""
         self.reread_keys: dict[str, int] = {}
         """For each `flow.key` that the code has read in several places, how many steps got it."""
+        self.unstored_refusals: list[tuple[Record, Exception]] = []
+        """The reports of signals that were set aside, with the errors for their senders."""
+        self.catching_waits: set[object] = set()
+        """The places in the code that are known to handle a wrong signal themselves."""
+        self.tried_signal: Record | None = None
+        """In a spare replay, the signal whose effect it shows, by raising `tried_error`."""
+        self.tried_error: Exception | None = None
+        self._set_aside: dict[str, Record] = {}
+        self._conf = conf
         self._is_strict = is_strict
         self._own_keys_record: Record | None = None
         self._versions: dict[str, bool] = {}
@@ -64,6 +77,8 @@ class Replay:
         self._unread_versions: set[str] = set()
         self._last_used_position = -1
         """The last position at which, as the history shows, the code has done something."""
+        self._last_step_position = -1
+        """The same, but only for steps."""
 
     def decode_body(self, record: Record) -> Any:
         """Return the value in a record's body.
@@ -74,7 +89,8 @@ class Replay:
         return serialization.decode(record.content_type, record.body, self._accept, record.types)
 
     def start_workflow(self, function: Callable[..., Coroutine[Any, Any, Any]]) -> None:
-        """Call the workflow's function with the run's arguments, once the history is read."""
+        """Call a function with this replay and the run's arguments, once the history is read."""
+        self._function = function
         start_record, events = self.history.latest_start, self.history.events
         assert start_record is not None
         self.now_ms = start_record.at_ms
@@ -82,8 +98,11 @@ class Replay:
         self._last_used_position = max(
             (_used_position(event) for event in events if event.epoch), default=-1
         )
+        self._last_step_position = max(
+            (_used_position(event) for event in events if event.epoch and event.place), default=-1
+        )
         args, kwargs = self.decode_body(start_record)
-        self._run_code(self.scheduler.start_root, function(*args, **kwargs))
+        self._run_code(self.scheduler.start_root, function(self, *args, **kwargs))
 
     def catch_up(self, count: int) -> bool:
         """Apply up to `count` new records to the workflow's code, and return whether none remain.
@@ -164,7 +183,8 @@ class Replay:
     @property
     def is_repeating(self) -> bool:
         """Whether an earlier worker has probably executed the code that runs now."""
-        return self.scheduler.record_number <= self.history.delivered_position
+        is_spare = self.tried_signal is not None
+        return is_spare or self.scheduler.record_number <= self.history.delivered_position
 
     @property
     def waits_for_version_record(self) -> bool:
@@ -178,20 +198,83 @@ class Replay:
         """
         position = self.scheduler.record_number
         if self._own_keys_record is None and not (
-            self.history.has_old_records and self.is_repeating
+            self.history.has_old_records and position <= self.history.delivered_position
         ):
             self._own_keys_record = self._store_version(OWN_KEYS_VERSION)
         return self._own_keys_record is not None and self._own_keys_record.after <= position
 
+    @property
+    def may_set_aside(self) -> bool:
+        """Whether the run hasn't yet acted on the signals that its code gets now."""
+        is_open = self.history.end_record is None and self.tried_signal is None
+        return is_open and self._last_step_position < self.scheduler.record_number
+
+    def is_set_aside(self, signal: Record) -> bool:
+        """Return whether this replay or an earlier one has set a signal aside."""
+        return self._report_about(signal) is not None
+
+    def _report_about(self, signal: Record) -> Record | None:
+        key = records.signal_key(signal)
+        return self.history.set_aside.get(key) or self._set_aside.get(key)
+
+    def set_aside(
+        self, signal: Record, error: Exception, *, reason: str = "", answers: bool = True
+    ) -> None:
+        """Report why a signal isn't used. With `answers`, an update's sender gets the error."""
+        if not self.is_set_aside(signal):
+            report = Record(records.SET_ASIDE, name=signal.name, reason=reason)
+            report.key = records.signal_key(signal)
+            report.step = records.ANSWERED if answers else ""
+            report.body = error_summary(error).encode()
+            self._set_aside[report.key] = report
+            self.unstored_refusals.append((report, error))
+
+    def exclude_older_workers(self) -> None:
+        """Keep the run from workers that would use the signals that are set aside."""
+        name = SET_ASIDE_VERSION
+        if name not in self.history.versions and name not in self._unread_versions:
+            self._store_version(name)
+
+    @contextmanager
+    def try_signal(self, signal: Record) -> Generator[Replay]:
+        """Yield a spare replay that has come as far as this one, but has used `signal`."""
+        spare = Replay(self.history, self._conf)
+        spare.tried_signal = signal
+        spare._set_aside = dict(self._set_aside)
+        spare._versions = dict(self._versions)
+        try:
+            spare.start_workflow(self._function)
+            spare.catch_up(self._applied_count)
+            yield spare
+        finally:
+            spare.close()
+
+    def _apply_signal(self, signal: Record) -> None:
+        report = self._report_about(signal)
+        if report is not None and report.reason == records.DISCARDED:
+            self.exclude_older_workers()
+            return
+        try:
+            payload = self.decode_body(signal)
+        except (ContentDisallowed, InvalidTaskError) as error:
+            if not self.may_set_aside:
+                raise  # an earlier worker could read it
+            self.set_aside(signal, error, reason=records.DISCARDED)
+        else:
+            self.scheduler.deliver_signal(signal, payload)
+
     def _apply_record(self, record: Record) -> None:
         scheduler, kind = self.scheduler, record.kind
         if kind == records.SIGNAL:
-            scheduler.deliver_signal(record, self.decode_body(record))
+            self._apply_signal(record)
         elif kind == records.CANCEL:
             scheduler.cancel(is_forced=record.name == records.FORCED_CANCEL)
+            if record.reason == records.TERMINATE:  # it may follow an ordinary cancel
+                cancelled = (step for step in scheduler.open_steps.values() if step.is_cancelled)
+                scheduler.changed_steps.update(dict.fromkeys(cancelled))
         elif kind == records.VERSION:
             self._unread_versions.discard(record.name)
-            is_own = record.name == OWN_KEYS_VERSION or record.name in RULES
+            is_own = record.name in {OWN_KEYS_VERSION, SET_ASIDE_VERSION, *RULES}
             is_needed = record.step != RETIRED_VERSION and not is_own
             if is_needed and record.name not in self._versions and not self._is_overtaken(record):
                 raise Mismatch(

@@ -8,12 +8,12 @@ scheduler: it runs the coroutines one after the other, until all of them wait fo
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from types import coroutine
+from types import FrameType, coroutine
 from typing import Any, Final, Literal
 
 from outcome import Error, Outcome, Value, capture
@@ -55,6 +55,8 @@ class Step:
     call: partial[Any] | None = None
     """The callable to run, with its arguments."""
     signal: str | None = None
+    signal_filter: Callable[[Record, object], Outcome[Any] | None] | None = None
+    """Converts a signal's payload, or returns None if the step must go on waiting."""
     seconds: float | None = None
     update: Record | None = None
     """The update that this step answers."""
@@ -188,7 +190,7 @@ class BranchScheduler:
         """The IDs of steps that have an outcome, or no longer need one."""
         self._ready_branches: deque[tuple[Branch, Outcome[Any]]] = deque()
         self._root: Branch | None = None
-        self._live_branches: dict[Branch, None] = {}
+        self.live_branches: dict[Branch, None] = {}
 
     # Methods that apply history records
 
@@ -258,7 +260,7 @@ class BranchScheduler:
     def close(self) -> None:
         """Close the coroutines; another replay will continue the run."""
         self._ready_branches.clear()
-        for branch in reversed(self._live_branches):
+        for branch in reversed(self.live_branches):
             with suppress(Exception):  # a `finally` that wants a step gets none
                 branch.coroutine.close()
 
@@ -266,7 +268,7 @@ class BranchScheduler:
 
     def start_branch(self, branch: Branch) -> None:
         """Schedule a new branch to start after the branches that are already ready."""
-        self._live_branches[branch] = None
+        self.live_branches[branch] = None
         self._ready_branches.append((branch, Value(None)))
 
     def add_signal_handler(self, name: str, handler: SignalHandler) -> None:
@@ -292,7 +294,7 @@ class BranchScheduler:
     @property
     def has_branches(self) -> bool:
         """Whether a branch of a nursery is still running."""
-        return len(self._live_branches) > 1 + len(self.handler_branches)
+        return len(self.live_branches) > 1 + len(self.handler_branches)
 
     def next_step_id(self) -> str:
         """Allocate the ID of the running branch's next step."""
@@ -306,19 +308,22 @@ class BranchScheduler:
         """Return the file and line at which the user's code waits for an open step."""
         return _awaiting_line(self._branch_by_step_id[step.step_id].coroutine)
 
-    def take_signal(self, name: str, step_id: str) -> Outcome[Any] | None:
-        """Take the oldest unread signal of this name, or return None if the branch must wait."""
+    def take_signal(self, name: str, step: Step) -> Outcome[Any] | None:
+        """Take the oldest usable signal of this name, or return None if the branch must wait."""
+        assert step.signal_filter is not None
         unread = self.unread_signals
-        if not unread.count(name) or self.running_branch.is_cancel_pending:
-            return None
-        has_rivals = self._ready_branches or self._deferred_names
-        if has_rivals and not unread.is_oldest(name) and self.follows_rule(SIGNAL_RULE):
-            self._deferred_names.add(name)
-        if name in self._deferred_names:
-            return None
-        self._finished_step_ids.add(step_id)
-        self.running_branch.unanswered_signal, payload = unread.pop(name)
-        return Value(payload)
+        while unread.count(name) and not self.running_branch.is_cancel_pending:
+            has_rivals = self._ready_branches or self._deferred_names
+            if has_rivals and not unread.is_oldest(name) and self.follows_rule(SIGNAL_RULE):
+                self._deferred_names.add(name)
+            if name in self._deferred_names:
+                break
+            record, payload = unread.pop(name)
+            if (outcome := step.signal_filter(record, payload)) is not None:
+                self._finished_step_ids.add(step.step_id)
+                self.running_branch.unanswered_signal = record
+                return outcome
+        return None
 
     def cancel_branch(self, branch: Branch) -> None:
         """Raise `Cancelled` in a branch and in those of its nurseries, but only the first time."""
@@ -375,7 +380,7 @@ class BranchScheduler:
 
     def _cancel_top_branches(self) -> None:
         for branch in (self._root, *self.handler_branches):
-            if branch in self._live_branches:
+            if branch in self.live_branches:
                 self.cancel_branch(branch)
 
     def _is_wanted(self, name: str) -> bool:
@@ -386,8 +391,10 @@ class BranchScheduler:
             self._start_handler(record, payload)
         else:
             step = next(iter(self._signal_waiters[record.name]))
-            self._branch_by_step_id[step.step_id].unanswered_signal = record
-            self._resume(step, Value(payload))
+            assert step.signal_filter is not None
+            if (outcome := step.signal_filter(record, payload)) is not None:
+                self._branch_by_step_id[step.step_id].unanswered_signal = record
+                self._resume(step, Value(outcome))
 
     def _hand_over_oldest_signal(self) -> bool:
         """Hand over only one deferred signal, because its branch may end the other waits."""
@@ -427,6 +434,8 @@ class BranchScheduler:
         while (
             self._ready_branches or self._hand_over_oldest_signal() or self._resume_met_condition()
         ):
+            if not self._ready_branches:
+                continue  # the signal was set aside
             branch, outcome = self._ready_branches.popleft()
             self.current_branch = branch
             try:
@@ -457,7 +466,7 @@ class BranchScheduler:
         return False
 
     def _finish_branch(self, branch: Branch, outcome: Outcome[Any]) -> None:
-        del self._live_branches[branch]
+        del self.live_branches[branch]
         branch.on_done(branch, outcome)
 
     def _suspend(self, branch: Branch, awaited: object) -> None:
@@ -510,7 +519,7 @@ class BranchScheduler:
         self.signal_handlers.clear()
         if isinstance(self._root_outcome, Error):
             self._cancel_top_branches()
-        if self._root not in self._live_branches and not self.handler_branches:
+        if self._root not in self.live_branches and not self.handler_branches:
             self.outcome = self._root_outcome
 
     def _describe_mismatch(self, step_id: str, name: str, step: Step | None) -> str:
@@ -526,12 +535,16 @@ class BranchScheduler:
         return f"{prefix}has {step.name!r} as step {step.step_id} ({self.awaiting_line(step)})"
 
 
-def _awaiting_line(waiting: Any) -> str:
-    """Return the file and line at which the user's code is suspended."""
-    location = "unknown line"
+def user_frames(waiting: Any) -> Iterator[FrameType]:
+    """Yield the frames of the user's code in a suspended coroutine, from the outside in."""
     while waiting is not None:
         frame = getattr(waiting, "cr_frame", None)
         if frame is not None and not frame.f_code.co_filename.startswith(_PACKAGE_DIRECTORY):
-            location = f"{frame.f_code.co_filename}:{frame.f_lineno}"
+            yield frame
         waiting = getattr(waiting, "cr_await", None)
-    return location
+
+
+def _awaiting_line(waiting: Any) -> str:
+    """Return the file and line at which the user's code is suspended."""
+    lines = [f"{frame.f_code.co_filename}:{frame.f_lineno}" for frame in user_frames(waiting)]
+    return lines[-1] if lines else "unknown line"

@@ -178,8 +178,13 @@ class StepExecutor:
         for step, attempt in self._attempts.items():
             if step.step_id not in self._scheduler.open_steps:
                 attempt.abandon()
+            elif self._must_terminate(step):
+                attempt.interrupt()
             elif step.is_cancelled:
                 attempt.cancel()
+
+    def _must_terminate(self, step: Step) -> bool:
+        return step.is_cancelled and self._history.terminating_cancel is not None
 
     def _close(self, step: Step) -> None:
         history, step_id = self._history, step.step_id
@@ -191,7 +196,7 @@ class StepExecutor:
 
     def _advance(self, step: Step) -> None:
         action = self._next_action(step)
-        if action is None or action == self._stop_work:
+        if action in {None, self._stop_work, self._terminate_work}:
             self._busy_steps.discard(step)
         else:
             self._busy_steps.add(step)
@@ -226,7 +231,9 @@ class StepExecutor:
     def _next_function_action(self, step: Step) -> StepAction | None:
         if self._last_action.get(step) == (self._run_function, step.failed_attempts):
             return self._run_function  # its outcome is still to be read
-        if step.is_cancelled and step not in self._interrupted_steps:
+        if self._must_terminate(step) or (
+            step.is_cancelled and step not in self._interrupted_steps
+        ):
             return self._record_cancelled
         if not step.retry_at_ms or self._is_due(step, step.retry_at_ms):
             return self._run_function
@@ -245,6 +252,8 @@ class StepExecutor:
             return self._send_task_or_child
         if self._is_due(step, begun.due_ms):
             return self._give_up
+        if self._must_terminate(step):
+            return self._terminate_work
         return self._stop_work if step.is_cancelled else None
 
     def _is_due(self, step: Step, due_ms: int) -> bool:
@@ -405,7 +414,16 @@ class StepExecutor:
     async def _stop_work(self, step: Step) -> None:
         if step.begun_record is not None:
             is_forced = self._history.forced_cancel is not None
-            await self._writer.stop_work(step.begun_record, self._key(step), is_forced=is_forced)
+            await self._writer.stop_work(
+                step.begun_record,
+                self._key(step),
+                is_forced=is_forced,
+                terminate=self._must_terminate(step),
+            )
+
+    async def _terminate_work(self, step: Step) -> None:
+        """Stop the work in an action of its own, which may follow that of an ordinary cancel."""
+        await self._stop_work(step)
 
     async def _give_up(self, step: Step) -> None:
         await self._stop_work(step)

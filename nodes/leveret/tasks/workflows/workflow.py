@@ -392,19 +392,23 @@ class Run(Generic[T]):
         """Return the run's status, such as RUNNING or SUCCESS, from trio or asyncio code."""
         return str(await self.query_async(""))
 
-    def cancel(self, *, force: bool = False) -> None:
+    def cancel(self, *, force: bool = False, terminate: bool = False) -> None:
         """Raise `Cancelled` in the run, so that it can undo what it has done.
 
         force: don't wait for the calls that are under way, and end the run after at most five
             seconds of clean-up.
+        terminate: interrupt those calls, also in child runs, as `revoke(terminate=True)` does.
         """
-        self._send(self._make_record(records.CANCEL, records.FORCED_CANCEL if force else ""))
+        self._send(self._cancel_record(force=force, terminate=terminate))
 
-    async def cancel_async(self, *, force: bool = False) -> None:
+    async def cancel_async(self, *, force: bool = False, terminate: bool = False) -> None:
         """Cancel the run from trio or asyncio code, by raising `Cancelled` in it."""
-        await self._send_async(
-            self._make_record(records.CANCEL, records.FORCED_CANCEL if force else "")
-        )
+        await self._send_async(self._cancel_record(force=force, terminate=terminate))
+
+    def _cancel_record(self, *, force: bool, terminate: bool) -> Record:
+        record = records.cancel_record(is_forced=force, terminates=terminate)
+        record.id = new_id()
+        return record
 
     def _make_record(self, kind: str, name: str = "", value: object = None) -> Record:
         if not isinstance(name, str):

@@ -7,7 +7,14 @@ from contextlib import suppress
 from traceback import format_exception
 from typing import Final
 
-from leveret.client import ClientError, MessageTooLarge, Ownership, Properties
+from leveret.client import (
+    AccessRefused,
+    ClientError,
+    MessageTooLarge,
+    NotFound,
+    Ownership,
+    Properties,
+)
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.names import (
@@ -15,8 +22,9 @@ from leveret.task_protocol.names import (
     REVOCATION_STREAM,
     REVOCATION_STREAM_ARGUMENTS,
 )
-from leveret.task_protocol.results import TASK_NAME_HEADER, TaskMeta
+from leveret.task_protocol.results import NOT_A_TASK_HEADER, TASK_NAME_HEADER, TaskMeta
 from leveret.tasks import states
+from leveret.tasks.control import requests_of
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.direct_reply import was_called_recently
@@ -24,6 +32,7 @@ from leveret.tasks.endpoint.operations import Operation
 from leveret.tasks.endpoint.result_cache import ABORTED, state_message
 from leveret.tasks.endpoint.result_queue import DIRECT_REPLY_QUEUE
 from leveret.tasks.execution.step_errors import step_error_to_dict
+from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import DIRECT_REPLY_HEADER
 from leveret.tasks.routing import Queue
 from leveret.tasks.signature import SignatureApp
@@ -137,7 +146,9 @@ class RunWriter:
         """Run a multi-step operation on the broker."""
         await self._transport.run_operation(operation)
 
-    async def stop_work(self, step: Record, key: str, *, is_forced: bool = False) -> None:
+    async def stop_work(
+        self, step: Record, key: str, *, is_forced: bool = False, terminate: bool = False
+    ) -> None:
         """Revoke the task, or cancel the child workflow, of the step that has this first record."""
         if step.step == "task":
             outgoing = [
@@ -149,11 +160,24 @@ class RunWriter:
                     state_message(TaskMeta(key, ABORTED), RESULT_STREAM, key, serializer)
                 )
             await self.send(*outgoing)
+            if terminate:
+                await self._terminate_task(key)
         elif step.step == "workflow":
-            name = records.FORCED_CANCEL if is_forced else ""
-            cancel = Record(records.CANCEL, records.child_cancel_id(key, name), name=name)
+            cancel = records.cancel_record(is_forced=is_forced, terminates=terminate)
+            cancel.id = records.child_cancel_id(key, cancel.name + cancel.reason)
             child = records.history_queue_name(step.name, step.child or key)
             await self.send(messages.history_and_wakeup_message(cancel, child))
+
+    async def _terminate_task(self, task_id: str) -> None:
+        request = {"method": "revoke", "arguments": {"task_id": [task_id], "terminate": True}}
+        encoded = serialization.encode(request, self.app.conf.task_serializer)
+        exchange = requests_of(self.app.conf)
+        # Without remote control, the task can still find out through `current_step`.
+        with suppress(AccessRefused, NotFound):
+            async with self._transport.connection.channel() as channel:
+                await channel.publish(
+                    encoded.body, exchange=exchange, properties=encoded.to_properties({"clock": 1})
+                )
 
     async def reply(self, request: Record, value: object, *others: OutgoingMessage) -> None:
         """Send a value, an exception or a `TaskMeta` to a request's sender, if it wants a reply.
@@ -191,10 +215,15 @@ class RunWriter:
         return messages.convert_result_for_destination(result, request.id, meta.status)
 
     def _result_message(self, request: Record, meta: TaskMeta) -> OutgoingMessage:
+        headers: dict[str, object] = {
+            TASK_NAME_HEADER: records.split_history_queue_name(self.run)[0]
+        }
+        if request.kind != records.START:
+            headers[NOT_A_TASK_HEADER] = True
         return state_message(
             TaskMeta(request.id, meta.status, meta.result, meta.traceback),
             request.reply_to or "",
             request.request or request.id,
             self.app.conf.result_serializer,
-            run_headers={TASK_NAME_HEADER: records.split_history_queue_name(self.run)[0]},
+            run_headers=headers,
         )

@@ -161,12 +161,11 @@ async def cancel_run(
     run: str,
     *,
     force: Annotated[bool, Option("End the run within seconds, whatever it is doing.")] = False,
+    terminate: Annotated[bool, Option("Interrupt its running tasks and functions.")] = False,
 ) -> SendResult:
     """Cancel a run. The workflow's code gets the exception Cancelled, and can undo its steps."""
     queue = await _find_open_run(context, vhost, workflow, run)
-    await send_to_run(
-        context, queue, Record(records.CANCEL, name=records.FORCED_CANCEL if force else "")
-    )
+    await send_to_run(context, queue, records.cancel_record(is_forced=force, terminates=terminate))
     return SendResult(workflow, run)
 
 
@@ -244,6 +243,33 @@ def _print_resumed(target: CommandTarget, reply: ResumeResult) -> None:
     target.print_result(reply, f"a worker will try run {reply.run} again")
     if reply.warning:
         target.warn(f"warning: {reply.warning}")
+
+
+@operation(
+    access=WRITE_ACCESS,
+    http=f"{RUN_ENDPOINT}/discard-signal",
+    success_message="run {run} continues without the signal",
+)
+async def discard_signal(
+    context: NodeContext, vhost: VhostArgument, workflow: str, run: str, signal_id: str
+) -> SendResult:
+    """Resume a failed or paused run without one of its signals. `show_run` shows their IDs."""
+    queue = await find_run(context, vhost, workflow, run)
+    history = await load_history(context, queue)
+    if history.state not in {records.FAILURE, records.STATE_PAUSED}:
+        raise OperationError("refused", f'the workflow run "{run}" is neither failed nor paused')
+    signals = (event for event in history.events if event.kind == records.SIGNAL)
+    if signal_id not in map(records.signal_key, signals):
+        raise OperationError(
+            "not_found",
+            f'the workflow run "{run}" has no signal with the ID "{signal_id}"',
+            remedy="see `leveret ctl show_run`",
+        )
+    report = Record(records.SET_ASIDE, key=signal_id, reason=records.DISCARDED, epoch=history.epoch)
+    report.body = b"an operator has discarded it"
+    kind = records.REOPEN if history.state == records.FAILURE else records.RESUME
+    await send_to_run(context, queue, report, Record(kind, epoch=history.epoch))
+    return SendResult(workflow, run)
 
 
 async def _find_open_run(context: NodeContext, vhost: str, workflow: str, run: str) -> Queue:

@@ -47,6 +47,7 @@ the reason is expensive, because the run's history must be read."""
 REASONS_TIMEOUT_S: Final = 3.0
 RUNS_WITH_TIMES_MAX: Final = 1_000
 TIMES_TIMEOUT_S: Final = 1.5
+SIGNAL_IDS_MAX: Final = 5
 EVENTS_MAX: Final = 200
 REASON_TAIL_RECORDS: Final = 8
 """The number of records at the end of a history that are searched first for the reason why a run
@@ -345,6 +346,12 @@ def _summary_lines(details: RunDetails) -> list[str]:
         lines.append(
             "No worker is available for this workflow. To continue the run, start a worker that "
             "imports the workflow."
+        )
+    if details.state in _STATES_WITH_REASON:
+        signals = [event for event in details.events if event.signal_id and not event.state]
+        lines += (
+            f"Signal {event.name} ({event.value[:CELL_LENGTH_MAX]}) has the ID {event.signal_id}"
+            for event in signals[-SIGNAL_IDS_MAX:]
         )
     failed = [event for event in details.events if event.stack]
     if details.state not in {records.SUCCESS, records.CANCELLED} and failed:
