@@ -87,6 +87,7 @@ class Format:
     LINK_HEALTH: Final = 9
     COUNT_SUBMITTED: Final = 9
     PROVISIONAL_DEADLINES: Final = 9
+    KEY_WATCHES: Final = 10
     REPORT_SUBMITTED: Final = 10
     ORDINARY_RETRIES: Final = 10
     SESSIONS: Final = 10

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.amqp import errors
 from leveret.amqp.fields import encode_table
+from leveret.extensions.key_watches import WATCH_ARGUMENT
 
 from .stream_arguments import FILTER_ARGUMENT
 
@@ -82,6 +83,24 @@ def parse_key_query(arguments: Mapping[str, Value], *, where: str) -> KeyQuery |
     if not isinstance(only_newest, bool):
         raise invalid(NEWEST_ARGUMENT, "expected true or false")
     return KeyQuery(keys, prefix, encode_table(headers), only_newest)
+
+
+def parse_watch(arguments: Mapping[str, Value], *, where: str) -> bool:
+    """Return whether a stream consumer is a watch.
+
+    Raises:
+        AmqpError: 406, the argument is invalid.
+    """
+    if WATCH_ARGUMENT not in arguments:
+        return False
+    if arguments[WATCH_ARGUMENT] is not True or arguments.keys() & {
+        FILTER_ARGUMENT,
+        *KEY_ARGUMENTS,
+    }:
+        raise errors.precondition_failed(
+            f"invalid arg '{WATCH_ARGUMENT}' {where}: expected true, without a filter or keys"
+        )
+    return True
 
 
 def _as_list(value: Value) -> Sequence[Value]:

@@ -22,6 +22,7 @@ class Capabilities:
     stream_keys: bool = False
     system_queues: bool = False
     resumable_consumers: bool = False
+    key_watches: bool = False
 
     @property
     def is_leveret(self) -> bool:

@@ -6,15 +6,21 @@ applications, and may change in any release.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from leveret.amqp import spec
 from leveret.extensions.requests import Request
 from leveret.extensions.resumption import Abandon, Abandoned, DeliveryClaim
 
 from .core import owners
+from .core.named_requests import request_method
+from .errors import ClientError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+
+    from leveret.extensions.key_watches import Watch
 
     from . import blocking
     from .channel import Channel
@@ -22,9 +28,13 @@ if TYPE_CHECKING:
     from .connection_io import ConnectionIO
     from .core.channel import ChannelCore
     from .core.connection import ConnectionCore
+    from .core.consumer import ConsumerCore
     from .core.message import BaseMessage
     from .core.named_requests import R
     from .deliveries import Deliveries
+
+    NextRequest = Callable[[str, int], Watch | None]
+    """The signature of `WatchedKeys.next_request`."""
 
 
 def connection_core(connection: Connection) -> ConnectionCore:
@@ -98,7 +108,29 @@ def is_shared(message: BaseMessage) -> bool:
     return message._may_be_shared
 
 
+def change_watch(deliveries: Deliveries, next_request: NextRequest) -> None:
+    """Send a watch's next request, if it has one. Call this in the event loop."""
+    assert deliveries._consumer is not None
+    _change_watch(deliveries._channel._core, deliveries._consumer, next_request)
+
+
+def _change_watch(channel: ChannelCore, consumer: ConsumerCore, next_request: NextRequest) -> None:
+    if consumer.is_finished or not channel.settlements.is_channel_open:
+        return  # A restarted watch asks for its keys.
+    if (change := next_request(consumer.tag, channel._wire.payload_max)) is not None:
+        with suppress(ClientError):  # The consumer ends with the same error.
+            channel.call(request_method(change), spec.BasicRequestOk, is_repeatable=False)
+
+
 # The blocking client
+
+
+def change_blocking_watch(deliveries: blocking.Deliveries, next_request: NextRequest) -> None:
+    """Like `change_watch`, from any thread."""
+    connection = deliveries._connection
+    with connection._lock, connection._guard:
+        _change_watch(deliveries._channel._core, deliveries._core, next_request)
+        connection._flush()
 
 
 def next_within(deliveries: blocking.Deliveries, timeout_s: float) -> blocking.Message | None:

@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from . import resumption
+from . import key_watches, resumption
 
-Request = resumption.Request
-Reply = resumption.Reply
+Request = key_watches.Watch | resumption.Request
+Reply = key_watches.Watching | resumption.Reply
 
 encode: Final = msgspec.msgpack.Encoder().encode
 _requests: Final[msgspec.msgpack.Decoder[Request]] = msgspec.msgpack.Decoder(Request)

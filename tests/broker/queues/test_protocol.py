@@ -67,6 +67,14 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
         ),
         ("keys", 1, 4, True, 10, ("offset", 7), (5,), ((b"k",), b"p", b"h", True)),
     ),
+    (
+        protocol.AttachWatch(1, 4, True, 10, ("next", 0), [5]),
+        ("watch", 1, 4, True, 10, ("next", 0), (5,)),
+    ),
+    (
+        protocol.ChangeWatch(4, 1, [(b"a", 7)], [b"b"]),
+        ("change watch", 4, 1, ((b"a", 7),), (b"b",)),
+    ),
     (protocol.SeenByClient(4, []), ("seen", 4, ())),
     (protocol.Detach(4), ("detach", 4)),
     (protocol.KnownConsumers([4, 5]), ("known", (4, 5))),

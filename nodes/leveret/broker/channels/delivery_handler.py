@@ -91,7 +91,7 @@ class DeliveryHandler:
         entry = self._consumers.get(tag)
         if entry is None or (position := entry.consumer.stream) is None:
             return None
-        if not position.is_resolved or position.key_query is not None:
+        if not position.is_resolved or position.reads_by_key:
             return None
         return entry.uid, position.initial_start[1] - 1
 

@@ -13,6 +13,7 @@ from leveret.broker.queues.messages import Attach, ConfirmedSettle, Detach, Loca
 from leveret.broker.queues.protocol import (
     AdjustPrefetch,
     Annotate,
+    ChangeWatch,
     DeliveriesWritten,
     MarkFailed,
     Outcome,
@@ -28,6 +29,7 @@ MessageToQueue = (
     AdjustPrefetch
     | Annotate
     | Attach
+    | ChangeWatch
     | DeliveriesWritten
     | StreamCredit
     | Detach

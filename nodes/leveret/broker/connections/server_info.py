@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.amqp.owners import OWNERS_PROPERTY
 from leveret.amqp.system_queues import SYSTEM_QUEUES_PROPERTY
+from leveret.extensions import key_watches
 from leveret.extensions.resumption import RESUMABLE_PROPERTY
 from leveret.transport import Format
 
@@ -98,6 +99,7 @@ class ServerInfo:
             "cluster_addresses": addresses,
             "disk_sync_us": round(self._sync_time_s() * 1e6),
             "stream_keys": self._supports_format(Format.STREAM_KEYS),
+            key_watches.SERVER_PROPERTY: self._supports_format(Format.KEY_WATCHES),
             OWNERS_PROPERTY: self._supports_format(Format.OWNERS),
             RESUMABLE_PROPERTY: self._supports_format(Format.SESSIONS),
             SYSTEM_QUEUES_PROPERTY: self._supports_format(Format.SYSTEM_QUEUES),

@@ -517,12 +517,12 @@ def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protoco
                 request.start,
                 request.held,
             )
-            query = request.consumer.stream.key_query
-            yield (
-                protocol.AttachToStream(*stream_fields)
-                if query is None
-                else protocol.AttachByKey(*stream_fields, query)
-            )
+            if request.consumer.stream.is_watch:
+                yield protocol.AttachWatch(*stream_fields)
+            elif (query := request.consumer.stream.key_query) is not None:
+                yield protocol.AttachByKey(*stream_fields, query)
+            else:
+                yield protocol.AttachToStream(*stream_fields)
         case Attach():
             consumer = request.consumer
             fields = (

@@ -47,13 +47,15 @@ R = TypeVar("R")
 class StreamPosition:
     """A stream consumer's position, as tracked by its channel."""
 
-    __slots__ = ("filter", "has_end_marker", "initial_start", "key_query", "start")
+    __slots__ = ("filter", "has_end_marker", "initial_start", "is_watch", "key_query", "start")
 
     def __init__(
         self,
         start: StartPosition,
         stream_filter: StreamFilter | None = None,
         key_query: KeyQuery | None = None,
+        *,
+        is_watch: bool = False,
     ) -> None:
         self.start = self.initial_start = start
         """The position at which the consumer should resume, and the one at which it first
@@ -62,8 +64,15 @@ class StreamPosition:
         """The consumer's filter, or None to receive all messages."""
         self.key_query = key_query
         """The consumer's key query, or None if it doesn't read by key."""
+        self.is_watch = is_watch
+        """Whether the client changes the keys, and tracks their positions itself."""
         self.has_end_marker = False
         """Whether the consumer has got its end marker. Each new leader sends another one."""
+
+    @property
+    def reads_by_key(self) -> bool:
+        """Whether the consumer has a key query, or is a watch."""
+        return self.is_watch or self.key_query is not None
 
     @property
     def is_resolved(self) -> bool:
@@ -84,6 +93,8 @@ class StreamPosition:
         Duplicates occur if the consumer reattached while earlier deliveries were still on their
         way.
         """
+        if self.is_watch:
+            return ()
         if message.is_end_marker and not self.has_end_marker:
             self.has_end_marker = True
             self.start = (START_AT_SEQUENCE, max(self.start[1], -message.sequences[0]))

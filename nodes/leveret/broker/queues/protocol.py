@@ -322,6 +322,19 @@ class AttachByKey(AttachToStream, frozen=True, tag="keys"):
     query: KeyQuery
 
 
+class AttachWatch(AttachToStream, frozen=True, tag="watch"):
+    """Register or reattach a watch, which then has no keys. Needs format 10."""
+
+
+class ChangeWatch(_WireMessage, frozen=True, tag="change watch"):
+    """Passes on a client's `key_watches.Watch`."""
+
+    consumer: int
+    number: int
+    add: Sequence[tuple[bytes, int]]
+    remove: Sequence[bytes]
+
+
 class SeenByClient(_WireMessage, frozen=True, tag="seen"):
     """Lists the unacknowledged messages that reached a consumer's client, ahead of its `Detach`."""
 
@@ -457,6 +470,7 @@ LeaderRequest = (
     | AnySessionRequest
     | AttachToStream
     | AttachByKey
+    | AttachWatch
     | Cancel
     | Get
     | GetCounts
@@ -472,6 +486,7 @@ LeaderRequest = (
 FromChannel = (
     DeliveriesWritten
     | StreamCredit
+    | ChangeWatch
     | Requeue
     | Reject
     | Annotate

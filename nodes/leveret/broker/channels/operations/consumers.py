@@ -36,10 +36,11 @@ from leveret.broker.stream_arguments import (
     parse_filter,
     parse_start_position,
 )
-from leveret.broker.stream_keys import KEY_ARGUMENT, KEY_ARGUMENTS, parse_key_query
+from leveret.broker.stream_keys import KEY_ARGUMENT, KEY_ARGUMENTS, parse_key_query, parse_watch
 from leveret.broker.vhost_ids import add_vhost_id_command, find_vhost_id
 from leveret.broker.wire_types import wire_type
 from leveret.consensus import Durability
+from leveret.extensions.key_watches import WATCH_ARGUMENT
 from leveret.transport import Format
 
 from .names import (
@@ -118,12 +119,12 @@ async def consume(
     if is_stream(queue):
         stream = _stream_position(channel, queue, arguments, no_ack=no_ack, where=where)
     else:
-        for argument in (OFFSET_ARGUMENT, *KEY_ARGUMENTS):
+        for argument in (OFFSET_ARGUMENT, WATCH_ARGUMENT, *KEY_ARGUMENTS):
             if argument in arguments:
                 raise invalid_argument_error(argument, queue, where=where)
     position_header = None
     if isinstance(header_name := arguments.get(POSITION_ARGUMENT), str) and (
-        stream is None or stream.key_query is None
+        stream is None or not stream.reads_by_key
     ):
         position_header = await _position_header(channel, queue, header_name)
     consumer = LocalConsumer(
@@ -265,7 +266,9 @@ def _stream_position(
             f"queue '{queue.name}' in vhost '{queue.vhost}'"
         )
     query = parse_key_query(arguments, where=where)
-    if query is not None and not channel.services.supports_format(Format.STREAM_KEYS):
+    is_watch = parse_watch(arguments, where=where)
+    required_format = Format.KEY_WATCHES if is_watch else Format.STREAM_KEYS
+    if (is_watch or query is not None) and not channel.services.supports_format(required_format):
         raise errors.precondition_failed(
             f"cannot read stream '{queue.name}' in vhost '{queue.vhost}' by key until all "
             "nodes of the cluster are upgraded and running"
@@ -275,7 +278,7 @@ def _stream_position(
     )
     if arguments.get(STREAM_ID_ARGUMENT, queue.uid) != queue.uid:
         start = ("first", 0)  # the offset belongs to a deleted stream of the same name
-    return StreamPosition(start, parse_filter(arguments, where=where), query)
+    return StreamPosition(start, parse_filter(arguments, where=where), query, is_watch=is_watch)
 
 
 async def stop_deliveries(channel: ChannelState, tag: str) -> None:

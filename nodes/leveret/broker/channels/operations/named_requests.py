@@ -6,8 +6,9 @@ from typing import TYPE_CHECKING, Any, Final
 
 from leveret.amqp import errors
 from leveret.extensions import requests, resumption
+from leveret.extensions.key_watches import Watch
 
-from . import sessions
+from . import key_watches, sessions
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -18,6 +19,7 @@ if TYPE_CHECKING:
     Handler = Callable[[ChannelState, Any], Awaitable[Callable[[], requests.Reply]]]
 
 _HANDLERS: Final[dict[type | UnionType, Handler]] = {
+    Watch: key_watches.handle_request,
     resumption.Request: sessions.handle_request,
 }
 """Each handler checks the user's permissions and the cluster's format itself."""

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 from leveret.amqp.delivery import encode_record, encode_route
-from leveret.amqp.fields import decode_table
+from leveret.amqp.fields import Table, decode_table
 from leveret.amqp.properties import Properties
 from leveret.broker.queues.replicated.key_index import hash_key
 from leveret.broker.queues.replicated.state import Location
@@ -26,9 +26,14 @@ if TYPE_CHECKING:
 
     from .key_indexer import KeyedMessage, KeyIndexer, Pin
 
-END_MARKER: Final = encode_record(
-    encode_route("", ""), Properties(headers={END_HEADER: True}).encode(0), b""
-)
+
+def encode_end_marker(headers: Table) -> bytes:
+    """Return an end marker with further headers."""
+    properties = Properties(headers={END_HEADER: True, **headers})
+    return encode_record(encode_route("", ""), properties.encode(0), b"")
+
+
+END_MARKER: Final = encode_end_marker({})
 """The message that follows the stored matches.
 
 Its sequence number is negative: minus the sequence number at which the search continues."""
@@ -66,7 +71,7 @@ class KeySearch:
         ]
         """Every matching message has one of these in its encoded properties."""
         self._is_idle = False
-        self.required_end: int | None = None
+        self._required_end: int | None = None
         """The stream's end when the consumer arrived, or None until the log has confirmed it."""
         self.steps = self._search_forever()
         """Yields each delivery, and None wherever the work may pause. Use it if `has_work`."""
@@ -76,7 +81,7 @@ class KeySearch:
         """Whether the next step can make progress."""
         if self._is_idle:
             return self._has_new_messages
-        return self.required_end is not None and self._indexer.next_sequence >= self.required_end
+        return self._required_end is not None and self._indexer.next_sequence >= self._required_end
 
     @property
     def _has_new_messages(self) -> bool:
@@ -97,6 +102,14 @@ class KeySearch:
     def on_indexed(self, key_hash: int) -> None:
         """Note that a message with one of `hashes` has been indexed."""
         self._changed_hashes.add(key_hash)
+
+    def on_end_confirmed(self, end: int) -> None:
+        """Let the search begin, once the index has reached this end of the stream."""
+        self._required_end = end
+
+    def end_marker(self, _sequence: int) -> bytes:
+        """Return the message for a delivery with a negative sequence number."""
+        return END_MARKER
 
     def _search_forever(self) -> Iterator[Delivery | None]:
         self._changed_hashes = set(self.hashes)

@@ -8,8 +8,8 @@ is skipped or repeated.
 Retention removes the oldest messages through the log, in steps. A reader that has fallen behind
 continues with the oldest remaining message.
 
-A reader may ask for messages by key (see `key_search`). From the first such reader on, the leaders
-of the stream maintain a key index (see `key_indexer`).
+A reader may ask for messages by key (see `key_search` and `key_watch`). From the first such reader
+on, the leaders of the stream maintain a key index (see `key_indexer`).
 
 Clients count from 0 (offsets), the log from 1 (sequences).
 """
@@ -37,10 +37,11 @@ from .delivery_sender import read_records
 from .dispatch import PARKING_CONSUMERS_MIN
 from .filters import FilterValueCache
 from .key_indexer import STEP_BYTES, KeyIndexer
-from .key_search import END_MARKER, KeySearch
+from .key_search import KeySearch
+from .key_watch import KeyWatch
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Sequence
+    from collections.abc import Callable, Iterator, Sequence
 
     from leveret.actors import Ref
     from leveret.broker.queues.features import QueueFeatures, Retention
@@ -96,7 +97,7 @@ class StreamReader(Consumer):
         one."""
         self.stream_filter = stream_filter
         """The reader's filter, or None to receive all messages."""
-        self.key_search: KeySearch | None = None
+        self.key_search: KeySearch | KeyWatch | None = None
         """The search that replaces `position` if the reader reads by key."""
         self.cursor = ChunkCursor()
         self.is_deferred = False
@@ -118,7 +119,7 @@ class StreamLeader(Leader):
         self._caught_up_readers: dict[ConsumerKey, StreamReader] = {}
         """The readers that wait for the message `_awaited_sequence`, if there are many."""
         self._awaited_sequence = 0
-        self._readers_by_hash: dict[int, dict[StreamReader, KeySearch]] = {}
+        self._readers_by_hash: dict[int, dict[StreamReader, KeySearch | KeyWatch]] = {}
         self._pending_filters: dict[ConsumerKey, StreamFilter] = {}
         """The filters of consumers that are about to attach."""
         self._unpacker = ChunkUnpacker(
@@ -270,6 +271,8 @@ class StreamLeader(Leader):
                 )
             case protocol.AttachToStream():
                 self._attach_reader(node, message)
+            case protocol.ChangeWatch():
+                self._change_watch(node, message)
             case protocol.Cancel():
                 self._remove_reader((node, message.consumer))
                 self._sender.send_reply(node, message.request, protocol.Done())
@@ -301,9 +304,12 @@ class StreamLeader(Leader):
         if reader is not None and reader.key_search is not None:
             reader.key_search.close()
             for key_hash in reader.key_search.hashes:
-                del self._readers_by_hash[key_hash][reader]
-                if not self._readers_by_hash[key_hash]:
-                    del self._readers_by_hash[key_hash]
+                self._stop_notifying(reader, key_hash)
+
+    def _stop_notifying(self, reader: StreamReader, key_hash: int) -> None:
+        readers = self._readers_by_hash.get(key_hash, {})
+        if readers.pop(reader, None) and not readers:
+            del self._readers_by_hash[key_hash]
 
     def _attach_reader(self, node: int, message: protocol.AttachToStream) -> None:
         key = node, message.consumer
@@ -322,6 +328,8 @@ class StreamLeader(Leader):
             if isinstance(message, protocol.AttachByKey):
                 resumes = message.start[0] != "first" and position > 1
                 self._start_key_search(reader, message.query, resumes=resumes)
+            elif isinstance(message, protocol.AttachWatch):
+                reader.key_search = KeyWatch(self.uid, self.indexer, self._confirm_end)
         self._sender.send_reply(node, message.request, protocol.StreamAttached(position))
 
     def _resolve_start(self, start: StartPosition) -> int:
@@ -441,15 +449,28 @@ class StreamLeader(Leader):
         )
         for key_hash in search.hashes:
             self._readers_by_hash.setdefault(key_hash, {})[reader] = search
+        self._confirm_end(search.on_end_confirmed)
 
+    def _change_watch(self, node: int, message: protocol.ChangeWatch) -> None:
+        reader = self._readers.get((node, message.consumer))
+        if reader is None or not isinstance(watch := reader.key_search, KeyWatch):
+            return  # When it reattaches, its client adds all keys again.
+        self._active_readers[reader.key] = reader
+        for key_hash in watch.change(message):
+            if key_hash in watch.hashes:
+                self._readers_by_hash.setdefault(key_hash, {})[reader] = watch
+            else:
+                self._stop_notifying(reader, key_hash)
+
+    def _confirm_end(self, on_confirmed: Callable[[int], None]) -> None:
         def on_up_to_date() -> None:
-            search.required_end = self.state.next_sequence
+            on_confirmed(self.state.next_sequence)
             tell(self._ref, ResumeWork())
 
         # Without the barrier, a deposed leader could report that a confirmed message is missing.
         self._log.barrier(on_up_to_date)
 
-    def _deliver_by_key(self, reader: StreamReader, search: KeySearch) -> list[Delivery]:
+    def _deliver_by_key(self, reader: StreamReader, search: KeySearch | KeyWatch) -> list[Delivery]:
         """Continue a reader's search for one time slice, and deliver and return what it finds."""
         if not search.has_work or reader.is_deferred or reader.available_credit() <= 0:
             return []
@@ -472,8 +493,10 @@ class StreamLeader(Leader):
                     self._defer_reader(reader, size_bytes)
                     break
         for is_marker, group in groupby(deliveries, lambda one: one.sequence < 0):
-            make_batch = _make_end_marker_batch if is_marker else self._make_delivery_batch
-            self._sender.deliver(reader, list(group), make_batch)
+            if is_marker:
+                self._sender.deliver(reader, list(group), partial(_make_end_marker_batch, search))
+            else:
+                self._sender.deliver(reader, list(group), self._make_delivery_batch)
         return deliveries
 
     # Retention
@@ -580,8 +603,11 @@ def _retention_step_end(state: QueueState, keep_from: int) -> int:
     return keep_from
 
 
-def _make_end_marker_batch(deliveries: Sequence[Delivery]) -> DeliveryBatch:
-    return [deliveries[0].sequence], [False], [END_MARKER]
+def _make_end_marker_batch(
+    search: KeySearch | KeyWatch, deliveries: Sequence[Delivery]
+) -> DeliveryBatch:
+    sequences = [delivery.sequence for delivery in deliveries]
+    return sequences, [False] * len(sequences), list(map(search.end_marker, sequences))
 
 
 def _convert_stream_message(

@@ -1,0 +1,34 @@
+"""The request that changes the keys of a watch.
+
+Spec: docs/reference/amqp.md, "Watches".
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from leveret.amqp import errors
+from leveret.broker.channels.notifications import send_to_queue
+from leveret.broker.queues.protocol import ChangeWatch
+from leveret.extensions.key_watches import WATCH_ARGUMENT, Watch, Watching
+
+if TYPE_CHECKING:
+    from leveret.broker.channels.state import ChannelState
+
+
+async def handle_request(channel: ChannelState, request: Watch) -> type[Watching]:
+    """Pass a request to the stream. basic.consume has checked the permission and the format.
+
+    Raises:
+        AmqpError: 406, the consumer isn't a watch.
+    """
+    entry = channel.consumers.get(request.consumer_tag)
+    if entry is None:  # The broker may have cancelled it a moment ago.
+        return Watching
+    if entry.consumer.stream is None or not entry.consumer.stream.is_watch:
+        raise errors.precondition_failed(
+            f"consumer '{request.consumer_tag}' was started without '{WATCH_ARGUMENT}'"
+        )
+    change = ChangeWatch(entry.consumer.number, request.number, request.add, request.remove)
+    send_to_queue(channel.connection, entry.uid, change)
+    return Watching
