@@ -218,6 +218,8 @@ async def test_a_cluster_rate_limit_survives_the_loss_of_its_worker(leveret_brok
         ({"at_most": "many"}, "the concurrency limit 'at_most' of the task"),
         ({"at_most": 0}, "the concurrency limit 'at_most' of the task"),
         ({"cluster_rate_limit": "often"}, "a rate limit must be written as"),
+        ({"at_most": 1, "limit_by": {"at_least": "hare"}}, "keys must be 'at_most'"),
+        ({"at_most": 1, "limit_by": {"cluster_rate_limit": "hare"}}, "but not at_most"),
         ({"at_most": 1, "limit_by": "fox"}, r"arguments \(hare, seconds\)"),
     ],
 )
@@ -242,3 +244,24 @@ async def test_a_task_fails_if_its_limit_by_function_raises(leveret_broker, auto
             InvalidTaskError, match="the 'limit_by' function of the task feed raised TypeError"
         ):
             await (await app.tasks["feed"].send(1))
+
+
+@pytest.mark.parametrize(("hares", "slots", "seconds", "most"), [(6, 20, 10, 12), (12, 1, 0.1, 2)])
+async def test_at_most_can_be_split_while_the_rate_is_shared(
+    leveret_broker, autojump_clock, hares, slots, seconds, most
+):
+    limits = {"at_most": 2, "cluster_rate_limit": "5/s", "limit_by": {"at_most": "hare"}}
+    farm = Farm(leveret_broker.url, **limits)
+    app = farm.app()
+
+    async with (
+        worker(app, farm.url, concurrency=slots),
+        worker(farm.app(), farm.url, concurrency=slots),
+    ):
+        with trio.fail_after(40):
+            await all_of(app.tasks["feed"].send(number % hares, seconds) for number in range(24))
+
+    assert most == farm.most
+    assert all(
+        sixth - first >= 0.99 for first, sixth in zip(farm.begun, farm.begun[5:], strict=False)
+    )

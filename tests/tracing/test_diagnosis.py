@@ -10,7 +10,9 @@ import trio
 
 from leveret.client import Channel, Properties, connect
 from leveret.testing.disk import MemoryDisk, _MemoryAppendFile
+from leveret.testing.tasks import worker
 from tests.support.http_api import Api, Managed, managed
+from tests.support.tasks.workers import Farm
 
 
 @asynccontextmanager
@@ -198,3 +200,50 @@ async def test_a_message_that_is_requeued_forever(autojump_clock) -> None:
 
     assert list(found) == ["requeue_loop"]
     assert "requeued 7 times" in found["requeue_loop"]
+
+
+@pytest.mark.parametrize(
+    ("options", "named", "in_progress"),
+    [
+        ({"at_most": 2, "limit_by": "hare"}, "at_most=2", [2]),
+        ({"at_most": 8, "cluster_rate_limit": "20/m"}, "cluster_rate_limit=20/m", None),
+        ({"rate_limit": "20/m"}, "rate_limit=20/m", []),
+    ],
+)
+async def test_a_limit_of_a_task_is_named_while_calls_wait_for_it(
+    autojump_clock, options, named, in_progress
+) -> None:
+    async with managed(1) as here:
+        app = Farm(here.cluster.url, queue="q", **options).app()
+        async with worker(app, here.cluster.url, queues=["q"], concurrency=20):
+            results = [await app.tasks["feed"].send("Hazel") for _ in range(6)]
+            await trio.sleep(2)
+            found = await causes(here.api)
+            groups = await here.api.get("/api/queues/%2F/q/groups")
+            for result in results:
+                await result
+            await trio.sleep(10)
+            await app.tasks["feed"].send("Hazel")
+            assert {} == await causes(here.api)
+
+    assert found == {"task_limit": f'Calls of the task "feed" are waiting for its limit {named}.'}
+    assert all(group["limits"] == [named] for group in groups)
+    assert in_progress in (None, [group["in_progress"] for group in groups])
+
+
+@pytest.mark.parametrize(
+    ("headers", "reason"),
+    [
+        ({"x-group-limit": 1}, "is ordered"),
+        ({"x-group-limit": 2}, "limit of 2 unacknowledged"),
+        ({"x-group-rate": 0.5}, "rate limit of 0.5"),
+    ],
+)
+async def test_the_limit_of_a_message_group_is_named(autojump_clock, headers, reason) -> None:
+    properties = Properties(headers={"x-message-group": "acme", **headers})
+    async with opened() as (here, channel, nursery):
+        for _ in range(9):
+            await channel.publish(b"x", "q", properties=properties)
+        nursery.start_soon(consume, here.cluster.url, 100, 60)
+        await trio.sleep(1)
+        assert reason in (await causes(here.api))["group_limit"]

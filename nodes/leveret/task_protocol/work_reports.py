@@ -1,4 +1,4 @@
-"""Workers' reports about their long tasks and steps, for the list of problems.
+"""Workers' reports about long work and about limits, for the list of problems and the diagnosis.
 
 A report is the routing key of a binding to a worker's own queue. So every node sees it, and it
 disappears with its worker.
@@ -17,6 +17,11 @@ HANGING_STEP: Final = "hanging_step"
 UNKNOWN_TASK: Final = "unknown_task"
 PROGRESS: Final = "progress"
 RUNNING_GROUP: Final = "group"
+AT_MOST: Final = "at_most"
+CLUSTER_RATE_LIMIT: Final = "cluster_rate_limit"
+RATE_LIMIT: Final = "rate_limit"
+LIMITS: Final = (AT_MOST, CLUSTER_RATE_LIMIT, RATE_LIMIT)
+"""These kinds name the option of a task for which calls are waiting. `id` is its value."""
 _KEY_BYTES_MAX: Final = 255
 
 

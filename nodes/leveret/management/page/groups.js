@@ -11,7 +11,7 @@ export function MessageGroups({ apiPath }) {
   const [groups] = useLive(`${apiPath}/groups`);
   if (!groups.data?.length) return null;
   const columns = [
-    { name: "Group", render: (row) => html`${row.group ? html`<${Name} value=${row.group} />` : "(no group)"}${row.is_paused && html` <${Badge} kind="warning">paused</${Badge}>`}` },
+    { name: "Group", render: (row) => html`${row.group ? html`<${Name} value=${row.group} />` : "(no group)"}${row.is_paused && html` <${Badge} kind="warning">paused</${Badge}>`}${row.limits?.map((limit) => html` <${Badge} key=${limit}>${limit}</${Badge}>`)}` },
     { name: "Messages", isNumber: true, render: (row) => formatNumber(row.messages) },
     { name: "In progress", isNumber: true, isWideOnly: true, render: (row) => formatNumber(row.in_progress) },
     { name: "Longest wait", isNumber: true, render: (row) => formatDuration(row.waited_s * 1000) },

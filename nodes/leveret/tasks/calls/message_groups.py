@@ -5,12 +5,14 @@ The headers turn groups on in any queue of a Leveret broker. Other brokers ignor
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from math import ceil
 from secrets import token_hex
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.amqp.system_queues import system_mark
 from leveret.client import Properties
+from leveret.task_protocol.work_reports import AT_MOST, CLUSTER_RATE_LIMIT
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.endpoint.unique_keys import check_key_option, key_text, key_value
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -46,6 +48,29 @@ def check_group_options(task: RunnableTask[..., Any, Any]) -> None:
         )
 
 
+def limit_key_option(task: RunnableTask[..., Any, Any], limit: str) -> object:
+    """Return the part of `limit_by` that applies to `at_most` or to `cluster_rate_limit`.
+
+    Raises:
+        ImproperlyConfigured: `limit_by` is an invalid dictionary.
+    """
+    keys = task.limit_by
+    if not isinstance(keys, Mapping):
+        return keys
+    if not keys.keys() <= {AT_MOST, CLUSTER_RATE_LIMIT}:
+        raise ImproperlyConfigured(
+            f"the task {task.name} cannot use limit_by={keys!r}. The dictionary's keys must be "
+            "'at_most' or 'cluster_rate_limit'"
+        )
+    if task.at_most and keys.get(CLUSTER_RATE_LIMIT) and not keys.get(AT_MOST):
+        raise ImproperlyConfigured(
+            f"the task {task.name} splits cluster_rate_limit but not at_most, so calls that wait "
+            "for one key's rate would hold up all other keys. Add 'at_most' to limit_by, or "
+            "replace at_most with a separate queue and its workers' concurrency"
+        )
+    return keys.get(limit)
+
+
 def group_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[str, Any]:
     """Return the headers that put a call into its message group.
 
@@ -54,18 +79,19 @@ def group_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[s
     """
     check_group_options(task)
     if task.ordered_by:
-        name = group_name("ordered", task.name, _key_of(task, task.ordered_by, request))
+        name = group_name("ordered", task.name, key_of(task, task.ordered_by, request))
         return ordered_headers(name)
-    if task.fair_by and not (task.fair_by == task.limit_by and _has_limits(task)):
-        key = _key_of(task, task.fair_by, request)
-        if _has_limits(task) and not task.limit_by:
+    limit_by = limit_key_option(task, AT_MOST if task.at_most else CLUSTER_RATE_LIMIT)
+    if task.fair_by and not (task.fair_by == limit_by and _has_limits(task)):
+        key = key_of(task, task.fair_by, request)
+        if _has_limits(task) and not limit_by:
             # Otherwise one key's backlog would move to the workers, and wait there in order.
             return _limit_headers(task, key)
         name = group_name("fair", task.name, key)
         return {GROUP_HEADER: name} if name else {}
     try:
-        key = _key_of(task, task.limit_by, request)
-        return {} if key is None and callable(task.limit_by) else _limit_headers(task, key)
+        key = key_of(task, limit_by, request)
+        return {} if key is None and callable(limit_by) else _limit_headers(task, key)
     except Exception:  # noqa: BLE001 - the worker reports an invalid limit or key
         return {}
 
@@ -92,7 +118,7 @@ def ordered_headers(group: str, *, is_retry: bool = False) -> dict[str, Any]:
     return {GROUP_HEADER: group, "x-group-limit": 1, **first} if group else {}
 
 
-def _key_of(task: RunnableTask[..., Any, Any], key_option: object, request: Request) -> object:
+def key_of(task: RunnableTask[..., Any, Any], key_option: object, request: Request) -> object:
     """Return a call's key. A key function gets the arguments as their annotated types."""
     call = request.args, request.kwargs
     if callable(key_option):

@@ -157,7 +157,8 @@ class RunnableTask(Generic[P, R, T]):
     """The maximum rate at which the task may start across all workers, such as `100/m`."""
     limit_by: Any = None
     """The key by which calls are limited separately under `at_most` and `cluster_rate_limit`. It is
-    True for all arguments, the names of some arguments, or a function."""
+    True for all arguments, the names of some arguments, or a function. To split only one limit,
+    name it: `{"at_most": "customer"}`."""
     fair_by: Any = None
     """The key by which calls take turns, so that one key's backlog doesn't delay the others. It has
     the same forms as `limit_by`."""

@@ -190,7 +190,7 @@ class TaskExecutor:
         try:
             with trio.move_on_after(remaining_s) as expiry_scope:
                 permit = await self._cluster_limiter.acquire(
-                    attempt.task, request, attempt.delivery, self._pools.slot_limiter(attempt.task)
+                    attempt, self._pools.slot_limiter(attempt.task)
                 )
             if expiry_scope.cancelled_caught:
                 return revoked_outcome(REASON_EXPIRED)
@@ -387,7 +387,7 @@ class TaskExecutor:
         if request.task not in rate_limiters:
             rate = resolve_option(attempt.task, "rate_limit", self._app.conf)
             rate_limiters[request.task] = RateLimiter(rate)
-        await rate_limiters[request.task].wait_until_allowed(attempt.delivery)
+        await rate_limiters[request.task].wait_until_allowed(attempt, self._worker.limit_waits)
 
     def _time_limits(self, task: Task[..., Any, Any], request: Request) -> TimeLimits:
         conf = self._app.conf

@@ -1,4 +1,4 @@
-"""Tells the broker which long tasks and steps make progress, and which seem to hang."""
+"""Tells the broker which long work makes progress or hangs, and which limits hold work back."""
 
 from __future__ import annotations
 
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
 
     from leveret.client import Channel, Connection
 
+    from .limit_waits import LimitWaits
+
 log = logging.getLogger("leveret.tasks.worker")
 
 POLL_INTERVAL_S: Final = 5.0
@@ -49,7 +51,8 @@ class _Watch:
 class LongWorkReporter:
     """Watches the work of one worker. It polls, so that short tasks pay nothing."""
 
-    def __init__(self, hostname: str) -> None:
+    def __init__(self, hostname: str, limit_waits: LimitWaits) -> None:
+        self._limit_waits = limit_waits
         self.sources: list[Callable[[], Iterable[RunningWork]]] = []
         self._hostname = hostname
         self._watches: dict[AnyAttempt, _Watch] = {}
@@ -59,7 +62,8 @@ class LongWorkReporter:
     async def run(self, connection: Connection) -> None:
         """Keep the reports up to date, until cancelled."""
         while connection.capabilities.is_leveret:
-            await trio.sleep(POLL_INTERVAL_S)
+            with trio.move_on_after(POLL_INTERVAL_S):
+                await self._limit_waits.wait_for_window()
             try:
                 if self._poll():
                     async with connection.channel() as channel:
@@ -98,7 +102,7 @@ class LongWorkReporter:
                 reports.add(WorkReport(PROGRESS, report.queue, id=str(int(now_s // RENEWAL_S))))
             if watch.work.group_id:
                 reports.add(WorkReport(RUNNING_GROUP, id=watch.work.group_id))
-        return reports | set(hanging.values())
+        return reports | set(hanging.values()) | self._limit_waits.reports()
 
     def _update_watches(self, now_s: float) -> None:
         running = {work.attempt: work for source in self.sources for work in source()}

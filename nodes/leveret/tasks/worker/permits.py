@@ -32,7 +32,8 @@ from leveret.client import (
     Properties,
     TransactionLost,
 )
-from leveret.tasks.calls.message_groups import check_group_options
+from leveret.task_protocol.work_reports import AT_MOST, CLUSTER_RATE_LIMIT, WorkReport
+from leveret.tasks.calls.message_groups import check_group_options, key_of, limit_key_option
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.unique_keys import (
@@ -40,7 +41,6 @@ from leveret.tasks.endpoint.unique_keys import (
     check_key_option,
     declare_key_queue,
     key_queue_name,
-    key_value,
     release_key,
 )
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
@@ -49,7 +49,7 @@ from .batched_lookup import lookup_channel
 from .held_messages import RequeueMessage
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Iterator
 
     from leveret.client import Deliveries, Message
     from leveret.client.capabilities import Capabilities
@@ -57,7 +57,9 @@ if TYPE_CHECKING:
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
 
+    from .attempt import Attempt
     from .held_messages import HeldMessages
+    from .limit_waits import LimitWaits
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -86,6 +88,11 @@ class ClusterLimit:
     period_s: float | None = None
 
     @property
+    def option(self) -> str:
+        """The option of a task that sets this limit."""
+        return AT_MOST if self.period_s is None else CLUSTER_RATE_LIMIT
+
+    @property
     def idle_expiry_ms(self) -> int:
         """How long the broker keeps the limit while it is unused."""
         return int(max(IDLE_EXPIRY_S, 4 * (self.period_s or 0.0)) * 1000)
@@ -99,8 +106,8 @@ def check_limits(tasks: Iterable[Task[..., Any, Any]]) -> None:
     """
     for task in tasks:
         check_group_options(task)
-        if limits_of(task):
-            check_key_option("limit_by", task.limit_by, task.run, task.name)
+        for limit in limits_of(task):
+            check_key_option("limit_by", limit_key_option(task, limit.option), task.run, task.name)
 
 
 def check_broker_supports_limits(
@@ -209,8 +216,13 @@ class ClusterLimiter:
     """
 
     def __init__(
-        self, transport: AsyncTransport, held_messages: HeldMessages, nursery: trio.Nursery
+        self,
+        transport: AsyncTransport,
+        held_messages: HeldMessages,
+        nursery: trio.Nursery,
+        waits: LimitWaits,
     ) -> None:
+        self._waits = waits
         self._transport = transport
         self._held_messages = held_messages
         self._nursery = nursery
@@ -218,13 +230,7 @@ class ClusterLimiter:
         self.waiting_count = 0
         """The number of tasks that are waiting for permits."""
 
-    async def acquire(
-        self,
-        task: Task[..., Any, Any],
-        request: Request,
-        delivery: Message,
-        slots: trio.CapacityLimiter,
-    ) -> Permit | None:
+    async def acquire(self, attempt: Attempt, slots: trio.CapacityLimiter) -> Permit | None:
         """Wait until a task may start. Return its permit and slot, which the caller must release.
 
         Return None, without a slot, if this call has no limit. A waiting task holds no slot, and
@@ -235,39 +241,31 @@ class ClusterLimiter:
             RequeueMessage: the message must go back to the broker.
             InvalidTaskError: `limit_by` failed to compute a key.
         """
+        task, request = attempt.task, attempt.request
         try:
-            call = request.args, request.kwargs
-            if callable(task.limit_by):
-                call = task._convert_arguments(*call)
-            key = key_value(task.limit_by, task.run, *call)
-            pools = [
-                PermitPool(
-                    key_queue_name(
-                        LIMIT_QUEUE_PREFIX, task.name, [key, limit.permits, limit.period_s]
-                    ),
-                    limit,
-                )
-                for limit in limits_of(task)
-            ]
+            pools = list(_pools_of(task, request))
         except Exception as error:
             raise InvalidTaskError(
                 f"the 'limit_by' function of the task {task.name} raised {error!r}"
             ) from error
-        if key is None and callable(task.limit_by):
+        if not pools:
             return None
         permit = Permit(slots)
         self.waiting_count += 1
         try:
             for new_pool in pools:
                 pool = self._pools.setdefault(new_pool.name, new_pool)
-                if pool.limit.period_s is None:
+                option = pool.limit.option
+                report = WorkReport(option, attempt.queue, task.name, str(getattr(task, option)))
+                if option == AT_MOST:
                     await self._held_messages.hold_until(
-                        partial(self._acquire_concurrency_permit, pool, permit)
+                        partial(self._acquire_concurrency_permit, pool, permit, report)
                     )
                 else:
-                    waiter = RateWaiter(permit, delivery, trio.Event())
+                    permit.release_slot()  # the calls that are ahead of it need slots
+                    waiter = RateWaiter(permit, attempt.delivery, trio.Event())
                     await self._held_messages.hold_until(
-                        partial(self._acquire_rate_permit, pool, waiter)
+                        partial(self._acquire_rate_permit, pool, waiter, report)
                     )
         except ClientError as error:
             await permit.release()
@@ -287,7 +285,9 @@ class ClusterLimiter:
             self.waiting_count -= 1
         return permit
 
-    async def _acquire_concurrency_permit(self, pool: PermitPool, permit: Permit) -> None:
+    async def _acquire_concurrency_permit(
+        self, pool: PermitPool, permit: Permit, report: WorkReport
+    ) -> None:
         """Take a permit from the broker, and hold it for as long as the task runs."""
         self._add_user(pool)
         permit.cleanup.callback(self._remove_user, pool)
@@ -301,7 +301,8 @@ class ClusterLimiter:
                     await stack.enter_async_context(channel)
                     deliveries = channel.consume(queue, prefetch=1)
                     try:
-                        await anext(deliveries)
+                        with self._waits.measure(report):
+                            await anext(deliveries)
                     except NotFound:
                         await self._reset_pool(pool)
                         continue
@@ -310,7 +311,9 @@ class ClusterLimiter:
                         permit.cleanup.push_async_exit(stack.pop_all())
                         return
 
-    async def _acquire_rate_permit(self, pool: PermitPool, waiter: RateWaiter) -> None:
+    async def _acquire_rate_permit(
+        self, pool: PermitPool, waiter: RateWaiter, report: WorkReport
+    ) -> None:
         """Take a rate permit, which the broker makes available again after the rate's period.
 
         Raises:
@@ -327,7 +330,7 @@ class ClusterLimiter:
                         raise RequeueMessage
                     await waiter.permit.wait_for_free_slot()
                     try:
-                        await self._grant_rate_permits(pool)
+                        await self._grant_rate_permits(pool, report)
                     except NotFound:
                         await self._reset_pool(pool)
                     except TransactionLost:
@@ -337,7 +340,7 @@ class ClusterLimiter:
             if not waiter.granted.is_set():
                 pool.rate_waiters.remove(waiter)
 
-    async def _grant_rate_permits(self, pool: PermitPool) -> None:
+    async def _grant_rate_permits(self, pool: PermitPool, report: WorkReport) -> None:
         """Grant the available rate permits to waiting tasks, in one transaction."""
         assert pool.limit.period_s is not None
         queue = await self._permit_queue(pool)
@@ -353,7 +356,8 @@ class ClusterLimiter:
                 while not granted or (
                     deliveries.buffered and len(granted) < len(pool.rate_waiters)
                 ):
-                    token = await anext(deliveries)
+                    with self._waits.measure(report):
+                        token = await anext(deliveries)
                     waiting = (one for one in pool.rate_waiters if not one.delivery.is_stale)
                     waiter = next((one for one in waiting if one not in granted), None)
                     if waiter is None or not waiter.permit.try_take_slot():
@@ -419,6 +423,16 @@ class ClusterLimiter:
                         error,
                         extra={"limit": pool.name},
                     )
+
+
+def _pools_of(task: Task[..., Any, Any], request: Request) -> Iterator[PermitPool]:
+    """Yield a pool for each limit that applies to a call. The rate comes last, at the start."""
+    for limit in limits_of(task):
+        key_option = limit_key_option(task, limit.option)
+        key = key_of(task, key_option, request)
+        if key is not None or not callable(key_option):
+            identity = [key, limit.permits, limit.period_s]
+            yield PermitPool(key_queue_name(LIMIT_QUEUE_PREFIX, task.name, identity), limit)
 
 
 async def _find_or_create_permit_queue(opened: Channel, name: str, limit: ClusterLimit) -> str:

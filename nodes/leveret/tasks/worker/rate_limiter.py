@@ -6,12 +6,14 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from leveret.task_protocol.work_reports import RATE_LIMIT, WorkReport
 from leveret.tasks.config.rates import parse_rate
 
 from .held_messages import RequeueMessage
 
 if TYPE_CHECKING:
-    from leveret.client import Message
+    from .attempt import Attempt
+    from .limit_waits import LimitWaits
 
 
 class RateLimiter:
@@ -30,9 +32,10 @@ class RateLimiter:
             ImproperlyConfigured: the rate is invalid.
         """
         per_second = parse_rate(rate)
+        self._rate = str(rate)
         self._interval_s = 1 / per_second if per_second else 0.0
 
-    async def wait_until_allowed(self, delivery: Message) -> None:
+    async def wait_until_allowed(self, attempt: Attempt, waits: LimitWaits) -> None:
         """Wait until the rate allows this task to start.
 
         Raises:
@@ -42,7 +45,9 @@ class RateLimiter:
             arrived_at = trio.current_time()
             async with self._lock:
                 start_at = max(self._next_start_at, arrived_at)
-                await trio.sleep_until(start_at)
-                if delivery.is_stale:
+                limit = WorkReport(RATE_LIMIT, attempt.queue, attempt.task.name, self._rate)
+                with waits.measure(limit, shortest_s=0):
+                    await trio.sleep_until(start_at)
+                if attempt.delivery.is_stale:
                     raise RequeueMessage
                 self._next_start_at = start_at + self._interval_s

@@ -289,7 +289,7 @@ class Worker(WorkerState):
                 direct_replies.run,
             ):
                 background.start_soon(_run_with_restarts, transport.connection, work)
-            long_work = LongWorkReporter(self.hostname)
+            long_work = LongWorkReporter(self.hostname, self.limit_waits)
             long_work.sources.append(self.registry.running_work)
             background.start_soon(long_work.run, transport.connection)
             if self._beat is not None:
@@ -361,7 +361,7 @@ class Worker(WorkerState):
             self.app, transport, held_messages, direct_replies, ownership, task_channel=task_channel
         )
         unique_keys = UniqueKeyManager(transport, held_messages, nursery, ownership)
-        limiter = permits.ClusterLimiter(transport, held_messages, nursery)
+        limiter = permits.ClusterLimiter(transport, held_messages, nursery, self.limit_waits)
         admission = Admission(
             self,
             transport,

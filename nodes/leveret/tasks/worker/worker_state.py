@@ -13,6 +13,7 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 
 from .autoscale import Autoscaler, parse_bounds
 from .events import EventSender
+from .limit_waits import LimitWaits
 from .mailbox import ShutDown, WorkerMailbox, WorkerMessage
 from .prefetch import AdaptivePrefetch
 from .rate_limiter import RateLimiter
@@ -74,6 +75,7 @@ class WorkerState:
         self.pools = pools
         self._processes = processes
         self.rate_limiters: dict[str, RateLimiter] = {}
+        self.limit_waits = LimitWaits()
         self._consumer_scopes: dict[str, trio.CancelScope] = {}
         self._start_consuming: Callable[[Queue], Awaitable[None]] | None = None
         """A function that starts consuming a queue. It is None while the worker is starting or

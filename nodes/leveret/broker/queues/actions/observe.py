@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from itertools import islice
+from typing import Final, NamedTuple
 
 from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.leader.retry_streaks import RetryStreak
 from leveret.broker.queues.leader.stream_leader import StreamLeader
 
 from .action import LeaderAction
+
+GROUPS_SEARCHED_MAX: Final = 1_000
+
+
+class BlockedGroup(NamedTuple):
+    """A message group that has ready messages, but may not be served."""
+
+    is_paused: bool
+    reached_limit: int
+    """Its limit of unacknowledged messages, or 0 if it is below that."""
+    interval_ms: float
 
 
 class QueueObservation(NamedTuple):
@@ -41,6 +53,7 @@ class QueueObservation(NamedTuple):
     """The dead letters that wait, because no queue has accepted them."""
     endless_retries: tuple[RetryStreak, ...] = ()
     has_lost_consumer: bool = False
+    blocked_group: BlockedGroup | None = None
 
 
 def observe(leader: QueueLeader) -> QueueObservation:
@@ -71,7 +84,21 @@ def observe(leader: QueueLeader) -> QueueObservation:
         dead_letters=leader.dead_letterer.waiting_count,
         endless_retries=() if leader.outcomes is None else leader.outcomes.endless_retries(),
         has_lost_consumer=leader.auto_deleter.has_lost_consumer,
+        blocked_group=_find_blocked_group(leader),
     )
+
+
+def _find_blocked_group(leader: QueueLeader) -> BlockedGroup | None:
+    groups = leader.messages.groups
+    if groups is None:
+        return None
+    for group in islice(groups.by_name.values(), GROUPS_SEARCHED_MAX):
+        if group.heap and group.line is None:
+            limit = group.limit if group.occupied >= group.limit else 0
+            is_paused = groups.is_paused(group.name)
+            if is_paused or limit or group.interval_ms:
+                return BlockedGroup(is_paused, limit, group.interval_ms)
+    return None
 
 
 class ObserveQueue(LeaderAction[QueueObservation]):

@@ -9,10 +9,12 @@ from typing import Final
 import msgspec
 
 from leveret.broker.arguments import decode_arguments
-from leveret.broker.queues.actions.observe import QueueObservation
+from leveret.broker.queues.actions.observe import BlockedGroup, QueueObservation
 from leveret.catalog.model import Queue
 from leveret.management.operations.context import NodeContext
+from leveret.management.operations.task_limits import format_limit
 from leveret.node.plurals import Count
+from leveret.task_protocol.work_reports import RATE_LIMIT, WorkReport
 
 NETWORK_ROUND_TRIP_S: Final = 0.005
 """If consumers acknowledge a message within this time, they are limited by network latency rather
@@ -26,6 +28,7 @@ HELD_BACKLOG_S: Final = 1.0
 HELD_TOO_LONG_S: Final = 60.0
 POLLED_RECENTLY_MS: Final = 60_000
 REQUEUE_LOOP_MIN: Final = 5
+LIMITS_SHOWN_MAX: Final = 10
 
 
 class Bottleneck(msgspec.Struct, frozen=True):
@@ -37,9 +40,13 @@ class Bottleneck(msgspec.Struct, frozen=True):
 
 
 def consumer_bottlenecks(
-    observations: Sequence[QueueObservation], in_rate: float, out_rate: float, now_ms: int
+    observations: Sequence[QueueObservation],
+    in_rate: float,
+    out_rate: float,
+    now_ms: int,
+    limits: Sequence[WorkReport],
 ) -> Iterator[Bottleneck]:
-    """Yield the reasons why messages are waiting in a queue."""
+    """Yield the reasons why messages are waiting in a queue, whose workers report `limits`."""
     last = observations[-1]
     if last.is_paused:
         yield Bottleneck("paused", "The queue is paused, so it delivers nothing.", "Resume it.")
@@ -56,6 +63,9 @@ def consumer_bottlenecks(
         yield Bottleneck("requeue_loop", text, remedy)
         if not out_rate and last.consumers:
             return
+    if limits and last.consumers and last.arrived - last.left > last.delayed:
+        yield from map(_task_limit_bottleneck, limits[:LIMITS_SHOWN_MAX])
+        return
     waiting = f"{last.ready:,} message{' is' if last.ready == 1 else 's are'} waiting"
     if not last.ready or median(one.ready for one in observations) == 0:
         if last.delayed and not last.ready and not out_rate:
@@ -82,7 +92,9 @@ def consumer_bottlenecks(
             "slow_consumers", text, "Check whether they hang, or their network is slow."
         )
     elif not prefetch:
-        return  # The consumers have spare prefetch capacity, so they aren't the bottleneck.
+        # The consumers have spare prefetch capacity, so they aren't the bottleneck.
+        if groups := [seen.blocked_group for seen in observations if seen.blocked_group]:
+            yield _group_bottleneck(waiting, groups[-1])
     elif not out_rate:
         held_s = max(now_ms - last.oldest_ms, 0) / 1000
         text = (
@@ -111,6 +123,37 @@ def consumer_bottlenecks(
         if out_rate > in_rate:
             remedy += f" At this rate they catch up in {last.ready / (out_rate - in_rate):,.0f} s."
         yield Bottleneck("slow_consumers", text, remedy)
+
+
+def _task_limit_bottleneck(limit: WorkReport) -> Bottleneck:
+    text = f'Calls of the task "{limit.name}" are waiting for its limit {format_limit(limit)}.'
+    remedy = "To run them sooner, raise the limit. It applies across all workers."
+    if limit.kind == RATE_LIMIT:
+        remedy = "To run them sooner, raise the limit, or add workers. It applies to each worker."
+    return Bottleneck("task_limit", text, remedy)
+
+
+def _group_bottleneck(waiting: str, group: BlockedGroup) -> Bottleneck:
+    if group.is_paused:
+        reason, remedy = "is paused", "Resume the group."
+    elif group.reached_limit == 1:
+        reason = "is ordered, so each message waits for the previous one"
+        remedy = (
+            "Use more groups (for tasks, more keys of `ordered_by`), or finish messages faster."
+        )
+    elif group.reached_limit:
+        reason = f"has reached its limit of {group.reached_limit:,} unacknowledged messages"
+        remedy = (
+            "Raise `x-group-limit`. For tasks, raise `at_most`, or add workers if all are busy."
+        )
+    else:
+        reason = f"has a rate limit of {1000 / group.interval_ms:g} deliveries a second"
+        remedy = (
+            "Raise `x-group-rate`. For tasks, raise `cluster_rate_limit`, or add workers if all "
+            "are busy."
+        )
+    # A group's name comes from a message, which the reader may not be allowed to see.
+    return Bottleneck("group_limit", f"{waiting}. At least one message group {reason}.", remedy)
 
 
 def _held_message_bottlenecks(

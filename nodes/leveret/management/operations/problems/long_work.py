@@ -15,6 +15,7 @@ from leveret.task_protocol.work_reports import (
     HANGING_AFTER_S,
     HANGING_STEP,
     HANGING_TASK,
+    LIMITS,
     PROGRESS,
     RENEWAL_S,
     UNKNOWN_TASK,
@@ -33,6 +34,10 @@ async def long_work_problems(context: NodeContext) -> list[Problem]:
             if report := WorkReport.from_key(binding.routing_key):
                 reports[vhost, report] = memory.reports.get((vhost, report), now_ms)
     memory.reports = reports
+    memory.reached_limits = {}
+    for vhost, report in reports:
+        if report.kind in LIMITS:
+            memory.reached_limits.setdefault((vhost, report.queue), []).append(report)
     memory.working_queues = {
         (vhost, report.queue)
         for (vhost, report), seen_ms in reports.items()

@@ -154,9 +154,10 @@ def stall_problems(
         f"Unfinished messages: {now.pending:,}.",
         "Check its consumers and message groups.",
     )
-    if cause := next(consumer_bottlenecks([seen], *rates, now.at_ms), None):
+    limits = context.problems.reached_limits.get((vhost, name), ())
+    if cause := next(consumer_bottlenecks([seen], *rates, now.at_ms, limits), None):
         why, remedy = cause.text, cause.remedy
-    if cause and _is_overtaken(seen, progress):
+    if cause and not limits and _is_overtaken(seen, progress):
         remedy = f"Check whether one consumer hangs. {remedy}"
     if not seen.consumers and name.startswith(SUBSCRIPTION_PREFIXES):
         remedy = "Its subscriber is offline. If it will never return, delete the queue."

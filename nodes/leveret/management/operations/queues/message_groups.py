@@ -23,7 +23,9 @@ from leveret.management.operations.access_rules import QueueAccess
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import CommandTarget, Option, VhostArgument, operation
 from leveret.management.operations.table import OperationError
+from leveret.management.operations.task_limits import format_limit, reached_limits
 from leveret.node.plurals import Count, were
+from leveret.task_protocol.work_reports import AT_MOST, WorkReport
 from leveret.transport import Format
 
 from .actions import DeletedCount, PauseResult
@@ -46,10 +48,11 @@ class GroupPauseResult(PauseResult, frozen=True, kw_only=True, omit_defaults=Tru
     is_unknown: bool = False
 
 
-class GroupInfo(msgspec.Struct, frozen=True, kw_only=True):
+class GroupInfo(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A message group. The group "" has the messages that name no group.
 
-    in_progress: the messages that count toward the group's limit.
+    in_progress: the messages that count toward the group's limit, but no more than `at_most`.
+    limits: the limits for which calls of the group's task are waiting.
     waited_s: how long the oldest ready message has waited, at most since the last leader change.
     """
 
@@ -58,6 +61,7 @@ class GroupInfo(msgspec.Struct, frozen=True, kw_only=True):
     in_progress: int
     waited_s: int
     is_paused: bool
+    limits: tuple[str, ...] = ()
 
 
 @operation(access=QueueAccess(queue="read"), http="GET /api/queues/{vhost}/{queue}/groups")
@@ -73,12 +77,24 @@ async def list_message_groups(
       leveret ctl list_message_groups -p shop exports --count 100
     """
     found = await find_queue(context, vhost, queue)
-    return await call_queue_leader(context, found, list_local_groups, count=count)
+    groups = await call_queue_leader(context, found, list_local_groups, count=count)
+    limits = await reached_limits(context, vhost, queue) if groups else []
+    return [_with_limits(group, limits) for group in groups]
+
+
+def _with_limits(group: GroupInfo, limits: list[WorkReport]) -> GroupInfo:
+    own = [limit for limit in limits if group.group.startswith(f"{limit.name}:")]
+    # Workers get more calls than may run, so that the next one can start at once.
+    allowed = sum(int(limit.id) for limit in own if limit.kind == AT_MOST and limit.id.isdecimal())
+    in_progress = min(group.in_progress, allowed or group.in_progress)
+    return msgspec.structs.replace(
+        group, in_progress=in_progress, limits=tuple(map(format_limit, own))
+    )
 
 
 @list_message_groups.command()
 def _print_groups(target: CommandTarget, reply: list[GroupInfo]) -> None:
-    target.print_table(reply, GroupInfo.__struct_fields__)
+    target.print_table(reply, ("group", "messages", "in_progress", "waited_s", "is_paused"))
 
 
 @operation(name="node list_message_groups")

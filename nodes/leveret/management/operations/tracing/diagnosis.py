@@ -26,6 +26,7 @@ from leveret.management.operations.problems.bottlenecks import (
 from leveret.management.operations.problems.listing import local_problems
 from leveret.management.operations.queues.leaders import queue_not_found, run_as_leader
 from leveret.management.operations.table import OperationError
+from leveret.management.operations.task_limits import reached_limits
 from leveret.node.plurals import Count
 
 SUBJECT: Final = "Messages"
@@ -159,8 +160,9 @@ async def diagnose_local_node(context: NodeContext, uid: int) -> _NodeDiagnosis:
             text = f"This is a delay queue. Messages waiting to expire: {last.ready:,}."
             causes.append(Bottleneck("delayed", text, "They then go to its dead-letter exchange."))
         else:
+            limits = await reached_limits(context, queue.vhost, queue.name)
             causes += consumer_bottlenecks(
-                [one for _, one in observations], *rates, context.services.now_ms()
+                [one for _, one in observations], *rates, context.services.now_ms(), limits
             )
         causes += length_limit_bottlenecks(context, queue)
         causes += (
