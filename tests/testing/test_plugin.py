@@ -250,3 +250,58 @@ def test_pytest_finds_the_plug_in_by_itself() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]
 
     assert project["entry-points"]["pytest11"] == {"leveret": "leveret.pytest_plugin"}
+
+
+WORKER_ON_ASYNCIO = """
+import asyncio
+
+from leveret.tasks import App
+
+URL = "memory://"
+app = App(broker=URL, backend="rpc://")
+shared = {}
+
+
+@app.on_startup
+async def open_pool():
+    shared["loop"] = asyncio.get_running_loop()
+
+
+@app.task(bind=True)
+async def remind(self):
+    if not self.request.retries:
+        raise self.retry(countdown=3600)
+    return asyncio.get_running_loop() is shared["loop"]
+
+
+@app.workflow
+async def trial(flow):
+    await flow.sleep(30 * 86400)
+    return "ended"
+
+
+async def test_the_loop_is_shared_and_time_is_skipped(leveret_worker):
+    async with leveret_worker(app, share_loop=True, skip_time=True), asyncio.timeout(60):
+        assert shared["loop"] is asyncio.get_running_loop()
+        assert "ended" == await (await trial.send())
+        assert await (await remind.send())
+    assert URL == app.conf.broker_url
+
+
+def test_calls_between_two_workers_stay_on_the_test_broker(leveret_worker):
+    with leveret_worker(app):
+        pass
+    result = remind.delay()
+    with leveret_worker(app, skip_time=True):
+        assert result.get(timeout=60)
+
+
+def test_the_app_has_its_own_broker_again():
+    assert (URL, None) == (app.conf.broker_url, app.conf.broker_write_url)
+"""
+
+
+def test_a_worker_shares_the_loop_skips_time_and_restores_the_url(pytester) -> None:
+    pytester.makepyfile(WORKER_ON_ASYNCIO)
+
+    pytester.runpytest_subprocess(*PLUGIN, "--asyncio-mode=auto").assert_outcomes(passed=3)

@@ -7,6 +7,7 @@ fixture is used.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
+from contextlib import closing
 from inspect import iscoroutinefunction, signature
 from typing import TYPE_CHECKING, Final
 
@@ -18,9 +19,6 @@ except ImportError:
     pytest_trio = None
 
 if TYPE_CHECKING:
-    from contextlib import AbstractAsyncContextManager
-
-    from leveret.tasks.worker import Worker
     from leveret.testing import Broker, Cluster, blocking
     from leveret.testing.drops import DropCheck
 
@@ -84,7 +82,8 @@ def _is_trio_test(request: pytest.FixtureRequest) -> bool:
     if "trio" not in plugins and {"autojump_clock", "mock_clock"} & set(request.fixturenames):
         pytest.fail(
             "a virtual clock works only in a test that pytest-trio runs. Remove the clock, or mark "
-            "the test with @pytest.mark.trio and turn off asyncio_mode = auto",
+            "the test with @pytest.mark.trio and turn off asyncio_mode = auto. "
+            "leveret_worker(app, skip_time=True) needs no clock in other tests",
             pytrace=False,
         )
     return "trio" in plugins
@@ -168,18 +167,14 @@ def leveret_cluster(
     yield from _provide_nodes(request, "cluster")
 
 
-def _worker_factory(url: str) -> Callable[..., AbstractAsyncContextManager[Worker]]:
-    from leveret.testing.tasks import worker  # noqa: PLC0415 - see above
-
-    return lambda app, **options: worker(app, url, **options)
-
-
 @_trio_fixture
 async def _trio_worker(settings: Mapping[str, object]) -> AsyncIterator[object]:
     from leveret.testing import broker  # noqa: PLC0415 - see above
+    from leveret.testing.tasks import WorkerFactory  # noqa: PLC0415 - see above
 
     async with broker(settings=settings) as node_set:
-        yield _worker_factory(node_set.url)
+        with closing(WorkerFactory(node_set.url)) as factory:
+            yield factory
 
 
 @pytest.fixture
@@ -190,10 +185,10 @@ def leveret_worker(
     if _is_trio_test(request):
         yield request.getfixturevalue("_trio_worker")
         return
-    from leveret.testing import blocking  # noqa: PLC0415 - see above
+    from leveret.testing.tasks import threaded_workers  # noqa: PLC0415 - see above
 
-    with blocking.broker(settings=leveret_settings) as node_set:
-        yield _worker_factory(node_set.url)
+    with threaded_workers(leveret_settings) as factory:
+        yield factory
 
 
 @pytest.fixture

@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from datetime import datetime, timedelta
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
+from contextlib import (
+    AbstractAsyncContextManager,
+    ExitStack,
+    asynccontextmanager,
+    closing,
+    contextmanager,
+)
+from datetime import UTC, datetime, timedelta
 from typing import Final, TypeVar
 from unittest.mock import patch
 
@@ -14,8 +20,12 @@ from trio.testing import wait_all_tasks_blocked
 from leveret.task_protocol import clock
 from leveret.tasks import App
 from leveret.tasks.endpoint.background import background_nursery
+from leveret.tasks.endpoint.endpoint import Endpoint
+from leveret.tasks.endpoint.shared_loop import use_running_loop
 from leveret.tasks.worker import Worker
 
+from .brokers import broker
+from .skipping_clock import SkippingClock
 from .trio_thread import TrioThread
 from .workflows import Kill, killing, skip_to_timers
 
@@ -64,14 +74,83 @@ def worker(
     return _WorkerBlock(_run_worker(app, url, kill, options, skip_time=skip_time))
 
 
+class WorkerFactory:
+    """The fixture `leveret_worker`. After the test, `close` returns the apps to their own brokers.
+
+    broker_clock: the clock of a broker that runs in a thread.
+    """
+
+    def __init__(self, url: str, broker_clock: SkippingClock | None = None) -> None:
+        self._url = url
+        self._clock = broker_clock
+        self._apps: list[App] = []
+        self._cleanup = ExitStack()
+
+    def __call__(
+        self,
+        app: App,
+        *,
+        kill: Kill | None = None,
+        skip_time: bool = False,
+        share_loop: bool = False,
+        **options: object,
+    ) -> _WorkerBlock:
+        """Like `worker`. With `share_loop`, asyncio tasks and hooks run on the test's loop."""
+        # A jump would look like missed heartbeats.
+        url = f"{self._url}?heartbeat=0" if skip_time and self._clock else self._url
+        manager = _run_worker(
+            app, url, kill, options, skip_time=skip_time, prefers_asyncio=share_loop
+        )
+        return _WorkerBlock(self._redirected(app, manager), self._clock, share_loop=share_loop)
+
+    @asynccontextmanager
+    async def _redirected(
+        self, app: App, manager: AbstractAsyncContextManager[Worker]
+    ) -> AsyncGenerator[Worker]:
+        if app not in self._apps:
+            self._apps.append(app)
+            Endpoint.close(app)  # it may be connected to its own broker
+            self._cleanup.callback(Endpoint.close, app)
+            # A test may read results after the block, or send calls for its next worker.
+            self._cleanup.enter_context(app.conf.overridden("broker_write_url", self._url))
+        with app.conf.overridden("broker_url", self._url):
+            async with manager as test_worker:
+                yield test_worker
+
+    def close(self) -> None:
+        """Restore the apps' settings, and close their connections to the test's broker."""
+        self._cleanup.close()
+
+
+@contextmanager
+def threaded_workers(settings: Mapping[str, object]) -> Iterator[WorkerFactory]:
+    """Run a broker in a thread, and provide workers that share its clock."""
+    shared_clock = SkippingClock()
+    nodes = broker(loopback=True, settings=settings)
+    with (
+        TrioThread(nodes, "leveret broker", shared_clock),
+        closing(WorkerFactory(nodes.url, shared_clock)) as factory,
+    ):
+        yield factory
+
+
 class _WorkerBlock:
     """Runs a worker in the caller's loop if that is trio, and in a thread otherwise."""
 
-    def __init__(self, manager: AbstractAsyncContextManager[Worker]) -> None:
+    def __init__(
+        self,
+        manager: AbstractAsyncContextManager[Worker],
+        thread_clock: SkippingClock | None = None,
+        *,
+        share_loop: bool = False,
+    ) -> None:
         self._manager = manager
-        self._thread = TrioThread(manager, "leveret worker")
+        self._thread = TrioThread(manager, "leveret worker", thread_clock)
+        self._shares_loop = share_loop
 
     def __enter__(self) -> Worker:
+        if self._shares_loop:
+            raise TypeError("share_loop needs an async test: enter the worker with `async with`")
         return self._thread.__enter__()
 
     def __exit__(self, *_: object) -> None:
@@ -79,26 +158,46 @@ class _WorkerBlock:
 
     async def __aenter__(self) -> Worker:
         if not trio.lowlevel.in_trio_task():
-            self._manager = self._thread
+            self._manager = self._on_running_loop() if self._shares_loop else self._thread
+        elif self._shares_loop:
+            raise TypeError("remove share_loop: on trio, the worker always uses the test's loop")
         return await self._manager.__aenter__()
 
     async def __aexit__(self, *error: object) -> bool | None:
         return await self._manager.__aexit__(*error)  # type: ignore[arg-type]
 
+    @asynccontextmanager
+    async def _on_running_loop(self) -> AsyncGenerator[Worker]:
+        with use_running_loop():
+            async with self._thread as test_worker:
+                yield test_worker
+
 
 @asynccontextmanager
 async def _run_worker(
-    app: App, url: str, kill: Kill | None, options: dict[str, object], *, skip_time: bool
+    app: App,
+    url: str,
+    kill: Kill | None,
+    options: dict[str, object],
+    *,
+    skip_time: bool,
+    prefers_asyncio: bool = False,
 ) -> AsyncGenerator[Worker]:
     # Use the clock object directly, so that task threads can read it too.
     loop_clock = trio.lowlevel.current_clock()
-    epoch = clock.now() - timedelta(seconds=loop_clock.current_time())
+    started_at = clock.now()
+    if isinstance(loop_clock, SkippingClock) and loop_clock.skipped_s:  # by an earlier worker
+        started_at = datetime.now(UTC) + timedelta(seconds=loop_clock.skipped_s)
+    epoch = started_at - timedelta(seconds=loop_clock.current_time())
 
     def now() -> datetime:
         return epoch + timedelta(seconds=loop_clock.current_time())
 
     app.conf.broker_url = url
+    if app.conf.broker_write_url:  # it takes precedence
+        app.conf.broker_write_url = url
     test_worker = Worker(app, **{"concurrency": 4, "heartbeats": False, **options})  # type: ignore[arg-type]  # as Worker says
+    test_worker.has_own_loop = prefers_asyncio
     with (
         patch("leveret.task_protocol.clock.now", now),
         patch(

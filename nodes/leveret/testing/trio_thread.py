@@ -21,7 +21,13 @@ R = TypeVar("R")
 class TrioThread(Generic[T]):
     """Enters an async context manager in a trio thread, during a `with` or an `async with`."""
 
-    def __init__(self, manager: AbstractAsyncContextManager[T], name: str) -> None:
+    def __init__(
+        self,
+        manager: AbstractAsyncContextManager[T],
+        name: str,
+        clock: trio.abc.Clock | None = None,
+    ) -> None:
+        self._clock = clock
         self._manager = manager
         self._thread = threading.Thread(target=self._run_trio, name=name, daemon=True)
         self._stop_requested: Future[None] = Future()
@@ -84,7 +90,7 @@ class TrioThread(Generic[T]):
 
     def _run_trio(self) -> None:
         try:
-            trio.run(self._serve)
+            trio.run(self._serve, clock=self._clock)
         except BaseException as error:  # noqa: BLE001 - it goes to the thread of the test
             (self._exited if self._entered.done() else self._entered).set_exception(error)
         else:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from datetime import datetime
 from heapq import heappop, heappush
-from typing import Final, Literal, get_args
+from typing import Any, Final, Literal, get_args
 from unittest.mock import patch
 
 import trio
@@ -13,6 +14,7 @@ from trio.testing import MockClock
 
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.results import TaskMeta
+from leveret.tasks.signals import before_task_publish
 from leveret.tasks.worker import Worker
 from leveret.tasks.workflows import messages
 from leveret.tasks.workflows.activation import WorkflowActivation
@@ -21,6 +23,8 @@ from leveret.tasks.workflows.scheduler import Step
 from leveret.tasks.workflows.steps import StepExecutor
 from leveret.tasks.workflows.writer import RunWriter
 
+from .skipping_clock import SkippingClock
+
 Kill = Literal["after_step", "during_step"]
 """When to simulate a worker crash in a workflow.
 
@@ -28,6 +32,8 @@ Kill = Literal["after_step", "during_step"]
 recorded, so that each step runs twice."""
 QUIET_S: Final = 5.0
 """How many virtual seconds all workflows and tasks must be idle before the clock jumps."""
+REAL_QUIET_S: Final = 0.5
+"""The same in real seconds, for a test without trio."""
 
 
 @contextmanager
@@ -67,19 +73,25 @@ async def skip_to_timers(
     Run until `scope` is cancelled.
     """
     loop_clock = trio.lowlevel.current_clock()
-    if not isinstance(loop_clock, MockClock):
+    if not isinstance(loop_clock, MockClock | SkippingClock):
         raise TypeError(
-            "skip_time needs a virtual clock, which only a test on trio has: write the test with "
-            "`async def`, add the fixture autojump_clock, and start the worker with `async with`"
+            "skip_time needs a virtual clock: use the fixture leveret_worker, and in a test on "
+            "trio also the fixture autojump_clock"
         )
     timers: list[int] = []
-    running, ended = 0, 0
+    running = ended = sent = 0
     wake_at, run = RunWriter.wake_at, WorkflowActivation.run
 
     async def record_timer(writer: RunWriter, wakeup: records.Record, due_ms: int) -> None:
         if wakeup.kind == records.TIMER:
             heappush(timers, due_ms)
         await wake_at(writer, wakeup, due_ms)
+
+    def record_call(headers: dict[str, Any], **_: object) -> None:
+        nonlocal sent
+        sent += 1
+        if eta := headers.get("eta"):
+            heappush(timers, int(datetime.fromisoformat(eta).timestamp() * 1000))
 
     async def run_and_count(activation: WorkflowActivation) -> list[DeliveredRecord]:
         nonlocal running, ended
@@ -91,12 +103,20 @@ async def skip_to_timers(
 
     with (
         scope,
+        ExitStack() as cleanup,
         patch.object(RunWriter, "wake_at", record_timer),
         patch.object(WorkflowActivation, "run", run_and_count),
     ):
+        quiet_s = QUIET_S
+        if isinstance(loop_clock, SkippingClock):  # it doesn't reach countdowns by itself
+            quiet_s = REAL_QUIET_S
+            before_task_publish.connect(record_call)
+            cleanup.callback(before_task_publish.disconnect, record_call)
         task_status.started()
         while True:
-            before = ended
-            await trio.sleep(QUIET_S)
-            if timers and not running and ended == before and not worker.registry.active:
+            while timers and timers[0] <= messages.now_ms():
+                heappop(timers)
+            before = ended + sent
+            await trio.sleep(quiet_s)
+            if timers and not running and ended + sent == before and not worker.registry.active:
                 loop_clock.jump(max(heappop(timers) - messages.now_ms(), 0) / 1000)

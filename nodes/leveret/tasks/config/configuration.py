@@ -14,6 +14,7 @@ import os
 import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
+from contextlib import contextmanager
 from itertools import chain
 from threading import get_ident
 from typing import Any, Final
@@ -237,6 +238,18 @@ class Configuration(MutableMapping[str, Any]):
         """Set a value that `update` can't override. Only a direct assignment changes it."""
         self[name] = value
         self._pinned.add(name)
+
+    @contextmanager
+    def overridden(self, name: str, value: object) -> Iterator[None]:
+        """Change a setting during a block. Afterwards, it follows its sources again if it did."""
+        self._load()
+        previous = {name: self._set[name]} if name in self._set else {}
+        self[name] = value
+        try:
+            yield
+        finally:
+            self._set.pop(name, None)
+            self._set.update(previous)
 
     def update(self, values: Any = (), /, **more: object) -> None:
         """Set several settings, except those that are pinned."""

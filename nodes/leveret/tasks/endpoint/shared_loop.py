@@ -9,8 +9,8 @@ from __future__ import annotations
 import importlib
 import os
 import sys
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -182,6 +182,21 @@ def get_loop() -> asyncio.AbstractEventLoop:
             _unpatched("_thread", "start_new_thread")(_run_loop, (created.put,))
             _loops_by_pid[os.getpid()] = created.get().unwrap()
         return _loops_by_pid[os.getpid()]
+
+
+@contextmanager
+def use_running_loop() -> Iterator[None]:
+    """Make the caller's asyncio loop the shared one, for a worker that starts in the block."""
+    pid = os.getpid()
+    previous = _loops_by_pid.get(pid)
+    _loops_by_pid[pid] = sys.modules["asyncio"].get_running_loop()
+    try:
+        yield
+    finally:
+        if previous is None:
+            del _loops_by_pid[pid]
+        else:
+            _loops_by_pid[pid] = previous
 
 
 def _unpatched(module: str, name: str) -> Any:
