@@ -110,7 +110,7 @@ async def test_a_run_is_paused_and_stays_so_while_a_caller_looks(
         await trio.sleep(0.3)
         await remove(api, "reports", "/contents")
         for _ in range(int(45 / interval_s)):
-            await run.status_async()
+            await run.query_async("")
             await trio.sleep(interval_s)
         with trio.move_on_after(1):
             await office.reporting.run("1")

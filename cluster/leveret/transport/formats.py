@@ -90,6 +90,7 @@ class Format:
     KEY_WATCHES: Final = 10
     REPORT_SUBMITTED: Final = 10
     ORDINARY_RETRIES: Final = 10
+    RUN_STATES: Final = 10
     SESSIONS: Final = 10
 
     POLICIES_V3: Final = 10

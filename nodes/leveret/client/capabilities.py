@@ -23,6 +23,7 @@ class Capabilities:
     system_queues: bool = False
     resumable_consumers: bool = False
     key_watches: bool = False
+    run_states: bool = False
 
     @property
     def is_leveret(self) -> bool:

@@ -57,6 +57,7 @@ from leveret.management.operations.sampling.queue_history import QueueStatsHisto
 from leveret.management.operations.sampling.rates import NodeRateMeter, RateTracker
 from leveret.management.operations.table import OperationTable
 from leveret.management.operations.task_index import StepTaskIndex
+from leveret.management.operations.workflows.run_states import RunStateReader
 from leveret.management.operations.workflows.watchdog import RunWatchdog
 from leveret.node.alarms import Alarms
 from leveret.node.auth_backends.chain import AuthChain
@@ -690,6 +691,7 @@ def _build_context(
         step_tasks=StepTaskIndex(services),
         endpoints=endpoints,
     )
+    services.read_run_state = RunStateReader(context)
     return context
 
 

@@ -331,6 +331,7 @@ async def test_a_run_whose_history_has_lost_its_start_is_paused(
         await trio.sleep(5)
         await channel.get(run._history_queue, no_ack=True)
         await run.signal_async("add", "hay")
+        await trio.sleep(1)
 
         assert "PAUSED" == await run.status_async()
     assert "the start of the history was deleted" in caplog.text

@@ -72,7 +72,7 @@ async def test_a_worker_that_is_back_at_once_keeps_its_step_and_reads_each_recor
         await trio.sleep(1)
         come_back()
         with trio.fail_after(5):  # while the step still runs
-            assert "RUNNING" == await run.status_async()
+            assert "RUNNING" == await run.query_async("")
         assert ["before", "meanwhile"] == await run
 
     assert [1, 2, 3] == done
@@ -259,7 +259,7 @@ async def test_owners_share_one_marker_however_often_they_take_a_run(app, done, 
         await start_worker()
         run = await main.send()
         await run
-        await run.status_async()
+        await run.query_async("")
 
     assert 1 == done.count("mark")
 
@@ -357,7 +357,7 @@ async def test_a_stopping_worker_answers_queries_and_passes_on_a_cancel(app, don
         await trio.sleep(1)
         first.stop()
         await start_worker()
-        assert "RUNNING" == await run.status_async()
+        assert "RUNNING" == await run.query_async("")
         await run.cancel_async()
         sent_count = len(done)
         with pytest.raises(Cancelled):

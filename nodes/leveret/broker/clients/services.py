@@ -43,7 +43,7 @@ from leveret.transport import Format, Peers
 from .counters import NodeCounters
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Awaitable, Callable, Mapping
 
     from leveret.actors import Supervisor, TimerWheel
     from leveret.broker.access import AccessControl
@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from leveret.broker.routing.router import RouterRegistry
     from leveret.broker.tracing.spans import SpanCollector
     from leveret.catalog import Catalog
+    from leveret.extensions.run_states import GetRunState, RunState
 
 
 CATALOG_ENTRIES_PER_THING: Final = 5
@@ -95,6 +96,7 @@ class BrokerServices:
         "publish_cache_version",
         "queue_context",
         "random_bytes",
+        "read_run_state",
         "reconnections",
         "recorder",
         "reply_router",
@@ -143,6 +145,10 @@ class BrokerServices:
         """
         self.directory = directory = ActorDirectory(self, supervisor)
         self.access = access
+        self.read_run_state: Callable[[Queue, GetRunState], Awaitable[RunState | None]] | None = (
+            None
+        )
+        """Asks the leader of a run's history. The node sets it before it serves clients."""
         self.random_bytes = random_bytes
         self.consumer_timeout_ms = consumer_timeout_ms
         self.sync_barrier = SyncBarrier() if sync_barrier is None else sync_barrier

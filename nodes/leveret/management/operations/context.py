@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, NamedTuple
 
 from leveret.broker.global_parameters import cluster_display_name
 
@@ -36,6 +37,15 @@ if TYPE_CHECKING:
     from .sampling.queue_history import QueueStatsHistory
     from .sampling.rates import NodeRateMeter, RateTracker
     from .task_index import StepTaskIndex
+
+
+class KnownRunState(NamedTuple):
+    """The state of a workflow run, for as long as its history has this `version`."""
+
+    version: object
+    state: str
+    start_id: str
+    end_sequence: int
 
 
 @dataclass(kw_only=True)
@@ -81,6 +91,7 @@ class NodeContext:
     client_rates: RateTracker
     queue_history: QueueStatsHistory
     step_tasks: StepTaskIndex
+    run_states: OrderedDict[int, KnownRunState] = field(default_factory=OrderedDict)
     endpoints: Endpoints
     phase: NodePhase = "starting"
     has_run_before: bool = False

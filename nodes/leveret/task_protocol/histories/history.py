@@ -27,6 +27,11 @@ _STEP_KINDS: Final = _OUTCOME_KINDS | {
 }
 
 
+def end_state(end: Record) -> str:
+    """Return the state of a run that has ended with this record."""
+    return records.CANCELLED if end.step == records.CANCEL else end.name
+
+
 class History:
     """The valid records of one workflow run, added in the order in which its queue stores them."""
 
@@ -111,8 +116,7 @@ class History:
     def state(self) -> str:
         """The run's state: RUNNING, PAUSED, SUCCESS, FAILURE or CANCELLED."""
         if self.end_record is not None:
-            is_cancelled = self.end_record.step == records.CANCEL
-            return records.CANCELLED if is_cancelled else self.end_record.name
+            return end_state(self.end_record)
         return records.STATE_RUNNING if self.pause_record is None else records.STATE_PAUSED
 
     def has_record(self, id_: str) -> bool:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine, Mapping
 from datetime import datetime
 from typing import TypeAlias, TypeVar
 
+from leveret.amqp import spec
 from leveret.amqp.fields import Value
 from leveret.client import (
     Channel,
@@ -22,8 +23,11 @@ from leveret.client import (
     lowlevel,
 )
 from leveret.client.any_client import completed
+from leveret.client.capabilities import Capabilities
+from leveret.client.core.named_requests import R, read_reply, request_method
 from leveret.client.core.owners import Owner
 from leveret.client.loops import current_loop
+from leveret.extensions.requests import Request
 
 T = TypeVar("T")
 Operation: TypeAlias = Callable[["OperationChannel"], Coroutine[object, None, T]]
@@ -40,6 +44,18 @@ class OperationChannel:
     def __init__(self, channel: Channel | blocking.Channel, owner: Owner | None = None) -> None:
         assert owner is None or isinstance(channel, Channel)
         self._channel, self._owner = channel, owner
+
+    @property
+    def capabilities(self) -> Capabilities:
+        return self._channel._connection.capabilities
+
+    @property
+    def payload_max(self) -> int:
+        return self._channel._connection._core.wire.payload_max
+
+    async def request(self, request: Request, reply_type: type[R]) -> R:
+        reply = await self._channel._request(request_method(request), spec.BasicRequestOk)
+        return read_reply(reply, reply_type)
 
     async def declare_queue(
         self,

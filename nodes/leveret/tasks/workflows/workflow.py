@@ -19,6 +19,7 @@ from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.operations import OperationChannel
@@ -45,6 +46,7 @@ from .options import WAIT_MAX_S, Duration, to_seconds
 from .replay import Replay
 from .result_waiter import ResultWaiter
 from .signal_sources import MessageToSignal, SignalSource
+from .state_reader import decode_end, read_state
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -314,6 +316,8 @@ class Run(Generic[T]):
         """Wait for the end of the run. Return its value, or raise its exception."""
         answer, watch = self._result, self._make_record(records.WATCH)
         if answer is None:
+            if (end := self._app._run_operation(self._read_end)) is not None:
+                return self._value_or_raise(end)
             if timeout is not None:
                 watch.due_ms = messages.now_ms() + int(timeout * 1000) + CLOCK_SKEW_MARGIN_MS
             answer = self._prepare_reply(watch)
@@ -326,10 +330,21 @@ class Run(Generic[T]):
     async def _await_result(self) -> T:
         answer, watch = self._result, self._make_record(records.WATCH)
         if answer is None:
+            if (end := await self._app._run_operation_async(self._read_end)) is not None:
+                return self._value_or_raise(end)
             await self._app._prepare_reply_to()
             answer = self._prepare_reply(watch)
             await self._send_async(watch)
         return self._typed(await self._waiter(answer, watch).wait())
+
+    async def _read_end(self, channel: OperationChannel) -> TaskMeta | None:
+        stored = await read_state(self._history_queue, channel, with_end=True)
+        return None if stored is None else decode_end(stored, self._app.conf)
+
+    def _value_or_raise(self, end: TaskMeta) -> T:
+        answer: AsyncResult[Any] = self._app.AsyncResult(self.id)
+        answer._keeps_tags = True
+        return self._typed(answer._value_or_raise(end, propagate=True))
 
     def _waiter(self, answer: AsyncResult[Any], watch: Record) -> ResultWaiter:
         watch.id, answer._keeps_tags = answer.id, True
@@ -385,12 +400,14 @@ class Run(Generic[T]):
         return convert_to(answer, as_type)
 
     def status(self, *, timeout: float = ANSWER_TIMEOUT_S) -> str:
-        """Ask a worker whether the run is RUNNING or PAUSED, or ended with SUCCESS or FAILURE."""
-        return str(self.query("", timeout=timeout))
+        """Return whether the run is RUNNING or PAUSED, or has ended with SUCCESS or FAILURE."""
+        stored = self._app._run_operation(partial(read_state, self._history_queue))
+        return str(self.query("", timeout=timeout)) if stored is None else stored.status
 
     async def status_async(self) -> str:
         """Return the run's status, such as RUNNING or SUCCESS, from trio or asyncio code."""
-        return str(await self.query_async(""))
+        stored = await self._app._run_operation_async(partial(read_state, self._history_queue))
+        return str(await self.query_async("")) if stored is None else stored.status
 
     def cancel(self, *, force: bool = False, terminate: bool = False) -> None:
         """Raise `Cancelled` in the run, so that it can undo what it has done.

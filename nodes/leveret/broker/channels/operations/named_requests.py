@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Any, Final
 from leveret.amqp import errors
 from leveret.extensions import requests, resumption
 from leveret.extensions.key_watches import Watch
+from leveret.extensions.run_states import GetRunState
 
-from . import key_watches, sessions
+from . import key_watches, run_states, sessions
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     Handler = Callable[[ChannelState, Any], Awaitable[Callable[[], requests.Reply]]]
 
 _HANDLERS: Final[dict[type | UnionType, Handler]] = {
+    GetRunState: run_states.handle_request,
     Watch: key_watches.handle_request,
     resumption.Request: sessions.handle_request,
 }

@@ -1,0 +1,34 @@
+"""The request by which a client learns the state of a workflow run, without a worker.
+
+Spec: docs/reference/amqp.md, "The state of a run".
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+RUN_STATES_PROPERTY: Final = "run_states"
+"""The server property that says whether the cluster's format has this request."""
+END_BYTES_MAX: Final = 64 * 1024
+"""The largest part of a run's result in one reply."""
+
+
+class GetRunState(msgspec.Struct, frozen=True, tag="run-state"):
+    """Asks about the run whose history is `queue`, and for up to `end_bytes` of its result."""
+
+    queue: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
+    end_offset: Annotated[int, msgspec.Meta(ge=0)] = 0
+    end_bytes: Annotated[int, msgspec.Meta(ge=0, le=END_BYTES_MAX)] = 0
+
+
+class RunState(msgspec.Struct, frozen=True, tag="run-state-ok"):
+    """RUNNING, PAUSED, SUCCESS, FAILURE or CANCELLED, and a part of the record of the run's end."""
+
+    state: str
+    start_id: str = ""
+    """The ID of the run's first record, which tells it from earlier runs of the same name."""
+    end_header: bytes = b""
+    end_size: int = 0
+    end_part: bytes = b""

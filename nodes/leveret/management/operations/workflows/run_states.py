@@ -1,0 +1,133 @@
+"""Finds a run's state from its listing in the catalog, and from its last few records.
+
+The listing lags behind the history, and a late record may be invalid. So if the two differ, the
+leader reads the headers of the whole history, and remembers the answer until the history changes.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+import trio
+
+from leveret.actors import paced
+from leveret.amqp.delivery import Record as Message
+from leveret.broker.queues.interfaces import read_record
+from leveret.broker.queues.replicated.state import QueueState
+from leveret.catalog.model import Queue
+from leveret.extensions.run_states import GetRunState, RunState
+from leveret.management.operations.cluster_rpc import CONCURRENT_REQUESTS_MAX
+from leveret.management.operations.context import KnownRunState, NodeContext
+from leveret.management.operations.operation import operation
+from leveret.management.operations.queues.leaders import call_queue_leader
+from leveret.management.operations.table import OperationError
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History, end_state
+
+from .history import read_local_record
+from .runs import listed_run_state
+
+TAIL_RECORDS: Final = 8
+END_PARTS_MAX: Final = 64
+"""Each part costs a read of the whole record, so a worker must send a larger result."""
+KNOWN_RUNS_MAX: Final = 10_000
+_CONTINUING_KINDS: Final = frozenset({records.RESUMED, records.RETRY, records.REOPEN})
+
+
+class RunStateReader:
+    """Passes clients' questions to the leaders, and leaves room for operators' requests."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self._context = context
+        self._limits: dict[int, trio.Semaphore] = {}
+
+    async def __call__(self, queue: Queue, request: GetRunState) -> RunState | None:
+        """Return a run's state, or None if its history has no leader now."""
+        limit = self._limits.setdefault(queue.shard, trio.Semaphore(CONCURRENT_REQUESTS_MAX // 16))
+        with suppress(OperationError):
+            async with limit:
+                return await call_queue_leader(
+                    self._context,
+                    queue,
+                    local_run_state,
+                    end_offset=request.end_offset,
+                    end_bytes=request.end_bytes,
+                )
+        return None
+
+
+@operation(name="node run_state")
+async def local_run_state(
+    context: NodeContext, uid: int, end_offset: int, end_bytes: int
+) -> RunState:
+    """Return the state of a run whose history this node leads."""
+    logs, queue = context.services.logs, context.catalog.model.queue_by_uid(uid)
+    if queue is None or not logs.is_leader_of(queue):
+        raise OperationError("unavailable", "this node does not lead the run's history")
+    if (stored := logs.state(queue)) is None:
+        return RunState(records.STATE_RUNNING)
+    known = await _find_state(context, queue, stored)
+    if not (end_bytes and known.end_sequence):
+        return RunState(known.state, known.start_id)
+    sequence, location = next(stored.live_from(known.end_sequence), (0, None))
+    if location is None or sequence != known.end_sequence or logs.state(queue) is not stored:
+        raise OperationError("unavailable", "the run's history has changed")
+    end = Message(read_record(logs.log_for(queue), location))
+    room = end_bytes - len(end.header)
+    if room <= 0 or end.body_size > room * END_PARTS_MAX:
+        return RunState(known.state, known.start_id)
+    part = bytes(end.body_view[end_offset : end_offset + room])
+    return RunState(known.state, known.start_id, bytes(end.header), end.body_size, part)
+
+
+async def _find_state(context: NodeContext, queue: Queue, stored: QueueState) -> KnownRunState:
+    listed = listed_run_state(context.catalog.model, queue)
+    version = stored.next_sequence, stored.live_count, listed
+    cache = context.run_states
+    known = cache.pop(queue.uid, None)
+    if known is None or known.version != version:
+        head = (
+            read_local_record(context, queue, at)
+            for _, at in islice(stored.live_from(1), TAIL_RECORDS)
+        )
+        start_id = next((record.id for record in head if record.kind == records.START), "")
+        state, end_sequence = _read_tail(context, queue, stored)
+        has_just_ended = end_sequence and listed == records.STATE_RUNNING
+        if state != listed and not has_just_ended:
+            state, end_sequence = await _read_all(context, queue, stored)
+        known = KnownRunState(version, state, start_id, end_sequence)
+    cache[queue.uid] = known
+    if len(cache) > KNOWN_RUNS_MAX:
+        cache.popitem(last=False)
+    return known
+
+
+def _read_tail(context: NodeContext, queue: Queue, stored: QueueState) -> tuple[str, int]:
+    """Return the state that the last records suggest, and the number of the run's end, or 0."""
+    first = stored.nth_live(max(stored.live_count - TAIL_RECORDS, 0))
+    for sequence, location in reversed(list(stored.live_from(first))):
+        record = read_local_record(context, queue, location)
+        if record.kind == records.ENDED:
+            return end_state(record), sequence
+        if record.kind == records.PAUSED:
+            return records.STATE_PAUSED, 0
+        if record.kind in _CONTINUING_KINDS:
+            break
+    return records.STATE_RUNNING, 0
+
+
+async def _read_all(context: NodeContext, queue: Queue, stored: QueueState) -> tuple[str, int]:
+    history = History()
+    sequence = end_sequence = 0
+    async for _ in paced(range(stored.live_count)):  # the queue may change between two records
+        if context.services.logs.state(queue) is not stored:
+            raise OperationError("unavailable", "the run's history has changed")
+        sequence, location = next(stored.live_from(sequence + 1), (0, None))
+        if location is None:
+            break
+        history.add(record := read_local_record(context, queue, location))
+        if record is history.end_record:
+            end_sequence = sequence
+    return history.state, end_sequence if history.end_record else 0

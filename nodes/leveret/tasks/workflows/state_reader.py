@@ -1,0 +1,79 @@
+"""Reads a run's state and result from the broker, which needs no worker."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from leveret.client import AccessRefused, NotFound, PreconditionFailed, Properties
+from leveret.client.errors import is_transient
+from leveret.extensions.run_states import END_BYTES_MAX, GetRunState, RunState
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.results import TaskMeta
+from leveret.tasks.config.configuration import Configuration
+from leveret.tasks.endpoint.operations import OperationChannel
+from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError
+from leveret.tasks.protocol import serialization
+
+from .errors import UnknownRun
+
+
+class StoredState(NamedTuple):
+    """What `Run.status` returns, the ID of the run's start, and the record of its end."""
+
+    status: str
+    start_id: str
+    end: Record | None
+
+
+async def read_state(
+    run: str, channel: OperationChannel, *, with_end: bool = False
+) -> StoredState | None:
+    """Return the state of a run, or None if only a worker can answer.
+
+    Raises:
+        UnknownRun: there is no such run.
+    """
+    if not channel.capabilities.run_states:
+        return None
+    try:
+        return await _read(
+            run,
+            channel,
+            min(END_BYTES_MAX, channel.payload_max // 2 or END_BYTES_MAX) if with_end else 0,
+        )
+    except (AccessRefused, PreconditionFailed):  # a worker answers without the permission to read
+        return None
+    except NotFound as error:
+        if is_transient(error):
+            raise
+        raise UnknownRun.named(run) from None
+
+
+def decode_end(stored: StoredState, conf: Configuration) -> TaskMeta | None:
+    """Return a run's outcome, or None if a worker must send it in a form that this app accepts."""
+    if (end := stored.end) is None:
+        return None
+    accept = serialization.content_types(conf.result_accept_content or conf.accept_content)
+    try:
+        return TaskMeta.from_wire(
+            serialization.decode(end.content_type, end.body, accept, end.types)
+        )
+    except (ContentDisallowed, InvalidTaskError):
+        return None
+
+
+async def _read(run: str, channel: OperationChannel, part_bytes: int) -> StoredState:
+    header, body = b"", bytearray()
+    while True:
+        reply = await channel.request(GetRunState(run, len(body), part_bytes), RunState)
+        if body and reply.end_header != header:  # the run was retried meanwhile
+            body.clear()
+            continue
+        header = reply.end_header
+        body += reply.end_part
+        if len(body) >= reply.end_size:
+            break
+    status = records.FAILURE if reply.state == records.CANCELLED else reply.state
+    end = Record.from_message(Properties.decode(header), bytes(body)) if header else None
+    return StoredState(status, reply.start_id, end)

@@ -1,0 +1,69 @@
+"""The broker reports the state and the result of a run, without a worker."""
+
+import pytest
+import trio
+
+from leveret.management.operations.workflows import run_states
+from leveret.task_protocol.histories import records
+from leveret.tasks import App
+from leveret.tasks.workflows import Cancelled, UnknownRun
+from leveret.testing.tasks import worker
+from tests.support.http_api import managed
+from tests.support.management.workflows import RUNS, serving, shop_on
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
+
+async def review(flow, pages):
+    for _ in range(pages):
+        await flow.call(trio.sleep, 0)
+    return "x" * await flow.wait_for("size")
+
+
+def make_workflow():
+    return App("paper", backend="rpc://", set_as_current=False).workflow(name="review")(review)
+
+
+async def test_states_and_results_need_no_worker() -> None:
+    served, seen = make_workflow(), make_workflow()
+    seen.app.workflows.clear()  # its worker only provides a connection
+    names = ["open", "done", "failed", "cancelled"]
+    async with managed(3) as here:
+        async with worker(served.app, here.cluster.url):
+            _, done, failed, cancelled = [await served.start_async(name, 1) for name in names]
+            await done.signal_async("size", 150_000)
+            await failed.signal_async("size", "large")
+            await cancelled.cancel_async()
+            await trio.sleep(2)
+        async with worker(seen.app, here.cluster.url):
+            _, done, failed, cancelled = runs = [seen.run(name) for name in names]
+            await done._send_async(records.Record(records.REOPEN, "invalid", epoch="0.0"))
+            found = [await run.status_async() for run in runs]
+            assert ["RUNNING", "SUCCESS", "FAILURE", "FAILURE"] == found
+            assert "x" * 150_000 == await done
+            with pytest.raises(Cancelled):
+                await cancelled
+            with pytest.raises(UnknownRun):
+                await seen.run("nobody").status_async()
+            await here.api.call("POST", f"{RUNS}/review/failed/resume")
+            assert "RUNNING" == await failed.status_async()
+
+
+async def test_polls_read_only_the_ends_of_a_history_and_only_once(monkeypatch) -> None:
+    workflow, reads, read = make_workflow(), [], run_states.read_local_record
+    monkeypatch.setattr(run_states, "read_local_record", lambda *at: reads.append(1) or read(*at))
+    async with serving(workflow.app):
+        run = await workflow.send(40)
+        await trio.sleep(5)
+        assert {"RUNNING"} == {await run.status_async() for _ in range(5)}
+    assert 1 + run_states.TAIL_RECORDS == len(reads)
+
+
+async def test_answers_do_not_count_as_finished_tasks() -> None:
+    async with shop_on() as (shop, here):
+        run = await shop.start()
+        assert 14 == await run.query_async("times", 2)
+        await run.update_async("approved")
+        await shop.order.run("7")
+        listing = await here.api.get("/api/tasks/%2F")
+    assert ({"SUCCESS": 1}, 1) == (listing["states"], listing["found"])
