@@ -34,6 +34,7 @@ from .canvas import (
     xstarmap,
 )
 from .compat.celery_alias import install_as_celery
+from .endpoint.updates import Update, Updates
 from .result import AsyncResult, EagerResult, GroupResult, ResultSet
 from .results.join_guard import allow_join_result
 from .routing import Broadcast, Exchange, Queue
@@ -75,6 +76,8 @@ __all__ = [
     "ResultSet",
     "Signature",
     "Task",
+    "Update",
+    "Updates",
     "WorkflowRuns",
     "__version__",
     "allow_join_result",

@@ -14,13 +14,13 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
-from leveret.task_protocol.ids import process_tag
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import EXTENDED_FIELDS, TaskMeta
 
 from . import endpoint, states
 from .endpoint.async_bridge import await_future
 from .endpoint.result_cache import decoded_result, discarded_error
+from .endpoint.updates import Subscription, Update, Updates
 from .exceptions import (
     ImproperlyConfigured,
     TaskRevokedError,
@@ -258,21 +258,39 @@ class AsyncResult(ResultBase, Generic[T]):
             return cast("T", None)
         self._check_results_enabled()
         replies = self.app.replies
-        future, watcher = replies.when_ready(self.id), None
+        future = replies.when_ready(self.id)
+        stop_watching = None
         try:
-            if not future.done() and (
-                self.id[-12:] != process_tag() or replies.may_have_missed(self.id)
-            ):
+            if not future.done() and not self.app._receives_states_of(self.id):
                 if (own_meta := finishing_task_meta(self.id)) is not None:
                     return self._value_or_raise(own_meta, propagate=True)
-                watcher = self.app._result_watcher()
-                watcher.add(self.id)
+                stop_watching = self.app._watch_result(self.id)
             meta = await await_future(future)
         finally:
             replies.cancel_wait(self.id, future)
-            if watcher is not None:
-                watcher.remove(self.id)
+            if stop_watching is not None:
+                stop_watching()
         return self._value_or_raise(meta, propagate=True)
+
+    def follow(self, timeout: float | None = None) -> Updates:
+        """Return the task's current state and each later one, for `for` or `async for`.
+
+        The last update has the value or the exception, which isn't raised.
+
+        Raises:
+            TimeoutError: in the loop, if it hasn't ended after `timeout` seconds.
+            ImproperlyConfigured: the task's results aren't stored.
+        """
+        self._check_results_enabled()
+        if self.ignored:
+            raise ImproperlyConfigured(
+                f"cannot follow task {self.id}, because it reports no end. Turn off ignore_result"
+            )
+        source = finishing_task_meta(self.id) or Subscription(self.app, self.id, is_task=True)
+        return Updates(source, self._to_update, timeout, f"task {self.id}")
+
+    def _to_update(self, meta: TaskMeta) -> Update:
+        return Update(meta.status, self._decode(meta))
 
     def _check_results_enabled(self) -> None:
         if not self.app.has_results:
@@ -349,7 +367,11 @@ class AsyncResult(ResultBase, Generic[T]):
             # results.
             threading.Thread(target=callback, args=(self,), name="leveret.tasks callback").start()
 
-        self.app.replies.when_ready(self.id).add_done_callback(call)
+        ready = self.app.replies.when_ready(self.id)
+        ready.add_done_callback(call)
+        if not ready.done() and self.app.has_results and not self.app._receives_states_of(self.id):
+            stop_watching = self.app._watch_result(self.id, blocks=True)
+            ready.add_done_callback(lambda _: stop_watching())
         return self
 
     # Parent and child results
@@ -664,6 +686,11 @@ class EagerResult(AsyncResult[T]):
 
     async def _wait(self) -> T:
         return self.get()
+
+    def follow(self, timeout: float | None = None) -> Updates:
+        """Return only the task's outcome, because it has already run."""
+        last = Update(self.state, self._stored_meta.result)
+        return Updates(self._stored_meta, lambda _: last, timeout, f"task {self.id}")
 
     def maybe_throw(
         self,

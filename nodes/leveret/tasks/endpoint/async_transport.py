@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import trio
 
@@ -25,8 +25,9 @@ from leveret.client import (
 from leveret.client.core import stream_keys
 from leveret.client.core.connection import State
 from leveret.client.loops import current_loop
-from leveret.client.lowlevel import connection_core, open_nowait
+from leveret.client.lowlevel import ack_nowait, change_watch, connection_core, open_nowait
 from leveret.client.reconnect import Backoff
+from leveret.extensions.key_watches import WATCH_ARGUMENT
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import RESENT_HEADER
@@ -43,6 +44,7 @@ from .publish_planner import (
     publish_error,
 )
 from .result_queue import DIRECT_REPLY_QUEUE, RESULT_PREFETCH, ResultAckPolicy, probe_properties
+from .result_watcher import LINGER_S, ResultWatcher
 
 if TYPE_CHECKING:
     from collections.abc import (
@@ -352,6 +354,48 @@ class AsyncTransport:
 
         self.background.start_soon(keep_consuming)
         await await_future(started)
+
+    async def run_watch(self, watcher: ResultWatcher[Any]) -> None:
+        """Run a watcher's consumer, until it is unused.
+
+        Raises:
+            OperationalError: the consumer failed.
+        """
+
+        def on_message(message: BaseMessage) -> None:
+            ack_nowait(message)
+            watcher.on_message(message)
+
+        def call_in_loop(function: Callable[[], None]) -> None:
+            if self.background.is_in_loop_thread:
+                function()
+            else:
+                with suppress(RuntimeError):  # the loop has ended
+                    self._loop.call_soon_threadsafe(function)
+
+        async def consume() -> None:
+            async with (
+                self.connection.channel() as channel,
+                channel.consume(
+                    RESULT_STREAM, prefetch=RESULT_PREFETCH, arguments={WATCH_ARGUMENT: True}
+                ) as deliveries,
+            ):
+                send = partial(change_watch, deliveries, watcher.next_request)
+                watcher.send_changes = partial(call_in_loop, send)
+                await deliveries.hand_to(on_message)
+
+        async def cancel_when_unused() -> None:
+            while not watcher.close_if_unused():
+                await await_future(watcher.unused)
+                await self._loop.sleep(LINGER_S)
+            scope.cancel()
+
+        try:
+            with self._loop.cancel_scope() as scope:
+                self.background.start_soon(cancel_when_unused)
+                await retry_until_quorum(self.connection, consume)
+        except ClientError as error:
+            raise _results_error(error) from error
 
 
 def _results_error(error: Exception) -> OperationalError:

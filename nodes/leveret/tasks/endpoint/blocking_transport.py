@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
-from typing import Final, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 from leveret.amqp.blocked import is_cut_off
 from leveret.client import (
@@ -32,6 +32,7 @@ from leveret.client.blocking import Channel, Connection, Deliveries, Message, co
 from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.client.core import stream_keys
 from leveret.client.core.message import BaseMessage
+from leveret.extensions.key_watches import WATCH_ARGUMENT
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import RESENT_HEADER
@@ -63,6 +64,7 @@ from .result_store import (
     poll_stored,
     read_stored,
 )
+from .result_watcher import LINGER_S, ResultWatcher
 
 log = logging.getLogger("leveret.tasks.link")
 
@@ -376,6 +378,17 @@ class BlockingTransport:
             assert self._connection is not None
             return stream_keys.SERVER_PROPERTY in self._connection.server_properties
 
+    @property
+    def has_watches(self) -> bool:
+        """Whether `run_watch` works. Connects if necessary.
+
+        Raises:
+            OperationalError: the broker is unreachable.
+        """
+        with self._borrow_channel():
+            assert self._connection is not None
+            return self._connection.capabilities.key_watches
+
     def consume_results(
         self,
         result_queue: ResultQueue,
@@ -419,7 +432,7 @@ class BlockingTransport:
                 log.warning(
                     "this app can no longer receive task results", extra={"why": str(error)}
                 )
-            on_closed(OperationalError(f"this app can no longer receive task results: {error}"))
+            on_closed(_results_error(error))
 
         deliveries.hand_to(on_message, on_consumer_end)
 
@@ -453,6 +466,41 @@ class BlockingTransport:
             time.sleep(delay_s)
             self.run_on_idle_channel(await_earlier_results)
             yield from self.run_on_idle_channel(read).by_key.get(task_id, [])[len(messages) :]
+
+    def run_watch(self, watcher: ResultWatcher[Any]) -> None:
+        """Run a watcher's consumer, until it is unused.
+
+        Raises:
+            OperationalError: the broker is unreachable.
+        """
+        pid = os.getpid()
+
+        def on_message(message: Message) -> None:
+            message.ack()
+            watcher.on_message(message)
+
+        def on_consumer_end() -> None:
+            if pid == os.getpid():  # a forked child starts its own watcher
+                watcher.fail(_results_error(deliveries.error))
+
+        with self.channel() as channel:
+            consume = partial(
+                channel.consume,
+                RESULT_STREAM,
+                prefetch=RESULT_PREFETCH,
+                arguments={WATCH_ARGUMENT: True},
+            )
+            try:
+                deliveries = self._retry_until_quorum(consume)
+            except ClientError as error:
+                raise self._to_operational_error(error) from error
+            watcher.send_changes = partial(
+                lowlevel.change_blocking_watch, deliveries, watcher.next_request
+            )
+            deliveries.hand_to(on_message, on_consumer_end)
+            while not watcher.close_if_unused():
+                watcher.unused.result()
+                time.sleep(LINGER_S)
 
     def watch_states(
         self,
@@ -502,7 +550,7 @@ class BlockingTransport:
                     return None
                 if message is None:
                     reason = next((one.error for one in consumers if one.error), "it was closed")
-                    raise OperationalError(f"this app can no longer receive task results: {reason}")
+                    raise _results_error(reason)
                 if message.body:  # not a marker or a tombstone
                     return message
 
@@ -527,6 +575,10 @@ class BlockingTransport:
                 yield stored, receive
         except ClientError as error:
             raise self._to_operational_error(error) from error
+
+
+def _results_error(reason: object) -> OperationalError:
+    return OperationalError(f"this app can no longer receive task results: {reason}")
 
 
 def _cancel_unconfirmed(sent: Sequence[tuple[OutgoingMessage, Future[None]]]) -> None:

@@ -33,10 +33,11 @@ from .async_transport import AsyncTransport
 from .batch import OutgoingBatch
 from .blocking_transport import BlockingTransport
 from .direct_reply import result_store_wait_s
-from .result_cache import SAVED, SMALL_RESULT_BYTES_MAX, ResultCache, discarded_error, state_message
+from .result_cache import SAVED, SMALL_RESULT_BYTES_MAX, ResultCache, state_message
 from .result_queue import DELETE_HEADER, ResultQueue, choose_result_queue
 from .result_store import LongHistory, delete_result, finished_attempt_of, start_index, watch_states
-from .result_watcher import ResultWatcher
+from .result_watcher import L, ResultWatcher
+from .state_listeners import RECENT_STATES, AwaitedTask, FollowedTask
 from .urls import add_url_parameters, broker_urls, is_shared_with_celery, results_enabled
 
 if TYPE_CHECKING:
@@ -86,8 +87,8 @@ class Endpoint:
         """Guards lazy setup, because several threads may make the first call at once."""
         self._result_queue: tuple[int, ResultQueue] | None = None
         """The process and queue of the results that the blocking transport receives."""
-        self._watchers: dict[object, tuple[int, ResultWatcher]] = {}
-        """The watcher of each transport, with its process."""
+        self._watchers: dict[object, dict[tuple[int, int], ResultWatcher[Any]]] = {}
+        """The watchers of each transport, by their process and their first offset."""
         self._has_results_cache: tuple[object, bool] = None, False
         """The last seen value of `result_backend`, and whether that value enables results."""
 
@@ -290,7 +291,7 @@ class Endpoint:
         """
         if (
             self.has_results
-            and (task_id[-12:] != process_tag() or self.replies.may_have_missed(task_id))
+            and not self._receives_states_of(task_id)
             and not self.replies.has_final_state(task_id)
             and self.reply_to() == RESULT_STREAM
         ):
@@ -319,56 +320,94 @@ class Endpoint:
             self.take_reply(reply, cache)
         return cache.meta(task_id)
 
-    def _result_watcher(self) -> ResultWatcher:
-        """Return the watcher that reads the results which don't arrive by themselves."""
-        transport = self._async_transport
-        owner = transport or self.link
-        if (watcher := self._watchers.get(owner)) is None or watcher[0] != os.getpid():
-            start = self._watch_in_thread if transport is None else partial(self._watch, transport)
-            watcher = self._watchers[owner] = (
-                os.getpid(),
-                ResultWatcher(start, self.replies.fail_waiters_of),
-            )
-        return watcher[1]
+    def _receives_states_of(self, task_id: str) -> bool:
+        """Return whether all of a task's states reach the cache by themselves."""
+        return task_id[-12:] == process_tag() and not self.replies.may_have_missed(task_id)
+
+    def _watch_result(self, task_id: str, *, blocks: bool = False) -> Callable[[], None]:
+        """Read a task's states into the cache, until the returned function is called."""
+        make_listener = partial(AwaitedTask, self.replies, self.take_reply)
+        return self._watch(task_id, make_listener, 0, blocks=blocks)[1]
+
+    def _follow(
+        self, task_id: str, *, is_task: bool, blocks: bool
+    ) -> tuple[FollowedTask, Callable[[], None]]:
+        """Read a task's current and later states, until the returned function is called."""
+        make_listener = partial(FollowedTask, self.replies, self._decode_reply)
+        is_cached = self._receives_states_of(task_id) or self.replies.has_final_state(task_id)
+        if not (is_task and is_cached):
+            return self._watch(task_id, make_listener, -RECENT_STATES, blocks=blocks)
+        task = make_listener(task_id)
+        task.on_no_stream()
+        return task, task.close
 
     def _watch(
-        self, transport: AsyncTransport, task_ids: list[str], on_caught_up: Callable[[], None]
-    ) -> Future[None]:
-        results = self._open_transports.get(transport)
+        self, task_id: str, make_listener: Callable[[str], L], start: int, *, blocks: bool
+    ) -> tuple[L, Callable[[], None]]:
+        """blocks: the caller's thread will wait, so its event loop can't do the reading."""
+        transport = None if blocks else self._async_transport
+        results = None if transport is None else self._open_transports.get(transport)
         if results is None or not results[1].is_stream or self._has_other_results:
-            return self._watch_in_thread(task_ids, on_caught_up)
-        has_index = transport.has_stream_index
+            transport = None
+        watchers = self._watchers.setdefault(transport or self.link, {})
+        key = os.getpid(), start
+        while key not in watchers or (watched := watchers[key].add(task_id)) is None:
+            watchers[key] = ResultWatcher(make_listener, start, partial(self._read, transport))
+        return watched
+
+    def _read(self, transport: AsyncTransport | None, watcher: ResultWatcher[Any]) -> Future[None]:
+        """Start a watcher's reading, in a transport's event loop or else in a thread."""
+        fall_back = partial(watcher.fall_back, partial(self._read_group, transport, watcher))
+
+        def read_in_thread(_: object) -> None:
+            # Other results are looked up in the thread of each group.
+            if (
+                not self._has_other_results
+                and self.reply_to() == RESULT_STREAM
+                and self.link.has_watches
+            ):
+                self.link.run_watch(watcher)
+            else:
+                fall_back()
+
+        async def read_in_loop(transport: AsyncTransport) -> None:
+            if transport.connection.capabilities.key_watches:
+                await transport.run_watch(watcher)
+            else:
+                fall_back()
+
+        if transport is None:
+            return _start_thread(read_in_thread)
+        return transport.background.submit(partial(read_in_loop, transport))
+
+    def _read_group(
+        self,
+        transport: AsyncTransport | None,
+        watcher: ResultWatcher[Any],
+        task_ids: list[str],
+        start_next_group: Callable[[], None],
+    ) -> Future[None]:
+        def on_caught_up() -> None:
+            watcher.on_caught_up(task_ids)
+            start_next_group()
+
+        def read_in_thread(reading: Future[None]) -> None:
+            self._load_other_results(task_ids)
+            if self.reply_to() == RESULT_STREAM:
+                self.link.watch_states(task_ids, watcher.on_message, on_caught_up, until=reading)
+            else:
+                watcher.on_no_stream(task_ids)
+
+        if transport is None:
+            return _start_thread(read_in_thread)
         operation = partial(
             watch_states,
             task_ids=task_ids,
-            take=self.take_reply,
+            take=watcher.on_message,
             on_caught_up=on_caught_up,
-            has_index=has_index,
+            has_index=transport.has_stream_index,
         )
         return transport.background.submit(partial(transport.run_until_done, operation))
-
-    def _watch_in_thread(
-        self, task_ids: list[str], on_caught_up: Callable[[], None]
-    ) -> Future[None]:
-        reading: Future[None] = Future()
-
-        def read() -> None:
-            self._load_other_results(task_ids)
-            if self.reply_to() == RESULT_STREAM:
-                self.link.watch_states(task_ids, self.take_reply, on_caught_up, until=reading)
-                return
-            for task_id in filter(self.replies.was_evicted, task_ids):
-                self.replies.fail_waiters_of(discarded_error(task_id), [task_id])
-
-        def finish(outcome: Outcome[None]) -> None:
-            with suppress(InvalidStateError):  # it is cancelled
-                if isinstance(outcome, Error):
-                    reading.set_exception(outcome.error)
-                else:
-                    reading.set_result(None)
-
-        trio.lowlevel.start_thread_soon(partial(copy_context().run, read), finish)
-        return reading
 
     @property
     def _has_other_results(self) -> bool:
@@ -395,18 +434,25 @@ class Endpoint:
                 properties.correlation_id or ""
             ):
                 return
+        if (meta := self._decode_reply(reply)) is not None:
+            meta.attempt = attempt
+            try:
+                cache.record(meta, headers.get(TIMESTAMP_HEADER))
+            except ValueError as error:
+                log.warning("skipped a result, because it cannot be read: %r", error)
+
+    def _decode_reply(self, reply: BaseMessage) -> TaskMeta | None:
         accept = serialization.content_types(
             self.conf.result_accept_content or self.conf.accept_content
         )
         try:
-            types = headers.get(TYPES_HEADER)
-            meta = TaskMeta.from_wire(
-                serialization.decode(properties.content_type, reply.body, accept, types)
+            types = reply.headers.get(TYPES_HEADER)
+            return TaskMeta.from_wire(
+                serialization.decode(reply.properties.content_type, reply.body, accept, types)
             )
-            meta.attempt = attempt
-            cache.record(meta, headers.get(TIMESTAMP_HEADER))
         except Exception as error:  # noqa: BLE001 - anybody may write into the stream of results
             log.warning("skipped a result, because it cannot be read: %r", error)
+            return None
 
     def keep_result(
         self, id_: str, value: object, state: str = states.SUCCESS, traceback: str | None = None
@@ -523,3 +569,18 @@ class Endpoint:
             timeout_s = self.conf.task_publish_timeout
             run = partial(transport.run_operation_with_timeout, operation, timeout_s)
             transport.background.submit(run, must_finish=True)
+
+
+def _start_thread(read: Callable[[Future[None]], None]) -> Future[None]:
+    """Run a function in a thread. It gets its own future, to see whether that is cancelled."""
+    reading: Future[None] = Future()
+
+    def finish(outcome: Outcome[None]) -> None:
+        with suppress(InvalidStateError):  # it is cancelled
+            if isinstance(outcome, Error):
+                reading.set_exception(outcome.error)
+            else:
+                reading.set_result(None)
+
+    trio.lowlevel.start_thread_soon(partial(copy_context().run, read, reading), finish)
+    return reading

@@ -106,7 +106,7 @@ async def read_stored(
         NotFound: the stream doesn't exist.
         TimedOut: the broker stopped sending.
     """
-    stored, keys = StoredMessages(), list(filter(_is_valid_key, keys))
+    stored, keys = StoredMessages(), list(filter(is_valid_key, keys))
     for start in range(0, len(keys), KEYS_PER_CONSUMER_MAX):
         chunk = list(keys[start : start + KEYS_PER_CONSUMER_MAX])
         if has_index:
@@ -152,8 +152,12 @@ async def poll_stored(
     return stored
 
 
-def _is_valid_key(key: str) -> bool:
-    return 0 < len(key.encode(errors="replace")) <= SHORTSTR_MAX
+def is_valid_key(key: str) -> bool:
+    """Return whether a message can have this key."""
+    try:
+        return 0 < len(key.encode(errors="surrogateescape")) <= SHORTSTR_MAX
+    except UnicodeEncodeError:
+        return False
 
 
 async def _look_up(
@@ -248,7 +252,7 @@ async def await_earlier_results(channel: OperationChannel) -> None:
 
 async def delete_key(channel: OperationChannel, key: str, stream: str = RESULT_STREAM) -> None:
     """Delete a key's messages. The process that called the task also drops its cached result."""
-    if not _is_valid_key(key):
+    if not is_valid_key(key):
         return
     headers = {**result_headers(key, None), DELETE_HEADER: True}
     await _publish_empty(

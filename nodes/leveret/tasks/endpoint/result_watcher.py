@@ -1,121 +1,213 @@
-"""Waits for many results that don't arrive by themselves, with few consumers.
+"""Reads the states of any number of tasks with one consumer, which is a watch.
 
-Each consumer needs a channel, and its keys are fixed. So the awaited tasks are kept in groups, each
-with one consumer, and a new group absorbs the smaller ones.
+A transport runs the consumer, and passes its messages to the `ResultWatcher`. That sorts them by
+task, and gives them to each task's listener.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Callable
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
 
 from leveret.client.blocking.interruptible import interruptible_lock
+from leveret.client.core.key_watch import WatchedKeys
 
-from .result_store import KEYS_PER_CONSUMER_MAX
+from .result_store import StoredMessages, is_valid_key
+from .watch_fallback import GroupedConsumers, StartWatch
 
-UNMERGED_GROUPS_MAX: Final = 8
-"""Up to this many groups, none is absorbed, because that means looking up its results again."""
-StartWatch = Callable[[list[str], Callable[[], None]], Future[Any]]
-"""Starts reading the states of some tasks, and calls the function once it has caught up. The future
-holds the error that ends the reading, and cancelling it stops the reading."""
+if TYPE_CHECKING:
+    from collections.abc import Callable, Iterable, Sequence
 
+    from leveret.client.core.message import BaseMessage
+    from leveret.extensions.key_watches import Watch
 
-@dataclass(eq=False)
-class _Group:
-    task_ids: set[str]
-    is_wanted: Future[None] = field(default_factory=Future)
-    """Cancelled when nobody needs the group any more."""
+LINGER_S: Final = 0.5
+"""How long an unused watch stays, so that consecutive waits share it."""
 
 
-class ResultWatcher:
-    """Reads the states of awaited tasks over one connection. It is thread-safe.
+class StateListener(Protocol):
+    """Receives the states of one task, in any thread. Its methods must not block."""
 
-    on_error: called with the IDs of the tasks whose states can no longer be read, and the reason.
+    def on_messages(self, messages: Sequence[BaseMessage]) -> None:
+        """Handle the stored messages, which may be none, and later each new one."""
+
+    def on_no_stream(self) -> None:
+        """Handle a broker that stores no results."""
+
+    def on_error(self, error: BaseException) -> None:
+        """Handle the end of the reading."""
+
+    def close(self) -> None:
+        """Free everything, because nobody waits any more."""
+
+
+L = TypeVar("L", bound=StateListener)
+
+
+@dataclass(slots=True)
+class _WatchedTask(Generic[L]):
+    listener: L
+    user_count: int = 0
+    stored: dict[int, BaseMessage] | None = field(default_factory=dict)
+    """The stored messages by offset, until all have arrived."""
+    last_offset: int = -1
+
+
+class ResultWatcher(Generic[L]):
+    """The tasks that are watched over one connection. It is thread-safe, and can't be restarted.
+
+    start: each task's first offset, or -N for its last N states.
+    read: starts the consumer, or calls `fall_back`. The future holds the error that ends it.
     """
 
     def __init__(
-        self, start: StartWatch, on_error: Callable[[BaseException, list[str]], None]
+        self,
+        make_listener: Callable[[str], L],
+        start: int,
+        read: Callable[[ResultWatcher[L]], Future[None]],
     ) -> None:
-        self._start = start
-        self._on_error = on_error
+        self._make_listener = make_listener
+        self._read = read
         self._lock = interruptible_lock()
-        self._waiter_counts: Counter[str] = Counter()
-        self._ungrouped: dict[str, None] = {}
-        self._group_of: dict[str, _Group] = {}
-        self._groups: set[_Group] = set()
-        self._starting: _Group | None = None
-        """Only one group starts at a time, so the tasks that arrive meanwhile share the next."""
+        self._tasks: dict[str, _WatchedTask[L]] = {}
+        self._keys = WatchedKeys(start)
+        self._fallback: GroupedConsumers | None = None
+        self._has_started = self._is_closed = False
+        self.send_changes: Callable[[], None] = lambda: None
+        """Makes the transport send `next_request`. Never called with the lock."""
+        self.unused: Future[None] = Future()
+        """Done once the transport should try `close_if_unused`."""
 
-    def add(self, task_id: str) -> None:
-        """Read a task's states until `remove` has been called as often as this method."""
+    def add(self, task_id: str) -> tuple[L, Callable[[], None]] | None:
+        """Return a task's listener, and a function to call once when done. None if it is closed."""
         with self._lock:
-            self._waiter_counts[task_id] += 1
-            if task_id not in self._group_of:
-                self._ungrouped[task_id] = None
-        self._start_next_group()
+            if self._is_closed:
+                return None
+            if (task := self._tasks.get(task_id)) is None:
+                task = self._tasks[task_id] = _WatchedTask(self._make_listener(task_id))
+                if self._fallback is not None:
+                    self._fallback.add(task_id)
+                elif is_valid_key(task_id):
+                    self._keys.add(task_id)
+                else:
+                    self.on_caught_up([task_id])
+            task.user_count += 1
+            must_start = not self._has_started
+            self._has_started = True
+        if must_start:
+            self._read(self).add_done_callback(self._on_reading_ended)
+        self.send_changes()
+        return task.listener, partial(self._remove, task_id, task)
 
-    def remove(self, task_id: str) -> None:
-        """Undo one call of `add`."""
+    def _remove(self, task_id: str, task: _WatchedTask[L]) -> None:
         with self._lock:
-            self._waiter_counts[task_id] -= 1
-            if self._waiter_counts[task_id]:
+            task.user_count -= 1
+            if task.user_count or self._tasks.get(task_id) is not task:
                 return
-            del self._waiter_counts[task_id]
-            self._ungrouped.pop(task_id, None)
-            group = self._group_of.pop(task_id, None)
-            if group is None:
-                return
-            group.task_ids.remove(task_id)
-            if group.task_ids:
-                return
-            self._groups.remove(group)
-        group.is_wanted.cancel()
+            self._forget(task_id)
+        task.listener.close()
+        self.send_changes()
 
-    def _start_next_group(self, after: _Group | None = None) -> None:
+    def _forget(self, task_id: str) -> L:
+        task = self._tasks.pop(task_id)
+        self._keys.remove(task_id)
+        if self._fallback is not None:
+            self._fallback.remove(task_id)
+            self._is_closed |= not self._tasks  # The next one may find an upgraded broker.
+        if not self._tasks and not self.unused.done():
+            self.unused.set_result(None)
+        return task.listener
+
+    # For the transport
+
+    def close_if_unused(self) -> bool:
+        """Return whether the watcher is now closed. If not, wait for `unused` again."""
         with self._lock:
-            if self._starting is after:
-                self._starting = None
-            if self._starting is not None or not self._ungrouped:
-                return
-            group = self._starting = _Group(set(islice(self._ungrouped, KEYS_PER_CONSUMER_MAX)))
-            for task_id in group.task_ids:
-                del self._ungrouped[task_id]
-            absorbed = self._absorb_into(group)
-            self._groups.add(group)
-            self._group_of.update(dict.fromkeys(group.task_ids, group))
-            task_ids = sorted(group.task_ids)
-        for other in absorbed:
-            other.is_wanted.cancel()
-        reading = self._start(task_ids, partial(self._start_next_group, group))
-        group.is_wanted.add_done_callback(lambda _: reading.cancel())
-        reading.add_done_callback(partial(self._on_end, group))
+            if self._tasks:
+                self.unused = Future()
+            else:
+                self._is_closed = True
+            return self._is_closed
 
-    def _absorb_into(self, group: _Group) -> list[_Group]:
-        """Move the tasks of groups that aren't larger, so that each task moves only a few times."""
-        absorbed: list[_Group] = []
-        if len(self._groups) >= UNMERGED_GROUPS_MAX:
-            for other in sorted(self._groups, key=lambda one: len(one.task_ids)):
-                size = len(group.task_ids)
-                if len(other.task_ids) > min(size, KEYS_PER_CONSUMER_MAX - size):
-                    break
-                group.task_ids |= other.task_ids
-                other.task_ids = set()
-                absorbed.append(other)
-            self._groups.difference_update(absorbed)
-        return absorbed
-
-    def _on_end(self, group: _Group, reading: Future[Any]) -> None:
-        error = None if reading.cancelled() else reading.exception()
+    def fail(self, error: BaseException) -> None:
+        """Close the watcher, and pass an error to all listeners."""
         with self._lock:
-            task_ids, group.task_ids = list(group.task_ids), set()
-            self._groups.discard(group)
-            for task_id in task_ids:
-                del self._group_of[task_id]
-        if error is not None:
-            self._on_error(error, task_ids)
-        self._start_next_group(group)
+            self._is_closed = True
+        self._fail_tasks(error, self._tasks)
+
+    def _on_reading_ended(self, reading: Future[None]) -> None:
+        if (error := reading.exception()) is not None:
+            self.fail(error)
+
+    def _fail_tasks(self, error: BaseException, task_ids: Iterable[str]) -> None:
+        with self._lock:
+            listeners = [self._forget(id_) for id_ in list(task_ids) if id_ in self._tasks]
+        for listener in listeners:
+            listener.on_error(error)
+
+    def next_request(self, consumer_tag: str, payload_max: int) -> Watch | None:
+        """Return the request to send now, if there is one."""
+        with self._lock:
+            return self._keys.next_request(consumer_tag, payload_max)
+
+    def on_message(self, message: BaseMessage) -> None:
+        """Handle a delivery."""
+        if message.is_end_marker:
+            with self._lock:
+                stored = self._take_stored(self._keys.on_end_marker(message))
+            self.send_changes()
+            _pass_on(stored)
+            return
+        offset = message.offset or 0
+        with self._lock:
+            if (task := self._tasks.get(message.properties.correlation_id or "")) is None:
+                return
+            if self._fallback is None:
+                is_new = self._keys.accept(message)
+            else:  # Each new group reads all states again.
+                is_new = task.stored is not None or offset > task.last_offset
+            if not is_new:
+                return
+            task.last_offset = max(task.last_offset, offset)
+            if task.stored is not None:
+                task.stored[offset] = message
+                return
+        task.listener.on_messages([message])
+
+    def _take_stored(self, task_ids: Iterable[str]) -> list[tuple[L, list[BaseMessage]]]:
+        taken = []
+        for task_id in task_ids:
+            if (task := self._tasks.get(task_id)) is not None and task.stored is not None:
+                valid = StoredMessages()
+                for offset in sorted(task.stored):
+                    valid.add(task_id, task.stored[offset])
+                task.stored = None
+                taken.append((task.listener, valid.by_key.get(task_id, [])))
+        return taken
+
+    # Without a watch
+
+    def fall_back(self, start: StartWatch) -> None:
+        """Read with consumers whose keys are fixed."""
+        with self._lock:
+            self._fallback = GroupedConsumers(start, self._fail_tasks)
+            for task_id in list(self._tasks):
+                self._fallback.add(task_id)
+
+    def on_caught_up(self, task_ids: Iterable[str]) -> None:
+        """Note that `on_message` has got all stored messages of these tasks."""
+        with self._lock:
+            stored = self._take_stored(task_ids)
+        _pass_on(stored)
+
+    def on_no_stream(self, task_ids: Iterable[str]) -> None:
+        """Note that the broker has nothing to read for these tasks."""
+        for task in filter(None, map(self._tasks.get, task_ids)):
+            task.listener.on_no_stream()
+
+
+def _pass_on(stored: Iterable[tuple[StateListener, list[BaseMessage]]]) -> None:
+    for listener, messages in stored:
+        listener.on_messages(messages)

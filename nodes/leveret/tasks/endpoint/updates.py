@@ -1,0 +1,217 @@
+"""Following a task or a run with `for` and `async for`."""
+
+from __future__ import annotations
+
+import builtins
+import threading
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, Any, Protocol, Self
+from weakref import finalize
+
+import trio
+
+from leveret.client.loops import current_loop
+from leveret.task_protocol.results import TaskMeta
+from leveret.tasks import states
+from leveret.tasks.exceptions import TimeoutError  # noqa: A004 - Celery's name
+
+from .async_bridge import await_future
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+    from concurrent.futures import Future
+
+    from .endpoint import Endpoint
+    from .state_listeners import FollowedTask
+
+
+@dataclass(frozen=True)
+class Update:
+    """A state of a task or a run, from `follow`."""
+
+    state: str
+    info: Any = None
+    """The progress or other `meta`, the return value, or the exception."""
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the task or run has ended."""
+        return self.state in states.READY_STATES
+
+    @property
+    def current(self) -> float | None:
+        """How much of the work is done, if this update reports progress."""
+        return self._progress("current")
+
+    @property
+    def total(self) -> float | None:
+        """How much work there is, if this update reports that."""
+        return self._progress("total")
+
+    def _progress(self, name: str) -> float | None:
+        return self.info.get(name) if isinstance(self.info, dict) and not self.is_final else None
+
+
+class StateSource(Protocol):
+    """Gives the current state and then each later one, or None if none has come in time."""
+
+    def next(self, timeout_s: float) -> TaskMeta | None:
+        """Wait in a thread."""
+
+    async def next_async(self, timeout_s: float) -> TaskMeta | None:
+        """Wait in trio or asyncio."""
+
+    def close(self) -> None:
+        """Stop reading. Any thread may call this."""
+
+
+class Subscription:
+    """A `StateSource` for the states that are stored under a key. It starts at its first use.
+
+    is_task: the key is a task's ID, so the cache has all its states if this process has called it.
+    """
+
+    def __init__(self, app: Endpoint, key: str, *, is_task: bool = False) -> None:
+        self._start = partial(app._follow, key, is_task=is_task)
+        self._reading: tuple[FollowedTask, Callable[[], None]] | None = None
+
+    def next(self, timeout_s: float) -> TaskMeta | None:
+        while not isinstance(taken := self._take(blocks=True), TaskMeta):
+            try:
+                taken.result(min(timeout_s, threading.TIMEOUT_MAX))
+            except builtins.TimeoutError:
+                return None
+        return taken
+
+    async def next_async(self, timeout_s: float) -> TaskMeta | None:
+        loop = current_loop()
+        with loop.cancel_scope(loop.now() + timeout_s):
+            while not isinstance(taken := self._take(blocks=False), TaskMeta):
+                await await_future(taken)
+            return taken
+        return None
+
+    def _take(self, *, blocks: bool) -> TaskMeta | Future[None]:
+        if self._reading is None:
+            self._reading = self._start(blocks=blocks)
+            self._reading[0].join(self)
+        return self._reading[0].take(self)
+
+    def close(self) -> None:
+        if self._reading is not None:
+            task, stop_reading = self._reading
+            self._reading = None
+            task.leave(self)
+            stop_reading()
+
+
+class Updates:
+    """The updates of a task or a run, for one `for` or `async for` loop.
+
+    The reading starts with the loop. It stops after the last update, or when nothing refers to this
+    object any more, so you can simply leave the loop. A cancelled `anext` loses no update.
+    """
+
+    def __init__(
+        self,
+        source: StateSource | TaskMeta,
+        to_update: Callable[[TaskMeta], Update],
+        timeout: float | None,
+        name: str,
+    ) -> None:
+        self._follower = _Follower(source, to_update, timeout, name)
+        finalize(self, self._follower.stop_soon).atexit = False
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __aiter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Update:
+        try:
+            return self._follower.next()
+        finally:
+            del self  # A traceback must not keep the reading alive.
+
+    async def __anext__(self) -> Update:
+        try:
+            return await self._follower.next_async()
+        finally:
+            del self
+
+
+class _Follower:
+    """The state of an `Updates` object, which outlives it in order to stop the reading.
+
+    source: may be the outcome itself, if that is already known.
+    """
+
+    def __init__(
+        self,
+        source: StateSource | TaskMeta,
+        to_update: Callable[[TaskMeta], Update],
+        timeout: float | None,
+        name: str,
+    ) -> None:
+        self._source = source
+        self._to_update = to_update
+        self._timeout_s = inf if timeout is None else timeout
+        self._name = name
+        self._deadline: float | None = None
+        self._call_in_loop: Callable[[Callable[[], None]], object] | None = None
+        self._has_ended = False
+
+    def next(self) -> Update:
+        if self._has_ended:
+            raise StopIteration
+        if isinstance(self._source, TaskMeta):
+            return self._convert(self._source)
+        while True:
+            if meta := self._source.next(self._remaining_s(time.monotonic())):
+                return self._convert(meta)
+
+    async def next_async(self) -> Update:
+        if self._has_ended:
+            raise StopAsyncIteration
+        loop = current_loop()
+        self._call_in_loop = loop.call_soon_threadsafe
+        await loop.checkpoint_if_cancelled()
+        if isinstance(self._source, TaskMeta):
+            return self._convert(self._source)
+        while True:
+            if meta := await self._source.next_async(self._remaining_s(loop.now())):
+                return self._convert(meta)
+
+    def _remaining_s(self, now: float) -> float:
+        """Return the time until the deadline, or raise `TimeoutError`."""
+        if self._deadline is None:
+            self._deadline = now + self._timeout_s
+        elif now >= self._deadline:
+            self._stop()
+            raise TimeoutError(f"stopped following {self._name} after {self._timeout_s:g} s")
+        return max(self._deadline - now, 0)
+
+    def _convert(self, meta: TaskMeta) -> Update:
+        if meta.is_ready or meta is self._source:
+            self._stop()
+        return self._to_update(meta)
+
+    def _stop(self) -> None:
+        self._has_ended = True
+        if not isinstance(self._source, TaskMeta):
+            self._source.close()
+
+    def stop_soon(self) -> None:
+        """Stop from the garbage collector, which may interrupt code that holds our locks."""
+        if self._has_ended or self._deadline is None:
+            return
+        if self._call_in_loop is not None:
+            with suppress(RuntimeError):  # The loop has ended.
+                self._call_in_loop(self._stop)
+                return
+        trio.lowlevel.start_thread_soon(self._stop, lambda _: None)

@@ -1,0 +1,113 @@
+"""Waits for many results with few consumers, where a watch can't be used.
+
+Each consumer needs a channel, and its keys are fixed. So the awaited tasks are kept in groups, each
+with one consumer, and a new group absorbs the smaller ones.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
+from typing import Any, Final
+
+from leveret.client.blocking.interruptible import interruptible_lock
+
+from .result_store import KEYS_PER_CONSUMER_MAX
+
+UNMERGED_GROUPS_MAX: Final = 8
+"""Up to this many groups, none is absorbed, because that means looking up its results again."""
+StartWatch = Callable[[list[str], Callable[[], None]], Future[Any]]
+"""Starts reading the states of some tasks, and calls the function once it has caught up. The future
+holds the error that ends the reading, and cancelling it stops the reading."""
+
+
+@dataclass(eq=False)
+class _Group:
+    task_ids: set[str]
+    is_wanted: Future[None] = field(default_factory=Future)
+    """Cancelled when nobody needs the group any more."""
+
+
+class GroupedConsumers:
+    """Reads the states of awaited tasks over one connection. It is thread-safe.
+
+    on_error: called with the IDs of the tasks whose states can no longer be read, and the reason.
+    """
+
+    def __init__(
+        self, start: StartWatch, on_error: Callable[[BaseException, list[str]], None]
+    ) -> None:
+        self._start = start
+        self._on_error = on_error
+        self._lock = interruptible_lock()
+        self._ungrouped: dict[str, None] = {}
+        self._group_of: dict[str, _Group] = {}
+        self._groups: set[_Group] = set()
+        self._starting: _Group | None = None
+        """Only one group starts at a time, so the tasks that arrive meanwhile share the next."""
+
+    def add(self, task_id: str) -> None:
+        """Read a task's states until `remove` is called."""
+        with self._lock:
+            self._ungrouped[task_id] = None
+        self._start_next_group()
+
+    def remove(self, task_id: str) -> None:
+        """Undo `add`."""
+        with self._lock:
+            self._ungrouped.pop(task_id, None)
+            group = self._group_of.pop(task_id, None)
+            if group is None:
+                return
+            group.task_ids.remove(task_id)
+            if group.task_ids:
+                return
+            self._groups.remove(group)
+        group.is_wanted.cancel()
+
+    def _start_next_group(self, after: _Group | None = None) -> None:
+        with self._lock:
+            if self._starting is after:
+                self._starting = None
+            if self._starting is not None or not self._ungrouped:
+                return
+            group = self._starting = _Group(set(islice(self._ungrouped, KEYS_PER_CONSUMER_MAX)))
+            for task_id in group.task_ids:
+                del self._ungrouped[task_id]
+            absorbed = self._absorb_into(group)
+            self._groups.add(group)
+            self._group_of.update(dict.fromkeys(group.task_ids, group))
+            task_ids = sorted(group.task_ids)
+        for other in absorbed:
+            other.is_wanted.cancel()
+        reading = self._start(task_ids, partial(self._start_next_group, group))
+        group.is_wanted.add_done_callback(lambda _: reading.cancel())
+        reading.add_done_callback(partial(self._on_end, group))
+
+    def _absorb_into(self, group: _Group) -> list[_Group]:
+        """Move the tasks of groups that aren't larger, so that each task moves only a few times."""
+        absorbed: list[_Group] = []
+        if len(self._groups) >= UNMERGED_GROUPS_MAX:
+            for other in sorted(self._groups, key=lambda one: len(one.task_ids)):
+                size = len(group.task_ids)
+                if len(other.task_ids) > min(size, KEYS_PER_CONSUMER_MAX - size):
+                    break
+                group.task_ids |= other.task_ids
+                other.task_ids = set()
+                absorbed.append(other)
+            self._groups.difference_update(absorbed)
+        return absorbed
+
+    def _on_end(self, group: _Group, reading: Future[Any]) -> None:
+        error = None if reading.cancelled() else reading.exception()
+        with self._lock:
+            task_ids, group.task_ids = list(group.task_ids), set()
+            self._groups.discard(group)
+            for task_id in task_ids:
+                del self._group_of[task_id]
+        if error is not None:
+            self._on_error(error, task_ids)
+        self._start_next_group(group)
