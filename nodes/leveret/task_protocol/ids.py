@@ -1,8 +1,8 @@
 """Task IDs, which encode when and by which process a task was called.
 
-An ID is a version 7 UUID: milliseconds since 1970, a counter, and a process tag instead of the last
-random bits. The time shows where to start searching for a result, and the tag lets a process fetch
-all its own results at once.
+An ID is a version 7 UUID: milliseconds since 1970, 26 unpredictable bits, and a process tag. The
+time shows where to start searching for a result, and the tag lets a process fetch all its own
+results at once. Released workers take the last 48 bits for the tag, so no more bits are free.
 """
 
 from __future__ import annotations
@@ -12,18 +12,22 @@ import os
 import re
 import secrets
 import threading
+from array import array
 from typing import Final
 
 from leveret.task_protocol import clock
 
 UUID_PATTERN: Final = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_COUNTER_BITS: Final = 26
+_HALF_BITS: Final = 13
+_HALF_MASK: Final = (1 << _HALF_BITS) - 1
+_ROUNDS: Final = 8
 _UUID7_PATTERN: Final = re.compile(
     "([0-9a-f]{8})-?([0-9a-f]{4})-?7[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}", re.IGNORECASE
 )
 _lock = threading.Lock()
 _pid_and_tag: tuple[int, str] = (0, "")
 _counter = itertools.count()
+_round_tables: list[array[int]] = []
 
 
 def process_tag() -> str:
@@ -31,7 +35,11 @@ def process_tag() -> str:
     global _pid_and_tag  # noqa: PLW0603 - one a process, as its id
     if _pid_and_tag[0] != os.getpid():
         with _lock:
-            _pid_and_tag = os.getpid(), secrets.token_hex(6)
+            if _pid_and_tag[0] != os.getpid():
+                _round_tables[:] = [
+                    array("H", secrets.token_bytes(2 << _HALF_BITS)) for _ in range(_ROUNDS)
+                ]
+                _pid_and_tag = os.getpid(), secrets.token_hex(6)
     return _pid_and_tag[1]
 
 
@@ -45,10 +53,29 @@ def new_id() -> str:
         True
     """
     tag = process_tag()
-    count = next(_counter) % (1 << _COUNTER_BITS)
-    high, low = count >> 14, count & 0x3FFF
+    bits = _shuffle(next(_counter))
+    high, low = bits >> 14, bits & 0x3FFF
     now_ms = int(clock.now().timestamp() * 1000)
     return f"{now_ms >> 16:08x}-{now_ms & 0xFFFF:04x}-7{high:03x}-{0x8000 | low:04x}-{tag}"
+
+
+def _shuffle(count: int) -> int:
+    """Permute a counter with a secret Feistel network. So few random bits would collide."""
+    left = count >> _HALF_BITS & _HALF_MASK
+    right = count & _HALF_MASK
+    for table in _round_tables:
+        left, right = right, left ^ table[right] & _HALF_MASK
+    return left << _HALF_BITS | right
+
+
+def new_untagged_id() -> str:
+    """Return an ID with 74 unpredictable bits, for a group or a run, which need no process tag."""
+    return new_id()[:-12] + secrets.token_hex(6)
+
+
+def id_upper_bound() -> str:
+    """Return a string that sorts after all IDs so far. Those of one millisecond have no order."""
+    return new_id()[:14] + "8"
 
 
 def is_celery_address(reply_to: str) -> bool:

@@ -36,7 +36,7 @@ from leveret.management.operations.table import OperationError, current_principa
 from leveret.task_protocol import states
 from leveret.task_protocol.calls import call_message
 from leveret.task_protocol.events import EXCHANGE, Task, Worker
-from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.ids import new_untagged_id
 from leveret.task_protocol.names import (
     CHORD_QUEUE_PREFIX,
     RESULT_STREAM,
@@ -139,7 +139,7 @@ async def call_task(
     client from rounding large numbers.
     """
     keeps_results = call.context.catalog.model.queue(vhost, RESULT_STREAM) is not None
-    task_id = new_id()
+    task_id = new_untagged_id()
     properties, body = call_message(
         task,
         task_id,

@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary, finalize
 
 from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
 from leveret.task_protocol import clock
-from leveret.task_protocol.ids import new_id, process_tag
+from leveret.task_protocol.ids import id_upper_bound, process_tag
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import (
     RUNTIME_HEADER,
@@ -181,7 +181,7 @@ class ResultCache:
 
         Such a result must be read from the broker.
         """
-        if task_id > self._newest_evicted_id:  # a process's IDs increase over time
+        if task_id > self._newest_evicted_id:  # IDs begin with their time
             return False
         token = self._pins.get(task_id)
         return token is None or token.complete_since is not self._last_gap
@@ -189,7 +189,7 @@ class ResultCache:
     def mark_gap(self) -> None:
         """Note that the results of all earlier calls may never arrive by themselves."""
         with self._lock:
-            self._newest_evicted_id, self._last_gap = new_id(), object()
+            self._newest_evicted_id, self._last_gap = id_upper_bound(), object()
 
     def record(self, meta: TaskMeta, timestamp: object = None) -> None:
         """Record a reported state. States that arrive after a final state are ignored.
