@@ -9,11 +9,11 @@ import pytest
 import trio
 
 from leveret.client import Consumer, Holder, Misuse, OwnershipLost, blocking, connect, outcomes
-from leveret.client.core import connection as connection_core
 from leveret.client.core import sessions
 from leveret.extensions.resumption import GRACE_S
 from leveret.testing import broker, cluster
 from leveret.testing.blocking import broker as blocking_broker
+from leveret.transport import Format
 from tests.support.client.links import Link
 from tests.support.partitions import CLIENTS, Partitions
 from tests.support.waiting import wait_until
@@ -224,13 +224,8 @@ async def test_stored_acks_and_ended_sessions_are_forgotten(autojump_clock, monk
 
 
 async def test_messages_turn_stale_at_a_broker_that_cannot_resume(autojump_clock, monkeypatch):
-    read = connection_core.read_capabilities
     async with holding() as scene:
-        monkeypatch.setattr(
-            connection_core,
-            "read_capabilities",
-            lambda properties: read({**properties, "resumable_consumers": False}),
-        )
+        monkeypatch.setattr(Format, "SESSIONS", 99)
         await scene.rival.cancel()
         scene.link.cut()
         again = await anext(scene.deliveries)

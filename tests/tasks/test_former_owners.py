@@ -7,16 +7,18 @@ from functools import partial
 import pytest
 import trio
 
-from leveret.client import Channel, Claim, NotFound, connect, sockets
+from leveret.client import Channel, Claim, NotFound, connect, lowlevel, sockets
 from leveret.task_protocol.failures import failed_queue_name
 from leveret.task_protocol.ids import new_id
-from leveret.task_protocol.names import LEASE_EXCHANGE, RESULT_STREAM
+from leveret.task_protocol.names import LEASE_EXCHANGE, RESULT_STREAM, REVOCATION_STREAM
 from leveret.task_protocol.results import STATE_HEADER
 from leveret.tasks import App, chord
 from leveret.tasks.protocol.message import RESENT_HEADER
+from leveret.tasks.worker.control import MARKER_HEADER
 from leveret.tasks.worker.crash_journal import CrashJournal
 from leveret.tasks.worker.poison_tasks import connect_and_publish_crash_report
 from leveret.testing.tasks import worker
+from leveret.transport import Format
 from tests.support.virtual_time import takes, until
 
 TAKEOVER_S = 15
@@ -142,11 +144,27 @@ class Shop:
                 return queue.message_count
         return 0
 
+    async def has_used_leases(self):
+        async with connect(self.url) as connection, connection.channel() as channel:
+            with suppress(NotFound):
+                await channel.declare_exchange(LEASE_EXCHANGE, passive=True)
+                return True
+        return False
+
     async def stored_states(self, id_):
         async with connect(self.url) as connection, connection.channel() as channel:
             return [
                 one.headers[STATE_HEADER] for one in await channel.read_keys(RESULT_STREAM, id_)
             ]
+
+
+def choose_who_resumes(monkeypatch, resumes):
+    choices, consume = iter(resumes), Channel.consume
+
+    def consume_as_chosen(*args, resumable=False, **options):
+        return consume(*args, resumable=resumable and next(choices), **options)
+
+    monkeypatch.setattr(Channel, "consume", consume_as_chosen)
 
 
 @pytest.fixture
@@ -318,9 +336,7 @@ async def test_current_workers_need_neither_leases_nor_the_version_of_an_id(
 
         assert (["first", "second"] if away_s == TAKEOVER_S else ["first"]) == shop.runs
         assert (shop.runs[-1], []) == (await result, looks)
-        async with connect(shop.url) as connection, connection.channel() as channel:
-            with pytest.raises(NotFound):
-                await channel.declare_exchange(LEASE_EXCHANGE, passive=True)
+        assert not await shop.has_used_leases()
 
 
 @only_resumable
@@ -341,11 +357,15 @@ async def test_an_own_id_is_skipped_after_a_lost_ack_and_runs_when_it_is_used_ag
         assert (["first"], ["first", "second", "first"]) == (runs_of_first_call, shop.runs)
 
 
-async def test_a_second_copy_waits_for_a_call_that_was_acknowledged_early(shop):
+@pytest.mark.parametrize("reconnects", [False, True])
+async def test_a_second_copy_waits_for_a_call_that_was_acknowledged_early(shop, scheme, reconnects):
     shop.settings["task_acks_late"] = False
     async with shop.running(shop.ship.s()) as result:
         shop.first_worker.stop()  # so that the other worker gets the copy
         await trio.sleep(12)
+        if reconnects:
+            shop.networks["first"].cut()
+            await shop.mend("first")
         await shop.app.call_async(shop.ship.s(), task_id=result.id, headers={RESENT_HEADER: True})
         await trio.sleep(TAKEOVER_S)
         await shop.end("first")
@@ -353,6 +373,7 @@ async def test_a_second_copy_waits_for_a_call_that_was_acknowledged_early(shop):
         await trio.sleep(TAKEOVER_S)
 
         assert ("first", ["first"]) == (await result, shop.runs)
+        assert (scheme == "fallback") == await shop.has_used_leases()
 
 
 async def test_second_copies_wait_for_the_running_call_and_are_then_skipped(shop):
@@ -422,12 +443,7 @@ async def test_a_task_that_outlasts_the_consumer_timeout_runs_once(shop, is_stop
 async def test_workers_with_and_without_resumption_respect_each_other(
     shop, resumes, away_s, monkeypatch
 ):
-    choices, consume = iter(resumes), Channel.consume
-
-    def consume_as_chosen(*args, resumable=False, **options):
-        return consume(*args, resumable=resumable and next(choices), **options)
-
-    monkeypatch.setattr(Channel, "consume", consume_as_chosen)
+    choose_who_resumes(monkeypatch, resumes)
     async with shop.running(shop.ship.s().set(link=[shop.note.s()])):
         shop.networks["first"].cut()
         await trio.sleep(away_s)
@@ -441,11 +457,18 @@ async def test_workers_with_and_without_resumption_respect_each_other(
 
 
 @only_resumable
-async def test_a_crash_report_ends_the_grace(shop):
+@pytest.mark.parametrize("is_cut_short", [False, True])
+async def test_a_crash_report_ends_the_grace(shop, is_cut_short, monkeypatch):
     shop.journals["first"] = journal = CrashJournal()
     async with shop.running(shop.ship.s()):
         shop.networks["first"].cut()
-        await connect_and_publish_crash_report([shop.url], journal.collect_report("signal 9"))
+        report = journal.collect_report("signal 9")
+        with trio.move_on_after(1), monkeypatch.context() as patch:
+            if is_cut_short:
+                patch.setattr(lowlevel, "abandon_session", lambda *_: trio.Event().wait())
+            await connect_and_publish_crash_report([shop.url], report)
+        async with worker(App(set_as_current=False), shop.url, queues=["other"], lost=report):
+            pass
         await trio.sleep(0.5)
         runs = list(shop.runs)
         await shop.mend("first")
@@ -453,3 +476,69 @@ async def test_a_crash_report_ends_the_grace(shop):
         await shop.end("second")
 
         assert ["first", "second"] == runs
+
+
+@only_resumable
+@pytest.mark.parametrize("resumes", [(False, True), (True, False)], ids=["old first", "new first"])
+@pytest.mark.parametrize("acks_late", [False, True])
+async def test_a_second_copy_waits_for_a_worker_of_the_other_kind(
+    shop, resumes, acks_late, monkeypatch
+):
+    choose_who_resumes(monkeypatch, resumes)
+    shop.settings["task_acks_late"] = acks_late
+    async with shop.running(shop.ship.s()) as result:
+        shop.first_worker.stop()
+        await trio.sleep(12)
+        await shop.app.call_async(shop.ship.s(), task_id=result.id, headers={RESENT_HEADER: True})
+        await trio.sleep(TAKEOVER_S)
+        await shop.end("first")
+        await shop.end("second")
+        await trio.sleep(TAKEOVER_S)
+
+        assert ["first"] == shop.runs
+
+
+@only_resumable
+async def test_running_tasks_are_leased_as_soon_as_an_older_worker_starts(shop):
+    async with shop.running(shop.ship.s()):
+        async with connect(shop.url) as connection, connection.channel() as channel:
+            await channel.publish(b"", REVOCATION_STREAM, headers={MARKER_HEADER: new_id()})
+        await trio.sleep(0.1)
+        await shop.end("first")
+
+        assert await shop.has_used_leases()
+
+
+@only_resumable
+async def test_a_worker_becomes_resumable_when_the_format_changes(shop, monkeypatch):
+    sessions = Format.SESSIONS
+    monkeypatch.setattr(Format, "SESSIONS", 99)
+    async with shop.running(shop.ship.s()) as earlier:
+        monkeypatch.setattr(Format, "SESSIONS", sessions)
+        await trio.sleep(3)
+        for id_ in "order-1", "order-2":  # Leases don't protect these.
+            await shop.app.call_async(shop.ship.s(), task_id=id_)
+        await trio.sleep(1)
+        for name in "first", "second":
+            shop.networks[name].cut()
+            await shop.mend(name)
+        await shop.end("first")
+        await shop.end("second")
+
+        assert ("first", 3) == (await earlier, len(shop.runs))
+
+
+async def test_a_late_worker_delivers_its_result_if_its_message_was_purged(shop, leveret_drops):
+    leveret_drops.expect("purged", "celery")
+    await trio.sleep(5)
+    async with shop.app.open(), shop.worker("first"):
+        result = await shop.app.call_async(shop.ship.s())
+        await trio.sleep(0.1)
+        shop.networks["first"].cut()
+        await trio.sleep(TAKEOVER_S)
+        async with connect(shop.url) as connection, connection.channel() as channel:
+            await channel.purge_queue("celery")
+        await shop.mend("first")
+        await shop.end("first")
+
+        assert ["SUCCESS"] == await shop.stored_states(result.id)

@@ -70,9 +70,9 @@ def ack_nowait(message: BaseMessage) -> None:
     message._ack()
 
 
-def name_sessions(channel: Channel, name: str) -> None:
-    """Choose a unique name for the channel's first resumable consumer of each queue."""
-    channel._core.sessions.use_name(name)
+def watch_sessions(channel: Channel, on_started: Callable[[str, str], object]) -> None:
+    """Report the queue and name of each new session, before the broker learns of it."""
+    channel._core.sessions.on_started = on_started
 
 
 def suspend_on_timeout(channel: Channel, on_timeout: Callable[[], object]) -> None:

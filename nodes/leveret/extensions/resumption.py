@@ -9,6 +9,7 @@ Spec: docs/reference/amqp.md, "Resumable consumers".
 from __future__ import annotations
 
 from enum import IntEnum
+from hashlib import blake2b
 from typing import Annotated, Final, NamedTuple
 
 import msgspec
@@ -17,6 +18,10 @@ RESUMABLE_PROPERTY: Final = "resumable_consumers"
 """The server property that says whether the cluster's format has resumable consumers."""
 SESSION_ARGUMENT: Final = "x-leveret-session"
 """The consumer argument with a session's name and epoch, and optionally `suspends_on_timeout`."""
+OFFER_ARGUMENT: Final = "x-leveret-offer-session"
+"""The consumer argument that asks to be told once the cluster's format has resumable consumers."""
+OFFER_MARK: Final = "\0resumable"
+"""The suffix for the consumer tag in a basic.cancel that only says so, and cancels nothing."""
 TIMED_OUT: Final = "delivery acknowledgement timed out; resume the deliveries that are in progress"
 """The text of the channel error with which a consumer timeout suspends a session."""
 ID_SEPARATOR: Final = "\0"
@@ -27,6 +32,7 @@ ID_BYTES_MAX: Final = 42
 TAG_BYTES_MAX: Final = 200
 IDS_MAX: Final = 2_000
 """The most delivery IDs in one request."""
+DIGEST_BYTES: Final = 8
 EPOCH_MAX: Final = 2**31 - 1
 
 GRACE_S: Final = 9.0
@@ -36,7 +42,8 @@ NOTICE_S: Final = 3.0
 RECONNECT_DELAY_MAX_S: Final = 2.0
 """The longest pause between the attempts of a client that has deliveries to resume."""
 RECONNECT_S: Final = 3.0
-"""The time that is allowed for logging in, declaring and resuming."""
+"""The time that is allowed for logging in, declaring and resuming. It is also the grace period
+after an operator has closed the connection."""
 WAIT_MAX_S: Final = 10.0
 """How long the messages of a vanished consumer may wait, including the sync that frees them."""
 
@@ -58,7 +65,7 @@ class Status(IntEnum):
     MOVED = 3
     """Another consumer has the message, or it has been retried."""
     QUEUE_DELETED = 4
-    """Nobody else can get the message, and there is nothing to settle."""
+    """The message was discarded. Nobody else can get it, and there is nothing to settle."""
 
 
 class Resume(msgspec.Struct, tag="resume"):
@@ -106,7 +113,7 @@ class Checked(msgspec.Struct, tag="checked"):
 
 
 class FindEarlier(msgspec.Struct, tag="find-earlier"):
-    """Asks whether any consumer holds an earlier message with a delivery's correlation ID."""
+    """Asks whether anybody works on an earlier message with a delivery's correlation ID."""
 
     queue: _Name
     session: _Name
@@ -117,6 +124,37 @@ class FoundEarlier(msgspec.Struct, tag="found-earlier"):
     """The reply to `FindEarlier`."""
 
     is_held: list[bool]
+
+
+class Announce(msgspec.Struct, tag="announce"):
+    """Lists the messages that a client has acknowledged, but still works on.
+
+    The list has a session of its own, which lasts until the channel is closed.
+
+    digests: the joined results of `digest_of`. They replace the previous ones.
+    """
+
+    queue: _Name
+    session: _Name
+    epoch: Annotated[int, msgspec.Meta(ge=1, le=EPOCH_MAX)]
+    digests: Annotated[bytes, msgspec.Meta(max_length=IDS_MAX * DIGEST_BYTES)]
+
+
+class Announced(msgspec.Struct, tag="announced"):
+    """The reply to `Announce`."""
+
+
+class CheckShared(msgspec.Struct, tag="check-shared"):
+    """Asks whether a queue has a consumer without a session, or has recently had one."""
+
+    queue: _Name
+    session: str = ""
+
+
+class CheckedShared(msgspec.Struct, tag="checked-shared"):
+    """The reply to `CheckShared`."""
+
+    is_shared: bool
 
 
 class Extend(msgspec.Struct, tag="extend"):
@@ -150,8 +188,13 @@ class DeliveryClaim(NamedTuple):
     kind: str = "delivery"
 
 
-Request = Resume | Check | FindEarlier | Extend | Abandon
-Reply = Resumed | Checked | FoundEarlier | Extended | Abandoned
+Request = Resume | Check | FindEarlier | Announce | CheckShared | Extend | Abandon
+Reply = Resumed | Checked | FoundEarlier | Announced | CheckedShared | Extended | Abandoned
+
+
+def digest_of(correlation_id: str) -> bytes:
+    """Return what stands for a message in `Announce`."""
+    return blake2b(correlation_id.encode(errors="replace"), digest_size=DIGEST_BYTES).digest()
 
 
 def ids_per_request(frame_max: int) -> int:

@@ -323,7 +323,53 @@ async def test_only_its_user_or_an_operator_can_end_a_session():
             await lowlevel.abandon_session(channel, "q", "ann")
         assert await bob.receive(2 * GRACE_S) == ""
         await apis[1].call("DELETE", f"/api/connections/{quote(listed['name'])}")
+        assert await bob.receive(resumption.RECONNECT_S - 0.1) == ""
         assert await bob.receive() == "a"
+
+
+async def test_a_consumer_that_is_back_at_once_keeps_its_messages_through_an_operators_close():
+    async with managed() as (cluster, apis, *_):
+        ann = await holding(cluster.url, "a")
+        (listed,) = await apis[1].get("/api/connections")
+        bob = await Client("bob").consume(cluster.url)
+        await apis[1].call("DELETE", f"/api/connections/{quote(listed['name'])}")
+        await trio.sleep(1)
+        await ann.consume(cluster.url)
+        assert (await ann.resume("a")).held == [HELD]
+        assert await bob.receive(2 * GRACE_S) == ""
+
+
+@pytest.mark.parametrize("arguments", [{}, {"x-message-ttl": 5000}], ids=["purge", "TTL"])
+async def test_a_late_consumer_may_report_on_a_discarded_message(arguments):
+    async with testing.broker() as b:
+        ann = await holding(b.url, "ab", arguments=arguments)
+        await ann.ack("b")
+        await trio.sleep(1)
+        ann.wire.drop()
+        await trio.sleep(GRACE_S + 1)
+        bob = await Client("").connect(b.url)
+        await bob.call(spec.QueuePurge(queue="q"), spec.QueuePurgeOk)
+        await b.restart()
+        await ann.consume(b.url)
+        assert (await ann.resume("ab")).held == [Status.QUEUE_DELETED, REMOVED]
+        assert await ann.may_report("a")
+
+
+@pytest.mark.parametrize("ending", ["close", "restart"])
+async def test_an_announcement_lasts_as_long_as_its_session(ending):
+    async with testing.broker() as b:
+        ann = await holding(b.url, "ab")
+        bob = await Client("bob").connect(b.url)
+        await bob.ask(resumption.Announce("q", "bob", 1, resumption.digest_of("b")))
+        await trio.sleep(2 * GRACE_S)
+        if ending == "restart":
+            await b.restart()
+            await ann.connect(b.url)
+        request = resumption.FindEarlier("q", "ann", [*ann.ids.values()])
+        assert (await ann.ask(request)).is_held == [False, True]
+        await bob.wire.close()
+        await trio.sleep(GRACE_S + 1 if ending == "restart" else 0.1)
+        assert (await ann.ask(request)).is_held == [False, False]
 
 
 @pytest.mark.parametrize("restarts", [False, True])

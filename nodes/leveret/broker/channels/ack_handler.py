@@ -375,7 +375,7 @@ class AckHandler:
                 return
         for consumer in idle:
             if consumer.session is not None:
-                if consumer.session.is_resuming:
+                if consumer.session.is_resuming or consumer.session.is_announcing:
                     continue
                 consumer.session.is_ended = True
             send_to_queue(

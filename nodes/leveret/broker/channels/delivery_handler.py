@@ -30,7 +30,12 @@ if TYPE_CHECKING:
     from leveret.broker.clients.counters import ChannelCounts
     from leveret.broker.direct_reply_to import ReplyConsumer, ReplyDelivery
     from leveret.broker.labels import MessageLabels
-    from leveret.broker.queues.messages import ConsumerTimedOut, Deliver, StreamPosition
+    from leveret.broker.queues.messages import (
+        ConsumerTimedOut,
+        Deliver,
+        LocalSession,
+        StreamPosition,
+    )
     from leveret.broker.queues.protocol import GetOk
 
     from .ack_handler import AckHandler
@@ -150,12 +155,18 @@ class DeliveryHandler:
 
     def end_sessions(self) -> None:
         """Let the close of this channel requeue the messages of its resumable consumers, too."""
-        for entry in self._consumers.values():
-            if entry.consumer.session is not None:
-                entry.consumer.session.is_ended = True
-        for consumer in self._ack_handler.cancelled_consumers:
-            if consumer.session is not None:
-                consumer.session.is_ended = True
+        for session in self._sessions():
+            session.is_ended = True
+
+    def shorten_grace(self) -> None:
+        """Give this channel's resumable consumers only the time that a healthy client needs."""
+        for session in self._sessions():
+            session.has_short_grace = True
+
+    def _sessions(self) -> list[LocalSession]:
+        consumers = [entry.consumer for entry in self._consumers.values()]
+        consumers += self._ack_handler.cancelled_consumers
+        return [consumer.session for consumer in consumers if consumer.session is not None]
 
     def sequences_held_by(self, consumer: LocalConsumer) -> list[int]:
         """Return the sequence numbers of a consumer's unacknowledged and buffered messages."""

@@ -300,8 +300,8 @@ class ConnectionActor(Actor[object], Generic[C]):
                 self._blocked_reason = message.reason
                 self._update_blocked()
             case Shutdown():
-                for closed in self._channels.values() if message.ends_sessions else ():
-                    closed.delivery_handler.end_sessions()
+                for closed in self._channels.values() if message.shortens_grace else ():
+                    closed.delivery_handler.shorten_grace()
                 self._fail(errors.connection_forced(message.reason))
             case DescribeConnection():
                 message.reply_with(

@@ -65,9 +65,9 @@ class ConnectedClient(NamedTuple):
     flow: FlowControl
     channels: Mapping[int, ChannelState]
 
-    def close(self, reason: str, *, ends_sessions: bool = False) -> None:
+    def close(self, reason: str, *, shortens_grace: bool = False) -> None:
         """Close the client's connection, and send it the reason."""
-        burst_gate().call(partial(tell, self.ref, Shutdown(reason, ends_sessions)))
+        burst_gate().call(partial(tell, self.ref, Shutdown(reason, shortens_grace)))
 
 
 class _LoggedIn(NamedTuple):
@@ -260,7 +260,7 @@ class Listener:
         elif session.outside_user is not None and not session.outside_user.is_in_catalog:
             return
         elif model.user(session.user) is None and not session.is_link:
-            client.close(f"user '{session.user}' is deleted", ends_sessions=True)
+            client.close(f"user '{session.user}' is deleted", shortens_grace=True)
 
     async def _serve_client_safely(
         self,

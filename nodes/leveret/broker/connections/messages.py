@@ -34,8 +34,8 @@ class Shutdown(msgspec.Struct, eq=False):
     """An actor message that asks a connection to close and to send its client the reason."""
 
     reason: str
-    ends_sessions: bool = False
-    """Whether resumable consumers lose their messages at once."""
+    shortens_grace: bool = False
+    """Whether resumable consumers must be back at once to keep their messages."""
 
 
 class SendHeartbeat:

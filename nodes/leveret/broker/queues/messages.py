@@ -113,6 +113,8 @@ class LocalSession(msgspec.Struct):
 
     is_resuming: its client has yet to name all the deliveries that it holds.
     is_ended: its client won't come back.
+    has_short_grace: an operator has closed its connection.
+    is_announcing: it has no deliveries, and lasts as long as its channel.
     suspends_on_timeout: a consumer timeout closes its channel, and starts the grace period.
     """
 
@@ -120,6 +122,8 @@ class LocalSession(msgspec.Struct):
     epoch: int
     is_resuming: bool
     is_ended: bool = False
+    has_short_grace: bool = False
+    is_announcing: bool = False
     suspends_on_timeout: bool = False
 
 
@@ -271,6 +275,10 @@ class LeaderChanged(msgspec.Struct):
 
     uid: int
     consumer: LocalConsumer
+
+
+class SessionWanted(LeaderChanged):
+    """Reminds a connection that a consumer waits for the format that lets it resume."""
 
 
 class DeliveriesMoved(LeaderChanged):

@@ -255,6 +255,7 @@ class Suspend(_WireMessage, frozen=True, tag="suspend"):
     """Replaces `Detach` for a resumable consumer that may come back."""
 
     consumer: int
+    has_short_grace: bool
 
 
 class SessionRequest(_WireMessage, frozen=True):
@@ -280,6 +281,17 @@ class FindEarlier(SessionRequest, frozen=True, tag="find earlier"):
     """Asks about earlier copies of the deliveries. Each status is `HELD` or `REMOVED`."""
 
 
+class AnnounceWork(SessionRequest, frozen=True, tag="announce work"):
+    """Replaces what a session has announced. See `resumption.Announce`."""
+
+    epoch: int
+    digests: bytes
+
+
+class CheckShared(SessionRequest, frozen=True, tag="check shared"):
+    """Asks for `Statuses.is_shared`."""
+
+
 class ExtendGrace(SessionRequest, frozen=True, tag="extend grace"):
     """Restarts a session's grace period, if it is running."""
 
@@ -288,7 +300,15 @@ class AbandonSession(SessionRequest, frozen=True, tag="abandon session"):
     """Ends a session without a grace period."""
 
 
-AnySessionRequest = CheckSession | FindEarlier | ResumeSession | ExtendGrace | AbandonSession
+AnySessionRequest = (
+    CheckSession
+    | FindEarlier
+    | ResumeSession
+    | AnnounceWork
+    | CheckShared
+    | ExtendGrace
+    | AbandonSession
+)
 
 
 class EnableReadAhead(_WireMessage, frozen=True, tag="ahead"):
@@ -625,6 +645,7 @@ class Statuses(_WireMessage, frozen=True, tag="statuses"):
 
     statuses: Sequence[Status]
     unbroken_since: int
+    is_shared: bool = False
 
 
 class ActiveConsumerChanged(_WireMessage, frozen=True, tag="active"):

@@ -339,7 +339,9 @@ class QueueActor(Actor[QueueMessage]):
                 if (session := message.consumer.session) is None or session.is_ended:
                     self._send_to_leader(protocol.Detach(message.consumer.number))
                 else:
-                    self._send_to_leader(protocol.Suspend(message.consumer.number))
+                    self._send_to_leader(
+                        protocol.Suspend(message.consumer.number, session.has_short_grace)
+                    )
             case protocol.SessionReported():
                 if not self._is_released:
                     self._proxy.report_session(message)

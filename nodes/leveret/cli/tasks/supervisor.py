@@ -37,8 +37,10 @@ FORWARDED_SIGNALS: Final = (
     signal.SIGHUP,
     signal.SIGUSR1,
 )
-CRASH_REPORT_TIMEOUT_S: Final = 2.0
-"""Timeout for a restarted worker to report the previous process's crash to the other workers."""
+CRASH_REPORT_TIMEOUT_S: Final = 5.0
+"""Timeout for a restarted worker to report the previous process's crash to the other workers.
+
+The rest of the report then has to wait until the app is imported."""
 QUICK_CRASH_S: Final = 60.0
 IMMEDIATE_RESTARTS_MAX: Final = 3
 RESTART_DELAY_MAX_S: Final = 30.0

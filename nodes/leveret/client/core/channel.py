@@ -28,7 +28,7 @@ from leveret.client.errors import (
     channel_error,
     copy_error,
 )
-from leveret.extensions.resumption import TIMED_OUT
+from leveret.extensions.resumption import OFFER_MARK, TIMED_OUT
 
 from .consumer import ChannelConsumers, ConsumerCore
 from .message import BaseMessage
@@ -607,6 +607,8 @@ class ChannelCore:
         """Handle the broker's basic.cancel, and return the affected consumer, if any."""
         if not method.nowait:
             self._wire.write(self.number, spec.BasicCancelOk(consumer_tag=method.consumer_tag))
+        if method.consumer_tag.endswith(OFFER_MARK):
+            self.consumers.on_session_offered(method.consumer_tag.removesuffix(OFFER_MARK))
         return self.consumers.active.get(method.consumer_tag.encode())
 
     def on_channel_close(self, close: spec.ChannelClose) -> None:

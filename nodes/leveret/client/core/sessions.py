@@ -61,12 +61,7 @@ class ChannelSessions:
         self._sessions: dict[Session, None] = {}
         self._suspended: set[Session] = set()
         self._started_count = 0
-        self._named_queues: set[str] | None = None
-
-    def use_name(self, name: str) -> None:
-        """Give the first session of each queue exactly this name, so that others can end it."""
-        self.name = name
-        self._named_queues = set()
+        self.on_started: Callable[[str, str], object] | None = None
 
     def start(self, queue: str) -> Session | None:
         """Return a new session, or None if this channel can't resume deliveries."""
@@ -78,9 +73,8 @@ class ChannelSessions:
                 session.forget_stored()
         self._started_count += 1
         name = f"{self.name}/{self._started_count}"
-        if self._named_queues is not None and queue not in self._named_queues:
-            self._named_queues.add(queue)
-            name = self.name
+        if self.on_started is not None:
+            self.on_started(queue, name)
         session = Session(self, queue, name)
         self._sessions[session] = None
         return session

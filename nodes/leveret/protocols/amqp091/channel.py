@@ -34,9 +34,10 @@ from leveret.broker.channels.transaction import AckOutcome
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
+from leveret.broker.queues.messages import SessionWanted
 from leveret.broker.stream_arguments import is_stream
 from leveret.extensions.requests import encode as encode_reply
-from leveret.extensions.resumption import SESSION_ARGUMENT
+from leveret.extensions.resumption import OFFER_ARGUMENT, SESSION_ARGUMENT
 from leveret.task_protocol.failures import DEAD_LETTER_QUERY
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE
@@ -365,6 +366,12 @@ class Amqp091Channel(Channel):
         if method.nowait:
             self.delivery_handler.start_deliveries(tag)
         entry = self.consumers.get(tag)
+        if (
+            entry is not None
+            and OFFER_ARGUMENT in method.arguments
+            and sessions.may_restart(self, method.queue, entry.consumer)
+        ):
+            self.offer_session_later(SessionWanted(entry.uid, entry.consumer))
         # An owner's number must be on disk, or the next owner could get it too.
         if entry is not None and entry.consumer.stream is None and entry.grant is None:
             self.reply_after_catalog()

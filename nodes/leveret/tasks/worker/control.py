@@ -51,6 +51,8 @@ CONTROL_QUEUE_ARGUMENTS: Final[dict[str, int | str]] = {
 
 CommandHandler = Callable[["WorkerState", dict[str, Any]], object]
 COMMANDS: Final[dict[str, CommandHandler]] = {}
+RESUMES_HEADER: Final = "resumes"
+"""Older workers lack this header in the marker that they publish when they start."""
 MARKER_HEADER: Final = "mark"
 """The header of a marker message that a worker publishes to the revocation stream. When the marker
 comes back, the worker has read all earlier revocations."""
@@ -157,13 +159,18 @@ async def consume_revocation_stream(
     """Apply the stored task revocations and crash reports, then new ones, until cancelled."""
     await channel.declare_queue(REVOCATION_STREAM, arguments=REVOCATION_STREAM_ARGUMENTS)
     marker = new_id()
+    is_live = False
     await publish_marker(channel, marker)
     async for message in channel.consume(REVOCATION_STREAM, offset="first"):
         found = str(message.headers.get(MARKER_HEADER))
         if found == marker:
+            is_live = True
             worker.revocations_loaded.set()
         elif found in worker.awaited_markers:
             worker.awaited_markers[found].set()
+        elif MARKER_HEADER in message.headers and RESUMES_HEADER not in message.headers:
+            if is_live:
+                worker.on_older_worker()
         else:
             mailbox.send(RevocationRead(message))
         await message.ack()
@@ -171,7 +178,9 @@ async def consume_revocation_stream(
 
 async def publish_marker(channel: Channel, marker: str) -> None:
     """Append a marker to the revocation stream. Its empty stamps revoke nothing."""
-    properties = Properties(headers={STAMPS_HEADER: "{}", MARKER_HEADER: marker})
+    properties = Properties(
+        headers={STAMPS_HEADER: "{}", MARKER_HEADER: marker, RESUMES_HEADER: True}
+    )
     await channel.publish(b"", REVOCATION_STREAM, properties=properties)
 
 

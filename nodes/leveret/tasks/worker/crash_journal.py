@@ -44,14 +44,12 @@ class CrashReport:
     acknowledged_tasks: the pickled requests whose messages were already acknowledged.
     unstored_results: a pickled (routing key, content header, body) for each direct reply.
     sessions: the queue and session name of each consumer.
-    is_published: whether the report has been sent to the broker.
     """
 
     exit_reason: str = ""
     suspects: list[tuple[str, str]] = field(default_factory=list)
     acknowledged_tasks: list[bytes] = field(default_factory=list)
     unstored_results: list[bytes] = field(default_factory=list)
-    is_published: bool = False
     sessions: list[tuple[str, str]] = field(default_factory=list)
 
 

@@ -8,6 +8,7 @@ A refused worker never acknowledges the message, so the task survives the new ow
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -16,7 +17,8 @@ import trio
 from leveret.client import ClientError, lowlevel
 from leveret.task_protocol.ids import new_id
 
-from .batched_lookup import cancel_on_interruption
+from .batched_lookup import BatchedLookup, cancel_on_interruption
+from .fallback.sharing import check_shared
 from .receipt import OwnershipScheme, Receipt
 from .timing import UNCHECKED_S
 
@@ -41,6 +43,7 @@ class TaskOwnership:
         self._transport = transport
         self._by_message = by_message
         self._fallback = fallback
+        self._shared_queues = BatchedLookup(partial(check_shared, transport))
         self._core = lowlevel.connection_core(transport.connection)
         self._now = trio.lowlevel.current_clock().current_time
 
@@ -58,8 +61,17 @@ class TaskOwnership:
         """Return whether a redelivered or resent attempt has finished. Wait while it runs."""
         receipt: Receipt = request._receipt
         scheme = self.previous_scheme(receipt.delivery)
-        may_have_lease = scheme is self._fallback or not facts.acks_late
-        if facts.is_resent and receipt.delivery.is_resumable and may_have_lease:
+        if (
+            facts.is_resent
+            and receipt.delivery.is_resumable
+            and (
+                scheme is self._fallback
+                or (
+                    not facts.acks_late
+                    and await self._shared_queues.get(request.delivery_info["queue"])
+                )
+            )
+        ):
             # The first copy's worker may hold either its message or a lease.
             if await self._by_message.has_finished(request, receipt):
                 return True

@@ -71,10 +71,14 @@ async def connect_and_publish_crash_report(urls: Sequence[str], report: CrashRep
 
 
 async def publish_crash_report(channel: Channel, report: CrashReport) -> None:
-    """Publish a dead process's unstored results and suspected tasks, and then free its tasks."""
-    for pickled_result in report.unstored_results:
-        routing_key, header, body = pickle.loads(pickled_result)  # noqa: S301 - written by our own process
+    """Publish a dead process's unstored results and suspected tasks, and then free its tasks.
+
+    Each finished step is removed from the report, so a call that was cut short can be continued.
+    """
+    while report.unstored_results:
+        routing_key, header, body = pickle.loads(report.unstored_results[-1])  # noqa: S301 - our own
         await channel.publish(body, routing_key, properties=Properties.decode(header))
+        report.unstored_results.pop()
     if report.suspects:
         runs, names = zip(*report.suspects, strict=True)
         await channel.publish(
@@ -82,10 +86,11 @@ async def publish_crash_report(channel: Channel, report: CrashReport) -> None:
             REVOCATION_STREAM,
             properties=_crash_report_properties(runs, names, SUSPECT_ISOLATION_S),
         )
-    report.is_published = True
+        report.suspects.clear()
     with suppress(ClientError):  # then the tasks wait for the end of the grace period
-        for queue, session in report.sessions:
-            await lowlevel.abandon_session(channel, queue, session)
+        while report.sessions:
+            await lowlevel.abandon_session(channel, *report.sessions[-1])
+            report.sessions.pop()
 
 
 class CrashCounts:

@@ -25,7 +25,6 @@ from leveret.client import (
     lowlevel,
 )
 from leveret.client.deliveries import Deliveries
-from leveret.task_protocol.ids import new_id
 from leveret.tasks import signals
 from leveret.tasks.app import App
 from leveret.tasks.beat import Beat
@@ -51,6 +50,7 @@ from leveret.tasks.workflows.wakeup_consumer import (
 from . import control, permits
 from .actor import Pipeline, WorkerActor
 from .admission import Admission
+from .announcements import Announcer
 from .autoscale import CHECK_INTERVAL_S, Autoscaler, parse_bounds
 from .bootstep_runner import BootstepRunner, run_consumer
 from .crash_journal import CrashJournal, CrashReport
@@ -271,13 +271,13 @@ class Worker(WorkerState):
             direct_replies = DirectReplySender(transport, self, background, self._journal)
             if self._journal is not None:
                 self._journal.urls = self.app.broker_urls(self.app.conf.broker_write_url)
+                lowlevel.watch_sessions(task_channel, self._journal.consumer_started)
             if self._crash_report.exit_reason:
                 log.error(
                     "the worker's process died (%s), so a new process replaces it",
                     self._crash_report.exit_reason,
                 )
-            if not self._crash_report.is_published:
-                await publish_crash_report(transport.channel, self._crash_report)
+            await publish_crash_report(transport.channel, self._crash_report)
             permits.check_broker_supports_limits(
                 self.app.tasks.values(), transport.connection.capabilities
             )
@@ -345,6 +345,8 @@ class Worker(WorkerState):
         by_message = OwnershipByMessage(self, transport, held_messages, duplicates)
         fallback = OwnershipByTaskId(self, transport, held_messages, duplicates)
         background.start_soon(_run_with_restarts, transport.connection, fallback.leases.run)
+        background.start_soon(Announcer(transport, self.registry).run)
+        self.on_older_worker = fallback.leases.on_older_worker
         return TaskOwnership(transport, by_message=by_message, fallback=fallback)
 
     def _build_pipeline(
@@ -584,10 +586,6 @@ class Worker(WorkerState):
             consuming.cancel_scope.cancel()
 
     def _open_consumer(self, channel: Channel, queue: Queue) -> Deliveries:
-        session = new_id()
-        lowlevel.name_sessions(channel, session)
-        if self._journal is not None:
-            self._journal.consumer_started(queue.name, session)
         arguments: dict[str, Any] = {
             **DELIVER_BEFORE_SYNC_ARGUMENTS,
             **(queue.consumer_arguments or {}),

@@ -67,6 +67,8 @@ class WorkerState:
         )
         self.started_at = time.monotonic()
         self.prefetch_count = 0
+        self.on_older_worker: Callable[[], None] = lambda: None
+        """Called when a worker starts that can't resume its deliveries."""
         self.revocations_loaded = trio.Event()
         """Set once the revocations from before the worker's start have been read."""
         self.awaited_markers: dict[str, trio.Event] = {}

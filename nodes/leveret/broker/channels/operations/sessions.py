@@ -5,7 +5,7 @@ Spec: docs/reference/amqp.md, "Resumable consumers".
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 from weakref import WeakMethod
 
 from leveret.amqp import errors
@@ -27,6 +27,9 @@ if TYPE_CHECKING:
     from leveret.broker.channels.state import ChannelState
     from leveret.catalog.model import Queue
 
+ANNOUNCEMENTS_MAX: Final = 1_000
+"""The limit for one channel. Its cancelled consumers count, too."""
+
 
 def parse_session(channel: ChannelState, tag: str, argument: object) -> LocalSession:
     """Return the session that a consumer asks for, or raise the error 406."""
@@ -45,6 +48,16 @@ def parse_session(channel: ChannelState, tag: str, argument: object) -> LocalSes
         f"invalid arg '{SESSION_ARGUMENT}': expected [name, epoch], and a consumer tag of up to "
         f"{TAG_BYTES_MAX} bytes"
     )
+
+
+def may_restart(channel: ChannelState, queue_name: str, consumer: LocalConsumer) -> bool:
+    """Return whether a consumer can start again with a session, and lose nothing by its cancel."""
+    queue = lookup_queue(channel, queue_name)
+    if queue is None or not has_sessions(queue) or queue.auto_delete:
+        return False
+    if consumer.exclusive or channel.services.queue_features(queue).single_active_consumer:
+        return False
+    return not consumer.no_ack and len((consumer.tag or "").encode()) <= TAG_BYTES_MAX
 
 
 async def handle_request(
@@ -69,6 +82,11 @@ async def handle_request(
     if isinstance(request, resumption.Extend):
         await _ask(channel, queue, protocol.ExtendGrace(0, key, ()))
         return resumption.Extended
+    if isinstance(request, resumption.Announce):
+        return await _announce(channel, queue, key + b"/announced", request)
+    if isinstance(request, resumption.CheckShared):
+        answer = await _ask(channel, queue, protocol.CheckShared(0, key, ()))
+        return lambda: resumption.CheckedShared(answer.is_shared)
     deliveries = _parse_ids(queue, request.ids)
     if isinstance(request, resumption.FindEarlier):
         answer = await _ask(channel, queue, protocol.FindEarlier(0, key, deliveries))
@@ -125,6 +143,31 @@ async def _resume(
     return finish
 
 
+async def _announce(
+    channel: ChannelState, queue: Queue | None, key: bytes, request: resumption.Announce
+) -> Callable[[], resumption.Announced]:
+    """Store a list. A consumer without a subscription ties its session to the channel."""
+    if queue is None:
+        return resumption.Announced
+    attach = None
+    if _find_consumer(channel, queue, key, request.epoch) is None:
+        if len(channel.ack_handler.cancelled_consumers) >= ANNOUNCEMENTS_MAX:
+            raise errors.precondition_failed("too many announcements; use another channel")
+        resume = resumption.Resume(request.queue, request.session, request.epoch)
+        session = _resuming_consumer(channel, queue, key, resume).session
+        assert session is not None
+        session.is_announcing = True
+        attach = await _resume(channel, queue, key, resume)
+    await _ask(channel, queue, protocol.AnnounceWork(0, key, (), request.epoch, request.digests))
+
+    def finish() -> resumption.Announced:
+        if attach is not None:
+            attach()
+        return resumption.Announced()
+
+    return finish
+
+
 def _count_acks(channel: ChannelState, uid: int, sequences: Sequence[int]) -> None:
     services = channel.services
     services.counters.settled += len(sequences)
@@ -135,19 +178,26 @@ def _count_acks(channel: ChannelState, uid: int, sequences: Sequence[int]) -> No
         services.recorder.on_settled(uid, client, "acknowledged", sequences)
 
 
+def _find_consumer(
+    channel: ChannelState, queue: Queue, key: bytes, epoch: int
+) -> LocalConsumer | None:
+    subscribed = {entry.consumer: entry.uid for entry in channel.consumers.values()}
+    for consumer, uid in (subscribed | channel.ack_handler.cancelled_consumers).items():
+        session = consumer.session
+        if session is not None and (uid, session.key, session.epoch) == (queue.uid, key, epoch):
+            return consumer
+    return None
+
+
 def _resuming_consumer(
     channel: ChannelState, queue: Queue, key: bytes, request: resumption.Resume
 ) -> LocalConsumer:
     """Return the session's consumer on this channel, or a new one that counts as cancelled."""
     epoch = request.epoch
-    cancelled = channel.ack_handler.cancelled_consumers
-    subscribed = {entry.consumer: entry.uid for entry in channel.consumers.values()}
-    for consumer, uid in (subscribed | cancelled).items():
-        session = consumer.session
-        if session is not None and (uid, session.key, session.epoch) == (queue.uid, key, epoch):
-            if not session.is_resuming:
-                raise errors.precondition_failed(f"the session has already resumed epoch {epoch}")
-            return consumer
+    if (consumer := _find_consumer(channel, queue, key, epoch)) is not None:
+        if not (consumer.session and consumer.session.is_resuming):
+            raise errors.precondition_failed(f"the session has already resumed epoch {epoch}")
+        return consumer
     consumer = LocalConsumer(
         number=channel.services.next_consumer_number(),
         connection=channel.connection.ref,
@@ -164,5 +214,5 @@ def _resuming_consumer(
     )
     consumer.default_timeout_ms = channel.services.consumer_timeout_ms
     consumer.get_unacked_sequences = WeakMethod(channel.delivery_handler.sequences_held_by)
-    cancelled[consumer] = queue.uid
+    channel.ack_handler.cancelled_consumers[consumer] = queue.uid
     return consumer

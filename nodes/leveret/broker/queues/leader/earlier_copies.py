@@ -8,7 +8,7 @@ from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties
 from leveret.broker.queues.protocol import Statuses
-from leveret.extensions.resumption import Status
+from leveret.extensions.resumption import Status, digest_of
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -19,14 +19,18 @@ if TYPE_CHECKING:
 def find_earlier_copies(
     leader: SessionHost, sequences: Sequence[int], reply: Callable[[Statuses], None]
 ) -> None:
-    """Reply, for each message, whether a consumer holds an earlier copy."""
+    """Reply, for each message, whether a consumer holds or has announced an earlier copy."""
+    sessions = leader.state.sessions
+    announced = set() if sessions is None else sessions.announced_digests()
     held_ids: set[str] = set()
     has_copy: set[int] = set()
 
     def scan(ascending: Sequence[int]) -> None:
         for sequence in ascending:
             correlation_id = _read_correlation_id(leader, sequence)
-            if correlation_id in held_ids:
+            if correlation_id in held_ids or (
+                announced and digest_of(correlation_id or "") in announced
+            ):
                 has_copy.add(sequence)
             elif correlation_id and leader.messages.holder_of(sequence) is not None:
                 held_ids.add(correlation_id)

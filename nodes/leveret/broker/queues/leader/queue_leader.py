@@ -819,6 +819,8 @@ class QueueLeader(Leader):
             case protocol.Detach() | protocol.Suspend():
                 self._claimed_sequences.pop((node, message.consumer), None)
                 self._remove_consumer(consumer, may_resume=type(message) is protocol.Suspend)
+                if consumer and type(message) is protocol.Suspend and message.has_short_grace:
+                    self._sessions.shorten_grace(consumer)
             case protocol.Cancel():
                 if consumer and self._is_needed_for_submitted(consumer):
                     self._waiting.add(Kind.NEEDED_CANCEL, partial(self._cancel, node, message))

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left
+from collections import OrderedDict
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -20,7 +21,7 @@ from leveret.broker.queues.delivery_ids import NO_MESSAGE, stamp_of
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
 from leveret.broker.queues.replicated.sessions import UNBOUNDED, StoredSession, StoredSessions
-from leveret.extensions.resumption import GRACE_S, RECONNECT_DELAY_MAX_S, Status
+from leveret.extensions.resumption import GRACE_S, RECONNECT_DELAY_MAX_S, RECONNECT_S, Status
 
 from .consumer import WINDOW_MESSAGES, Consumer
 from .earlier_copies import find_earlier_copies
@@ -35,6 +36,10 @@ if TYPE_CHECKING:
     from .session_host import SessionHost
 
 GRACE_MS: Final = round(1000 * GRACE_S)
+SHORT_GRACE_MS: Final = round(1000 * RECONNECT_S)
+SHARED_MS: Final = 600_000
+"""How long a queue counts as shared after its last consumer without a session, which may restart,
+or still work on a message that it has acknowledged."""
 PAUSE_MS: Final = round(1000 * RECONNECT_DELAY_MAX_S) + 500
 """How long a consumer that is back too late waits for those that have shared its fault."""
 STALL_MS: Final = 2_000
@@ -49,6 +54,7 @@ class _Session:
     epoch: int
     unbroken_since: int
     held_below: int = UNBOUNDED
+    announced: bytes = b""
     consumer: Consumer | None = None
     away: set[Consumer] = field(default_factory=set)
     unnamed: set[int] = field(default_factory=set)
@@ -79,6 +85,8 @@ class SessionKeeper:
         self._sessions: dict[bytes, _Session] = {}
         self._awaited: dict[_Session, int] = {}
         """When each grace period began, oldest first."""
+        self._shortened: OrderedDict[_Session, int] = OrderedDict()
+        """The same for the short ones among them."""
         self._unclaimed = _absent_holder(b"")
         self._candidates: Sequence[int] = ()
         """The messages that may be unclaimed, in ascending order."""
@@ -86,6 +94,7 @@ class SessionKeeper:
         self._claimants: dict[bytes, int] = {}
         """The sessions that may have unclaimed messages, and below which sequence number."""
         self._shared_below = (leader.state.sessions or StoredSessions()).shared_below
+        self._shared_until_ms = 0
         self._late = LateSessions()
         self._paused: dict[_Session, Consumer] = {}
         self._paused_at_ms = 0
@@ -209,10 +218,15 @@ class SessionKeeper:
 
         if self.is_taking_over:  # The recovery has waited for the log, and a purge may be next.
             self._remove_claimant(session.key)
+        self._update_shared()
+        self.after_log(finish)
+
+    def _update_shared(self) -> None:
         consumers = self._dispatcher.consumers.values()
         if self._shared_below == UNBOUNDED and all(c.session or c.no_ack for c in consumers):
             self._set_shared_below(self._messages.ready.first_undelivered)
-        self.after_log(finish)
+            if self._shared_below > 1:
+                self._shared_until_ms = self._log.now_ms() + SHARED_MS
 
     def _return_unnamed(self, session: _Session) -> None:
         """Count a return if it happens twice in a row, because the message may break the link."""
@@ -312,16 +326,27 @@ class SessionKeeper:
 
     def _start_grace(self, session: _Session) -> None:
         self._awaited.pop(session, None)
+        self._shortened.pop(session, None)
         self._awaited[session] = now_ms = self._log.now_ms()
         self.deadline_ms = min(self.deadline_ms, now_ms + GRACE_MS)
 
+    def shorten_grace(self, consumer: Consumer) -> None:
+        """Give a suspended consumer only the time that a healthy client needs to reconnect."""
+        if (session := self._sessions.get(consumer.session)) in self._awaited:
+            self._shortened[session] = start_ms = self._awaited[session]
+            self.deadline_ms = min(self.deadline_ms, start_ms + SHORT_GRACE_MS)
+
     def _stop_waiting(self, session: _Session) -> None:
         self._awaited.pop(session, None)
+        self._shortened.pop(session, None)
         self._leader.auto_deleter.on_consumers_changed()
 
     def on_deadline(self, now_ms: int) -> None:
         """End the waits that are over."""
-        self._end_grace_periods(now_ms)
+        self.deadline_ms = min(
+            self._end_grace_periods(self._shortened, SHORT_GRACE_MS, now_ms),
+            self._end_grace_periods(self._awaited, GRACE_MS, now_ms),
+        )
         if self._paused:
             end_ms = self._corrections.end_of_wait(self._paused_at_ms, PAUSE_MS, now_ms)
             if now_ms < end_ms:
@@ -330,22 +355,23 @@ class SessionKeeper:
                 self._end_pause()
                 self._leader.schedule_flush()
 
-    def _end_grace_periods(self, now_ms: int) -> None:
-        while self._awaited:
-            session, start_ms = next(iter(self._awaited.items()))
-            self.deadline_ms = self._corrections.end_of_wait(start_ms, GRACE_MS, now_ms)
-            if now_ms < self.deadline_ms:
-                return
-            if now_ms > self.deadline_ms + STALL_MS or self._context.is_draining:
+    def _end_grace_periods(self, starts: dict[_Session, int], grace_ms: int, now_ms: int) -> float:
+        """End those that are over, and return when the next one is."""
+        while starts:
+            session, start_ms = next(iter(starts.items()))
+            end_ms = self._corrections.end_of_wait(start_ms, grace_ms, now_ms)
+            if now_ms < end_ms:
+                return end_ms
+            if now_ms > end_ms + STALL_MS or self._context.is_draining:
                 self._start_grace(session)
             else:
                 self._record_end(session)
                 self._expire(session)
-        self.deadline_ms = math.inf
+        return math.inf
 
     def _record_end(self, session: _Session) -> None:
         holders = [session.consumer, *session.away]
-        if session.key in self._claimants:
+        if self._claimants.get(session.key):
             holders.append(self._unclaimed)
         had_messages = any(holder.held_messages for holder in filter(None, holders))
         self._late.on_ended(session.key, self._log.now_ms(), had_messages=had_messages)
@@ -387,6 +413,16 @@ class SessionKeeper:
             reply(protocol.Statuses(statuses, 0))  # A later leader starts a grace period anyway.
         elif isinstance(request, protocol.ResumeSession):
             self._resume(request, reply)
+        elif isinstance(request, protocol.AnnounceWork):
+            if session and session.epoch == request.epoch and session.announced != request.digests:
+                session.announced = request.digests
+                self._store(session, partial(reply, protocol.Statuses(statuses, 0)))
+            else:
+                reply(protocol.Statuses(statuses, 0))
+        elif isinstance(request, protocol.CheckShared):
+            self._update_shared()
+            was_shared = self._log.now_ms() < self._shared_until_ms
+            reply(protocol.Statuses(statuses, 0, was_shared or self._shared_below == UNBOUNDED))
         elif isinstance(request, protocol.FindEarlier):
             find_earlier_copies(self._leader, [s for s, _ in request.deliveries], reply)
         else:
@@ -449,7 +485,8 @@ class SessionKeeper:
         if not NO_MESSAGE < sequence < state.next_sequence:
             return Status.QUEUE_DELETED
         if (location := state.locate(sequence)) is None:
-            return Status.REMOVED
+            is_discarded = state.sessions is not None and state.sessions.is_discarded(sequence)
+            return Status.QUEUE_DELETED if is_discarded else Status.REMOVED
         if stamp != stamp_of(state, sequence, self._leader.read_record(location)):
             return Status.MOVED if sequence in state.retries else Status.QUEUE_DELETED
         holder = messages.holder_of(sequence) or messages.acked_by(sequence)
@@ -474,7 +511,10 @@ class SessionKeeper:
     def _store(self, session: _Session, then: Callable[[], None] | None = None) -> None:
         stored = None
         if session.key in self._sessions:
-            stored = StoredSession(session.epoch, session.unbroken_since, session.held_below)
+            held_below = 0 if session.announced else session.held_below
+            stored = StoredSession(
+                session.epoch, session.unbroken_since, held_below, session.announced
+            )
         command = commands.SetSession(self._leader.uid, self._term, session.key, stored)
         self._submit(command.encode(), then)
 

@@ -468,7 +468,7 @@ class SetSession(QueueCommand, tag=80):
 
     term: int
     key: bytes
-    session: tuple[int, int, int] | None
+    session: tuple[int, int, int, bytes] | None
 
 
 @_declare(Format.SESSIONS, Waits.NOTHING, creates_queue=True)

@@ -30,7 +30,7 @@ from .balance import RETRIED_IN_PLACE, Totals
 from .deduplication import DeduplicationTable
 from .key_index import KeyIndex
 from .owners import Owners
-from .sessions import StoredSessions
+from .sessions import DISCARDING_OUTCOMES, EXPIRED, StoredSessions
 from .speculation import Speculation
 from .stream_state import StreamState
 
@@ -552,6 +552,15 @@ class QueueState:
             self.outcomes[outcome] += count
         elif outcome and count:
             self.outcomes[outcome] = count
+        if (
+            self.sessions is not None
+            and outcome in DISCARDING_OUTCOMES
+            # Without a TTL, it is a consumer that has found the message expired.
+            and (outcome not in EXPIRED or "deadline" in self.attribute_names)
+        ):
+            self.sessions.add_discarded(
+                gone for gone in removed if gone[0] < self.delivery_watermark or self.cleared
+            )
         if self.exempt_count:
             # Most settled messages were held, and so exempt. The leader corrects any error.
             self.exempt_count = max(self.exempt_count - count, 0)

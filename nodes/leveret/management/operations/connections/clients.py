@@ -522,7 +522,7 @@ async def close_local_connection(
     """End a connection of this node."""
     client = context.listener.client(number)
     if client is not None and user in {None, client.session.user}:
-        client.close(reason, ends_sessions=True)
+        client.close(reason, shortens_grace=True)
         return ClosedCount(connections=1)
     raise _connection_not_found(f"{context.identity.name}.{number}")
 
@@ -585,7 +585,7 @@ async def close_all_local_connections(
         if vhost is None or client.session.vhost == vhost
     ]
     for client in chosen:
-        client.close(reason, ends_sessions=True)
+        client.close(reason, shortens_grace=True)
     return ClosedCount(connections=len(chosen))
 
 

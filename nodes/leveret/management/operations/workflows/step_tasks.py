@@ -9,6 +9,7 @@ import msgspec
 import trio
 
 from leveret.actors import paced
+from leveret.extensions.resumption import digest_of
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
@@ -29,20 +30,34 @@ class QueuedTasks(msgspec.Struct, frozen=True):
 
 @operation(name="node find_step_tasks")
 async def find_local_step_tasks(context: NodeContext, ids: list[str]) -> QueuedTasks:
-    """Return those of the task IDs that a message in a queue of this node contains."""
+    """Return those of the task IDs that a queue of this node has, or knows to be running."""
     index, groups = context.step_tasks, []
+    announced: set[bytes] = set()
     with trio.move_on_after(SCAN_TIMEOUT_S):
         led = [number for number, one in context.services.logs.shards.items() if one.is_leader]
         await index.update()
+        announced = await _announced_digests(context)
         groups = led
-    return QueuedTasks([id_ async for id_ in paced(ids) if index.has_task(id_)], groups)
+    found = [id_ async for id_ in paced(ids) if index.has_task(id_) or digest_of(id_) in announced]
+    return QueuedTasks(found, groups)
+
+
+async def _announced_digests(context: NodeContext) -> set[bytes]:
+    model = context.catalog.model
+    digests: set[bytes] = set()
+    for vhost in list(model.vhosts()):
+        async for queue in paced(list(model.queues(vhost.name))):
+            state = context.services.queue_state(queue.uid)
+            if state is not None and state.sessions is not None:
+                digests |= state.sessions.announced_digests()
+    return digests
 
 
 async def missing_tasks(context: NodeContext, ids: Collection[str]) -> set[str]:
     """Return the tasks that are neither in a queue nor running. If in doubt, a task exists."""
     model, missing = context.catalog.model, set(ids)
     for vhost in model.vhosts():
-        # A task that was acknowledged before it started has no message, but it has a lease.
+        # Workers that can't announce a task that they have acknowledged take a lease instead.
         leases = model.bindings_from(vhost.name, LEASE_EXCHANGE)
         missing -= {lease.routing_key.rpartition(".")[0] for lease in leases}
     groups = {group.group_id for group in context.groups if group.group_id}

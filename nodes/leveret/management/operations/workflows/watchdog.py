@@ -51,7 +51,7 @@ TIMER_GRACE_MS: Final = 4_000
 """How late a timer may be before it counts as lost."""
 REPEAT_WAKEUP_MS: Final = 30_000
 MISSING_GRACE_MS: Final = 20_000
-"""How long a task or a start record must be missing. A running task gets its lease within 10 s."""
+"""How long a task or a start record must be missing. A running task is announced within 10 s."""
 WAKEUPS_PER_BATCH: Final = 1_000
 BACKLOG_WAKEUPS_MAX: Final = 100
 """The number of runs that one sweep wakes while their workflow's workers have a backlog. The

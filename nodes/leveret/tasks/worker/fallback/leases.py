@@ -33,7 +33,11 @@ from leveret.tasks.worker.timing import (
     SAME_FAULT_S,
 )
 
+from .sharing import check_shared
+
 if TYPE_CHECKING:
+    from collections.abc import Iterable
+
     from leveret.client import Channel
     from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.protocol.message import Request
@@ -89,6 +93,7 @@ class Leases:
         bound: set[str] = set()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_recoveries, nursery)
+            nursery.start_soon(self._lease_in_shared_queues)
             while True:
                 self._sleep_scope = trio.CancelScope()
                 running = self._running_keys()
@@ -123,8 +128,35 @@ class Leases:
         return {
             attempt_key(attempt.request)
             for attempt in self._registry.active
-            if _needs_lease(attempt)
+            if not attempt.delivery.is_resumable
         }
+
+    async def _lease_in_shared_queues(self) -> None:
+        """Lease resumable tasks, too, if an older worker may get a second copy of them."""
+        while True:
+            earlier = set(self._registry.active)
+            with trio.move_on_after(POLL_INTERVAL_S):
+                await self._transport.connection.wait_interrupted()
+                earlier = set(self._registry.active)
+            unleased = [
+                attempt
+                for attempt in earlier.intersection(self._registry.active)
+                if attempt.delivery.is_resumable
+                and attempt_key(attempt.request) not in self._leased_keys
+            ]
+            if queues := {attempt.queue for attempt in unleased}:
+                with suppress(ClientError):  # the next round asks again
+                    is_shared = await check_shared(self._transport, queues)
+                    self._lease(attempt for attempt in unleased if is_shared[attempt.queue])
+
+    def on_older_worker(self) -> None:
+        """Lease the running tasks now, because an older worker is about to consume."""
+        self._lease(attempt for attempt in self._registry.active if attempt.delivery.is_resumable)
+
+    def _lease(self, attempts: Iterable[Attempt]) -> None:
+        if keys := {attempt_key(attempt.request) for attempt in attempts}:
+            self._leased_keys |= keys
+            self._sleep_scope.cancel()
 
     async def _follow_recoveries(self, nursery: trio.Nursery) -> None:
         recovery = trio.CancelScope()
@@ -224,11 +256,3 @@ class Leases:
                 raise error
         found = zip(routing_keys, errors, strict=True)
         return {key: prefix for (prefix, key), error in found if error is None}
-
-
-def _needs_lease(attempt: Attempt) -> bool:
-    if not attempt.delivery.is_resumable:
-        return True
-    # After an early acknowledgement, no message shows that the task is running. A second copy would
-    # start, and the nodes would take a step for lost.
-    return not attempt.facts.acks_late
