@@ -60,6 +60,7 @@ from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature, signature
 from leveret.tasks.workflows.messages import convert_result_for_destination
+from leveret.tasks.workflows.progress import step_reports
 
 from . import follow_ups
 from .delays import limit_blocking_delay
@@ -129,7 +130,7 @@ class TaskFinalizer:
         """
         batch = OutgoingBatch()
         self._add_result(batch, request, task, state, meta, is_explicit=state != states.STARTED)
-        return batch.messages
+        return batch.messages + step_reports(self._app, request, state, meta)
 
     async def send_states(self, request: Request, messages: list[OutgoingMessage]) -> None:
         """Publish intermediate states. Other failures are only logged, so that the task continues.

@@ -13,7 +13,7 @@ import logging
 import math
 import zlib
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, ClassVar, Final
@@ -34,14 +34,14 @@ from leveret.tasks.execution.runner import unstorable_result_error
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime.validation import convert_arguments
 
-from . import messages
+from . import messages, progress
 from .attempt import FailureReporter, ThreadRunner
 from .delivered import DeliveredRecord
 from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, TimedOut, UnknownRun, pause_reason
 from .reader import RECORDS_PER_CHECKPOINT, HistoryReader
 from .replay import Replay
 from .steps import StepExecutor
-from .writer import UNSTORABLE_ERRORS, RunWriter, to_task_meta
+from .writer import UNSTORABLE_ERRORS, RunWriter, publish_confirmed, to_task_meta
 
 if TYPE_CHECKING:
     from .workflow import Workflow
@@ -69,6 +69,8 @@ OWN_RECORD_TIMEOUT_S: Final = 5.0
 KEY_CHECK_DELAY_MIN_MS: Final = 500
 KEY_CHECK_DELAY_MAX_MS: Final = 60_000
 """The bounds of the time after which a worker checks whether a run still needs its ordered key."""
+SHORT_RUN_MS: Final = 1_000
+"""The end of a shorter run costs no report, because new followers ask the broker often."""
 SMALL_RESULT_BYTES_MAX: Final = 4096
 """The maximum size of a result that shares an append with another record, or is also sent as a
 direct reply. A larger one gains little, and the broker may refuse it."""
@@ -245,6 +247,7 @@ class WorkflowActivation:
         if history.may_be_listed and (self._pause_error is None or history.forced_cancel):
             await self._remove_from_lists(records.STATE_PAUSED, records.FAILURE, records.CANCELLED)
             await self._writer.write(Record(records.RESUMED))
+            await self._tell_followers()
         if self._pause_error is None:
             handled_wakeups = await self._execute_steps()
             if handled_wakeups is not None:
@@ -386,6 +389,8 @@ class WorkflowActivation:
             if self._worker.stop.is_set():
                 steps.withdraw_waiting_functions()
             await self._store_replay_records()
+            if replay.unsent_progress:
+                await self._send_progress()
             forced_end_s = self._forced_end_in_s()
             is_over = replay.scheduler.outcome is not None and not replay.waits_for_version_record
             if is_over or forced_end_s <= 0:
@@ -474,6 +479,34 @@ class WorkflowActivation:
         sends, self._workflow.has_sent_directly = self._replay.direct_sends, True
         unstored, sends.unstored = sends.unstored, []
         await self._writer.write(*unstored)
+
+    async def _send_progress(self) -> None:
+        unsent = self._replay.unsent_progress
+        infos = list(unsent)
+        unsent.clear()
+        await self._tell_followers(progress.PROGRESS, infos)
+
+    async def _tell_followers(
+        self, state: str = progress.CHANGED, infos: Sequence[object] = (None,)
+    ) -> None:
+        """Publish reports. A run doesn't depend on them, so a failure is only logged."""
+        if self._history.start is None:
+            return
+        key = progress.progress_key(self._history.start.id)
+        try:
+            reports = [
+                report
+                for info in infos
+                for report in progress.reports(self._workflow.app, key, state, info)
+            ]
+            if reports:
+                await publish_confirmed(self._worker.transport, *reports)
+        except (ClientError, TypeError, ValueError, RecursionError) as error:
+            log.warning(
+                "could not report the progress of the workflow run %s: %s",
+                self._history_queue,
+                error,
+            )
 
     async def _store_refusals(self) -> None:
         """Record the signals that were set aside, after their senders have got the reasons."""
@@ -635,6 +668,8 @@ class WorkflowActivation:
         if self._history.retry_count or self._history.reopen_count:  # it may be listed as ended
             await self._remove_from_lists(records.FAILURE, records.CANCELLED)
         await self._start_listing(records.STATE_PAUSED)()
+        if is_new:
+            await self._tell_followers()
         await self._answer_queries()
         return handled_wakeups
 
@@ -668,6 +703,8 @@ class WorkflowActivation:
         if self._end_with_step is not None and self.reader.error is not None:
             raise self.reader.error  # the end may not be stored
         history, forced = self._history, self._history.forced_cancel
+        if self._replay.unsent_progress:
+            await self._send_progress()
         if forced is not None:
             await self._stop_abandoned_work(forced)
         is_cancelled = isinstance(outcome, Error) and isinstance(outcome.error, Cancelled)
@@ -742,6 +779,8 @@ class WorkflowActivation:
             await self._writer.wake_at(expiry, expiry.due_ms)
         self._worker.leave_batch(self._history_queue)
         await wait_until_listed()
+        if messages.now_ms() - start.at_ms >= SHORT_RUN_MS:
+            await self._tell_followers()
         self._is_end_reported = True
 
     def _outlives_results(self) -> bool:

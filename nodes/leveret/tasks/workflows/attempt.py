@@ -56,6 +56,7 @@ class Attempt:
         may_begin: Callable[[], bool],
         may_skip: bool,
         tenant: str,
+        on_progress: Callable[[object], None],
     ) -> None:
         assert step.call is not None
         self.is_abandoned = self.has_succeeded = False
@@ -84,6 +85,7 @@ class Attempt:
             step.failed_attempts + 1,
             lambda: self._should_stop,
             partial(self._call_on_trio, self._expect_heartbeat),
+            lambda info: self._call_on_trio(partial(on_progress, info)),
         )
 
     def running_work(self) -> RunningWork | None:

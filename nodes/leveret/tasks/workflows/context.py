@@ -13,6 +13,7 @@ from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.runtime.current import current_call
 
 from .errors import Cancelled
+from .progress import PROGRESS, progress_info
 
 
 @dataclass(frozen=True)
@@ -28,6 +29,7 @@ class StepContext:
     """1 in the first attempt, 2 in the first retry, and so on."""
     _should_stop: Callable[[], bool] = field(repr=False)
     _on_heartbeat: Callable[[], None] = field(default=lambda: None, repr=False)
+    _on_progress: Callable[[object], None] = field(default=lambda _: None, repr=False)
 
     @property
     def is_cancelled(self) -> bool:
@@ -43,6 +45,10 @@ class StepContext:
         if self.is_cancelled:
             raise Cancelled("the step was cancelled")
         self._on_heartbeat()
+
+    def progress(self, done: float, of: float | None = None, **more: object) -> None:
+        """Tell those who follow the run how much of the work is done."""
+        self._on_progress(progress_info(done, of, more))
 
 
 running_function: Final[ContextVar[StepContext | None]] = ContextVar("step", default=None)
@@ -69,4 +75,11 @@ def current_step() -> StepContext:
         history = app.AsyncResult(request.id).history if app.has_results else ()
         return any(state == ABORTED for state, _ in history)
 
-    return StepContext(workflow, run_id, request.id, request.retries + 1, is_aborted)
+    return StepContext(
+        workflow,
+        run_id,
+        request.id,
+        request.retries + 1,
+        is_aborted,
+        _on_progress=lambda info: task.update_state(state=PROGRESS, meta=info),
+    )

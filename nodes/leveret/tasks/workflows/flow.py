@@ -29,6 +29,7 @@ from .errors import Cancelled
 from .misfits import convert_or_pause, keep_plain
 from .nursery import BranchGroup, Nursery, returns_coroutine
 from .options import Duration, ErrorClasses, StepOptions, to_seconds
+from .progress import progress_info
 from .replay import Replay
 from .scheduler import NextKey, Step, StepKind, suspend_branch
 from .signal_filter import SignalFilter, is_wrong_call
@@ -499,6 +500,11 @@ class Flow(StepCaller):
             )
         self._replay.query_handlers[function.__name__] = function
         return function
+
+    def progress(self, done: float, of: float | None = None, **more: object) -> None:
+        """Tell those who follow the run how much of its work is done. This isn't a step."""
+        if not self._replay.is_repeating:
+            self._replay.unsent_progress.append(calls.copied(progress_info(done, of, more)))
 
     def version(self, name: str, *, retired: bool = False) -> bool:
         """Return whether this run should use the new code of the change called `name`.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import contextmanager
 from operator import attrgetter
@@ -35,6 +36,7 @@ SET_ASIDE_VERSION: Final = "leveret: wrong signals are set aside"
 """Likewise, when a run first survives a signal that would fail it in an earlier release."""
 RULES_FORMAT: Final = 3
 """The first format of records whose writers know the scheduler's `RULES`."""
+UNSENT_PROGRESS_MAX: Final = 100
 WARNINGS_MAX: Final = 10
 """The number of steps with changed arguments that are reported for one run."""
 
@@ -60,6 +62,7 @@ class Replay:
         """For each `flow.key` that the code has read in several places, how many steps got it."""
         self.unstored_refusals: list[tuple[Record, Exception]] = []
         """The reports of signals that were set aside, with the errors for their senders."""
+        self.unsent_progress: deque[object] = deque(maxlen=UNSENT_PROGRESS_MAX)
         self.catching_waits: set[object] = set()
         """The places in the code that are known to handle a wrong signal themselves."""
         self.tried_signal: Record | None = None

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
 from leveret.client import AccessRefused, NotFound, PreconditionFailed, Properties
@@ -26,6 +28,22 @@ class StoredState(NamedTuple):
     end: Record | None
 
 
+async def check_exists(run: str, channel: OperationChannel) -> None:
+    """Raise `UnknownRun` if there is no such run."""
+    with _unknown_if_missing(run):
+        await channel.declare_queue(run, passive=True)
+
+
+@contextmanager
+def _unknown_if_missing(run: str) -> Generator[None]:
+    try:
+        yield
+    except NotFound as error:
+        if is_transient(error):
+            raise
+        raise UnknownRun.named(run) from None
+
+
 async def read_state(
     run: str, channel: OperationChannel, *, with_end: bool = False
 ) -> StoredState | None:
@@ -36,18 +54,11 @@ async def read_state(
     """
     if not channel.capabilities.run_states:
         return None
-    try:
-        return await _read(
-            run,
-            channel,
-            min(END_BYTES_MAX, channel.payload_max // 2 or END_BYTES_MAX) if with_end else 0,
-        )
-    except (AccessRefused, PreconditionFailed):  # a worker answers without the permission to read
-        return None
-    except NotFound as error:
-        if is_transient(error):
-            raise
-        raise UnknownRun.named(run) from None
+    part_bytes = min(END_BYTES_MAX, channel.payload_max // 2) if with_end else 0
+    # A worker also answers a user who may not read the history.
+    with _unknown_if_missing(run), suppress(AccessRefused, PreconditionFailed):
+        return await _read(run, channel, part_bytes)
+    return None
 
 
 def decode_end(stored: StoredState, conf: Configuration) -> TaskMeta | None:

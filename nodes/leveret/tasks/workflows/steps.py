@@ -30,7 +30,7 @@ from leveret.tasks.protocol import message
 from leveret.tasks.runtime import tenants
 from leveret.tasks.signature import Signature
 
-from . import calls, messages
+from . import calls, messages, progress
 from .attempt import Attempt, FailureReporter, ThreadRunner
 from .errors import CANCELLED_MESSAGE, Cancelled, TimedOut, original_error
 from .reader import HistoryReader
@@ -72,6 +72,7 @@ class StepExecutor:
         self._report_failure = report_failure
         self._history = replay.history
         self._scheduler = replay.scheduler
+        self._unsent_progress = replay.unsent_progress
         self.reader = reader
         self._writer = writer
         self._conf = writer.app.conf
@@ -307,7 +308,12 @@ class StepExecutor:
             may_begin=self._may_begin,
             may_skip=may_skip,
             tenant=self._tenant,
+            on_progress=self._note_progress,
         )
+
+    def _note_progress(self, info: object) -> None:
+        self._unsent_progress.append(info)
+        self.reader.notify()
 
     def _may_begin(self) -> bool:
         reader = self.reader
@@ -506,9 +512,13 @@ class StepExecutor:
         outgoing = app.outgoing(
             Signature(step.name, call.args, call.keywords, options, app=app), chain=()
         )
+        assert outgoing.properties.headers is not None
+        assert self._history.start is not None
+        outgoing.properties.headers[progress.KEY_HEADER] = progress.progress_key(
+            self._history.start.id
+        )
         if self._is_inherited(step):
             # The previous worker may have sent the task just before it died.
-            assert outgoing.properties.headers is not None
             outgoing.properties.headers[message.RESENT_HEADER] = True
         return outgoing
 

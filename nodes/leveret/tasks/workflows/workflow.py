@@ -10,8 +10,6 @@ from collections.abc import Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
-from leveret.client import NotFound
-from leveret.client.errors import is_transient
 from leveret.client.round_trips import refuse_changes
 from leveret.client.tracing import traceparent
 from leveret.client.type_tags import read_header
@@ -24,6 +22,7 @@ from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.unique_keys import check_key_option, key_value
+from leveret.tasks.endpoint.updates import Update, Updates
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
 from leveret.tasks.result import AsyncResult
@@ -40,13 +39,14 @@ from leveret.tasks.signature import Signature, SignatureApp
 from leveret.tasks.task import send_on_commit
 
 from . import messages
-from .errors import UnknownRun, pause_reason
+from .errors import pause_reason
 from .flow import Flow, WorkflowDefinition
+from .following import RunStates
 from .options import WAIT_MAX_S, Duration, to_seconds
 from .replay import Replay
 from .result_waiter import ResultWaiter
 from .signal_sources import MessageToSignal, SignalSource
-from .state_reader import decode_end, read_state
+from .state_reader import check_exists, decode_end, read_state
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -342,9 +342,21 @@ class Run(Generic[T]):
         return None if stored is None else decode_end(stored, self._app.conf)
 
     def _value_or_raise(self, end: TaskMeta) -> T:
-        answer: AsyncResult[Any] = self._app.AsyncResult(self.id)
-        answer._keeps_tags = True
-        return self._typed(answer._value_or_raise(end, propagate=True))
+        return self._typed(self._answer(self.id)._value_or_raise(end, propagate=True))
+
+    def follow(self, timeout: float | None = None) -> Updates:
+        """Return the run's current state and each later one, for `for` or `async for`.
+
+        The states are those of `status`, and the progress of the run and its steps. The last update
+        has the value or the exception, which isn't raised.
+        """
+        self._answer(self.id)._check_results_enabled()
+        name = f"run {self.id} of {self._workflow.name}"
+        return Updates(RunStates(self._app, self._history_queue), self._to_update, timeout, name)
+
+    def _to_update(self, meta: TaskMeta) -> Update:
+        info = self._answer(self.id)._decode(meta)
+        return Update(meta.status, self._typed(info) if meta.status == records.SUCCESS else info)
 
     def _waiter(self, answer: AsyncResult[Any], watch: Record) -> ResultWaiter:
         watch.id, answer._keeps_tags = answer.id, True
@@ -463,7 +475,10 @@ class Run(Generic[T]):
                 "this app cannot receive answers from workflows, because it has no result "
                 "backend. Create the app with backend='rpc://'"
             )
-        answer: AsyncResult[Any] = self._app.AsyncResult(record.id)
+        return self._answer(record.id)
+
+    def _answer(self, id_: str) -> AsyncResult[Any]:
+        answer: AsyncResult[Any] = self._app.AsyncResult(id_)
         answer._keeps_tags = True
         return answer
 
@@ -479,9 +494,4 @@ class Run(Generic[T]):
         return await answer
 
     async def _check_exists(self, channel: OperationChannel) -> None:
-        try:
-            await channel.declare_queue(self._history_queue, passive=True)
-        except NotFound as error:
-            if is_transient(error):
-                raise
-            raise UnknownRun.named(self._history_queue) from None
+        await check_exists(self._history_queue, channel)

@@ -1,0 +1,130 @@
+"""The source of the states that `Run.follow` yields.
+
+Progress comes from the result stream, and the run's state from the broker. A follower also asks the
+broker after a silence, because nodes, operators and older workers change a run without a report.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from leveret.client.loops import current_loop
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.results import TaskMeta
+from leveret.tasks import states
+from leveret.tasks.endpoint.operations import OperationChannel
+from leveret.tasks.endpoint.updates import Subscription
+from leveret.tasks.exceptions import OperationalError
+from leveret.tasks.signature import SignatureApp
+
+from . import messages
+from .errors import UnknownRun
+from .progress import CHANGED, progress_key
+from .state_reader import StoredState, check_exists, decode_end, read_state
+
+SILENCE_MIN_S: Final = 0.25
+SILENCE_MAX_S: Final = 15.0
+
+
+class RunStates:
+    """The `StateSource` of the run whose history is the queue `run`."""
+
+    def __init__(self, app: SignatureApp, run: str) -> None:
+        self._app = app
+        self._run = run
+        self._status = self._start_id = self._key = ""
+        self._subscription: Subscription | None = None
+        self._silence_s = SILENCE_MIN_S
+        self._must_ask = True
+        self._is_deleted = False
+        self._watch = Record(records.WATCH, new_id())
+        """Asks a worker for the result, if the broker can't provide it."""
+        self._has_sent_watch = False
+
+    def next(self, timeout_s: float) -> TaskMeta | None:
+        if self._subscription is not None and not self._must_ask:
+            return self._on_report(self._subscription.next(min(timeout_s, self._silence_s)))
+        try:
+            self._watch.reply_to = self._app.reply_to()
+            return self._on_answer(self._app._run_operation(self._ask))
+        except (OperationalError, UnknownRun) as error:
+            self._on_error(error)
+        return None
+
+    async def next_async(self, timeout_s: float) -> TaskMeta | None:
+        if self._subscription is not None and not self._must_ask:
+            wait_s = min(timeout_s, self._silence_s)
+            return self._on_report(await self._subscription.next_async(wait_s))
+        loop = current_loop()
+        try:
+            with loop.cancel_scope(loop.now() + timeout_s):
+                await self._app._prepare_reply_to()
+                self._watch.reply_to = self._app.reply_to()
+                return self._on_answer(await self._app._run_operation_async(self._ask))
+        except (OperationalError, UnknownRun) as error:
+            self._on_error(error)
+        return None
+
+    def close(self) -> None:
+        if self._subscription is not None:
+            self._subscription.close()
+
+    async def _ask(self, channel: OperationChannel) -> TaskMeta | StoredState | None:
+        """Return the run's outcome or its state, or None if a worker will send the outcome."""
+        stored = await read_state(self._run, channel, with_end=True)
+        if stored is None:
+            await check_exists(self._run, channel)
+        elif stored.status not in records.ENDED_STATES:
+            return stored
+        elif (end := decode_end(stored, self._app.conf)) is not None:
+            return end
+        if not self._has_sent_watch:
+            request = messages.history_and_wakeup_message(self._watch, self._run)
+            await channel.publish(request.body, self._run, properties=request.properties)
+            self._has_sent_watch = True
+        return None
+
+    def _on_answer(self, answer: TaskMeta | StoredState | None) -> TaskMeta | None:
+        self._must_ask = False
+        if isinstance(answer, TaskMeta):
+            return answer
+        if answer is None:
+            self._subscribe(self._watch.id, is_task=True)
+            return self._change_status(self._status or records.STATE_RUNNING)
+        self._start_id = answer.start_id
+        self._subscribe(progress_key(answer.start_id))
+        return self._change_status(answer.status)
+
+    def _on_error(self, error: Exception) -> None:
+        """Go on through an outage. A run that wasn't kept has left its result to its starter."""
+        if not self._status or (isinstance(error, UnknownRun) and not self._start_id):
+            raise error
+        self._must_ask = False
+        if isinstance(error, UnknownRun):
+            self._is_deleted = True
+            self._subscribe(self._start_id)
+
+    def _on_report(self, report: TaskMeta | None) -> TaskMeta | None:
+        if report is None:
+            self._silence_s = min(2 * self._silence_s, SILENCE_MAX_S)
+        if report is None or report.status == CHANGED:
+            self._must_ask = True
+            return None
+        if self._is_deleted and not report.is_ready:
+            raise UnknownRun.named(self._run)
+        is_outdated = self._status == records.STATE_PAUSED and not report.is_ready
+        return None if report.status == states.PENDING or is_outdated else report
+
+    def _change_status(self, status: str) -> TaskMeta | None:
+        if status == self._status:
+            return None
+        self._status = status
+        return TaskMeta(self._key, status)
+
+    def _subscribe(self, key: str, *, is_task: bool = False) -> None:
+        if key != self._key:
+            self.close()
+            self._key = key
+            self._subscription = Subscription(self._app, key, is_task=is_task)

@@ -1,0 +1,58 @@
+"""What a run tells its followers through the result stream.
+
+No such state is final, because an operator may continue a run that has ended. Instead, `CHANGED`
+makes the followers ask the broker.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import NOT_A_TASK_HEADER, TaskMeta
+from leveret.tasks import states
+from leveret.tasks.endpoint.batch import OutgoingMessage
+from leveret.tasks.endpoint.result_cache import state_message
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.signature import SignatureApp
+
+PROGRESS: Final = "PROGRESS"
+CHANGED: Final = "RUN-CHANGED"
+KEY_HEADER: Final = "run-progress"
+"""The header of a step's task with the key under which it reports progress."""
+
+
+def progress_key(start_id: str) -> str:
+    """Return the key of a run's reports. A later run with the same ID has another."""
+    return records.idempotency_key(start_id, "", "progress")
+
+
+def progress_info(done: float, of: float | None, more: dict[str, object]) -> dict[str, object]:
+    """Return what `Task.progress` reports for these arguments."""
+    return {"current": done, "total": of, **more}
+
+
+def reports(app: SignatureApp, key: str, state: str, info: object = None) -> list[OutgoingMessage]:
+    """Return the message for a run's followers, or none if the app stores no results.
+
+    Raises:
+        TypeError, ValueError: `info` can't be serialized.
+    """
+    if app.reply_to() != RESULT_STREAM:
+        return []
+    meta = TaskMeta(key, state, info)
+    serializer = app.conf.result_serializer
+    return [
+        state_message(meta, RESULT_STREAM, key, serializer, run_headers={NOT_A_TASK_HEADER: True})
+    ]
+
+
+def step_reports(
+    app: SignatureApp, request: Request, state: str, info: object
+) -> list[OutgoingMessage]:
+    """Pass a task's progress or custom state on to the followers of its run, if it is a step."""
+    key = request.headers.get(KEY_HEADER)
+    if not isinstance(key, str) or state in states.ALL_STATES:
+        return []
+    return reports(app, key, state, info)
