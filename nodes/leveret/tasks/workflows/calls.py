@@ -39,7 +39,7 @@ _PRINTABLE_TYPES: Final = (
 _LOCALS: Final = ".<locals>."
 
 
-def snapshot(function: Callable[..., Any], args: Any, kwargs: Mapping[str, Any]) -> partial[Any]:
+def snapshot(function: object, args: Any, kwargs: Mapping[str, Any]) -> partial[Any]:
     """Return a call with copies of the arguments, including those of a `partial`.
 
     Raises:

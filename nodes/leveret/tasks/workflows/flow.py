@@ -34,14 +34,12 @@ from .replay import Replay
 from .scheduler import NextKey, Step, StepKind, suspend_branch
 from .signal_filter import SignalFilter, is_wrong_call
 
-if TYPE_CHECKING:
-    from .workflow import Workflow
-
 log = logging.getLogger("leveret.tasks.workflows")
 
 F = TypeVar("F", bound=Callable[..., object])
 P = ParamSpec("P")
 T = TypeVar("T")
+T_co = TypeVar("T_co", covariant=True)
 KNOWN_VERSIONS_MAX: Final = 20
 
 
@@ -52,6 +50,17 @@ class RunHandle(Protocol):
 
     def signal(self, name: str, payload: object) -> None:
         """Send a signal."""
+
+
+class TypedWorkflow(Protocol[P, T_co]):
+    """The part of `Workflow` from which type checkers learn its arguments and its result."""
+
+    def delay(self, *args: P.args, **kwargs: P.kwargs) -> Awaitable[T_co]:
+        """Start a run."""
+
+    @property
+    def keep_s(self) -> float:
+        """How long a finished run is kept."""
 
 
 class WorkflowDefinition:
@@ -111,7 +120,7 @@ class StepCaller:
 
     @overload
     def call(
-        self, function: Workflow[P, T], /, *args: P.args, **kwargs: P.kwargs
+        self, function: TypedWorkflow[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> Coroutine[Any, Any, T]: ...
     @overload
     def call(
@@ -138,7 +147,7 @@ class StepCaller:
         return self._call(call, self._take_key_name(), on_asyncio=True)
 
     async def start(
-        self, workflow: Workflow[P, Any], /, *args: P.args, **kwargs: P.kwargs
+        self, workflow: TypedWorkflow[P, Any], /, *args: P.args, **kwargs: P.kwargs
     ) -> RunHandle:
         """Start an independent run as a step, and return it without waiting for its result."""
         if not isinstance(workflow, WorkflowDefinition):
@@ -151,7 +160,8 @@ class StepCaller:
         return workflow.run(await self._await_step("send", name, call=call, arguments=digest))
 
     async def _call(self, call: partial[Any], key_name: str, *, on_asyncio: bool = False) -> Any:
-        target, former_name = call.func, calls.short_name(call.func)
+        target: Any = call.func
+        former_name = calls.short_name(target)
         if isinstance(target, Signature) and target.subtask_type is None:
             merged = target.clone(call.args, call.keywords)
             target = self._workflow_named(merged.task) or merged
