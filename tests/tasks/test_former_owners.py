@@ -14,9 +14,9 @@ from leveret.task_protocol.names import LEASE_EXCHANGE, RESULT_STREAM, REVOCATIO
 from leveret.task_protocol.results import STATE_HEADER
 from leveret.tasks import App, chord
 from leveret.tasks.protocol.message import RESENT_HEADER
-from leveret.tasks.worker.control import MARKER_HEADER
 from leveret.tasks.worker.crash_journal import CrashJournal
 from leveret.tasks.worker.poison_tasks import connect_and_publish_crash_report
+from leveret.tasks.worker.revocation_stream import MARKER_HEADER
 from leveret.testing.tasks import worker
 from leveret.transport import Format
 from tests.support.virtual_time import takes, until
@@ -325,7 +325,7 @@ async def test_current_workers_need_neither_leases_nor_the_version_of_an_id(
     shop, away_s, monkeypatch
 ):
     looks = []
-    monkeypatch.setattr("leveret.tasks.worker.fallback.ids.UUID", looks.append)
+    monkeypatch.setattr("leveret.task_protocol.ids.UUID", looks.append)
     async with shop.running(shop.ship.s()) as result:
         await trio.sleep(12)
         shop.networks["first"].cut()

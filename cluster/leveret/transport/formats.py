@@ -92,6 +92,7 @@ class Format:
     ORDINARY_RETRIES: Final = 10
     RUN_STATES: Final = 10
     SESSIONS: Final = 10
+    REVOCATIONS: Final = 10
 
     POLICIES_V3: Final = 10
 

@@ -24,6 +24,7 @@ class Capabilities:
     resumable_consumers: bool = False
     key_watches: bool = False
     run_states: bool = False
+    revocations: bool = False
 
     @property
     def is_leveret(self) -> bool:

@@ -10,10 +10,10 @@ from typing import Final
 
 import msgspec
 
-from . import key_watches, resumption, run_states
+from . import key_watches, resumption, revocations, run_states
 
-Request = key_watches.Watch | resumption.Request | run_states.GetRunState
-Reply = key_watches.Watching | resumption.Reply | run_states.RunState
+Request = key_watches.Watch | resumption.Request | revocations.Request | run_states.GetRunState
+Reply = key_watches.Watching | resumption.Reply | revocations.Reply | run_states.RunState
 
 encode: Final = msgspec.msgpack.Encoder().encode
 _requests: Final[msgspec.msgpack.Decoder[Request]] = msgspec.msgpack.Decoder(Request)

@@ -41,6 +41,7 @@ from leveret.consensus import Replicas, SafetyViolation
 from leveret.links.manager import LinkManager
 from leveret.management.amqp10_management import handle_management_request
 from leveret.management.control_socket import ControlServer
+from leveret.management.operations.call_index import CallIndex
 from leveret.management.operations.cluster.application import (
     add_app_operations,
     add_shutdown_operation,
@@ -52,6 +53,7 @@ from leveret.management.operations.operation import register_operations
 from leveret.management.operations.problem_state import ProblemState
 from leveret.management.operations.problems.listing import watch_problems
 from leveret.management.operations.registry import OPERATIONS
+from leveret.management.operations.revocations.requests import serve_revocations
 from leveret.management.operations.sampling.depths import local_depths
 from leveret.management.operations.sampling.queue_history import QueueStatsHistory
 from leveret.management.operations.sampling.rates import NodeRateMeter, RateTracker
@@ -689,8 +691,10 @@ def _build_context(
         client_rates=RateTracker(),
         queue_history=QueueStatsHistory(services),
         step_tasks=StepTaskIndex(services),
+        calls=CallIndex(services),
         endpoints=endpoints,
     )
+    services.serve_revocations = partial(serve_revocations, context)
     services.read_run_state = RunStateReader(context)
     return context
 

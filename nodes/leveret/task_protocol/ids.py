@@ -14,6 +14,7 @@ import secrets
 import threading
 from array import array
 from typing import Final
+from uuid import UUID
 
 from leveret.task_protocol import clock
 
@@ -76,6 +77,14 @@ def new_untagged_id() -> str:
 def id_upper_bound() -> str:
     """Return a string that sorts after all IDs so far. Those of one millisecond have no order."""
     return new_id()[:14] + "8"
+
+
+def is_generated_id(id_: str) -> bool:
+    """Return whether an ID is a random or time-based UUID, which no other call can have."""
+    try:
+        return UUID(id_).version in {4, 7}
+    except ValueError:
+        return False
 
 
 def is_celery_address(reply_to: str) -> bool:

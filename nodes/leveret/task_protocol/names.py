@@ -13,13 +13,12 @@ RESULT_STREAM: Final = "celery.results"
 REQUEST_EXCHANGE: Final = "celery.pidbox"
 REPLY_EXCHANGE: Final = "reply.celery.pidbox"
 REVOCATION_STREAM: Final = "celery.revoked"
-"""The stream that stores revoked task IDs for workers that start later."""
+"""The stream that announces revocations and crash reports to workers."""
 REVOCATION_STREAM_ARGUMENTS: Final = {
     "x-queue-type": "stream",
     "x-max-age": "1D",
     **system_mark("results"),
 }
-"""Revocations expire after a day, so a revoked task that is delivered later still runs."""
 CHORD_STREAM: Final = "celery.chords"
 """The stream with the layout of each chord that Celery has started. Its key is the group's ID."""
 CHORD_QUEUE_PREFIX: Final = "celery.chord."
@@ -30,7 +29,8 @@ BEAT_QUEUE_PREFIX: Final = "celery.beat."
 SCHEDULE_QUEUE_PREFIX: Final = "celery.periodic."
 FRAMEWORK_NAMES: Final = re.compile(
     r"celeryev(\..*)?|.*\.pidbox|amq\.(rabbitmq\.reply-to|leveret).*"
-    r"|celery\.(results|revoked|running|chords|(chord|unique|limit|beat|periodic|probe|worker)\..*)"
+    r"|celery\.(results|revoked|revocations|running|chords"
+    r"|(chord|unique|limit|beat|periodic|probe|worker)\..*)"
 )
 """The queues and exchanges of replies, events and remote control, which aren't the user's work."""
 _BROKER_NAMES: Final = re.compile(r"amq\.rabbitmq\..*|processor\..*\.plan")

@@ -118,12 +118,13 @@ def result_headers(task_id: str, finished_attempt: int | None) -> dict[str, Any]
     return headers
 
 
-def revoked_message(task_id: str) -> tuple[Properties, bytes]:
+def revoked_message(task_id: str, name: str = "") -> tuple[Properties, bytes]:
     """Return the message that reports a task as revoked."""
     error = {
         "exc_type": "TaskRevokedError",
         "exc_message": ["revoked"],
         "exc_module": "leveret.tasks.exceptions",
     }
-    properties = state_properties(task_id, states.REVOKED, "application/json", "utf-8", {})
+    headers = {TASK_NAME_HEADER: name} if name else {}
+    properties = state_properties(task_id, states.REVOKED, "application/json", "utf-8", headers)
     return properties, json.dumps(TaskMeta(task_id, states.REVOKED, error).to_wire()).encode()

@@ -6,23 +6,20 @@ reply in time is left out of the result.
 
 from __future__ import annotations
 
-import json
 import time
 from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final, cast
 from uuid import uuid4
 
-from leveret.client import NotFound, Properties
+from leveret.client import NotFound
+from leveret.extensions.revocations import KEYS_MAX
 from leveret.task_protocol.events import MONITOR_QUEUE_OPTIONS
-from leveret.task_protocol.names import (
-    REVOCATION_STREAM,
-    REVOCATION_STREAM_ARGUMENTS,
-)
+from leveret.task_protocol.revocations import STORED
 
-from . import states
+from .endpoint import revocations
 from .endpoint.unique_keys import KEY_HEADER, release_key
-from .exceptions import ImproperlyConfigured, TaskRevokedError
-from .execution.runner import exception_to_dict
+from .exceptions import ImproperlyConfigured
 from .protocol import serialization
 from .signature import as_list
 
@@ -38,10 +35,6 @@ if TYPE_CHECKING:
 
 REPLY_TIMEOUT_S: Final = 1.0
 """The default time to wait for the workers' replies."""
-
-
-STAMPS_HEADER: Final = "stamps"
-"""The message header that holds the JSON-encoded stamps for `revoke_by_stamped_headers`."""
 
 
 def stamps_of(written: Any) -> dict[str, Any]:
@@ -170,18 +163,23 @@ class Control:
         signal: str = "SIGTERM",
         **options: Any,
     ) -> list[dict[str, Any]]:
-        """Revoke tasks on all workers, including workers that start later.
+        """Make sure that these calls never start, however long they would have waited.
 
         If `terminate` is true, tasks that are already running are stopped too.
         """
         ids = [task_id] if isinstance(task_id, str) else list(task_id)
-        self._persist_revocations(ids)
-        if self.app.has_results:  # so callers find out now, not when the task is due
-            error = exception_to_dict(TaskRevokedError("revoked"))
-            for id_ in ids:
-                self.app.keep_result(id_, error, states.REVOKED)
-        arguments = {"task_id": ids, "terminate": terminate, "signal": signal}
-        return self.broadcast("revoke", arguments, destination=destination, **options)
+        unreleased: list[str] = []
+        arguments: dict[str, Any] = {"task_id": ids, "terminate": terminate, "signal": signal}
+        for start in range(0, len(ids), KEYS_MAX):
+            part = ids[start : start + KEYS_MAX]
+            revocation = self.app.link.run_operation(partial(revocations.revoke, ids=part))
+            arguments[STORED] = revocation.is_stored
+            unreleased += revocation.unreleased
+            # Callers find out now, even without a worker.
+            self.app._keep_revoked({id_: revocation.names.get(id_, "") for id_ in part})
+        replies = self.broadcast("revoke", arguments, destination=destination, **options)
+        self._release(unreleased)
+        return replies
 
     def revoke_by_stamped_headers(
         self,
@@ -196,22 +194,17 @@ class Control:
             ImproperlyConfigured: the stamps are malformed.
         """
         stamps = stamps_of(headers)
-        self._persist_revocations([""], {STAMPS_HEADER: json.dumps(stamps)})
-        arguments = {"headers": stamps, "terminate": terminate}
-        return self.broadcast(
+        revocation = self.app.link.run_operation(partial(revocations.revoke, stamps=stamps))
+        arguments = {"headers": stamps, "terminate": terminate, STORED: revocation.is_stored}
+        replies = self.broadcast(
             "revoke_by_stamped_headers", arguments, destination=destination, **options
         )
+        self._release(revocation.unreleased)
+        return replies
 
-    def _persist_revocations(
-        self, ids: Iterable[str], headers: dict[str, Any] | None = None
-    ) -> None:
-        """Store revocations in the stream, for workers that start later."""
-        with self.app.link.channel() as channel:
-            channel.declare_queue(REVOCATION_STREAM, arguments=REVOCATION_STREAM_ARGUMENTS)
-            for id_ in ids:
-                channel.publish(
-                    id_.encode(), REVOCATION_STREAM, properties=Properties(headers=headers)
-                )
+    def _release(self, keys: Sequence[str]) -> None:
+        if keys:
+            self.app.link.run_operation(partial(revocations.release, keys=keys))
 
     def terminate(
         self, task_id: str | Iterable[str], destination: WorkerNames = None, **options: Any

@@ -55,6 +55,7 @@ if TYPE_CHECKING:
     from leveret.broker.routing.router import RouterRegistry
     from leveret.broker.tracing.spans import SpanCollector
     from leveret.catalog import Catalog
+    from leveret.extensions import revocations
     from leveret.extensions.run_states import GetRunState, RunState
 
 
@@ -101,6 +102,7 @@ class BrokerServices:
         "recorder",
         "reply_router",
         "routers",
+        "serve_revocations",
         "sync_barrier",
         "system_publisher",
         "system_queues",
@@ -211,6 +213,10 @@ class BrokerServices:
         self.last_messages = LastMessageReader(node, links, self.logs.shards)
         self.audit = AuditTrail(catalog, node, wall_clock_ms)
         self.next_consumer_number = itertools.count(1).__next__
+        self.serve_revocations: (
+            Callable[[str, revocations.Request], Awaitable[revocations.Reply]] | None
+        ) = None
+        """Gets a virtual host and a request. The node sets it, because this needs all nodes."""
         self.accepts_confirmed_acks = True
         self.pending_confirmed_acks = 0
         """The number of consumer acknowledgements that will be confirmed once they are

@@ -9,6 +9,7 @@ from leveret.amqp.owners import OWNERS_PROPERTY
 from leveret.amqp.system_queues import SYSTEM_QUEUES_PROPERTY
 from leveret.extensions import key_watches
 from leveret.extensions.resumption import RESUMABLE_PROPERTY
+from leveret.extensions.revocations import REVOCATIONS_PROPERTY
 from leveret.extensions.run_states import RUN_STATES_PROPERTY
 from leveret.transport import Format
 
@@ -104,6 +105,7 @@ class ServerInfo:
             OWNERS_PROPERTY: self._supports_format(Format.OWNERS),
             RESUMABLE_PROPERTY: self._supports_format(Format.SESSIONS),
             RUN_STATES_PROPERTY: self._supports_format(Format.RUN_STATES),
+            REVOCATIONS_PROPERTY: self._supports_format(Format.REVOCATIONS),
             SYSTEM_QUEUES_PROPERTY: self._supports_format(Format.SYSTEM_QUEUES),
         }
         return {**self._properties, **now}

@@ -118,7 +118,8 @@ class ResultScan:
         self._wanted = wanted
         self._removed_count = removed_count
         self._next_offset = 0
-        self._finished_ids: OrderedDict[str, None] = OrderedDict()
+        self._finished_ids: OrderedDict[str, bool] = OrderedDict()
+        """For each task, whether it was counted as revoked without a name."""
         self._lock = trio.Lock()
 
     def is_outdated(self, removed_count: int, stored_count: int) -> bool:
@@ -154,10 +155,15 @@ class ResultScan:
             meta = _decode_record(record)
             state = "" if meta is None else meta.status
         is_final = state in states.READY_STATES
+        has_name = bool(headers.get(TASK_NAME_HEADER))
+        if has_name and self._finished_ids.get(id_):
+            self._take_back_unnamed(id_)
+            state, is_final = states.REVOKED, True
+            meta = TaskMeta(id_, state)
         if id_ in self._finished_ids or not (is_final or state == states.RETRY):
             return
         if is_final:
-            self._finished_ids[id_] = None
+            self._finished_ids[id_] = state == states.REVOKED and not has_name
             if len(self._finished_ids) > RECENT_IDS_MAX:
                 self._finished_ids.popitem(last=False)
         if self._wanted == TaskFilter():
@@ -174,6 +180,17 @@ class ResultScan:
                 self.latest[task.uuid] = task
                 if len(self.latest) > TASKS_SHOWN_MAX:
                     self.latest.popitem(last=False)
+
+    def _take_back_unnamed(self, id_: str) -> None:
+        """Undo the count of a call that was revoked before it had a message, and so a name."""
+        del self._finished_ids[id_]
+        if self._wanted == TaskFilter():
+            self.totals[""].by_state[states.REVOKED] -= 1
+            if not self.totals[""].by_state.total():
+                del self.totals[""]
+            self.found_count -= 1
+        elif self.latest.pop(id_, None) or self._wanted == TaskFilter(states.REVOKED):
+            self.found_count -= 1
 
 
 def _decode_record(record: Record) -> TaskMeta | None:

@@ -35,6 +35,7 @@ from leveret.task_protocol.events import (
 )
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import REPLY_EXCHANGE, REQUEST_EXCHANGE, RESULT_STREAM
+from leveret.task_protocol.results import TASK_NAME_HEADER
 from leveret.transport import Format
 
 from .result_scans import (
@@ -207,6 +208,8 @@ class TaskWatch:
             known = self.state.tasks.get(meta.task_id)
             if known is None or not (known.ready or meta.status == states.PENDING):
                 add_result(self.state, meta, message.headers)
+            elif not known.name:  # it was revoked before it had a message
+                known.name = short_repr(message.headers.get(TASK_NAME_HEADER))
 
     async def scan_results(self, call: ApiCall, vhost: str, wanted: TaskFilter) -> ResultScan:
         """Continue the scan of all stored results for a filter, and return it."""

@@ -13,7 +13,9 @@ import msgspec
 from leveret.amqp import Properties
 from leveret.amqp.errors import AmqpError
 from leveret.broker.access import ResourceRefused
+from leveret.broker.channels.operations import revoked_calls
 from leveret.broker.outside_users import settle
+from leveret.extensions.revocations import Release, Revoke, Revoked
 from leveret.management.operations.access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS
 from leveret.management.operations.catalog_access import read_catalog_requiring
 from leveret.management.operations.context import NodeContext
@@ -44,6 +46,8 @@ from leveret.task_protocol.names import (
     REVOCATION_STREAM_ARGUMENTS,
 )
 from leveret.task_protocol.results import revoked_message
+from leveret.task_protocol.revocations import STORED
+from leveret.transport import Format
 
 from .result_scans import TASKS_SHOWN_MAX, TaskFilter, TaskTotals
 from .task_watches import TaskWatches, broadcast_command
@@ -176,14 +180,27 @@ async def revoke_task(
 ) -> None:
     """Revoke a task. To stop a task that is already running, send `{"terminate": true}`."""
     async with direct_channel(context, vhost) as channel:
-        # Record the revocation for workers that start later.
-        await channel.declare_queue(REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS, durable=True)
-        await channel.send("", REVOCATION_STREAM, Properties(), id.encode())
+        if is_stored := context.services.supports_format(Format.REVOCATIONS):
+            revoked = await revoked_calls.serve(channel.channel, Revoke([id]))
+            assert isinstance(revoked, Revoked)
+        else:
+            revoked = Revoked([""], is_released=True)
+            await channel.declare_queue(
+                REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS, durable=True
+            )
+            await channel.send("", REVOCATION_STREAM, Properties(), id.encode())
         if context.catalog.model.queue(vhost, RESULT_STREAM) is not None:
             # Store the result, so that callers learn of it now rather than when the task is due.
-            await channel.send("", RESULT_STREAM, *revoked_message(id))
-        arguments = {"task_id": [id], "terminate": terminate, "signal": "SIGTERM"}
+            await channel.send("", RESULT_STREAM, *revoked_message(id, *revoked.names))
+        arguments = {
+            "task_id": [id],
+            "terminate": terminate,
+            "signal": "SIGTERM",
+            STORED: is_stored,
+        }
         await broadcast_command(channel, "revoke", arguments, timeout_s=COMMAND_EXPIRY_S)
+        if not revoked.is_released:
+            await revoked_calls.serve(channel.channel, Release([id]))
 
 
 @operation(access=MANAGEMENT, http="POST /api/tasks/{vhost}/events")

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from leveret.storage import Disk, Journal, Scrubber
     from leveret.transport import Identity, Peers
 
+    from .call_index import CallIndex
     from .cluster_rpc import ClusterRpc
     from .problem_state import ProblemState
     from .replies import NodePhase
@@ -92,6 +93,7 @@ class NodeContext:
     queue_history: QueueStatsHistory
     step_tasks: StepTaskIndex
     run_states: OrderedDict[int, KnownRunState] = field(default_factory=OrderedDict)
+    calls: CallIndex
     endpoints: Endpoints
     phase: NodePhase = "starting"
     has_run_before: bool = False

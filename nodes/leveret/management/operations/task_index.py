@@ -9,6 +9,7 @@ import math
 import re
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import filterfalse
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -37,11 +38,12 @@ _TASK: Final = re.compile(rb'\x04taskS|"task"')
 _UUID: Final = re.compile(UUID_PATTERN.pattern.encode())
 
 
-def task_queues(services: BrokerServices) -> Iterator[Queue]:
+def task_queues(services: BrokerServices, vhost: str | None = None) -> Iterator[Queue]:
     """Yield the queues that this node leads, and whose first message is a task."""
     model, logs = services.catalog.model, services.logs
-    for queue in [one for vhost in model.vhosts() for one in model.queues(vhost.name)]:
-        if queue.uid in services.system_queues or not logs.is_leader_of(queue):
+    for uid in list(filterfalse(services.system_queues.__contains__, model.queue_uids())):
+        queue = model.queue_by_uid(uid)
+        if queue is None or vhost not in {None, queue.vhost} or not logs.is_leader_of(queue):
             continue
         state = logs.state(queue)
         if state is not None and state.live_count and not is_stream(queue):

@@ -8,8 +8,10 @@ from copy import deepcopy
 from functools import partial
 from typing import Any, Final, TypeVar, cast
 
+from leveret.task_protocol import clock
+from leveret.task_protocol.ids import is_generated_id, process_tag
 from leveret.task_protocol.names import RESULT_STREAM
-from leveret.task_protocol.results import TaskMeta
+from leveret.task_protocol.results import TASK_NAME_HEADER, TIMESTAMP_HEADER, TaskMeta
 from leveret.tasks import states
 from leveret.tasks.calls.memory_broker import is_memory_url, memory_url
 from leveret.tasks.canvas import chunks
@@ -19,7 +21,9 @@ from leveret.tasks.endpoint.async_bridge import run_cooperatively
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
-from leveret.tasks.protocol.message import Request
+from leveret.tasks.exceptions import TaskRevokedError
+from leveret.tasks.execution.runner import exception_to_dict
+from leveret.tasks.protocol.message import CALLED_AT_HEADER, Request
 from leveret.tasks.result import AnyResult, AsyncResult, GroupResult, ResultSet, result_from_tuple
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.send_guard import SendGuard, send_guard
@@ -61,6 +65,14 @@ def _record_child_result(result: AnyResult, options: Mapping[str, Any]) -> None:
     call = current_call.get()
     if call is not None and call[0].trail and options.get("add_to_parent", True):
         call[1].children.append(result.as_tuple())
+
+
+def _add_call_times(batch: OutgoingBatch, *, is_in_outbox: bool) -> None:
+    """Date the calls whose IDs may be sent again, for workers that find such an ID revoked."""
+    for outgoing in batch.messages:
+        headers = outgoing.properties.headers or {}
+        if "task" in headers and (is_in_outbox or not is_generated_id(str(headers.get("id")))):
+            headers[CALLED_AT_HEADER] = int(clock.now().timestamp())
 
 
 class Producer(SignatureApp):
@@ -129,6 +141,29 @@ class Producer(SignatureApp):
         if tables := self.tables:
             tables.store_state(self.conf, TaskMeta(id_, state, value, traceback))
 
+    def _keep_revoked(self, names: Mapping[str, str]) -> None:
+        """Store the state REVOKED for these task IDs in one batch, if the app stores results."""
+        if (reply_to := self.reply_to()) is None:
+            return
+        error = exception_to_dict(TaskRevokedError("revoked"))
+        batch = OutgoingBatch()
+        for id_, name in names.items():
+            meta = TaskMeta(id_, states.REVOKED, error)
+            outgoing = state_message(
+                meta,
+                reply_to,
+                id_,
+                self.conf.result_serializer,
+                run_headers={TASK_NAME_HEADER: name} if name else {},
+            )
+            batch.messages.append(outgoing)
+            # The broker may already hold a final state for another process's task.
+            if reply_to != RESULT_STREAM or id_[-12:] == process_tag():
+                self.replies.record(meta, (outgoing.properties.headers or {})[TIMESTAMP_HEADER])
+            if tables := self.tables:
+                tables.store_state(self.conf, meta)
+        self._send(batch)
+
     def forget_result(self, task_id: str) -> None:
         """Delete a task's result, also from the table if there is one."""
         super().forget_result(task_id)
@@ -158,6 +193,7 @@ class Producer(SignatureApp):
         has_address = outer_batch is not None and task.is_through and "reply_to" in task.options
         needs_address = not (has_address or task.options.get("ignore_result"))
         reply_to = self.reply_to() if needs_address else None
+        may_have_own_id = "task_id" in task.options or task.subtask_type is not None
         result = yield from freeze_incrementally(task, self, reply_to)
         if result is not None:
             parent = _parent_request() if outer_batch is None else None
@@ -165,6 +201,8 @@ class Producer(SignatureApp):
             if parent is not None:
                 _record_child_result(result, options)
             yield from plan_messages_incrementally(batch, task, self, args, kwargs, inherited)
+            if outer_batch is None and may_have_own_id:
+                _add_call_times(batch, is_in_outbox=False)
             if outer_batch is None and unique.may_have_key(self, task):
                 key = unique.attach_key(self, batch, task)
         if isinstance(result, GroupResult) and len(result) == 1:
@@ -231,6 +269,7 @@ class Producer(SignatureApp):
             capturing_batch.reset(batch_token)
         batch.queues += unsent.withheld.queues
         batch.messages[:0] = unsent.withheld.messages
+        _add_call_times(batch, is_in_outbox=True)
         return batch, key
 
     def _withheld(self) -> OutgoingBatch | None:

@@ -17,6 +17,7 @@ from typing import Any, Final
 from leveret.amqp.fields import Table
 from leveret.amqp.system_queues import system_mark
 from leveret.client import NotFound, PreconditionFailed, Properties, Queue
+from leveret.task_protocol import locks
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.serialization import json_default
@@ -27,10 +28,7 @@ from .operations import OperationChannel
 
 KEY_TEXT_LENGTH_MAX: Final = 200
 """The length above which `key_text` returns a hash."""
-_OWNER_ARGUMENT: Final = "x-dead-letter-routing-key"
-"""The argument of a key's queue that identifies the task holding the key."""
-KEY_HEADER: Final = "x-unique"
-"""The task message header that holds the name of the unique key's queue."""
+KEY_HEADER: Final = locks.KEY_HEADER
 KEY_TTL_HEADER: Final = "x-unique-for"
 """The task header with the key's time to live, in milliseconds."""
 KEY_TTL_MAX_S: Final = 7 * 86_400.0
@@ -134,23 +132,18 @@ async def declare_key_queue(
         "x-queue-type": "classic",
         "x-expires": idle_ms,
         "x-dead-letter-exchange": KEY_QUEUE_PREFIX,
-        _OWNER_ARGUMENT: _short_hash(id_),
+        locks.OWNER_ARGUMENT: locks.owner_hash(id_),
         **system_mark("lock"),
         **({"x-compare": True} if check_only else {}),
     }
     try:
         queue = await channel.declare_queue(key, passive=check_only, arguments=arguments)
     except PreconditionFailed as error:
-        if error.differs and error.differs[0] != _OWNER_ARGUMENT:
+        if error.differs and error.differs[0] != locks.OWNER_ARGUMENT:
             raise
         return None
     queue.forget()
     return queue
-
-
-def _short_hash(id_: str) -> str:
-    """Hash an ID, so that it fits into the broker's error text of at most 255 bytes."""
-    return sha256(id_.encode()).hexdigest()[:12]
 
 
 def marker_batch(key: str, id_: str, ttl_ms: int) -> OutgoingBatch:

@@ -32,6 +32,8 @@ task has already run."""
 DIRECT_REPLY_HEADER: Final = "x-answer-to"
 """The header with the caller's direct-reply address. It is set only when a call sends a single
 message."""
+CALLED_AT_HEADER: Final = "x-called-at"
+"""The time of a call whose ID may be sent again, by its program or an outbox, in Unix seconds."""
 POSTPONED_HEADER: Final = "x-postponed"
 """Header that counts how often workers have returned the message to wait for its ETA."""
 UNKNOWN_SINCE_HEADER: Final = "x-unknown-since"
@@ -68,6 +70,7 @@ PROTOCOL_HEADERS: Final = frozenset(
         "x-delay",
         RESENT_HEADER,
         DIRECT_REPLY_HEADER,
+        CALLED_AT_HEADER,
         POSTPONED_HEADER,
         UNKNOWN_SINCE_HEADER,
         FAILURE_HEADER,

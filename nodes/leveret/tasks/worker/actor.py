@@ -15,7 +15,7 @@ from outcome import capture
 from leveret.actors import Actor
 from leveret.tasks import states
 
-from . import control
+from . import control, revocation_stream
 from .admission import Admission, InvalidMessage, UnknownTask
 from .attempt import Ending, task_label
 from .decisions import Action
@@ -102,7 +102,7 @@ class WorkerActor(Actor[WorkerMessage]):
             case TakenOver():
                 self._on_taken_over(message.attempt)
             case RevocationRead():
-                control.apply_revocation(self._attempts, message.message)
+                revocation_stream.apply(self._worker, message.message)
             case Resize():
                 self._worker.resize(message.slots - self._worker.concurrency)
             case Command():
@@ -180,6 +180,10 @@ class WorkerActor(Actor[WorkerMessage]):
             is_retried_in_place=ending.is_retried_in_place,
         )
         self._attempts.remove(attempt)
+        if outcome is not None and (
+            attempt.facts.is_revoked or request.id in self._attempts.revoked
+        ):
+            self._worker.revocations.on_ended(attempt, outcome.state)
         if outcome is not None and outcome.runtime_s:
             self._worker.prefetch.record_runtime(outcome.runtime_s)
             self._worker.task_ran.set()

@@ -121,7 +121,9 @@ class Admission:
             facts.unfinished_runs = registry.crash_counts.unfinished_runs(attempt_key(request))
         if self._can_isolate:
             facts.is_name_isolated = registry.crash_counts.is_isolated(request.task)
-        facts.is_revoked = registry.is_revoked(request)
+        facts.is_revoked |= registry.is_revoked(request)
+        stored = self._worker.revocations
+        facts.may_be_revoked = stored.can_match and stored.may_include(request)
         facts.is_expired = request.expires is not None and request.expires <= clock.now()
         may_wait = request.eta is not None or self._cluster_limiter.waiting_count
         facts.delay_s = (
@@ -147,6 +149,9 @@ class Admission:
             facts.has_waited = True
         elif action is Action.LOOK_UP:
             facts.has_finished = await self._ownership.has_finished(request, facts)
+        elif action is Action.CHECK_REVOKED:
+            facts.is_revoked = await self._worker.revocations.includes(attempt)
+            facts.has_checked_revoked = True
         elif action is Action.CLAIM:
             if await scheme.take_over(request, request._receipt):
                 facts.needs_claim = False

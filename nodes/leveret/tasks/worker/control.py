@@ -22,23 +22,19 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from leveret.amqp.system_queues import system_mark
-from leveret.client import Properties
 from leveret.task_protocol.events import EVENT_NUMBER_MAX
-from leveret.task_protocol.ids import new_id
-from leveret.task_protocol.names import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
-from leveret.tasks.control import STAMPS_HEADER, accepted, requests_of, stamps_of
+from leveret.task_protocol.revocations import STORED
+from leveret.tasks.control import accepted, requests_of, stamps_of
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
 from leveret.tasks.routing import Exchange
 
-from .mailbox import Command, RevocationRead
-from .poison_tasks import SUSPECTS_HEADER
+from .mailbox import Command
 
 if TYPE_CHECKING:
     from leveret.client import Channel, Message
 
     from .mailbox import WorkerMailbox
-    from .request_tracker import RequestTracker
     from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -51,11 +47,6 @@ CONTROL_QUEUE_ARGUMENTS: Final[dict[str, int | str]] = {
 
 CommandHandler = Callable[["WorkerState", dict[str, Any]], object]
 COMMANDS: Final[dict[str, CommandHandler]] = {}
-RESUMES_HEADER: Final = "resumes"
-"""Older workers lack this header in the marker that they publish when they start."""
-MARKER_HEADER: Final = "mark"
-"""The header of a marker message that a worker publishes to the revocation stream. When the marker
-comes back, the worker has read all earlier revocations."""
 _KOMBU_QUEUE_FIELDS: Final = (
     *("binding_arguments", "consumer_arguments", "expires", "max_length"),
     *("max_length_bytes", "message_ttl", "no_declare"),
@@ -151,50 +142,6 @@ async def serve_control_requests(
             await _handle_request(worker, mailbox, channel, message)
         except Exception as error:  # noqa: BLE001 - one bad message must not crash every worker
             log.warning("could not answer a control request: %r", error)
-
-
-async def consume_revocation_stream(
-    worker: WorkerState, mailbox: WorkerMailbox, channel: Channel
-) -> None:
-    """Apply the stored task revocations and crash reports, then new ones, until cancelled."""
-    await channel.declare_queue(REVOCATION_STREAM, arguments=REVOCATION_STREAM_ARGUMENTS)
-    marker = new_id()
-    is_live = False
-    await publish_marker(channel, marker)
-    async for message in channel.consume(REVOCATION_STREAM, offset="first"):
-        found = str(message.headers.get(MARKER_HEADER))
-        if found == marker:
-            is_live = True
-            worker.revocations_loaded.set()
-        elif found in worker.awaited_markers:
-            worker.awaited_markers[found].set()
-        elif MARKER_HEADER in message.headers and RESUMES_HEADER not in message.headers:
-            if is_live:
-                worker.on_older_worker()
-        else:
-            mailbox.send(RevocationRead(message))
-        await message.ack()
-
-
-async def publish_marker(channel: Channel, marker: str) -> None:
-    """Append a marker to the revocation stream. Its empty stamps revoke nothing."""
-    properties = Properties(
-        headers={STAMPS_HEADER: "{}", MARKER_HEADER: marker, RESUMES_HEADER: True}
-    )
-    await channel.publish(b"", REVOCATION_STREAM, properties=properties)
-
-
-def apply_revocation(registry: RequestTracker, message: Message) -> None:
-    """Apply a message of the revocation stream."""
-    try:
-        if SUSPECTS_HEADER in message.headers:
-            registry.crash_counts.apply_report(json.loads(str(message.headers[SUSPECTS_HEADER])))
-        elif message.headers.get(STAMPS_HEADER):
-            registry.revoke_stamped(stamps_of(json.loads(str(message.headers[STAMPS_HEADER]))))
-        else:
-            registry.revoke([message.body.decode()])
-    except Exception as error:  # noqa: BLE001 - one bad message must not crash every worker
-        log.warning("skipped a request to revoke tasks, because it cannot be read: %r", error)
 
 
 def execute(worker: WorkerState, command: Command) -> object:
@@ -394,6 +341,7 @@ def revoke(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Revoke tasks, so that they don't run."""
     ids = _as_id_list(arguments.get("task_id"))
     worker.registry.revoke(ids, **_termination(arguments))
+    worker.revocations.on_announced(ids, {}, is_stored=bool(arguments.get(STORED)))
     return {"ok": f"tasks {', '.join(ids)} flagged as revoked"}
 
 
@@ -402,6 +350,7 @@ def revoke_by_stamped_headers(worker: WorkerState, arguments: dict[str, Any]) ->
     """Revoke the tasks that have one of these stamps: NAME=VALUE."""
     stamps = stamps_of(arguments.get("headers"))
     ended = worker.registry.revoke_stamped(stamps, **_termination(arguments))
+    worker.revocations.on_announced([], stamps, is_stored=bool(arguments.get(STORED)))
     what = f"{len(ended)} running tasks ended" if ended else "but not terminated"
     return {"ok": f"headers {stamps} flagged as revoked, {what}"}
 

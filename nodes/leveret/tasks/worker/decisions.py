@@ -28,6 +28,8 @@ class Action(Enum):
     """Find out whether the attempt has finished, then decide again."""
     SKIP = auto()
     """Acknowledge the message, because the attempt has finished."""
+    CHECK_REVOKED = auto()
+    """Ask the broker whether the call is revoked, then decide again."""
     POSTPONE = auto()
     """Return the message to the broker with a delay."""
     CLAIM = auto()
@@ -58,6 +60,9 @@ class DeliveryFacts:
     is_name_isolated: bool = False
     """Whether another call of the same task has recently crashed a process."""
     is_revoked: bool = False
+    may_be_revoked: bool = False
+    """Whether the broker may have a revocation that this worker doesn't know."""
+    has_checked_revoked: bool = False
     is_expired: bool = False
     delay_s: float = 0.0
     """How long the task must still wait, or 0 if the broker can't keep it meanwhile."""
@@ -78,6 +83,8 @@ def decide_action(facts: DeliveryFacts) -> Action:
         return Action.LOOK_UP
     if facts.has_finished:
         return Action.SKIP
+    if facts.may_be_revoked and not (facts.is_revoked or facts.has_checked_revoked):
+        return Action.CHECK_REVOKED
     if facts.delay_s >= POSTPONE_MIN_S and not facts.is_revoked:
         return Action.POSTPONE
     if facts.needs_claim:

@@ -356,8 +356,11 @@ class TaskFinalizer:
             follow_ups.next_attempt_batch, self._app, request, predicate
         )
         refresh_delays(batch.messages)
+        received = request.properties.get("application_headers") or {}
         for outgoing in batch.messages:
-            limit_blocking_delay(outgoing.properties.headers or {})
+            limit_blocking_delay(headers := outgoing.properties.headers or {})
+            if message.CALLED_AT_HEADER in received:
+                headers[message.CALLED_AT_HEADER] = received[message.CALLED_AT_HEADER]
         return batch
 
     async def _send_follow_ups(self, request: Request, batch: OutgoingBatch) -> None:

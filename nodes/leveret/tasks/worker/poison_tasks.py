@@ -1,7 +1,7 @@
 """Isolates tasks that may have crashed a worker, so that they don't crash the next one.
 
 Workers tell each other about suspected tasks by publishing reports. The reports go to the stream
-that also holds task revocations, and older workers ignore them. A worker reports three events:
+that also announces revocations, and older workers ignore them. A worker reports three events:
 
 - A worker process died. The process that replaces it reports which tasks were running.
 - A redelivered task starts. This counts the attempt even if the whole container is killed, so that
@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from leveret.client import Channel, ClientError, Properties, connect, lowlevel
 from leveret.task_protocol.names import REVOCATION_STREAM
-from leveret.tasks.control import STAMPS_HEADER
+from leveret.task_protocol.revocations import STAMPS_HEADER
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol.message import Request
 

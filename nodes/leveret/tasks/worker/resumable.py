@@ -16,14 +16,13 @@ import trio
 
 from leveret.client import Holder, OwnershipLost, lowlevel
 from leveret.extensions.resumption import DeliveryClaim, FindEarlier, FoundEarlier, ids_per_request
-from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.ids import is_generated_id, new_id
 from leveret.tasks.endpoint.async_transport import retry_until_quorum
 from leveret.tasks.protocol.message import RESENT_HEADER
 
 from .batched_lookup import CHECK_CHANNELS_MAX, BatchedLookup, lookup_channel
-from .control import publish_marker
-from .fallback.ids import is_generated_id
 from .receipt import OwnershipScheme, Receipt
+from .revocation_stream import publish_marker
 from .timing import NEWS_TIMEOUT_S, POLL_INTERVAL_S
 
 if TYPE_CHECKING:

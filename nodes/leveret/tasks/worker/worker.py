@@ -47,7 +47,7 @@ from leveret.tasks.workflows.wakeup_consumer import (
     serve_workflows,
 )
 
-from . import control, permits
+from . import control, permits, revocation_stream
 from .actor import Pipeline, WorkerActor
 from .admission import Admission
 from .announcements import Announcer
@@ -72,6 +72,7 @@ from .pools import PROCESSES, SOLO, THREADS, ExecutionPools, thread_pool
 from .pools.processes import ProcessPool
 from .reporter import OutcomeReporter
 from .resumable import OwnershipByMessage
+from .revocations import StoredRevocations
 from .stalls import share_waiting_tasks, watch_asyncio_loop, watch_slots
 from .timer import Timer, TimerEntry
 from .unique_keys import UniqueKeyManager
@@ -261,6 +262,9 @@ class Worker(WorkerState):
             AsyncExitStack() as cleanup,
         ):
             self.events.connection = transport.connection
+            self.revocations = StoredRevocations(transport)
+            background.start_soon(self.revocations.relay)
+            background.start_soon(self.revocations.close_ended)
             duplicates = DuplicateFilter(self.app, transport)
             actor = WorkerActor(self, duplicates, self._journal)
             self._mailbox = mailbox = actor.ref
@@ -285,7 +289,7 @@ class Worker(WorkerState):
             for work in (
                 partial(self.events.run, heartbeat_s=self._heartbeat_s),
                 partial(control.serve_control_requests, self, mailbox),
-                partial(control.consume_revocation_stream, self, mailbox),
+                partial(revocation_stream.follow, self, mailbox),
                 direct_replies.run,
             ):
                 background.start_soon(_run_with_restarts, transport.connection, work)
@@ -510,7 +514,7 @@ class Worker(WorkerState):
         """Consume the task queues until `stop` is called."""
         with trio.move_on_after(REVOCATIONS_TIMEOUT_S) as timeout_scope:
             await self.revocations_loaded.wait()
-        if timeout_scope.cancelled_caught:
+        if timeout_scope.cancelled_caught and not self.revocations.is_supported:
             log.warning(
                 "the list of revoked tasks did not load in time. The worker starts without it, so "
                 "it might run a revoked task"

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 
     from .pools import ExecutionPools
     from .pools.processes import ProcessPool
+    from .revocations import StoredRevocations
 
 
 class WorkerState:
@@ -38,6 +39,9 @@ class WorkerState:
     events: whether to send task events.
     pid: the process to send signals to.
     """
+
+    revocations: StoredRevocations
+    """Set once the worker has connected."""
 
     def __init__(
         self,

@@ -31,6 +31,7 @@ from leveret.tasks.endpoint.direct_reply import was_called_recently
 from leveret.tasks.endpoint.operations import Operation
 from leveret.tasks.endpoint.result_cache import ABORTED, state_message
 from leveret.tasks.endpoint.result_queue import DIRECT_REPLY_QUEUE
+from leveret.tasks.endpoint.revocations import revoke
 from leveret.tasks.execution.step_errors import step_error_to_dict
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import DIRECT_REPLY_HEADER
@@ -162,6 +163,10 @@ class RunWriter:
             await self.send(*outgoing)
             if terminate:
                 await self._terminate_task(key)
+            # Only now, because the broker has refused the announcement of a former owner.
+            await self._transport.run_operation(
+                lambda channel: revoke(channel, [key], is_relayed=True)
+            )
         elif step.step == "workflow":
             cancel = records.cancel_record(is_forced=is_forced, terminates=terminate)
             cancel.id = records.child_cancel_id(key, cancel.name + cancel.reason)

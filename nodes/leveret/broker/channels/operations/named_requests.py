@@ -5,11 +5,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.amqp import errors
-from leveret.extensions import requests, resumption
+from leveret.extensions import requests, resumption, revocations
 from leveret.extensions.key_watches import Watch
 from leveret.extensions.run_states import GetRunState
 
-from . import key_watches, run_states, sessions
+from . import key_watches, revoked_calls, run_states, sessions
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -23,6 +23,7 @@ _HANDLERS: Final[dict[type | UnionType, Handler]] = {
     GetRunState: run_states.handle_request,
     Watch: key_watches.handle_request,
     resumption.Request: sessions.handle_request,
+    revocations.Request: revoked_calls.handle_request,
 }
 """Each handler checks the user's permissions and the cluster's format itself."""
 

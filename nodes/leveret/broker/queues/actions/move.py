@@ -82,6 +82,8 @@ class MoveSelection(NamedTuple):
     The action looks at up to `MOVE_MESSAGES_MAX` messages that follow the sequence number
     `after`."""
     after: int = 0
+    keeps_eta: bool = False
+    """Whether a consumer still waits for a message whose delay the move ends."""
 
 
 NEXT_READY: Final = MoveSelection()
@@ -136,6 +138,7 @@ class MoveMessages(LeaderAction[MoveResult]):
         self._destination = destination
         self._count = min(count, MOVE_MESSAGES_MAX)
         self._choice = selection
+        self.keeps_eta = selection.keeps_eta
 
     def execute(self, leader: QueueLeader) -> None:
         """Start the move, and reply when the destination has stored the messages.
@@ -188,7 +191,7 @@ class _MoveTask:
         changes_messages = _restores_routes(leader, destination) or any(
             sequence in leader.state.retries
             or _keeps_turn(leader, destination, sequence)
-            or _cancels_eta(leader, destination, sequence)
+            or (not self._action.keeps_eta and _cancels_eta(leader, destination, sequence))
             for sequence in self._sequences
         )
         if destination.is_in_same_log and not changes_messages:
@@ -254,6 +257,7 @@ class _MoveTask:
             self._on_published,
             fencing_token,
             label=label,
+            keeps_eta=self._action.keeps_eta,
         )
 
     def _on_published(self, count: int | None) -> None:
@@ -401,6 +405,7 @@ def _publish_and_settle(
     fencing_token: int,
     *,
     label: str,
+    keeps_eta: bool = False,
 ) -> None:
     """Publish messages to the destination, remove the stored ones, and release the fencing token.
 
@@ -432,7 +437,7 @@ def _publish_and_settle(
     ]
     for group in _consecutive_groups(located):
         records = [
-            _read_for_move(leader, destination, sequence, location)
+            _read_for_move(leader, destination, sequence, location, keeps_eta=keeps_eta)
             for _, sequence, location in group
         ]
         if _restores_routes(leader, destination):
@@ -449,12 +454,17 @@ def _publish_and_settle(
 
 
 def _read_for_move(
-    leader: QueueLeader, destination: MoveDestination, sequence: int, location: Location
+    leader: QueueLeader,
+    destination: MoveDestination,
+    sequence: int,
+    location: Location,
+    *,
+    keeps_eta: bool,
 ) -> bytes:
     """Return a message as its new queue stores it. A retry keeps its attempts."""
     stored: bytes | memoryview = leader.read_record(location)
     is_retry = sequence in leader.state.retries
-    cancels_eta = _cancels_eta(leader, destination, sequence)
+    cancels_eta = not keeps_eta and _cancels_eta(leader, destination, sequence)
     keeps_turn = _keeps_turn(leader, destination, sequence)
     if is_retry:
         stored = leader.settler.annotations.merge_into(leader.state, sequence, stored)

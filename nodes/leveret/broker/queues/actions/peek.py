@@ -107,6 +107,21 @@ class PeekMessages(LeaderAction["list[PeekedMessage]"]):
         self.reply(seen)
 
 
+class PeekSequences(LeaderAction["list[PeekedMessage]"]):
+    """Returns those of the given messages that are still in the queue."""
+
+    def __init__(self, sequences: Iterable[int], body_bytes: int) -> None:
+        super().__init__()
+        self._sequences = sequences
+        self._body_bytes = body_bytes
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Reply at once with the messages, whose positions are 0."""
+        leader.scan_new_messages()
+        peeked = (peek_message(leader, 0, number, self._body_bytes) for number in self._sequences)
+        self.reply(list(filter(None, peeked)))
+
+
 def peek_message(
     leader: QueueLeader, position: int, sequence: int, body_bytes: int
 ) -> PeekedMessage | None:

@@ -270,6 +270,22 @@ class KeyIndexer:
         keys = self._state.keys
         return None if keys is None else keys.last_candidate(key_hash, stop)
 
+    def list_hashes(self, first_bucket: int, count: int) -> tuple[list[int], int | None]:
+        """Return the hashes of whole buckets until there are `count`, and the next bucket."""
+        unapplied: dict[int, list[int]] = {}
+        for added in self._unapplied_batches():
+            for key_hash in filter(added.get, added):
+                unapplied.setdefault(key_hash % BUCKET_COUNT, []).append(key_hash)
+        keys = self._state.keys
+        if not (keys or unapplied):
+            return [], None
+        hashes: set[int] = set()
+        for number in range(first_bucket, BUCKET_COUNT):
+            if len(hashes) >= count:
+                return list(hashes), number
+            hashes.update(unapplied.get(number, ()), () if keys is None else keys.hashes(number))
+        return list(hashes), None
+
     def _next_candidate(self, key_hash: int, start: int) -> int | None:
         keys = self._state.keys
         if keys is not None and start < keys.next_sequence:

@@ -113,6 +113,11 @@ class KeyIndex:
         at = bisect_left(bucket, base + stop) - 1
         return bucket[at] - base if at >= 0 and bucket[at] > base else None
 
+    def hashes(self, number: int) -> list[int]:
+        """Return the hash of each entry in bucket `number`."""
+        bucket = self._buckets.get(number, _NO_ENTRIES)
+        return [(entry >> _SEQUENCE_BITS) * BUCKET_COUNT + number for entry in bucket]
+
     def repeated_hashes(self, number: int) -> list[int]:
         """Return the hashes in bucket `number` that have more than one entry."""
         rests = [one >> _SEQUENCE_BITS for one in self._buckets.get(number, _NO_ENTRIES)]

@@ -134,6 +134,7 @@ class RunWatchdog:
 
     async def _sweep(self) -> None:
         self._context.step_tasks.drop_if_unused()
+        self._context.calls.drop_outdated()
         self._to_pause, self._to_relist = {}, {}
         active = await self._find_waiting_runs()
         await self._check_children_and_tasks(active)

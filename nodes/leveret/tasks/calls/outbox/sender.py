@@ -8,7 +8,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -19,6 +19,7 @@ from leveret.tasks import states
 from leveret.tasks.calls.producer import Producer
 from leveret.tasks.calls.unique import send_unique
 from leveret.tasks.endpoint.batch import OutgoingMessage, refresh_delays
+from leveret.tasks.endpoint.revocations import release
 from leveret.tasks.exceptions import DuplicateTaskError, OperationalError
 from leveret.tasks.execution.runner import exception_to_dict
 
@@ -206,4 +207,6 @@ def _send_messages(app: Producer, text: str) -> list[OutgoingMessage]:
         if app.has_results:  # the caller already holds a result for this ID
             app.keep_result(key.task_id, exception_to_dict(error), states.REVOKED)
         return []
+    with suppress(OperationalError):  # The call may have been revoked while it was in the outbox.
+        app._run_operation(lambda channel: release(channel, [key.task_id]))
     return messages

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.client import Claim, ClientError
-from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.ids import is_generated_id, new_id
 from leveret.tasks.endpoint.async_transport import retry_until_quorum
 from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.utils.functional import LRUCache
@@ -29,7 +29,6 @@ from leveret.tasks.worker.held_messages import HeldMessages, RequeueMessage
 from leveret.tasks.worker.receipt import OwnershipScheme, Receipt
 from leveret.tasks.worker.timing import CLAIM_GRACE_S, LEASED_WITHIN_S
 
-from .ids import is_generated_id
 from .leases import Leases
 
 if TYPE_CHECKING:

@@ -1,0 +1,48 @@
+"""Checks the requests about revoked calls, and passes them to the node's operations."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from leveret.actors.eager import require_task
+from leveret.amqp import errors
+from leveret.extensions import revocations
+from leveret.task_protocol.names import REVOCATION_STREAM
+from leveret.transport import Format
+
+from .requests import sync_catalog
+
+if TYPE_CHECKING:
+    from collections.abc import Callable
+
+    from leveret.broker.channels.state import ChannelState
+
+
+async def handle_request(
+    channel: ChannelState, request: revocations.Request
+) -> Callable[[], revocations.Reply]:
+    """Handle a basic.request."""
+    await require_task()
+    reply = await serve(channel, request)
+    return lambda: reply
+
+
+async def serve(channel: ChannelState, request: revocations.Request) -> revocations.Reply:
+    """Serve a user who may read, or declare and write, the stream that announces revocations."""
+    permissions = channel.connection.permissions
+
+    def check() -> None:
+        if isinstance(request, revocations.LookUp | revocations.ListHashes):
+            permissions.check_resource("queue", REVOCATION_STREAM, "read")
+        else:
+            permissions.check_resource("queue", REVOCATION_STREAM, "configure")
+            permissions.check_resource("exchange", "amq.default", "write")
+
+    await permissions.settle(check)
+    await sync_catalog(channel)
+    operation = channel.services.serve_revocations
+    if operation is None or not channel.services.supports_format(Format.REVOCATIONS):
+        raise errors.precondition_failed(
+            f"revocations need format {Format.REVOCATIONS}: finish the cluster's upgrade"
+        )
+    return await operation(channel.vhost, request)

@@ -1,0 +1,102 @@
+"""The requests that revoke calls, and that tell workers which calls are revoked.
+
+A *key* is a task ID, or stands for one value of a stamp.
+
+Spec: docs/reference/amqp.md, "Revocations".
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+REVOCATIONS_PROPERTY: Final = "revocations"
+"""The server property that says whether the cluster's format has these requests."""
+KEYS_MAX: Final = 1_000
+NAME_BYTES_MAX: Final = 255
+
+_Keys = Annotated[list[str], msgspec.Meta(max_length=KEYS_MAX)]
+
+
+class Revoke(msgspec.Struct, tag="revoke"):
+    """Stores revocations, tells the workers, and frees what the waiting calls hold.
+
+    stamps: a JSON object with the revoked values of each stamp.
+    is_relayed: a worker passes on what it has heard, as other workers may have done already.
+    """
+
+    ids: _Keys = []
+    stamps: str = "{}"
+    is_relayed: bool = False
+
+
+class Revoked(msgspec.Struct, tag="revoked"):
+    """The reply to `Revoke`.
+
+    names: the task's name for each ID, or "" if it is unknown.
+    is_released: if False, a call may still hold something, and `Release` waits for that.
+    """
+
+    names: list[str]
+    is_released: bool
+
+
+class Release(msgspec.Struct, tag="release-revoked"):
+    """Frees what those of the calls hold that are revoked. It waits briefly for their workers."""
+
+    keys: _Keys
+
+
+class Released(msgspec.Struct, tag="released-revoked"):
+    """The reply to `Release`."""
+
+
+class Close(msgspec.Struct, tag="close-revocations"):
+    """Lets the revocations of calls that have ended expire, unless a call can come again.
+
+    parents: by task ID, the ID of the task that has sent the call, or "".
+    """
+
+    parents: Annotated[dict[str, str], msgspec.Meta(max_length=KEYS_MAX)]
+
+
+class Closed(msgspec.Struct, tag="closed-revocations"):
+    """The reply to `Close`, with the IDs whose revocations stay open."""
+
+    still_open: list[str]
+
+
+class LookUp(msgspec.Struct, tag="look-up-revocations"):
+    """Asks when keys were revoked."""
+
+    keys: _Keys
+
+
+class LookedUp(msgspec.Struct, tag="looked-up-revocations"):
+    """The reply to `LookUp`: for each key, the time in seconds since 1970, or 0."""
+
+    times: list[int]
+
+
+class ListHashes(msgspec.Struct, tag="list-revoked-hashes"):
+    """Asks for about `count` CRC-32 hashes of revoked keys. The first cursor is 0."""
+
+    cursor: Annotated[int, msgspec.Meta(ge=0)]
+    count: Annotated[int, msgspec.Meta(ge=1, le=20 * KEYS_MAX)]
+
+
+class Hashes(msgspec.Struct, tag="revoked-hashes"):
+    """The reply to `ListHashes`. The cursor is None at the end."""
+
+    hashes: list[int]
+    cursor: int | None
+
+
+Request = Revoke | Release | Close | LookUp | ListHashes
+Reply = Revoked | Released | Closed | LookedUp | Hashes
+
+
+def keys_per_request(frame_max: int) -> int:
+    """Return how many keys or names are sure to fit into one request or reply."""
+    return min((frame_max - 1024) // (NAME_BYTES_MAX + 2), KEYS_MAX) if frame_max else KEYS_MAX

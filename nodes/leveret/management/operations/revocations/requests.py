@@ -1,0 +1,143 @@
+"""Carries out the requests of `extensions.revocations`, for clients and for the HTTP API."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from typing import Final, assert_never
+
+import trio
+
+from leveret.amqp import errors
+from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
+from leveret.broker.stream_keys import KEY_BYTES_MAX
+from leveret.extensions import revocations
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.table import OperationError
+from leveret.task_protocol import states
+from leveret.task_protocol.ids import is_generated_id
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import STATE_HEADER, TASK_NAME_HEADER
+from leveret.task_protocol.revocations import REUSE_AFTER_S, stamp_keys
+
+from .store import RevocationStore, read_newest
+from .waiting_calls import find_calls
+
+RELEASE_WAITS_S: Final = (0, 0.02, 0.08, 0.2, 0.7)
+"""The pauses before each look at a unique key that a worker has. A running call keeps its key."""
+RELEASE_TIMEOUT_S: Final = 4.0
+STATES_TIMEOUT_S: Final = 1.0
+RETRY_DELAY_S: Final = 0.1
+
+
+async def serve_revocations(
+    context: NodeContext, vhost: str, request: revocations.Request
+) -> revocations.Reply:
+    """Answer a client. Each request can be repeated, so it continues through an election.
+
+    Raises:
+        AmqpError: 406 for invalid stamps, 404 if a stream stays without a leader.
+    """
+    reason = "a majority of the nodes is down or not reachable"
+    with trio.move_on_after(REQUEST_TIMEOUT_S):
+        while True:
+            try:
+                return await _serve(context, vhost, request)
+            except OperationError as error:
+                reason = error.text
+            await trio.sleep(RETRY_DELAY_S)
+    raise errors.not_found(f"the revocations are not available: {reason}")
+
+
+async def _serve(
+    context: NodeContext, vhost: str, request: revocations.Request
+) -> revocations.Reply:
+    store = RevocationStore(context, vhost)
+    match request:
+        case revocations.Revoke():
+            return await _revoke(context, vhost, request)
+        case revocations.Release():
+            await _release(context, vhost, await store.look_up(request.keys))
+            return revocations.Released()
+        case revocations.Close():
+            return revocations.Closed(await _close(context, vhost, request.parents))
+        case revocations.LookUp():
+            times = await store.look_up(request.keys)
+            return revocations.LookedUp([times.get(key, 0) for key in request.keys])
+        case revocations.ListHashes():
+            return await store.list_hashes(request.cursor, request.count)
+        case _:
+            assert_never(request)
+
+
+async def _revoke(
+    context: NodeContext, vhost: str, request: revocations.Revoke
+) -> revocations.Revoked:
+    store = RevocationStore(context, vhost)
+    stamps = _decode_stamps(request.stamps)
+    ids = [id_ for id_ in request.ids if 0 < len(id_.encode()) <= KEY_BYTES_MAX]
+    keys = dict.fromkeys([*ids, *stamp_keys(stamps)])
+    if request.is_relayed:
+        for key, revoked_s in (await store.look_up(keys)).items():
+            if revoked_s + REUSE_AFTER_S > context.services.now_ms() / 1000:
+                del keys[key]
+        ids = [id_ for id_ in ids if id_ in keys]
+    # A starting worker reads the store, and then only later announcements.
+    await store.add(keys)
+    await store.announce(ids, stamps if len(keys) > len(set(ids)) else {})
+    found = await find_calls(context, vhost, keys, "release")
+    # A stamp spares much later calls, and not every call says when it was made.
+    await store.add([id_ for id_ in found.names if id_ not in keys])
+    names = dict(found.names)
+    with suppress(OperationError), trio.move_on_after(STATES_TIMEOUT_S):
+        absent = [id_ for id_ in ids if id_ not in names]
+        succeeded = []
+        for id_, state in (await read_newest(context, vhost, RESULT_STREAM, absent)).items():
+            headers = state.headers or {}
+            names[id_] = str(headers.get(TASK_NAME_HEADER) or "")
+            if headers.get(STATE_HEADER) == states.SUCCESS and is_generated_id(id_):
+                succeeded.append(id_)
+        await store.close(succeeded if found.is_complete else ())
+    return revocations.Revoked(
+        [_shorten(names.get(id_, "")) for id_ in request.ids], found.is_released
+    )
+
+
+async def _release(context: NodeContext, vhost: str, keys: Collection[str]) -> None:
+    """Free what revoked calls hold, and wait briefly for the workers that have such calls."""
+    with trio.move_on_after(RELEASE_TIMEOUT_S):
+        for wait_s in RELEASE_WAITS_S:
+            await trio.sleep(wait_s)
+            if (await find_calls(context, vhost, keys, "release")).is_released:
+                return
+
+
+async def _close(context: NodeContext, vhost: str, parents: Mapping[str, str]) -> list[str]:
+    """Close revocations, and return the IDs of those that must stay open.
+
+    A call can come again from a second message, or if its parent is redelivered. The parents are
+    searched first, because a parent sends the call before its own message leaves.
+    """
+    senders = await find_calls(context, vhost, set(parents.values()) - {""}, "find")
+    copies = await find_calls(context, vhost, parents, "find")
+    if not (senders.is_complete and copies.is_complete):
+        return list(parents)
+    still_open = [id_ for id_ in parents if id_ in copies.names or parents[id_] in senders.names]
+    await RevocationStore(context, vhost).close(sorted(parents.keys() - still_open))
+    return still_open
+
+
+def _decode_stamps(text: str) -> dict[str, object]:
+    with suppress(ValueError, RecursionError):
+        if isinstance(stamps := json.loads(text), dict):
+            count = sum(len(value) if isinstance(value, list) else 1 for value in stamps.values())
+            if count <= revocations.KEYS_MAX:
+                return stamps
+    raise errors.precondition_failed(
+        f"invalid request: the stamps must be a JSON object of up to {revocations.KEYS_MAX} values"
+    )
+
+
+def _shorten(name: str) -> str:
+    return name.encode(errors="replace")[: revocations.NAME_BYTES_MAX].decode(errors="ignore")

@@ -1,0 +1,114 @@
+"""Reads the stream that announces revocations and crash reports to all workers.
+
+The stream keeps a day. On a broker that stores no revocations, a worker knows only these.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from leveret.client import Properties
+from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.names import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
+from leveret.task_protocol.results import FILTER_VALUE_HEADER
+from leveret.task_protocol.revocations import STAMPS_HEADER, STORED
+from leveret.tasks.control import stamps_of
+
+from .mailbox import RevocationRead
+from .poison_tasks import SUSPECTS_HEADER
+
+if TYPE_CHECKING:
+    from leveret.client import Channel, Message
+
+    from .mailbox import WorkerMailbox
+    from .worker_state import WorkerState
+
+log = logging.getLogger("leveret.tasks.worker")
+
+MARKER_HEADER: Final = "mark"
+"""The header of a marker message that a worker publishes to the stream. When the marker comes back,
+the worker has read all earlier announcements."""
+RESUMES_HEADER: Final = "resumes"
+"""Older workers lack this header in the marker that they publish when they start."""
+RECENT_COUNT: Final = 1_000
+"""A starting worker reads this many announcements of stored revocations, for `inspect revoked`."""
+_WITHOUT_STORED: Final[dict[str, Any]] = {
+    "x-stream-filter": "none",
+    "x-stream-match-unfiltered": True,
+}
+
+
+async def follow(worker: WorkerState, mailbox: WorkerMailbox, channel: Channel) -> None:
+    """Apply the earlier announcements, then new ones, until cancelled."""
+    await channel.declare_queue(REVOCATION_STREAM, arguments=REVOCATION_STREAM_ARGUMENTS)
+    marker = new_id()
+    await publish_marker(channel, marker)
+    read_until = 0
+    # Later, the worker may hold calls, and must hear of all that it has missed.
+    if worker.revocations.is_supported and not worker.revocations_loaded.is_set():
+        read_until = await _read_unstored(mailbox, channel, marker)
+    start = max(read_until - RECENT_COUNT, 0) or "first"
+    is_live = False
+    async with trio.open_nursery() as nursery:
+        async for message in channel.consume(REVOCATION_STREAM, offset=start):
+            found = str(message.headers.get(MARKER_HEADER))
+            if found == marker and not is_live:
+                is_live = True
+                nursery.start_soon(
+                    worker.revocations.keep_filter_current, worker.revocations_loaded
+                )
+            elif found in worker.awaited_markers:
+                worker.awaited_markers[found].set()
+            elif MARKER_HEADER in message.headers:
+                if is_live and RESUMES_HEADER not in message.headers:
+                    worker.on_older_worker()
+            elif _is_stored(message) or (message.offset or 0) >= read_until:
+                mailbox.send(RevocationRead(message))
+            await message.ack()
+        nursery.cancel_scope.cancel()
+
+
+async def _read_unstored(mailbox: WorkerMailbox, channel: Channel, marker: str) -> int:
+    """Apply what only this stream has, and return the marker's offset."""
+    deliveries = channel.consume(REVOCATION_STREAM, offset="first", arguments=_WITHOUT_STORED)
+    async with deliveries:
+        async for message in deliveries:
+            await message.ack()
+            if message.headers.get(MARKER_HEADER) == marker:
+                return message.offset or 0
+            mailbox.send(RevocationRead(message))
+    return 0
+
+
+async def publish_marker(channel: Channel, marker: str) -> None:
+    """Append a marker to the stream. Its empty stamps revoke nothing."""
+    properties = Properties(
+        headers={STAMPS_HEADER: "{}", MARKER_HEADER: marker, RESUMES_HEADER: True}
+    )
+    await channel.publish(b"", REVOCATION_STREAM, properties=properties)
+
+
+def apply(worker: WorkerState, message: Message) -> None:
+    """Apply an announcement."""
+    registry, headers = worker.registry, message.headers
+    try:
+        if SUSPECTS_HEADER in headers:
+            registry.crash_counts.apply_report(json.loads(str(headers[SUSPECTS_HEADER])))
+        elif headers.get(STAMPS_HEADER):
+            stamps = stamps_of(json.loads(str(headers[STAMPS_HEADER])))
+            registry.revoke_stamped(stamps)
+            worker.revocations.on_announced([], stamps, is_stored=_is_stored(message))
+        else:
+            ids = [message.body.decode()]
+            registry.revoke(ids)
+            worker.revocations.on_announced(ids, {}, is_stored=_is_stored(message))
+    except Exception as error:  # noqa: BLE001 - one bad message must not crash every worker
+        log.warning("skipped a request to revoke tasks, because it cannot be read: %r", error)
+
+
+def _is_stored(message: Message) -> bool:
+    return message.headers.get(FILTER_VALUE_HEADER) == STORED

@@ -1,0 +1,164 @@
+"""Generated cancels at every moment of a call's life let no call start afterwards."""
+
+import json
+import random
+from collections import Counter
+from datetime import timedelta
+
+import pytest
+import trio
+
+from leveret.client import Properties, connect
+from leveret.task_protocol import clock
+from leveret.task_protocol.ids import new_id
+from leveret.tasks import chord, group
+from leveret.testing.tasks import worker
+from tests.support.http_api import managed
+
+DAY_S = 86_400
+SHAPES = [
+    *("plain", "delayed", "retrying", "backlog", "limited", "unique", "ordered", "ignored"),
+    *("chain", "link", "errback", "body", "part", "unsent", "stamped", "failed"),
+]
+ROUNDS = 4
+ROUND_S = 8
+PAUSE_S = 7 * DAY_S
+TRAVEL_S = 0.1
+"""How long a cancel may take to reach a worker that already has the call."""
+
+
+class Office:
+    """Makes calls of every shape, cancels some, and records each start."""
+
+    def __init__(self, app, here, seed):
+        self.here = here
+        self.random = random.Random(seed)
+        self.shapes = {}
+        self.unsent = []
+        self.cancelled = set()
+        self.started_late = []
+        self.finished = set()
+        self.is_repaired = False
+
+        async def work(task, retry_s=0, key=None):
+            id_ = task.request.id
+            if id_ in self.cancelled:
+                self.started_late.append(self.shapes[id_])
+            await trio.sleep(0.5)
+            if task.name == "failed" and not self.is_repaired:
+                raise ValueError("a fox")
+            if retry_s and not task.request.retries:
+                raise task.retry(countdown=retry_s)
+            self.finished.add(id_)
+
+        @app.task
+        async def before(*, fails=False):
+            if fails:
+                raise ValueError("a fox")
+
+        options = {
+            "limited": {"at_most": 1},
+            "unique": {"unique": ["key"]},
+            "ordered": {"ordered_by": "key"},
+            "ignored": {"ignore_result": True},
+        }
+        self.before = before
+        self.tasks = {
+            shape: app.task(name=shape, bind=True, **options.get(shape, {}))(work)
+            for shape in SHAPES
+        }
+
+    async def call(self, shape):
+        id_ = self.random.choice([new_id(), new_id(), f"order-{len(self.shapes)}"])
+        self.shapes[id_] = shape
+        wait_s = self.random.choice([3, 3 * DAY_S, 12 * DAY_S, 20 * DAY_S])
+        retry_s = wait_s if shape in {"retrying", "ordered"} else 0
+        call = self.tasks[shape].si(retry_s, key=id_).set(task_id=id_)
+        before = self.before.si(fails=shape == "errback").set(countdown=wait_s)
+        match shape:
+            case "delayed" | "unique" | "ignored":
+                call.set(countdown=wait_s)
+            case "backlog":
+                call.set(queue="archive")
+            case "chain":
+                call = before | call
+            case "stamped":
+                call.stamp(document=id_)
+                call = before | call
+            case "link":
+                call = before.set(link=call)
+            case "errback":
+                call = before.set(link_error=call)
+            case "body":
+                call = chord([before], call)
+            case "part":
+                call = before | group(call, self.before.si())
+        if shape == "unsent" and not id_.startswith("order"):
+            self.unsent.append(call)
+        else:
+            await call.send()
+        return id_
+
+    async def cancel(self, id_, channel):
+        await trio.sleep(self.random.uniform(0, ROUND_S - 2))
+        way = self.random.choice(["page", "page", "older caller", "celery"])
+        if self.shapes[id_] == "stamped":
+            await broadcast(channel, "revoke_by_stamped_headers", headers={"document": id_})
+        elif way == "celery":
+            await broadcast(channel, "revoke", task_id=id_)
+        elif way == "older caller":
+            await channel.publish(id_.encode(), "celery.revoked")
+        else:
+            answer = await self.here.api.call("POST", f"/api/tasks/%2F/{id_}/revoke")
+            assert answer.status < 300
+        await trio.sleep(TRAVEL_S)
+        self.cancelled.add(id_)
+
+
+async def broadcast(channel, method, **arguments):
+    body = json.dumps({"method": method, "arguments": arguments}).encode()
+    properties = Properties(content_type="application/json")
+    await channel.publish(body, exchange="celery.pidbox", properties=properties)
+
+
+@pytest.mark.parametrize(("seed", "nodes"), [(1, 1), (2, 1), (3, 3)])
+async def test_no_call_starts_after_its_cancel(app, autojump_clock, monkeypatch, seed, nodes):
+    epoch = clock.now()
+    monkeypatch.setattr(
+        clock, "now", lambda: epoch + timedelta(seconds=autojump_clock.current_time())
+    )
+    app.conf.result_expires = 60
+    async with managed(nodes) as here:
+        office, cluster = Office(app, here, seed), here.cluster
+        rounds = {}
+        for number in range(ROUNDS):
+            async with (
+                worker(app, cluster.url),
+                connect(cluster.url) as connection,
+                connection.channel() as channel,
+            ):
+                for shape in () if number else SHAPES:
+                    for cancel_round in 0, 0, office.random.randrange(ROUNDS), None:
+                        rounds[await office.call(shape)] = cancel_round
+                async with trio.open_nursery() as nursery:
+                    nursery.start_soon(trio.sleep, ROUND_S)
+                    for id_ in (id_ for id_ in rounds if rounds[id_] == number):
+                        nursery.start_soon(office.cancel, id_, channel)
+                await cluster.restart(office.random.randint(1, nodes))
+                await trio.sleep(ROUND_S)
+            for node in cluster.running:
+                await cluster.kill(node)
+            await trio.sleep(PAUSE_S)
+            async with trio.open_nursery() as nursery:
+                for node in range(1, nodes + 1):
+                    nursery.start_soon(cluster.start, node)
+        async with worker(app, cluster.url, queues=["celery", "archive"]):
+            for call in office.unsent:
+                await call.send()
+            office.is_repaired = True
+            await here.api.call("POST", "/api/failed-calls/%2F/celery/rerun", {"task": "failed"})
+            await trio.sleep(3 * ROUND_S)
+
+    assert {} == Counter(office.started_late)
+    spared = rounds.keys() - office.cancelled
+    assert [] == [office.shapes[id_] for id_ in spared - office.finished]

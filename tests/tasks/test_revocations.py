@@ -1,0 +1,267 @@
+"""What a revoked call gives up at once, and what its revocation costs."""
+
+import threading
+from datetime import timedelta
+from functools import partial
+
+import pytest
+import trio
+
+from leveret.client import AccessRefused, PreconditionFailed, connect, lowlevel
+from leveret.extensions import revocations
+from leveret.task_protocol import clock
+from leveret.task_protocol.ids import new_id
+from leveret.tasks import App
+from leveret.tasks.calls.outbox.sender import _send_messages
+from leveret.tasks.calls.outbox.stored_messages import encode_batch
+from leveret.tasks.endpoint.operations import OperationChannel
+from leveret.tasks.endpoint.revocations import revoke
+from leveret.tasks.exceptions import OperationalError, TaskRevokedError
+from leveret.tasks.routing import Queue
+from leveret.tasks.worker import revocation_stream
+from leveret.tasks.worker.revocations import StoredRevocations
+from leveret.testing.tasks import worker
+from leveret.transport import Format
+from tests.support.http_api import managed
+
+DAY_S = 86_400
+
+
+@pytest.fixture
+def erase(app):
+    @app.task(name="erase")
+    async def erase(document=0):
+        return document
+
+    return erase
+
+
+@pytest.fixture
+def other(app, leveret_blocking_broker):
+    """Another process's app, which knows neither tasks nor queues."""
+    app.conf.broker_url = url = leveret_blocking_broker.url
+    with app, App("web", broker=url, backend="rpc://", set_as_current=False) as other:
+        yield other
+
+
+@pytest.fixture
+def pass_days(autojump_clock, monkeypatch):
+    epoch = clock.now()
+    monkeypatch.setattr(
+        clock, "now", lambda: epoch + timedelta(seconds=autojump_clock.current_time())
+    )
+
+    async def pass_days(broker, days):
+        await broker.stop()
+        await trio.sleep(days * DAY_S)
+        await broker.start()
+
+    return pass_days
+
+
+async def revoke_at(url, ids=(), stamps=None):
+    async with connect(url) as connection, connection.channel() as channel:
+        return await revoke(OperationChannel(channel), ids, stamps)
+
+
+async def ask(url, request, reply_type):
+    async with connect(url) as connection, connection.channel() as channel:
+        return await lowlevel.request(channel, request, reply_type)
+
+
+@pytest.mark.parametrize(("countdown", "by_stamp"), [(None, False), (DAY_S, False), (DAY_S, True)])
+def test_a_unique_key_is_free_when_revoke_returns(erase, other, countdown, by_stamp):
+    signature = erase.s().set(unique_key="a", countdown=countdown, queue="bin")
+    signature.stamp(customer="hare")
+    first = signature.delay()
+    assert first == signature.delay()
+
+    if by_stamp:
+        other.control.revoke_by_stamped_headers({"customer": [*range(1100), "hare"]})
+    else:
+        other.control.revoke(first.id)
+    second = signature.delay()
+    other.control.revoke(first.id)
+
+    assert first != second == signature.delay()
+
+
+def test_a_call_that_was_revoked_in_the_outbox_does_not_keep_its_key(app, erase, other):
+    signature = erase.s().set(unique_key="a", countdown=DAY_S)
+    batch, key = app.build_unsent(signature)
+    other.control.revoke(key.task_id)
+
+    _send_messages(app, encode_batch(batch, key))
+
+    assert key.task_id != signature.delay().id
+
+
+def test_a_prefetched_call_frees_its_key_and_a_running_one_keeps_it(app, other):
+    started, may_end = threading.Event(), threading.Event()
+
+    @app.task(unique=True)
+    def convert(document):
+        started.set()
+        may_end.wait()
+
+    with worker(app, app.conf.broker_url, concurrency=1):
+        try:
+            running = convert.delay(1)
+            started.wait()
+            waiting = convert.delay(2)
+            other.control.revoke([running.id, waiting.id])
+
+            assert running == convert.delay(1)
+            assert waiting != convert.delay(2)
+        finally:
+            may_end.set()
+
+
+@pytest.mark.drops("cancelled", "celery", count=1)
+def test_a_revoked_call_makes_room_in_a_full_queue(app, erase, other):
+    limit = {"x-max-length": 1, "x-overflow": "reject-publish"}
+    app.conf.task_queues = [Queue("celery", queue_arguments=limit)]
+    first = erase.delay()
+    with pytest.raises(OperationalError):
+        erase.delay()
+
+    other.control.revoke(first.id)
+
+    assert "PENDING" == erase.delay().state
+    with pytest.raises(TaskRevokedError):
+        first.get(timeout=60)
+
+
+async def test_a_revoked_retry_frees_its_ordered_key_at_once(app, leveret_broker, autojump_clock):
+    @app.task(bind=True, ordered_by="key")
+    async def book(self, key, *, retries):
+        if retries:
+            raise self.retry(countdown=DAY_S)
+
+    async with worker(app, leveret_broker.url):
+        first = await book.send("a", retries=True)
+        second = await book.send("a", retries=False)
+        await trio.sleep(45)
+        await revoke_at(leveret_broker.url, [first.id])
+        with trio.fail_after(1):
+            await second
+
+
+async def test_revoked_calls_keep_their_name(app, erase, autojump_clock):
+    async with managed() as here, worker(app, here.cluster.url):
+        waiting = await erase.s().set(queue="bin").send()
+        later = await (erase.s().set(countdown=5) | erase.s()).send()
+        for result in waiting, later:
+            await here.api.call("POST", f"/api/tasks/%2F/{result.id}/revoke")
+        await trio.sleep(10)
+        page = await here.api.get("/api/tasks/%2F", state="REVOKED")
+
+    assert [("erase", 2)] == [(total["name"], total["revoked"]) for total in page["totals"]]
+    assert ["erase", "erase"] == [task["name"] for task in page["tasks"]]
+
+
+async def test_a_revocation_goes_with_its_call(app, erase, leveret_broker, pass_days):
+    url = leveret_broker.url
+    async with worker(app, url):
+        finished = await erase.send()
+        await finished
+        delayed = await erase.s().set(countdown=30 * DAY_S).send()
+        backlog = await erase.s().set(queue="bin").send()
+        await trio.sleep(1)
+        await revoke_at(url, ids := [finished.id, delayed.id, backlog.id])
+        await trio.sleep(15)
+    await pass_days(leveret_broker, 2)
+
+    found = await ask(url, revocations.LookUp(ids), revocations.LookedUp)
+
+    assert [False, False, True] == [*map(bool, found.times)]
+
+
+async def test_a_revocation_stays_while_the_call_can_come_again(
+    app, erase, leveret_broker, autojump_clock
+):
+    async with worker(app, leveret_broker.url):
+        queued = await erase.s().set(queue="bin").send()
+    request = revocations.Close({queued.id: "", "child": queued.id, "gone": "gone too"})
+
+    closed = await ask(leveret_broker.url, request, revocations.Closed)
+
+    assert [queued.id, "child"] == closed.still_open
+
+
+async def test_own_ids_and_stamps_can_be_used_again_after_a_day(app, leveret_broker, pass_days):
+    @app.task(bind=True)
+    async def remind(self, count):
+        if not count:
+            raise self.retry(args=[1], countdown=1)
+        return "sent"
+
+    await revoke_at(leveret_broker.url, ["order-7"], {"customer": "hare"})
+    await pass_days(leveret_broker, 2)
+    call = remind.s(0).set(task_id="order-7")
+    call.stamp(customer="hare")
+
+    async with worker(app, leveret_broker.url):
+        assert "sent" == await (await call.send())
+
+
+async def test_many_revocations_cost_a_starting_worker_and_other_calls_little(
+    app, erase, leveret_broker, autojump_clock, monkeypatch
+):
+    asked, includes = [], StoredRevocations.includes
+
+    async def spy(self, attempt):
+        asked.append(attempt.request.id)
+        return await includes(self, attempt)
+
+    monkeypatch.setattr(StoredRevocations, "includes", spy)
+    monkeypatch.setattr(revocation_stream, "RECENT_COUNT", 10)
+    url = f"{leveret_broker.url}?frame_max=8192"
+    await revoke_at(url, [f"revoked-{number}" for number in range(1500)])
+
+    async with worker(app, url) as running:
+        for number in range(20):
+            await (await erase.s().set(task_id=f"healthy-{number}").send())
+            with pytest.raises(TaskRevokedError):
+                await (await erase.s().set(task_id=f"revoked-{number}").send())
+
+    assert [f"revoked-{number}" for number in range(20)] == asked
+    assert 10 == len(running.registry.revoked)
+
+
+async def test_a_worker_that_has_lost_its_connection_does_not_rely_on_announcements(
+    app, erase, leveret_broker, autojump_clock, monkeypatch
+):
+    monkeypatch.setattr(revocation_stream, "apply", lambda *_: None)
+    async with worker(app, leveret_broker.url):
+        await revoke_at(leveret_broker.url, [id_ := new_id()])
+        result = await erase.s().set(task_id=id_, countdown=2).send()
+        await leveret_broker.kill()
+        await trio.sleep(5)
+        await leveret_broker.start()
+        with pytest.raises(TaskRevokedError):
+            await result
+
+
+async def test_a_held_format_has_only_the_list(
+    app, erase, leveret_broker, autojump_clock, monkeypatch
+):
+    monkeypatch.setattr(Format, "REVOCATIONS", 99)
+    assert not (await revoke_at(leveret_broker.url, ["order-7"])).is_stored
+    with pytest.raises(PreconditionFailed, match="upgrade"):
+        await ask(leveret_broker.url, revocations.Revoke(["order-7"]), revocations.Revoked)
+    async with worker(app, leveret_broker.url):
+        with pytest.raises(TaskRevokedError):
+            await (await erase.s().set(task_id="order-7").send())
+
+
+async def test_requests_need_valid_stamps_and_permissions(autojump_clock):
+    async with managed() as here:
+        send = partial(ask, here.cluster.url)
+        with pytest.raises(PreconditionFailed, match="JSON object"):
+            await send(revocations.Revoke(stamps="[1]"), revocations.Revoked)
+        rights = {"configure": ".*", "write": "^$", "read": "^$"}
+        await here.api.call("PUT", "/api/permissions/%2F/guest", rights)
+        for request in revocations.Revoke(["a"]), revocations.LookUp(["a"]):
+            with pytest.raises(AccessRefused):
+                await send(request, revocations.Revoked)
