@@ -16,7 +16,7 @@ from leveret.client.type_tags import read_header
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
-from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.ids import new_untagged_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
@@ -125,7 +125,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
             TypeError: the arguments don't fit the function.
             OperationalError: the broker didn't confirm the start.
         """
-        return self.start(new_id(), *args, **kwargs)
+        return self.start(new_untagged_id(), *args, **kwargs)
 
     def start(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - the same name as in `AsyncResult`
         """Start the run with this ID, or return it if it exists."""
@@ -137,7 +137,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
         """Start a run from trio or asyncio code, and return it."""
-        return await self.start_async(new_id(), *args, **kwargs)
+        return await self.start_async(new_untagged_id(), *args, **kwargs)
 
     async def start_async(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
         """Start the run with this ID from trio or asyncio code, or return it if it exists."""
@@ -155,13 +155,13 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     def delay_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
         """Start a run after Django's current transaction has committed."""
-        return self.start_on_commit(new_id(), *args, **kwargs)
+        return self.start_on_commit(new_untagged_id(), *args, **kwargs)
 
     def start_on_commit(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
         """Start the run with this ID after Django's current transaction has committed."""
         if (guard := send_guard.get()) is not None:
             return self._start_once(guard, id, partial(self.start_on_commit, id, *args, **kwargs))
-        run, start_id = self.run(id), new_id()
+        run, start_id = self.run(id), new_untagged_id()
         call = self.s(*args, **kwargs).set(task_id=start_id, headers={RUN_ID_HEADER: run.id})
         send_on_commit(self.app, call, partial(self.app.call, call))
         run._result, run._may_start_later = self.app.AsyncResult(start_id), True
@@ -281,7 +281,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         self, id_: str | int, args: Any, kwargs: Any
     ) -> tuple[Run[T], OutgoingBatch]:
         self.check(args, kwargs)
-        run, start_id, batch = self.run(id_), new_id(), OutgoingBatch()
+        run, start_id, batch = self.run(id_), new_untagged_id(), OutgoingBatch()
         batch.messages.append(
             self.start_message(
                 start_id, run.id, (args, kwargs), self.app.reply_to(), tenant=tenants.for_call({})
@@ -436,13 +436,13 @@ class Run(Generic[T]):
 
     def _cancel_record(self, *, force: bool, terminate: bool) -> Record:
         record = records.cancel_record(is_forced=force, terminates=terminate)
-        record.id = new_id()
+        record.id = new_untagged_id()
         return record
 
     def _make_record(self, kind: str, name: str = "", value: object = None) -> Record:
         if not isinstance(name, str):
             raise TypeError(f"the name of a signal or a query must be a string, not {name!r}")
-        record = Record(kind, new_id(), name=name)
+        record = Record(kind, new_untagged_id(), name=name)
         messages.set_record_value(record, value, self._app.conf.task_serializer)
         refuse_changes(read_header(record.types, record.body))
         return record
