@@ -399,3 +399,12 @@ def test_the_timetable_warns_that_it_ignores_a_schedules_own_methods(caplog):
 
 async def test_a_clock_that_is_set_forward_causes_no_burst_of_runs(leveret_broker, autojump_clock):
     assert 4 == await runs_from(leveret_broker.url, "01T12:00:02", 5, jump=timedelta(minutes=10))
+
+
+def test_a_crontab_takes_a_whole_cron_expression():
+    assert crontab(0, 3, "fri", 1, 2) == crontab("0 3 1 2 fri")
+    assert {1, 2, 3, 4, 5} == crontab("1, 2, 3, 4, 5").minute
+    with pytest.raises(ValueError, match="five fields, not 4"):
+        crontab("0 3 * *")
+    with pytest.raises(ValueError, match="remove the other fields"):
+        crontab("0 3 * * *", hour=4)

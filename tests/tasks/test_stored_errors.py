@@ -11,6 +11,7 @@ from urllib.error import HTTPError
 
 import pydantic
 import pytest
+import trio
 
 from leveret.tasks import App, chord, group
 from leveret.tasks.execution.runner import exception_to_dict
@@ -102,24 +103,25 @@ def test_a_large_or_cyclic_state_is_cut():
     assert 7 == received(errors).exceptions[-1].order
 
 
+@pytest.mark.parametrize("leveret_settings", [{"amqp.max_message_size_bytes": 20_000}])
 async def test_every_kind_of_result_raises_the_real_class(leveret_worker, autojump_clock):
     app = App(backend="rpc://", set_as_current=False)
 
     @app.task(shared=False)
-    def parse(text):
-        return json.loads(text)
+    def parse(text, times=1):
+        return json.loads(text * times)
 
     @app.workflow
     async def extract(flow):
         await flow.call(parse, "Sure!")
 
     def bad():
-        return parse.s("Sure!")
+        return parse.s("Sure!", 100_000)  # the broker would refuse its whole state
 
     async with leveret_worker(app):
         calls = bad(), bad() | parse.s(), group(parse.s("1"), bad()), chord([bad()], parse.s())
         results = [await app.call_async(call) for call in calls]
         for result in (*results, app.AsyncResult(results[1].id), await extract.send()):
-            with pytest.raises(json.JSONDecodeError, match="Expecting value"):
+            with trio.fail_after(10), pytest.raises(json.JSONDecodeError, match="Expecting value"):
                 await result
-        assert "Sure!" == results[0].result.doc
+        assert results[0].result.doc.startswith("Sure!")

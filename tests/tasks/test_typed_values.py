@@ -159,3 +159,22 @@ async def test_a_result_that_does_not_fit_stays_plain_as_with_celerys_option(app
 def test_celery_reads_typed_values_as_plain_data():
     body = serialization.encode([ORDER, Size.BIG], "json").body
     assert [PLAIN_ORDER, 1] == kombu_json.loads(body) == json.loads(body)
+
+
+class Scan(pydantic.BaseModel):
+    data: bytes
+
+
+class Base64Scan(Scan):
+    model_config = pydantic.ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+
+
+async def test_the_error_for_binary_bytes_names_a_setting_that_works(app, leveret_worker):
+    @app.task
+    def copy(scan: Scan) -> Scan:
+        return scan
+
+    async with leveret_worker(app):
+        with pytest.raises(ValueError, match='ser_json_bytes="base64", val_json_bytes="base64"'):
+            await copy.send(Scan(data=b"\xff"))
+        assert b"\xff" == (await (await copy.send(Base64Scan(data=b"\xff")))).data

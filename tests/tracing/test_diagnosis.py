@@ -220,6 +220,7 @@ async def test_a_limit_of_a_task_is_named_while_calls_wait_for_it(
             await trio.sleep(2)
             found = await causes(here.api)
             groups = await here.api.get("/api/queues/%2F/q/groups")
+            overview = await here.api.get("/api/tasks/%2F")
             for result in results:
                 await result
             await trio.sleep(10)
@@ -227,6 +228,7 @@ async def test_a_limit_of_a_task_is_named_while_calls_wait_for_it(
             assert {} == await causes(here.api)
 
     assert found == {"task_limit": f'Calls of the task "feed" are waiting for its limit {named}.'}
+    assert overview["limits"] == [{"task": "feed", "queue": "q", "limit": named}]
     assert all(group["limits"] == [named] for group in groups)
     assert in_progress in (None, [group["in_progress"] for group in groups])
 

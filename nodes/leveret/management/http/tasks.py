@@ -35,6 +35,7 @@ from leveret.management.operations.queues.listing import list_queues
 from leveret.management.operations.routing.publishing import publish, publish_as_caller
 from leveret.management.operations.rows import JsonObject, pick_fields
 from leveret.management.operations.table import OperationError, current_principal
+from leveret.management.operations.task_limits import format_limit, reached_limits
 from leveret.task_protocol import states
 from leveret.task_protocol.calls import call_message
 from leveret.task_protocol.events import EXCHANGE, Task, Worker
@@ -122,6 +123,11 @@ async def list_tasks(
         "tasks": [_task_json(task) for task in found[:TASKS_SHOWN_MAX]],
         "chords": reply,
     }
+    if limits := await reached_limits(call.context, vhost):
+        result["limits"] = [
+            {"task": limit.name, "queue": limit.queue, "limit": format_limit(limit)}
+            for limit in limits[:TASKS_SHOWN_MAX]
+        ]
     refusal = watch.events_error or watch.results_error
     if refusal is not None:
         result["refusal"] = str(refusal)

@@ -9,12 +9,14 @@ from leveret.task_protocol.work_reports import LIMITS, WorkReport
 from .context import NodeContext
 
 
-async def reached_limits(context: NodeContext, vhost: str, queue: str) -> list[WorkReport]:
-    """Return the limits for which the calls of a queue are waiting."""
+async def reached_limits(
+    context: NodeContext, vhost: str, queue: str | None = None
+) -> list[WorkReport]:
+    """Return the limits for which the calls of one queue, or of all, are waiting."""
     found = set()
     async for binding in paced(list(context.catalog.model.bindings_from(vhost, LEASE_EXCHANGE))):
         report = WorkReport.from_key(binding.routing_key)
-        if report and report.kind in LIMITS and report.queue == queue:
+        if report and report.kind in LIMITS and queue in (None, report.queue):
             found.add(report)
     return sorted(found)
 

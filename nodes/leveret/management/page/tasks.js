@@ -25,6 +25,12 @@ const CHORD_COLUMNS = [
   { name: "Finished parts", render: (chord) => html`<progress max=${chord.parts} value=${chord.done ?? 0} aria-label=${`Parts of ${chord.id}`} /> ${formatNumber(chord.done)} of ${formatNumber(chord.parts)}` },
 ];
 
+const limitColumns = (vhost) => [
+  { name: "Task", render: (row) => html`<${Name} value=${row.task} />` },
+  { name: "Limit", render: (row) => row.limit },
+  { name: "Queue", render: (row) => html`<a href=${pageUrl(["queues", vhost, row.queue])}><${Name} value=${row.queue} /></a>` },
+];
+
 const formatRuntime = (seconds) => typeof seconds === "number" && (seconds < 1 ? `${Math.round(seconds * 1000)} ms` : formatDuration(seconds * 1000));
 
 const totalColumns = (vhost) => [
@@ -66,6 +72,8 @@ function TaskOverview({ vhost, state, text, navigate }) {
       <section><h2>Workers</h2>${overview.workers.length
         ? html`<${Table} label="Workers" columns=${WORKER_COLUMNS} rows=${overview.workers} keyOf=${(item) => item.name} />`
         : html`<p class="quiet">No worker is online. Tasks wait in their queues until one starts.</p>`}</section>
+      ${overview.limits && html`<section><h2>Waiting for a limit</h2>
+        <${Table} label="Limits" columns=${limitColumns(vhost)} rows=${overview.limits} keyOf=${(row) => JSON.stringify(row)} /></section>`}
       ${overview.chords.length > 0 && html`<section><h2>Unfinished chords</h2>
         <${Table} label="Chords" columns=${CHORD_COLUMNS} rows=${overview.chords} keyOf=${(item) => item.id} /></section>`}
       ${overview.totals.length > 0 && html`<section><h2>Stored results</h2>

@@ -26,6 +26,7 @@ from .error_state import (
 TASK_STATE_KEY: Final = "exc_task_state"
 """Like `STATE_KEY`, for a task. Celery and callers before 1.3.0 ignore it."""
 TASK_STATE_SIZE: Final = 64 * 1024
+BRIEF_STATE_SIZE: Final = 1024
 
 
 def task_error_state(error: BaseException) -> str | None:
@@ -38,6 +39,19 @@ def task_error_state(error: BaseException) -> str | None:
         return None if _is_plain(error) else error_state(error, size=TASK_STATE_SIZE)
     except Exception:  # noqa: BLE001 - the methods of its attributes may raise
         return error_state(error, only_text=safe_text(error)[: TASK_STATE_SIZE // 2])
+
+
+def with_smaller_state(stored: dict[str, Any], size: int = 0) -> dict[str, Any]:
+    """Return a serialized exception whose state is cut to about `size` characters, or is brief."""
+    size = max(size, BRIEF_STATE_SIZE)
+    key = STATE_KEY if STATE_KEY in stored else TASK_STATE_KEY
+    if len(stored.get(key, "")) <= size:
+        return stored
+    smaller = dict(stored)
+    state = smaller.pop(key)
+    with suppress(Exception):  # the methods of its class may raise
+        smaller[key] = error_state(error_from_state(state), size=size)
+    return smaller
 
 
 def _is_plain(error: Exception) -> bool:

@@ -56,6 +56,7 @@ from leveret.tasks.execution.runner import (
 )
 from leveret.tasks.execution.step_errors import is_step, step_error_to_dict
 from leveret.tasks.protocol import message, serialization
+from leveret.tasks.protocol.stored_errors import TASK_STATE_SIZE, with_smaller_state
 from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature, signature
@@ -386,6 +387,12 @@ class TaskFinalizer:
         while True:
             try:
                 await self._transport.send(batch, owner=self._ownership.claim_for(request))
+            except MessageTooLarge:
+                briefer = list(map(_with_brief_error, batch.messages))
+                if briefer == batch.messages:
+                    raise
+                batch.messages = briefer
+                continue
             except PublishRefused as error:
                 destination = ", ".join(sorted({one.routing_key for one in batch.messages}))
                 log.warning(
@@ -462,7 +469,10 @@ class TaskFinalizer:
         request: the request that failed.
         called_errbacks: the errbacks that have already been called for this failure.
         """
-        for leaf in leaf_tasks(task):
+        leaves = list(leaf_tasks(task))
+        state_size = 4 * TASK_STATE_SIZE // max(len(leaves), 1)  # each of them stores a copy
+        error = with_smaller_state(exception_to_dict(outcome.value), state_size)
+        for leaf in leaves:
             if leaf.id is not None:
                 dropped = message.Request(
                     task=leaf.task,
@@ -470,8 +480,8 @@ class TaskFinalizer:
                     correlation_id=leaf.id,
                     reply_to=leaf.options.get("reply_to"),
                 )
-                details = (outcome.state, exception_to_dict(outcome.value), outcome.traceback)
-                self._add_result(batch, dropped, None, *details)
+                stored = step_error_to_dict(outcome.value) if is_step(dropped) else error
+                self._add_result(batch, dropped, None, outcome.state, stored, outcome.traceback)
         for body, group_id in chord_memberships(task):
             await self._fail_chord(batch, request, body, group_id, outcome, called_errbacks)
 
@@ -626,6 +636,23 @@ class TaskFinalizer:
 def _failure_details(request: Request, outcome: TaskOutcome) -> tuple[str, object, str | None]:
     to_dict = step_error_to_dict if is_step(request) else exception_to_dict
     return outcome.state, to_dict(outcome.value), outcome.traceback
+
+
+def _with_brief_error(outgoing: OutgoingMessage) -> OutgoingMessage:
+    """Cut the attributes of the exception in a result. Return any other message as it is."""
+    content_type = outgoing.properties.content_type
+    if (
+        content_type
+        and b"exc_type" in outgoing.body
+        and "task" not in (outgoing.properties.headers or {})
+    ):
+        match content := serialization.get_serializer(content_type).decode(outgoing.body):
+            case {"status": state, "result": dict(error)} if state in states.EXCEPTION_STATES:
+                content["result"] = with_smaller_state(error)
+                body = serialization.encode(content, content_type).body
+                if len(body) < len(outgoing.body):
+                    return outgoing._replace(body=body)
+    return outgoing
 
 
 def is_plain_success(request: Request, outcome: TaskOutcome) -> bool:
