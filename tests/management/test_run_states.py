@@ -67,3 +67,34 @@ async def test_answers_do_not_count_as_finished_tasks() -> None:
         await shop.order.run("7")
         listing = await here.api.get("/api/tasks/%2F")
     assert ({"SUCCESS": 1}, 1) == (listing["states"], listing["found"])
+
+
+@pytest.mark.parametrize("through", ["python", "http"])
+async def test_a_cancel_revokes_waiting_tasks_while_no_worker_has_the_run(through) -> None:
+    app, done = App("paper", backend="rpc://", set_as_current=False), []
+
+    @app.task(shared=False)
+    async def note(text):
+        done.append(text)
+
+    @app.workflow
+    async def later(flow, text):
+        await flow.gather(flow.call(note.s(text).set(countdown=20)))
+
+    @app.workflow(name="main")
+    async def main(flow):
+        shielded = flow.shield(later.function(flow, "shielded"))
+        await flow.gather(later.function(flow, "own"), flow.call(later, "child's"), shielded)
+
+    async with managed(1) as here:
+        async with worker(app, here.cluster.url):
+            run = await main.start_async("7")
+            await trio.sleep(3)
+        app.workflows.clear()
+        async with worker(app, here.cluster.url):
+            if through == "python":
+                await run.cancel_async()
+            else:
+                await here.api.call("POST", f"{RUNS}/main/7/cancel", {"terminate": True})
+            await trio.sleep(30)
+    assert ["shielded"] == done

@@ -16,11 +16,15 @@ END_BYTES_MAX: Final = 64 * 1024
 
 
 class GetRunState(msgspec.Struct, frozen=True, tag="run-state"):
-    """Asks about the run whose history is `queue`, and for up to `end_bytes` of its result."""
+    """Asks about the run whose history is `queue`, and for up to `end_bytes` of its result.
+
+    revokes_steps: if the run has been cancelled, first revoke its waiting tasks.
+    """
 
     queue: Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
     end_offset: Annotated[int, msgspec.Meta(ge=0)] = 0
     end_bytes: Annotated[int, msgspec.Meta(ge=0, le=END_BYTES_MAX)] = 0
+    revokes_steps: bool = False
 
 
 class RunState(msgspec.Struct, frozen=True, tag="run-state-ok"):

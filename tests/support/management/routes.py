@@ -236,6 +236,7 @@ members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/query
 members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/cancel
 members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/retry
 members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/resume
+members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/discard-signal
 """
 ROWS = {
     f"{method} {path}": (group, int(status))
@@ -309,6 +310,7 @@ BODIES: dict[str, Any] = {
     "POST /api/definitions": DEFINITIONS,
     "POST /api/definitions/{vhost}": DEFINITIONS,
     "POST /api/all-configuration": DEFINITIONS,
+    "POST /api/workflow-runs/{vhost}/{workflow}/{run}/discard-signal": {"signal_id": "x"},
     "POST /api/workflow-batches/{vhost}/retry": {"state": "failure"},
     "POST /api/workflow-batches/{vhost}/resume": {"state": "paused"},
     "POST /api/workflow-batches/{vhost}/cancel": {"state": "paused"},

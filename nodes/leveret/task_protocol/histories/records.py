@@ -46,6 +46,8 @@ ATTEMPT_FAILED: Final = "tried"
 # These kinds of records describe a step. The run's worker writes them, except for the outcomes of
 # tasks and child workflows. A function step needs only one record, its outcome.
 STEP_STARTED: Final = "begun"
+CANCELLABLE: Final = "cancellable"
+"""The `reason` in that record of a task or a child, unless it is shielded or part of a clean-up."""
 STEP_SENT: Final = "sent"
 """The kind of record written once the broker has stored the step's task, child workflow or
 timer."""

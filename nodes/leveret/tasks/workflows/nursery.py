@@ -73,7 +73,9 @@ class Nursery:
             )
         self._scheduler.running_branch.key.take()
         self._branch_count += 1
-        branch = Branch(f"{self._step_id}.{self._branch_count}", coroutine, self._on_branch_done)
+        branch = Branch(
+            f"{self._step_id}.{self._branch_count}", coroutine, self._on_branch_done, self._parent
+        )
         self._join.branches[branch] = None
         self._scheduler.start_branch(branch)
         if (
@@ -247,7 +249,7 @@ class BranchGroup:
     def _start_next(self) -> None:
         index, coroutine = self._waiting.popleft()
         on_done = partial(self._on_branch_done, index)
-        branch = Branch(f"{self._step_id}.{index + 1}", coroutine, on_done)
+        branch = Branch(f"{self._step_id}.{index + 1}", coroutine, on_done, self._parent)
         branch.was_cancelled = self._is_shielded  # a branch is cancelled only once
         self._join.branches[branch] = None
         self._scheduler.start_branch(branch)

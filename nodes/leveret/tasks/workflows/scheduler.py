@@ -112,6 +112,7 @@ class Branch:
     branch_id: str
     coroutine: Coroutine[Any, Any, Any]
     on_done: Callable[[Branch, Outcome[Any]], None]
+    parent: Branch | None = None
     step_count: int = 0
     """How many steps the branch has started."""
     waiting_for: Step | NurseryJoin | None = None
@@ -303,6 +304,15 @@ class BranchScheduler:
         branch.step_count += 1
         branch.key = NextKey()
         return step_id
+
+    def is_cancellable(self, step: Step) -> bool:
+        """Return whether a cancel of the run would reach a step."""
+        branch = self._branch_by_step_id.get(step.step_id)
+        while branch is not None and not branch.was_cancelled:
+            if branch.parent is None:
+                return True
+            branch = branch.parent
+        return False
 
     def awaiting_line(self, step: Step) -> str:
         """Return the file and line at which the user's code waits for an open step."""

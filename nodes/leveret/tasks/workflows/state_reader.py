@@ -61,6 +61,12 @@ async def read_state(
     return None
 
 
+async def revoke_steps(run: str, channel: OperationChannel) -> None:
+    """Have the broker revoke the waiting tasks of a cancelled run, if it can."""
+    if channel.capabilities.run_states:
+        await channel.request(GetRunState(run, revokes_steps=True), RunState)
+
+
 def decode_end(stored: StoredState, conf: Configuration) -> TaskMeta | None:
     """Return a run's outcome, or None if a worker must send it in a form that this app accepts."""
     if (end := stored.end) is None:

@@ -396,6 +396,8 @@ class StepExecutor:
 
     async def _record_begun(self, step: Step) -> None:
         record = self._make_record(records.STEP_STARTED, step)
+        if step.call is not None and self._scheduler.is_cancellable(step):
+            record.reason = records.CANCELLABLE
         seconds = step.seconds if step.call is None else step.options.overall_timeout_s
         if seconds is not None:
             record.due_ms = messages.now_ms() + round(seconds * 1000)

@@ -7,6 +7,7 @@ result.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Generator
+from contextlib import suppress
 from functools import partial
 from typing import Any, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
@@ -23,7 +24,7 @@ from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.unique_keys import check_key_option, key_value
 from leveret.tasks.endpoint.updates import Update, Updates
-from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
 from leveret.tasks.protocol import serialization
 from leveret.tasks.result import AsyncResult
 from leveret.tasks.routing import Queue
@@ -46,7 +47,7 @@ from .options import WAIT_MAX_S, Duration, to_seconds
 from .replay import Replay
 from .result_waiter import ResultWaiter
 from .signal_sources import MessageToSignal, SignalSource
-from .state_reader import check_exists, decode_end, read_state
+from .state_reader import check_exists, decode_end, read_state, revoke_steps
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -460,6 +461,9 @@ class Run(Generic[T]):
             return
         self._app._run_operation(self._check_exists)
         self._app._send(self._batch_for_record(record))
+        if record.kind == records.CANCEL:
+            with suppress(OperationalError):  # the cancel is stored, so a worker revokes them
+                self._app._run_operation(partial(revoke_steps, self._history_queue))
 
     async def _send_async(self, record: Record) -> None:
         if send_guard.get() is not None:  # a workflow's code can't await the broker
@@ -467,6 +471,9 @@ class Run(Generic[T]):
             return
         await self._app._run_operation_async(self._check_exists)
         await self._app._send_async(self._batch_for_record(record))
+        if record.kind == records.CANCEL:
+            with suppress(OperationalError):
+                await self._app._run_operation_async(partial(revoke_steps, self._history_queue))
 
     def _prepare_reply(self, record: Record) -> AsyncResult[Any]:
         record.reply_to = self._app.reply_to()

@@ -32,6 +32,7 @@ from .history import PREVIEW_BYTES, find_run, load_history, read_history_message
 from .publishing import publish_records
 from .runs import listed_run_state
 from .step_failure import find_step_failure, plan_retries
+from .step_revocation import revoke_steps
 
 SUBJECT: Final = "Workflows"
 RUN_ENDPOINT: Final = "POST /api/workflow-runs/{vhost}/{workflow}/{run}"
@@ -166,6 +167,7 @@ async def cancel_run(
     """Cancel a run. The workflow's code gets the exception Cancelled, and can undo its steps."""
     queue = await _find_open_run(context, vhost, workflow, run)
     await send_to_run(context, queue, records.cancel_record(is_forced=force, terminates=terminate))
+    await revoke_steps(context, queue)
     return SendResult(workflow, run)
 
 

@@ -28,6 +28,7 @@ from leveret.task_protocol.histories.history import History, end_state
 
 from .history import read_local_record
 from .runs import listed_run_state
+from .step_revocation import revoke_steps
 
 TAIL_RECORDS: Final = 8
 END_PARTS_MAX: Final = 64
@@ -45,6 +46,8 @@ class RunStateReader:
 
     async def __call__(self, queue: Queue, request: GetRunState) -> RunState | None:
         """Return a run's state, or None if its history has no leader now."""
+        if request.revokes_steps:
+            await revoke_steps(self._context, queue)
         limit = self._limits.setdefault(queue.shard, trio.Semaphore(CONCURRENT_REQUESTS_MAX // 16))
         with suppress(OperationError):
             async with limit:
