@@ -104,7 +104,10 @@ def test_a_large_or_cyclic_state_is_cut():
 
 
 @pytest.mark.parametrize("leveret_settings", [{"amqp.max_message_size_bytes": 20_000}])
-async def test_every_kind_of_result_raises_the_real_class(leveret_worker, autojump_clock):
+async def test_every_kind_of_result_raises_the_real_class(
+    leveret_worker, autojump_clock, monkeypatch
+):
+    monkeypatch.setattr("leveret.tasks.endpoint.batch.CHUNK_MESSAGES_MAX", 1)
     app = App(backend="rpc://", set_as_current=False)
 
     @app.task(shared=False)

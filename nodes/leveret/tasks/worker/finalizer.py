@@ -367,10 +367,7 @@ class TaskFinalizer:
     async def _send_follow_ups(self, request: Request, batch: OutgoingBatch) -> None:
         """Send follow-up messages, with their `task-sent` events."""
         if request.delivery_info["redelivered"]:  # an earlier run may have sent them already
-            for outgoing in batch.messages:
-                headers = outgoing.properties.headers
-                if headers is not None and "task" in headers:
-                    headers[message.RESENT_HEADER] = True
+            _mark_as_resent(batch)
         add_sent_events(self._app, batch)
         await self._send_with_retry(request, batch, request.task_context)
 
@@ -385,13 +382,15 @@ class TaskFinalizer:
         """
         wait_s, waited_s = RETRY_DELAY_S, 0.0
         while True:
+            unsent = batch.messages  # an error leaves only one chunk in the batch
             try:
                 await self._transport.send(batch, owner=self._ownership.claim_for(request))
             except MessageTooLarge:
-                briefer = list(map(_with_brief_error, batch.messages))
-                if briefer == batch.messages:
+                briefer = list(map(_with_brief_error, unsent))
+                if briefer == unsent:
                     raise
                 batch.messages = briefer
+                _mark_as_resent(batch)
                 continue
             except PublishRefused as error:
                 destination = ", ".join(sorted({one.routing_key for one in batch.messages}))
@@ -636,6 +635,13 @@ class TaskFinalizer:
 def _failure_details(request: Request, outcome: TaskOutcome) -> tuple[str, object, str | None]:
     to_dict = step_error_to_dict if is_step(request) else exception_to_dict
     return outcome.state, to_dict(outcome.value), outcome.traceback
+
+
+def _mark_as_resent(batch: OutgoingBatch) -> None:
+    for outgoing in batch.messages:
+        headers = outgoing.properties.headers
+        if headers is not None and "task" in headers:
+            headers[message.RESENT_HEADER] = True
 
 
 def _with_brief_error(outgoing: OutgoingMessage) -> OutgoingMessage:
