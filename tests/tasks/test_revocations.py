@@ -229,6 +229,17 @@ async def test_many_revocations_cost_a_starting_worker_and_other_calls_little(
     assert 10 == len(running.registry.revoked)
 
 
+async def test_a_worker_discards_many_revoked_calls_at_a_time(
+    app, erase, leveret_broker, autojump_clock
+):
+    async with worker(app, leveret_broker.url) as running:
+        ids = [(await erase.s().set(countdown=DAY_S).send()).id for _ in range(60)]
+        await revoke_at(leveret_broker.url, ids)
+        await trio.sleep(1)
+
+        assert 60 == running.registry.received_counts["erase"] < running.prefetch_count
+
+
 async def test_a_worker_that_has_lost_its_connection_does_not_rely_on_announcements(
     app, erase, leveret_broker, autojump_clock, monkeypatch
 ):

@@ -184,8 +184,9 @@ class WorkerActor(Actor[WorkerMessage]):
             attempt.facts.is_revoked or request.id in self._attempts.revoked
         ):
             self._worker.revocations.on_ended(attempt, outcome.state)
-        if outcome is not None and outcome.runtime_s:
-            self._worker.prefetch.record_runtime(outcome.runtime_s)
+        if outcome is not None and (outcome.runtime_s or attempt.facts.is_revoked):
+            # Revoked calls count as short tasks, or many of them would hold up those behind them.
+            self._worker.prefetch.record_runtime(outcome.runtime_s or 0.0)
             self._worker.task_ran.set()
 
     def _spawn(

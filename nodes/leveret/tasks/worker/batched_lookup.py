@@ -71,7 +71,10 @@ class BatchedLookup(Generic[K, T]):
     `fetch` gets the set of IDs in a batch, and is retried after a `ClientError`.
     """
 
-    def __init__(self, fetch: Callable[[set[K]], Awaitable[dict[K, T]]]) -> None:
+    def __init__(
+        self, fetch: Callable[[set[K]], Awaitable[dict[K, T]]], delay_s: float = BATCH_DELAY_S
+    ) -> None:
+        self._delay_s = delay_s
         self._fetch = fetch
         self._next_batch = _LookupBatch[K, T]()
 
@@ -85,7 +88,7 @@ class BatchedLookup(Generic[K, T]):
             else:
                 batch.is_started = True
                 try:
-                    await trio.sleep(BATCH_DELAY_S)
+                    await trio.sleep(self._delay_s)
                     self._next_batch = _LookupBatch()
                     batch.results = await self._fetch_with_retry(batch.ids)
                 finally:

@@ -75,7 +75,7 @@ class StoredRevocations:
         self._is_current = False
         self._added_count = 0
         self._reload = trio.Event()
-        self._lookups = BatchedLookup(self._read_times)
+        self._lookups = BatchedLookup(self._read_times, delay_s=0)
         self.can_match = True
         """False if no call needs `may_include`, which saves each task that call."""
         self._heard_ids: list[str] = []
