@@ -6,6 +6,9 @@ broker after a silence, because nodes, operators and older workers change a run 
 
 from __future__ import annotations
 
+import os
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache
 from typing import Final
 
 from leveret.client.loops import current_loop
@@ -14,6 +17,7 @@ from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
+from leveret.tasks.endpoint.async_bridge import await_future
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.updates import Subscription
 from leveret.tasks.exceptions import OperationalError
@@ -26,6 +30,13 @@ from .state_reader import StoredState, check_exists, decode_end, read_state
 
 SILENCE_MIN_S: Final = 0.25
 SILENCE_MAX_S: Final = 15.0
+THREADS_MAX: Final = 4
+
+
+@cache
+def _threads(_pid: int) -> ThreadPoolExecutor:
+    """Return the threads that a process's async followers share if their app isn't opened."""
+    return ThreadPoolExecutor(THREADS_MAX, "leveret.tasks follow")
 
 
 class RunStates:
@@ -47,8 +58,7 @@ class RunStates:
         if self._subscription is not None and not self._must_ask:
             return self._on_report(self._subscription.next(min(timeout_s, self._silence_s)))
         try:
-            self._watch.reply_to = self._app.reply_to()
-            return self._on_answer(self._app._run_operation(self._ask))
+            return self._on_answer(self._ask_blocking())
         except (OperationalError, UnknownRun) as error:
             self._on_error(error)
         return None
@@ -60,9 +70,7 @@ class RunStates:
         loop = current_loop()
         try:
             with loop.cancel_scope(loop.now() + timeout_s):
-                await self._app._prepare_reply_to()
-                self._watch.reply_to = self._app.reply_to()
-                return self._on_answer(await self._app._run_operation_async(self._ask))
+                return self._on_answer(await self._ask_async())
         except (OperationalError, UnknownRun) as error:
             self._on_error(error)
         return None
@@ -70,6 +78,21 @@ class RunStates:
     def close(self) -> None:
         if self._subscription is not None:
             self._subscription.close()
+
+    def _ask_blocking(self) -> TaskMeta | StoredState | None:
+        self._watch.reply_to = self._app.reply_to()
+        return self._app._run_operation(self._ask)
+
+    async def _ask_async(self) -> TaskMeta | StoredState | None:
+        if self._app._async_transport is not None:
+            await self._app._prepare_reply_to()
+            self._watch.reply_to = self._app.reply_to()
+            return await self._app._run_operation_async(self._ask)
+        answer = _threads(os.getpid()).submit(self._ask_blocking)
+        try:
+            return await await_future(answer)
+        finally:
+            answer.cancel()
 
     async def _ask(self, channel: OperationChannel) -> TaskMeta | StoredState | None:
         """Return the run's outcome or its state, or None if a worker will send the outcome."""
