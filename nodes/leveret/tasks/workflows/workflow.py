@@ -17,7 +17,7 @@ from leveret.client.type_tags import read_header
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
-from leveret.task_protocol.ids import new_untagged_id
+from leveret.task_protocol.ids import new_id, new_untagged_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
@@ -162,7 +162,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         """Start the run with this ID after Django's current transaction has committed."""
         if (guard := send_guard.get()) is not None:
             return self._start_once(guard, id, partial(self.start_on_commit, id, *args, **kwargs))
-        run, start_id = self.run(id), new_untagged_id()
+        run, start_id = self.run(id), new_id()
         call = self.s(*args, **kwargs).set(task_id=start_id, headers={RUN_ID_HEADER: run.id})
         send_on_commit(self.app, call, partial(self.app.call, call))
         run._result, run._may_start_later = self.app.AsyncResult(start_id), True
@@ -282,7 +282,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         self, id_: str | int, args: Any, kwargs: Any
     ) -> tuple[Run[T], OutgoingBatch]:
         self.check(args, kwargs)
-        run, start_id, batch = self.run(id_), new_untagged_id(), OutgoingBatch()
+        run, start_id, batch = self.run(id_), new_id(), OutgoingBatch()
         batch.messages.append(
             self.start_message(
                 start_id, run.id, (args, kwargs), self.app.reply_to(), tenant=tenants.for_call({})
@@ -437,13 +437,13 @@ class Run(Generic[T]):
 
     def _cancel_record(self, *, force: bool, terminate: bool) -> Record:
         record = records.cancel_record(is_forced=force, terminates=terminate)
-        record.id = new_untagged_id()
+        record.id = new_id()
         return record
 
     def _make_record(self, kind: str, name: str = "", value: object = None) -> Record:
         if not isinstance(name, str):
             raise TypeError(f"the name of a signal or a query must be a string, not {name!r}")
-        record = Record(kind, new_untagged_id(), name=name)
+        record = Record(kind, new_id(), name=name)
         messages.set_record_value(record, value, self._app.conf.task_serializer)
         refuse_changes(read_header(record.types, record.body))
         return record
