@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 
 import pytest
@@ -17,7 +18,7 @@ from leveret.testing import blocking, cluster
 from leveret.testing.tasks import worker
 from leveret.transport import Format
 from tests.broker.queues import test_stream_keys
-from tests.support.waiting import WITHIN_S
+from tests.support.waiting import WITHIN_S, wait_for
 from tests.tasks.test_result_store import another_process, store_results
 
 leaders = test_stream_keys.leaders
@@ -197,6 +198,30 @@ def test_asyncio_followers_need_few_threads_without_an_open_block(any_format):
     with blocking.broker() as running, another_process(running.url) as app:
         threads = threading.active_count()
         assert ids == asyncio.run(main())
+
+
+def test_threads_that_wait_long_share_a_watch_which_outlasts_a_restart(leaders):
+    ids = [f"job-{number}" for number in range(10)]
+    waiting = set()
+
+    def get(task_id):
+        return app.AsyncResult(task_id).get(WITHIN_S, on_interval=lambda: waiting.add(task_id))
+
+    def count_consumers_by_key():
+        return sum(bool(reader.key_search) for reader in [*leaders[-1]._readers.values()])
+
+    with (
+        blocking.broker() as running,
+        another_process(running.url) as app,
+        ThreadPoolExecutor(len(ids)) as threads,
+    ):
+        values = threads.map(get, ids)
+        wait_for(len(ids), lambda: len(waiting))
+        wait_for(1, count_consumers_by_key)
+        running.restart()
+        trio.run(store_results, running.url, ids)
+
+        assert ids == list(values)
 
 
 def test_then_calls_back_for_the_task_of_another_process():

@@ -51,6 +51,9 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 DEFAULT_INTERVAL_S: Final = 0.5
 """The default number of seconds between calls of the `on_interval` callback of `get`."""
+OWN_CONSUMER_S: Final = 0.2
+"""How long `get` waits on the consumer of its look-up, before it joins the process's watch.
+Starting a watch takes more round trips."""
 
 
 class AsyncResult(ResultBase, Generic[T]):
@@ -230,8 +233,16 @@ class AsyncResult(ResultBase, Generic[T]):
     ) -> TaskMeta:
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
         future = self.app.replies.when_ready(self.id, on_message)
+        stop_watching = None
         try:
-            self.app.look_up(self.id, math.inf if timeout is None else timeout)
+            look_up_s = math.inf if timeout is None else timeout
+            # `on_message` and Django's tables need the caller's own thread.
+            if on_message is not None or look_up_s <= OWN_CONSUMER_S or self.app._has_other_results:
+                self.app.look_up(self.id, look_up_s)
+            elif not self.app._receives_states_of(self.id):
+                self.app.look_up(self.id, OWN_CONSUMER_S)
+                if not future.done():
+                    stop_watching = self.app._watch_result(self.id, blocks=True)
             if self.app.replies.was_evicted(self.id) and self.app.reply_to() != RESULT_STREAM:
                 raise discarded_error(self.id)
             while on_interval is not None and not future.done() and time.monotonic() < deadline:
@@ -243,6 +254,8 @@ class AsyncResult(ResultBase, Generic[T]):
             raise TimeoutError(self._describe_timeout(timeout)) from None
         finally:
             self.app.replies.cancel_wait(self.id, future)
+            if stop_watching is not None:
+                stop_watching()
 
     def _describe_timeout(self, timeout: float | None) -> str:
         return (

@@ -351,9 +351,14 @@ class Endpoint:
             transport = None
         watchers = self._watchers.setdefault(transport or self.link, {})
         key = os.getpid(), start
-        while key not in watchers or (watched := watchers[key].add(task_id)) is None:
-            watchers[key] = ResultWatcher(make_listener, start, partial(self._read, transport))
-        return watched
+        while True:
+            if (watcher := watchers.get(key)) is None:
+                watcher = ResultWatcher(make_listener, start, partial(self._read, transport))
+                watcher = watchers.setdefault(key, watcher)  # another thread may have been faster
+            if (watched := watcher.add(task_id)) is not None:
+                return watched
+            if watchers.get(key) is watcher:
+                watchers.pop(key, None)
 
     def _read(self, transport: AsyncTransport | None, watcher: ResultWatcher[Any]) -> Future[None]:
         """Start a watcher's reading, in a transport's event loop or else in a thread."""

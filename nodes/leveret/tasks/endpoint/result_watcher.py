@@ -87,12 +87,12 @@ class ResultWatcher(Generic[L]):
                 return None
             if (task := self._tasks.get(task_id)) is None:
                 task = self._tasks[task_id] = _WatchedTask(self._make_listener(task_id))
-                if self._fallback is not None:
-                    self._fallback.add(task_id)
-                elif is_valid_key(task_id):
-                    self._keys.add(task_id)
-                else:
-                    self.on_caught_up([task_id])
+            if self._fallback is not None:
+                self._fallback.add(task_id)
+            elif is_valid_key(task_id):
+                self._keys.add(task_id)
+            else:
+                self.on_caught_up([task_id])
             task.user_count += 1
             must_start = not self._has_started
             self._has_started = True

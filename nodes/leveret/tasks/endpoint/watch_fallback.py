@@ -52,7 +52,8 @@ class GroupedConsumers:
     def add(self, task_id: str) -> None:
         """Read a task's states until `remove` is called."""
         with self._lock:
-            self._ungrouped[task_id] = None
+            if task_id not in self._group_of:
+                self._ungrouped[task_id] = None
         self._start_next_group()
 
     def remove(self, task_id: str) -> None:
