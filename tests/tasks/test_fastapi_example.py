@@ -1,7 +1,8 @@
-"""The example of the FastAPI guide works. Only its database is a fake."""
+"""The examples of the FastAPI guide work. Only the database is a fake."""
 
 import asyncio
 import json
+import socket
 import sys
 import threading
 from contextlib import ExitStack
@@ -16,6 +17,7 @@ import pytest
 
 from leveret.tasks.runtime import current
 from leveret.testing import blocking
+from tests.support.browser import Visitor, needs_browser, open_browser
 from tests.support.waiting import WITHIN_S
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -44,14 +46,14 @@ def pool(monkeypatch):
     monkeypatch.setattr(current, "_apps", [])
     monkeypatch.syspath_prepend(EXAMPLE)
     yield pool
-    for module in ("shop", "service"):
+    for module in ("shop", "service", "exports"):
         sys.modules.pop(module, None)
 
 
-def start_worker(stack):
+def start_worker(stack, module="shop"):
     """Run a worker with a copy of the module, as another process would."""
-    controller = import_module("shop").app.WorkController(heartbeats=False)
-    del sys.modules["shop"]
+    controller = import_module(module).app.WorkController(heartbeats=False)
+    del sys.modules[module]
     thread = threading.Thread(target=controller.start)
     thread.start()
     stack.callback(thread.join)
@@ -99,7 +101,50 @@ def test_the_service_works_and_answers_503_without_a_broker(pool, monkeypatch):
         asyncio.run(asyncio.wait_for(main(service, stack), WITHIN_S))
 
 
-@pytest.mark.parametrize("file", ["shop.py", "service.py"])
+def serve(stack, api):
+    """Run an ASGI app in a thread, and return its URL."""
+    uvicorn = pytest.importorskip("uvicorn")
+    listener = stack.enter_context(socket.create_server(("127.0.0.1", 0)))
+    server = uvicorn.Server(uvicorn.Config(api, log_config=None, loop="asyncio", ws="none"))
+    thread = threading.Thread(target=server.run, args=([listener],))
+    thread.start()
+    stack.callback(thread.join)
+    stack.callback(setattr, server, "should_exit", True)
+    return f"http://127.0.0.1:{listener.getsockname()[1]}/"
+
+
+@pytest.mark.slow
+@needs_browser
+def test_the_progress_bar_and_the_cancel_button_outlast_a_node(pool, monkeypatch, tmp_path):
+    def see_progress():
+        bar = visitor.find("//progress")
+        before = bar.get_property("value")
+        visitor.until(lambda: bar.get_property("value") > before, "more progress")
+
+    with ExitStack() as stack:
+        nodes = stack.enter_context(blocking.cluster(3))
+        monkeypatch.setenv("AMQP_URL", ";".join(nodes.urls))
+        start_worker(stack, "exports")
+        url = serve(stack, import_module("exports").api)
+        visitor = Visitor(stack.enter_context(open_browser(tmp_path)), url)
+        visitor.driver.get(url)
+
+        visitor.fill(pages="5000")
+        visitor.click("Export")
+        see_progress()
+        nodes.kill(1)
+        see_progress()
+        visitor.driver.refresh()
+        visitor.see("of 5000")
+        visitor.click("Cancel")
+        visitor.see("REVOKED")
+
+        visitor.fill(pages="1")
+        visitor.click("Export")
+        visitor.see("SUCCESS")
+
+
+@pytest.mark.parametrize("file", ["shop.py", "service.py", "exports.py", "exports.html"])
 def test_the_guide_shows_the_whole_example(file):
     guide = (DOCS / "guides/fastapi.md").read_text(encoding="utf-8")
     assert (EXAMPLE / file).read_text(encoding="utf-8") in guide
