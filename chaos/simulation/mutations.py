@@ -748,6 +748,11 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         SourceEdit(_REPLICATED_PACKAGE + "key_index:KeyIndex.from_wire", "in buckets}", "in ()}"),
         needs="has_stream_keys",
     ),
+    "watch-keeps-removed-keys": Mutation(
+        "a watch goes on delivering the keys that its client has removed",
+        SourceEdit(_QUEUES_PACKAGE + "leader.key_watch:KeyWatch.change", "request.remove", "()"),
+        needs="has_stream_keys",
+    ),
     "hash-taken-for-key": Mutation(
         "deleting a key also deletes other keys with the same hash",
         SourceEdit(

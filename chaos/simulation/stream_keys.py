@@ -2,7 +2,7 @@
 
 Each stream has one writer, which waits for each confirm. So the stream's states form a sequence.
 
-- A look-up or listing returns, for each key, a state that existed while it ran.
+- A look-up, listing or watch returns, for each key, a state that existed while it ran.
 - After the faults, no replica stores a deleted or replaced message.
 """
 
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
+from itertools import count as count_from
 from random import Random
 from typing import Final, NamedTuple
 
@@ -27,6 +28,8 @@ from leveret.broker.stream_keys import (
     KEY_ARGUMENT,
     NEWEST_ARGUMENT,
 )
+from leveret.client.core.named_requests import request_method
+from leveret.extensions.key_watches import RESTARTED, WATCH_ARGUMENT, Watch
 
 KEYS: Final = ("a", "b", "c", "d", "e", "plumless", "buckeroo")
 """The last two keys have the same hash."""
@@ -92,6 +95,7 @@ class StreamKeyClients:
             publishing.start_soon(self._write_forever, stream)
         for number in range(READER_COUNT):
             publishing.start_soon(self._reconnect_loop, f"r{number}", self._read, is_running)
+        publishing.start_soon(self._reconnect_loop, "watch", self._watch, is_running)
 
     async def _reconnect_loop(
         self,
@@ -143,6 +147,30 @@ class StreamKeyClients:
             await self._look_up(client, rng.choice(self._streams), keys, newest=rng.random() < 0.6)
             await trio.sleep(rng.uniform(0.0, 0.3))
 
+    async def _watch(self, client: SimulationClient, rng: Random) -> None:
+        """Add keys to one watch, check their stored messages, and remove them again."""
+        stream = rng.choice(self._streams)
+        await client.call(spec.BasicQos(prefetch_count=rng.choice((1, 50))), spec.BasicQosOk)
+        consume = spec.BasicConsume(
+            queue=stream.name, consumer_tag="w", arguments={WATCH_ARGUMENT: True}
+        )
+        await client.call(consume, spec.BasicConsumeOk)
+        if WATCH_ARGUMENT not in (await _next_delivery(client))[0]:
+            raise ConnectionLost("this release has no watches")
+        numbers = count_from(1)
+        while self._clients.is_publishing:
+            keys = rng.sample(KEYS, 3)
+            start = rng.choice((0, -1))
+            confirmed_count = stream.confirmed_count
+            added = [(key.encode(), start) for key in keys]
+            found = await _change_watch(client, Watch("w", next(numbers), add=added))
+            if found is not None:
+                self._check_found(stream, keys, sorted(found), confirmed_count, newest=start < 0)
+            await trio.sleep(rng.uniform(0.0, 0.3))
+            removed = [key.encode() for key in keys]
+            while await _change_watch(client, Watch("w", next(numbers), remove=removed)) is None:
+                pass
+
     async def _look_up(
         self, client: SimulationClient, stream: KeyedStream, keys: list[str], *, newest: bool
     ) -> None:
@@ -152,6 +180,17 @@ class StreamKeyClients:
         if keys:
             arguments[KEY_ARGUMENT] = [*keys]
         found = await _read_to_end_marker(client, stream.name, arguments)
+        self._check_found(stream, keys, found, confirmed_count, newest=newest)
+
+    def _check_found(
+        self,
+        stream: KeyedStream,
+        keys: list[str],
+        found: list[int],
+        confirmed_count: int,
+        *,
+        newest: bool,
+    ) -> None:
         if found != sorted(set(found)) or any(
             stream.writes[number].key not in (keys or KEYS) for number in found
         ):
@@ -206,23 +245,40 @@ class StreamKeyClients:
         )
 
 
+async def _next_delivery(client: SimulationClient) -> tuple[Table, bytes]:
+    """Acknowledge the next message, and return its headers and its body."""
+    event = await client.next_event(within_s=CONFIRM_TIMEOUT_S)
+    if not isinstance(event, ContentReceived) or not isinstance(event.method, spec.BasicDeliver):
+        raise ConnectionLost("no end marker")
+    await client.send(spec.BasicAck(delivery_tag=event.method.delivery_tag))
+    return Properties.decode(event.header).headers or {}, event.body
+
+
+async def _change_watch(client: SimulationClient, request: Watch) -> list[int] | None:
+    """Return the bodies that come before a request's end marker, or None if the watch restarts."""
+    await client.call(request_method(request), spec.BasicRequestOk)
+    found: list[int] = []
+    while True:
+        headers, body = await _next_delivery(client)
+        if headers.get(WATCH_ARGUMENT) == RESTARTED:
+            return None
+        if headers.get(WATCH_ARGUMENT) == request.number:
+            return found
+        if body and not headers.get(DELETE_HEADER):
+            found.append(int(body))
+
+
 async def _read_to_end_marker(client: SimulationClient, stream: str, arguments: Table) -> list[int]:
     """Return the bodies that a consumer gets before its end marker, and cancel the consumer."""
     consume = spec.BasicConsume(queue=stream, consumer_tag="k", arguments=arguments)
     await client.call(consume, spec.BasicConsumeOk)
     found: list[int] = []
     while True:
-        event = await client.next_event(within_s=CONFIRM_TIMEOUT_S)
-        if not isinstance(event, ContentReceived) or not isinstance(
-            event.method, spec.BasicDeliver
-        ):
-            raise ConnectionLost("no end marker")
-        await client.send(spec.BasicAck(delivery_tag=event.method.delivery_tag))
-        headers = Properties.decode(event.header).headers or {}
+        headers, body = await _next_delivery(client)
         if END_HEADER in headers:
             break
         if not headers.get(DELETE_HEADER):  # A look-up gets tombstones if a new leader resumes it.
-            found.append(int(event.body))
+            found.append(int(body))
     await client.call(spec.BasicCancel(consumer_tag="k"), spec.BasicCancelOk)
     while await client.next_event(within_s=0.01):
         pass  # These messages were published after the end marker.
