@@ -361,7 +361,7 @@ def run_absence(seed: int) -> Absence:
     with (
         patch("leveret.task_protocol.clock.now", now),
         patch("leveret.task_protocol.ids._counter", count()),
-        patch("leveret.task_protocol.ids._shuffle", int),
+        patch("leveret.task_protocol.ids._shuffle", lambda number, _: number),
     ):
         trio.run(absence.play, clock=passes)
     return absence

@@ -1,8 +1,8 @@
 """Task IDs, which encode when and by which process a task was called.
 
-An ID is a version 7 UUID: milliseconds since 1970, 26 unpredictable bits, and a process tag. The
-time shows where to start searching for a result, and the tag lets a process fetch all its own
-results at once. Released workers take the last 48 bits for the tag, so no more bits are free.
+An ID is a version 7 UUID: milliseconds since 1970, 26 unpredictable bits, and one of the process's
+tags. The time shows where to start searching for a result, and the tags let a process fetch all its
+own results at once. Released workers take the last 48 bits for the tag, so no more bits are free.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ import itertools
 import os
 import re
 import secrets
-import threading
 from array import array
+from hashlib import blake2b
 from typing import Final
 from uuid import UUID
 
@@ -25,23 +25,48 @@ _ROUNDS: Final = 8
 _UUID7_PATTERN: Final = re.compile(
     "([0-9a-f]{8})-?([0-9a-f]{4})-?7[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}", re.IGNORECASE
 )
-_lock = threading.Lock()
-_pid_and_tag: tuple[int, str] = (0, "")
+TAG_COUNT: Final = 128
+"""The choice of a tag adds 7 unpredictable bits. A filter with all tags fits the smallest frame."""
 _counter = itertools.count()
-_round_tables: list[array[int]] = []
+
+
+class _Secrets:
+    """The random values from which one process makes its IDs."""
+
+    def __init__(self) -> None:
+        self.tags = tuple(secrets.token_bytes(6 * TAG_COUNT).hex(" ", 6).split())
+        self.tag_set = frozenset(self.tags)
+        self.key = secrets.token_bytes(16)
+        self.round_tables = [
+            array("H", secrets.token_bytes(2 << _HALF_BITS)) for _ in range(_ROUNDS)
+        ]
+
+
+_secrets_by_pid: dict[int, _Secrets] = {}
+
+
+def _own_secrets() -> _Secrets:
+    pid = os.getpid()
+    if pid not in _secrets_by_pid:
+        for parent in set(_secrets_by_pid) - {pid}:  # A later child may get that PID again.
+            _secrets_by_pid.pop(parent, None)
+        _secrets_by_pid.setdefault(pid, _Secrets())
+    return _secrets_by_pid[pid]
+
+
+def process_tags() -> tuple[str, ...]:
+    """Return the endings of this process's task IDs. They change after a fork."""
+    return _own_secrets().tags
 
 
 def process_tag() -> str:
-    """Return the 12 hex digits that end this process's task IDs. They change after a fork."""
-    global _pid_and_tag  # noqa: PLW0603 - one a process, as its id
-    if _pid_and_tag[0] != os.getpid():
-        with _lock:
-            if _pid_and_tag[0] != os.getpid():
-                _round_tables[:] = [
-                    array("H", secrets.token_bytes(2 << _HALF_BITS)) for _ in range(_ROUNDS)
-                ]
-                _pid_and_tag = os.getpid(), secrets.token_hex(6)
-    return _pid_and_tag[1]
+    """Return the tag that names this process."""
+    return _own_secrets().tags[0]
+
+
+def is_own_id(task_id: str) -> bool:
+    """Return whether this process has made a task ID."""
+    return task_id[-12:] in _own_secrets().tag_set
 
 
 def new_id() -> str:
@@ -50,21 +75,23 @@ def new_id() -> str:
     Examples:
         >>> new_id() != new_id()
         True
-        >>> new_id()[-12:] == process_tag()
+        >>> is_own_id(new_id())
         True
     """
-    tag = process_tag()
-    bits = _shuffle(next(_counter))
+    own = _own_secrets()
+    count = next(_counter)
+    tag = own.tags[blake2b(b"%b%d" % (own.key, count)).digest()[0] % TAG_COUNT]
+    bits = _shuffle(count, own.round_tables)
     high, low = bits >> 14, bits & 0x3FFF
     now_ms = int(clock.now().timestamp() * 1000)
     return f"{now_ms >> 16:08x}-{now_ms & 0xFFFF:04x}-7{high:03x}-{0x8000 | low:04x}-{tag}"
 
 
-def _shuffle(count: int) -> int:
+def _shuffle(count: int, round_tables: list[array[int]]) -> int:
     """Permute a counter with a secret Feistel network. So few random bits would collide."""
     left = count >> _HALF_BITS & _HALF_MASK
     right = count & _HALF_MASK
-    for table in _round_tables:
+    for table in round_tables:
         left, right = right, left ^ table[right] & _HALF_MASK
     return left << _HALF_BITS | right
 

@@ -287,7 +287,7 @@ def play(case: Case) -> Scenario:
     with ExitStack() as stack:
         stack.enter_context(patch("leveret.task_protocol.clock.now", now))
         stack.enter_context(patch("leveret.task_protocol.ids._counter", count()))
-        stack.enter_context(patch("leveret.task_protocol.ids._shuffle", int))
+        stack.enter_context(patch("leveret.task_protocol.ids._shuffle", lambda number, _: number))
         # The node would replace lost wake-ups, and so hide the workers' mistakes.
         if not case.has("lose tasks"):
             stack.enter_context(patch.object(RunWatchdog, "run", AsyncMock()))

@@ -220,7 +220,7 @@ def run(seed: int, fault: str, node_count: int = 3) -> Scenario:
         scenario = Scenario(seed, fault, stack.enter_context(closing(Payments())), node_count)
         stack.enter_context(patch("leveret.task_protocol.clock.now", now))
         stack.enter_context(patch("leveret.task_protocol.ids._counter", count()))
-        stack.enter_context(patch("leveret.task_protocol.ids._shuffle", int))
+        stack.enter_context(patch("leveret.task_protocol.ids._shuffle", lambda number, _: number))
         # The nodes would replace lost wake-ups, and so hide the workers' mistakes.
         stack.enter_context(patch.object(RunWatchdog, "run", AsyncMock()))
         if fault == "points":

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any, Final, TypeVar, cast
 
 from leveret.task_protocol import clock
-from leveret.task_protocol.ids import is_generated_id, process_tag
+from leveret.task_protocol.ids import is_generated_id, is_own_id
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TASK_NAME_HEADER, TIMESTAMP_HEADER, TaskMeta
 from leveret.tasks import states
@@ -158,7 +158,7 @@ class Producer(SignatureApp):
             )
             batch.messages.append(outgoing)
             # The broker may already hold a final state for another process's task.
-            if reply_to != RESULT_STREAM or id_[-12:] == process_tag():
+            if reply_to != RESULT_STREAM or is_own_id(id_):
                 self.replies.record(meta, (outgoing.properties.headers or {})[TIMESTAMP_HEADER])
             if tables := self.tables:
                 tables.store_state(self.conf, meta)

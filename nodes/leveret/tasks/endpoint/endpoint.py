@@ -20,7 +20,7 @@ from outcome import Error, Outcome
 from leveret.client import connect
 from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.client.type_tags import TYPES_HEADER
-from leveret.task_protocol.ids import is_celery_address, process_tag
+from leveret.task_protocol.ids import is_celery_address, is_own_id
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TIMESTAMP_HEADER, TaskMeta
 from leveret.tasks import states
@@ -322,7 +322,7 @@ class Endpoint:
 
     def _receives_states_of(self, task_id: str) -> bool:
         """Return whether all of a task's states reach the cache by themselves."""
-        return task_id[-12:] == process_tag() and not self.replies.may_have_missed(task_id)
+        return is_own_id(task_id) and not self.replies.may_have_missed(task_id)
 
     def _watch_result(self, task_id: str, *, blocks: bool = False) -> Callable[[], None]:
         """Read a task's states into the cache, until the returned function is called."""
@@ -480,7 +480,7 @@ class Endpoint:
         outgoing = state_message(meta, reply_to, id_, self.conf.result_serializer)
         # Don't cache the state of another process's task, because the broker may already hold a
         # final state for it.
-        if reply_to != RESULT_STREAM or id_[-12:] == process_tag():
+        if reply_to != RESULT_STREAM or is_own_id(id_):
             self.replies.record(meta, (outgoing.properties.headers or {})[TIMESTAMP_HEADER])
         batch = OutgoingBatch()
         batch.messages.append(outgoing)

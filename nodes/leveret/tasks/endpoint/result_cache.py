@@ -17,7 +17,7 @@ from weakref import WeakValueDictionary, finalize
 
 from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
 from leveret.task_protocol import clock
-from leveret.task_protocol.ids import id_upper_bound, process_tag
+from leveret.task_protocol.ids import id_upper_bound, is_own_id
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import (
     RUNTIME_HEADER,
@@ -150,7 +150,7 @@ class ResultCache:
         Return whether to record the state.
         """
         with self._lock:
-            if task_id[-12:] == process_tag():
+            if is_own_id(task_id):
                 self._newest_evicted_id = max(self._newest_evicted_id, task_id)
             token = self._pins.get(task_id)
             if token is None:
@@ -245,7 +245,7 @@ class ResultCache:
 
     def _evict(self, task_id: str) -> None:
         meta = self._metas.pop(task_id)
-        if task_id[-12:] != process_tag():
+        if not is_own_id(task_id):
             return
         self._newest_evicted_id = max(self._newest_evicted_id, task_id)
         if meta.is_ready:

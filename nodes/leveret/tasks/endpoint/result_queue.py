@@ -16,7 +16,7 @@ from uuid import uuid4
 from leveret.amqp.system_queues import system_mark
 from leveret.client import Properties
 from leveret.client.core.message import BaseMessage
-from leveret.task_protocol.ids import new_id, process_tag, timestamp_of
+from leveret.task_protocol.ids import new_id, process_tag, process_tags, timestamp_of
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import (
     FILTER_VALUE_HEADER,
@@ -81,7 +81,7 @@ def choose_result_queue(conf: Configuration, *, supports_result_stream: bool) ->
         return ResultQueue(Queue(name, queue_arguments={"x-expires": REPLY_QUEUE_EXPIRY_MS}))
     queue = stream_queue(RESULT_STREAM, conf.result_expires)
     # Unfiltered messages match too, because Celery's workers set no filter value.
-    return ResultQueue(queue, {"offset": "next", "arguments": filter_arguments(process_tag())})
+    return ResultQueue(queue, {"offset": "next", "arguments": filter_arguments(*process_tags())})
 
 
 def stream_queue(name: str, retention_s: float | None) -> Queue:

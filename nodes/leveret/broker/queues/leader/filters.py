@@ -15,7 +15,6 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import HEADERS, Properties, flags
 from leveret.broker.queues.interfaces import EntryReader
 from leveret.broker.queues.replicated.state import Location
-from leveret.broker.stream_arguments import StreamFilter
 from leveret.storage import EntryView
 
 FILTER_VALUE_HEADER: Final = "x-stream-filter-value"
@@ -27,6 +26,9 @@ The cache helps because all consumers at the end of a stream test the same messa
 CACHED_CHARACTERS_MAX: Final = 256
 """A message's filter values are cached only if their total length is at most this."""
 
+ReaderFilter = tuple[frozenset[str], bool]
+"""A `StreamFilter` whose test takes the same time for any number of values."""
+
 
 class FilterValueCache:
     """Reads and caches the filter values of a stream's messages."""
@@ -37,7 +39,7 @@ class FilterValueCache:
         self._last_entry: tuple[int, EntryView] = (-1, memoryview(b""))
         """The log entry that was read last. One entry often holds many messages."""
 
-    def matches(self, stream_filter: StreamFilter, sequence: int, location: Location) -> bool:
+    def matches(self, stream_filter: ReaderFilter, sequence: int, location: Location) -> bool:
         """Return whether a message passes a consumer's filter."""
         values = self._cache.get(sequence)
         if values is None:
@@ -51,9 +53,7 @@ class FilterValueCache:
                 self._cache.popitem(last=False)
         if not values:
             return stream_filter[1]
-        if len(values) > 1:
-            return not set(values).isdisjoint(stream_filter[0])
-        return values[0] in stream_filter[0]
+        return not stream_filter[0].isdisjoint(values)
 
     def release_entry(self) -> None:
         """Free the entry that was read last."""

@@ -35,7 +35,7 @@ from .chunk_unpacker import UNPACK_STEP_BYTES, ChunkCursor, ChunkUnpacker
 from .consumer import Consumer, Delivery
 from .delivery_sender import read_records
 from .dispatch import PARKING_CONSUMERS_MIN
-from .filters import FilterValueCache
+from .filters import FilterValueCache, ReaderFilter
 from .key_indexer import STEP_BYTES, KeyIndexer
 from .key_search import KeySearch
 from .key_watch import KeyWatch
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.features import QueueFeatures, Retention
     from leveret.broker.queues.interfaces import QueueContext, StreamLog
     from leveret.broker.queues.replicated.chunks import AllowedUserId
-    from leveret.broker.stream_arguments import StartPosition, StreamFilter
+    from leveret.broker.stream_arguments import StartPosition
     from leveret.broker.stream_keys import KeyQuery
 
     from .consumer import ConsumerKey
@@ -85,7 +85,7 @@ class StreamReader(Consumer):
         *,
         prefetch: int,
         attachment: int,
-        stream_filter: StreamFilter | None,
+        stream_filter: ReaderFilter | None,
     ) -> None:
         super().__init__(
             key, prefetch=prefetch, no_ack=False, exclusive=False, attachment=attachment
@@ -120,7 +120,7 @@ class StreamLeader(Leader):
         """The readers that wait for the message `_awaited_sequence`, if there are many."""
         self._awaited_sequence = 0
         self._readers_by_hash: dict[int, dict[StreamReader, KeySearch | KeyWatch]] = {}
-        self._pending_filters: dict[ConsumerKey, StreamFilter] = {}
+        self._pending_filters: dict[ConsumerKey, ReaderFilter] = {}
         """The filters of consumers that are about to attach."""
         self._unpacker = ChunkUnpacker(
             self._log, partial(_convert_stream_message, self._context, self._features.name)
@@ -266,7 +266,7 @@ class StreamLeader(Leader):
                         reader.scale_window(message.count, message.size_bytes, self._log.now_ms())
             case protocol.StreamFilterValues():
                 self._pending_filters[node, message.consumer] = (
-                    tuple(message.values),
+                    frozenset(message.values),
                     message.matches_unfiltered,
                 )
             case protocol.AttachToStream():
