@@ -97,7 +97,7 @@ def _shuffle(count: int, round_tables: list[array[int]]) -> int:
 
 
 def new_untagged_id() -> str:
-    """Return an ID with 74 unpredictable bits, for a group or a run, which need no process tag."""
+    """Return an ID with 74 unpredictable bits, for work whose results nobody fetches by tag."""
     return new_id()[:-12] + secrets.token_hex(6)
 
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from leveret.task_protocol.ids import new_id, new_untagged_id
+from leveret.task_protocol.ids import new_id
 from leveret.tasks.canvas import LAST_STEP_OPTIONS, add_options, chord, flatten_group, split_options
 from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.result import AnyResult, GroupResult
@@ -55,7 +55,7 @@ def send_lazy_chord(
     for_body, others = split_options(options, LAST_STEP_OPTIONS | {"task_id"})
     add_options(body, for_body)
     result = require_result(freeze(body, app, reply_to))
-    id_ = new_untagged_id()
+    id_ = new_id()
     header: GroupResult[Any] = GroupResult(id_, app=app)
     root_result(result).parent = header
     for chunk, has_more in timed_chunks(tasks):
@@ -82,5 +82,5 @@ def send_lazy_chord(
             headers={MULTI_PART_HEADER: True},
             app=app,
         )
-        id_ = new_untagged_id()
+        id_ = new_id()
     return result

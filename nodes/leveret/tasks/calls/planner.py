@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, Final, TypeAlias, TypeVar
 
 from leveret.amqp.system_queues import system_mark
-from leveret.task_protocol.ids import new_id, new_untagged_id
+from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import CHORD_QUEUE_PREFIX
 from leveret.tasks.canvas import (
     EVERY_STEP_OPTIONS,
@@ -124,11 +124,11 @@ def freeze_incrementally(
     if isinstance(task, group):
         task.tasks = list(flatten_group(task.tasks))
         given = task.options.pop("task_id", None)
-        id_ = task.options.setdefault("group_id", given or new_untagged_id())
+        id_ = task.options.setdefault("group_id", given or new_id())
         return GroupResult(id_, (yield from _freeze_members(task.tasks, app, reply_to)), app=app)
     if isinstance(task, chord):
         task.tasks = list(flatten_group(task.tasks))
-        id_ = task.header_id = task.header_id or new_untagged_id()
+        id_ = task.header_id = task.header_id or new_id()
         parts: GroupResult[Any] = GroupResult(
             id_, (yield from _freeze_members(task.tasks, app, reply_to)), app=app
         )
@@ -363,7 +363,7 @@ def plan_chord(
     if not members:
         yield from plan_messages_incrementally(batch, body, app, ([],))
         return
-    group_id = task.header_id or new_untagged_id()
+    group_id = task.header_id or new_id()
     batch.queues.append(
         chord_parts_queue(group_id, len(members) + extra_parts, app.conf.result_expires)
     )
