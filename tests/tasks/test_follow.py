@@ -17,12 +17,12 @@ from leveret.tasks.endpoint.result_cache import state_message
 from leveret.testing import blocking, cluster
 from leveret.testing.tasks import worker
 from leveret.transport import Format
-from tests.broker.queues import test_stream_keys
+from tests.support import keyed_streams
+from tests.support.tasks.stored_results import another_process, store_results
 from tests.support.waiting import WITHIN_S, wait_for
-from tests.tasks.test_result_store import another_process, store_results
 
-leaders = test_stream_keys.leaders
-reads = test_stream_keys.reads
+leaders = keyed_streams.leaders
+reads = keyed_streams.reads
 
 
 @pytest.fixture(params=["watch", "older format"])

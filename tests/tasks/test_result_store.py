@@ -13,13 +13,14 @@ from leveret.client import Properties
 from leveret.client.blocking import connect
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
-from leveret.tasks import App, states
+from leveret.tasks import states
 from leveret.tasks.endpoint import result_store
 from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.testing.blocking import broker
 from leveret.testing.tasks import worker
+from tests.support.tasks.stored_results import another_process, store_results
 
 
 @pytest.fixture(params=["indexed", "older node", "cluster with older nodes"])
@@ -30,10 +31,6 @@ def url(request, monkeypatch):
         monkeypatch.setattr(result_store, "NEWEST_ARGUMENT", "x-stream-headers")
     with broker() as running:
         yield running.url
-
-
-def another_process(url: str) -> App:
-    return App("other", broker=url, backend="rpc://", set_as_current=False)
 
 
 def stored_ids(url: str) -> list[str]:
@@ -139,15 +136,6 @@ def test_a_large_result_is_cached_only_while_it_has_a_handle():
         del kept
         gc.collect()
         assert [] == list(app.replies._metas)
-
-
-async def store_results(url, ids):
-    async with client.connect(url) as connection, connection.channel() as channel:
-        sent = (
-            state_message(TaskMeta(id_, states.SUCCESS, id_), RESULT_STREAM, id_, "json")
-            for id_ in ids
-        )
-        await channel.publish_all((*one[:4], False) for one in sent)
 
 
 @pytest.mark.parametrize(("count", "pause_s"), [(2500, 0), (100, 1)])

@@ -12,13 +12,13 @@ from leveret.client.core import key_watch as client_key_watch
 from leveret.client.core.key_watch import WatchedKeys
 from leveret.extensions.key_watches import WATCH_ARGUMENT, Watch, Watching
 from leveret.testing import cluster
-from tests.broker.queues import test_stream_keys
-from tests.broker.queues.test_stream_keys import COLLIDING, put, stream_at
+from tests.support import keyed_streams
+from tests.support.keyed_streams import COLLIDING, put, stream_at
 
-_no_errors = test_stream_keys._no_errors
-_small_batches = test_stream_keys._small_batches
-leaders = test_stream_keys.leaders
-reads = test_stream_keys.reads
+_no_errors = keyed_streams._no_errors
+_small_batches = keyed_streams._small_batches
+leaders = keyed_streams.leaders
+reads = keyed_streams.reads
 
 
 class Watcher:
