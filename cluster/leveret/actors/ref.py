@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from dataclasses import dataclass
 from typing import Generic, Protocol, TypeVar, cast
@@ -138,11 +138,14 @@ class Ref(Generic[M_contra]):
         "_task",
         "_turn",
         "name",
+        "on_queued",
     )
 
     def __init__(self, name: str, *, high_watermark: int, limit: int) -> None:
         assert 0 < high_watermark <= limit
         self.name = name
+        self.on_queued: Callable[[object], None] | None = None
+        """Lets an actor that waits in `flush` see the messages that arrive meanwhile."""
         self._high_watermark = high_watermark
         self._hard_limit = limit
         self._queue: deque[M_contra] = deque()
@@ -203,6 +206,8 @@ class Ref(Generic[M_contra]):
                 self._wake()
             else:
                 self.wake()
+        elif self.on_queued is not None:
+            self.on_queued(message)
 
     def tell_in_background(self, message: M_contra, *, is_first: bool = False) -> None:
         """Queue `message`, but let all other work run first. Use this to tell very many actors.

@@ -16,10 +16,11 @@ STEP_TIMEOUT_S: Final = 1.0
 """The timeout for each of the two waiting phases of `drain_node`."""
 
 
-async def drain_node(services: BrokerServices) -> None:
+async def drain_node(services: BrokerServices, *, within_s: float) -> None:
     """Stop delivering, and wait briefly for pending acknowledgements and dead letters."""
     services.queue_context.is_draining = True
-    with trio.move_on_after(STEP_TIMEOUT_S):
+    step_s = min(STEP_TIMEOUT_S, within_s / 2)
+    with trio.move_on_after(step_s):
         before = 0
         while (unacked := _count_unacked(services)) not in {0, before}:
             before = unacked
@@ -27,7 +28,7 @@ async def drain_node(services: BrokerServices) -> None:
     # Refuse new acknowledgements that need a confirmation. If the node stopped before confirming
     # one, the client couldn't know whether it took effect.
     services.accepts_confirmed_acks = False
-    with trio.move_on_after(STEP_TIMEOUT_S):
+    with trio.move_on_after(step_s):
         while services.pending_confirmed_acks or any(  # noqa: ASYNC110 - there is no event for it
             actor_state.orphaned_dead_letters or actor_state.pending_removals
             for actor_state in services.directory.actor_states.values()

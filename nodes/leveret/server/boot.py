@@ -122,6 +122,7 @@ from .startup import (
     wait_until_imported,
     wait_until_voters,
 )
+from .stop_schedule import StopSchedule, StopStep
 
 log = logging.getLogger(__name__)
 
@@ -130,6 +131,8 @@ _E = TypeVar("_E", bound=Exception)
 SHUTDOWN_REASON: Final = "broker forced connection closure with reason 'shutdown'"
 LEADER_TRANSFER_TIMEOUT_S: Final = 2.0
 """The timeout for a stopping node to transfer the leadership of its Raft groups to other nodes."""
+ACTORS_TIMEOUT_S: Final = 5.0
+"""How long a stopping node waits for its queues and exchanges to empty their mailboxes."""
 FINAL_WRITES_TIMEOUT_S: Final = 1.0
 """How long a stopping node waits for its pending proposals to reach the log."""
 
@@ -492,14 +495,22 @@ async def _run_broker(
                 )
                 await stop.wait()
             context.phase = "stopping"
+            schedule = StopSchedule(config.node.stop_timeout_s)
             # Transfer leadership while still serving, so that other nodes' clients notice nothing.
-            await replicas.transfer_all_leadership(LEADER_TRANSFER_TIMEOUT_S)
+            await replicas.transfer_all_leadership(
+                schedule.time_for(StopStep.TRANSFER_LEADERSHIP, at_most_s=LEADER_TRANSFER_TIMEOUT_S)
+            )
             listeners.close()
-            await listeners.close_connections(SHUTDOWN_REASON)
+            await listeners.close_connections(
+                SHUTDOWN_REASON, deadline_s=schedule.deadline_s(StopStep.CLOSE_CONNECTIONS)
+            )
             services.recorder.flush()
+            await supervisor.stop(
+                within_s=schedule.time_for(StopStep.STOP_ACTORS, at_most_s=ACTORS_TIMEOUT_S)
+            )
         stack.peers.routing_leases.release()
         stack.peers.delivery_leases.release()
-        await _flush_logs(replicas)
+        await _flush_logs(replicas, schedule)
         stack.journal.write_checkpoint()
         nursery.cancel_scope.cancel()
 
@@ -772,15 +783,16 @@ def _on_removed(stop: trio.Event) -> None:
     stop.set()
 
 
-async def _flush_logs(replicas: Replicas) -> None:
+async def _flush_logs(replicas: Replicas, schedule: StopSchedule) -> None:
     """Wait until proposals that are still being batched have reached the log.
 
     Then save snapshots, so that the next start has no entries to replay.
     """
-    with trio.move_on_after(FINAL_WRITES_TIMEOUT_S):
+    time_for = partial(schedule.time_for, at_most_s=FINAL_WRITES_TIMEOUT_S)
+    with trio.move_on_after(time_for(StopStep.WRITE_PROPOSALS)):
         for group in replicas.groups:
             written = trio.Event()
             group.call_after_pending_applied(written.set)
             await written.wait()
-    with trio.move_on_after(FINAL_WRITES_TIMEOUT_S):
+    with trio.move_on_after(time_for(StopStep.SAVE_SNAPSHOTS)):
         await replicas.save_snapshots()

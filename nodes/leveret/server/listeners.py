@@ -232,10 +232,10 @@ class ClientListeners:
             for bound in (*port.plain, *port.tls):
                 bound.close()
 
-    async def close_connections(self, reason: str) -> None:
+    async def close_connections(self, reason: str, *, deadline_s: float) -> None:
         """Close all connections, and publish as many of their wills as there is time for."""
         self._will_publisher.stop_at_s = trio.current_time() + self._config.node.stop_timeout_s / 3
-        await self.listener.close_all(reason)
+        await self.listener.close_all(reason, deadline_s=deadline_s)
         if self._wills is not None:
             await self._wills.flush()
         self._will_publisher.stop_at_s = trio.current_time()  # Stopped queues would refuse them.

@@ -5,7 +5,8 @@ implements the `on_…` hooks to encode what the broker reports.
 
 All output for one batch of actor messages is sent with one `send` call. If the client doesn't read,
 only this actor waits. The consumers' delivery windows and the publisher's flow control limit how
-much other actors can send to it in the meantime.
+much other actors can send to it in the meantime. A message that closes the connection ends the
+wait.
 """
 
 from __future__ import annotations
@@ -58,6 +59,7 @@ from .messages import (
     ClientDisconnected,
     CloseTimeout,
     EventsReceived,
+    LoginExpired,
     OutputReleased,
     SendHeartbeat,
     Shutdown,
@@ -74,6 +76,8 @@ LOGIN_EXPIRED: Final = "credential expired"
 
 CLOSE_TIMEOUT_S: Final = 3.0
 """The timeout for pending requests to finish on close, or for the client to confirm a close."""
+LAST_OUTPUT_TIMEOUT_S: Final = 30.0
+"""How long a connection that has released everything waits for its client to read the rest."""
 
 WRITTEN_REPORT_MESSAGES: Final = WINDOW_MESSAGES // 8
 WRITTEN_REPORT_BYTES: Final = WINDOW_BYTES // 8
@@ -138,6 +142,10 @@ class ConnectionActor(Actor[object], Generic[C]):
     )
 
     heartbeat_frame: ClassVar[bytes] = b""
+    closing_messages: ClassVar[frozenset[type]] = frozenset(
+        {Shutdown, LoginExpired, TaskCrashed, CloseTimeout, ClientDisconnected}
+    )
+    """The types of the messages that `_prepare_close` sees while the client's socket is full."""
     events_per_slice = 512
     """The number of events handled between two checks of whether to yield to other clients."""
 
@@ -303,6 +311,8 @@ class ConnectionActor(Actor[object], Generic[C]):
                 for closed in self._channels.values() if message.shortens_grace else ():
                     closed.delivery_handler.shorten_grace()
                 self._fail(errors.connection_forced(message.reason))
+            case LoginExpired():
+                self.on_login_expired()
             case DescribeConnection():
                 message.reply_with(
                     self._channels.values(),
@@ -336,8 +346,7 @@ class ConnectionActor(Actor[object], Generic[C]):
             # Release deliveries first: consumers still have work to do, while publishers are done.
             has_sent = output.send(frames, is_urgent=bool(self._written_deliveries))
             if output.rest:
-                self._start_slow_reader_monitor()
-                return self._finish_send(output.send_rest())
+                return self._send_rest()
             if not has_sent:
                 return None
         if (
@@ -384,9 +393,41 @@ class ConnectionActor(Actor[object], Generic[C]):
         ):
             self._after_send()
 
+    def _send_rest(self) -> Coroutine[Any, Any, None] | None:
+        """Wait for the client to read, unless that would hold up a close."""
+        ref, closing = self.ref, self.closing_messages
+        is_close_queued = not closing.isdisjoint(map(type, ref.peek())) and any(
+            self._prepare_close(message) for message in ref.peek() if type(message) in closing
+        )
+        if is_close_queued or self._is_closed:
+            return None
+        if self._output.is_broken:
+            self._terminate()
+            return None
+        if self._hangs_up_after_send:
+            self.services.timers.send_after(LAST_OUTPUT_TIMEOUT_S, ref, CloseTimeout())
+        self._start_slow_reader_monitor()
+        ref.on_queued = self._interrupt_send_for_close
+        return self._finish_send(self._output.send_rest())
+
+    def _interrupt_send_for_close(self, message: object) -> None:
+        if type(message) in self.closing_messages and self._prepare_close(message):
+            self._output.interrupt()
+
+    def _prepare_close(self, message: object) -> bool:
+        """Limit the time for the unsent output. Return whether `message` can't wait for it."""
+        self._start_close_timer()
+        self.flow.has_input_ended = True  # So the deliveries ahead of it return to their queues.
+        # A client that has shut down only its sending side may still be reading.
+        return not isinstance(message, ClientDisconnected)
+
     async def _finish_send(self, rest: Awaitable[None]) -> None:
-        await rest
-        self._after_send()
+        try:
+            await rest
+        finally:
+            self.ref.on_queued = None
+        if not self._output.is_interrupted:
+            self._after_send()
 
     def _after_send(self) -> None:
         """Report the sent deliveries, and terminate if the connection is broken or closed."""
@@ -504,7 +545,7 @@ class ConnectionActor(Actor[object], Generic[C]):
     async def close_at_expiry(self, user: OutsideUser) -> None:
         """Close the connection when the user's credential expires."""
         await wait_for_expiry(user, self.services, self._forget_routes)
-        tell(self.ref, CallInActor(self.on_login_expired))
+        tell(self.ref, LoginExpired())
 
     def on_login_expired(self) -> None:
         """Close the connection, because its token has expired."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
@@ -28,7 +29,7 @@ from .certificates import BY_DISTINGUISHED_NAME, UserNameSource, user_from_certi
 from .codec import Codec
 from .connection_limiter import ConnectionLimiter
 from .login import HandshakeFailed, LoginBase
-from .messages import Blocked, Shutdown
+from .messages import Blocked, CloseTimeout, Shutdown
 from .peer_info import PeerInfo, publish_closed_event
 from .protocol_handler import ProtocolHandler
 from .proxy_protocol import Networks, is_loopback_address, is_trusted, read_proxy_header
@@ -101,6 +102,7 @@ class Listener:
             config.connections_max, config.unauthenticated_max
         )
         self._is_closing = False
+        self._close_deadline_s = math.inf
         self._blocked_reason: str | None = None
         self.budget = InFlightBudget(config.in_flight_bytes_total)
 
@@ -233,16 +235,25 @@ class Listener:
             for client in self._connections.values():
                 tell(client.ref, Blocked(reason))
 
-    async def close_all(self, reason: str) -> None:
+    async def close_all(self, reason: str, *, deadline_s: float = math.inf) -> None:
         """Close all connections with a protocol-level error, and wait until they end.
 
         Clients that are still logging in are disconnected when their login finishes.
+
+        deadline_s: when to stop waiting for clients to read the error, or to answer it.
         """
         self._is_closing = True
-        await drain_node(self._services)
+        self._close_deadline_s = deadline_s
+        await drain_node(self._services, within_s=max(deadline_s - trio.current_time(), 0) * 0.4)
         clients = self.clients()
         for client in clients:
             client.close(reason)
+        with trio.move_on_at(deadline_s):
+            for client in clients:
+                await client.ref.wait_stopped()
+        clients = self.clients()
+        for client in clients:
+            tell(client.ref, CloseTimeout())
         for client in clients:
             await client.ref.wait_stopped()
 
@@ -433,7 +444,9 @@ class Listener:
                     )
                 finally:
                     self._connections.pop(session.number, None)
-                await stream.close()
+                # Even a node that stops lets the client read why.
+                with trio.CancelScope(deadline=self._close_deadline_s, shield=self._is_closing):
+                    await stream.close()
                 log.info("client disconnected", extra={"connection": session.name})
         finally:
             services.connection_counts.remove_connection(session.number)

@@ -38,6 +38,10 @@ class Shutdown(msgspec.Struct, eq=False):
     """Whether resumable consumers must be back at once to keep their messages."""
 
 
+class LoginExpired:
+    """An actor message saying that the client's token has expired, so the connection must close."""
+
+
 class SendHeartbeat:
     """An actor message that asks a connection to send a heartbeat to its client."""
 

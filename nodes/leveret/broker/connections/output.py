@@ -22,6 +22,8 @@ UNJOINED_PART_BYTES_MIN: Final = 4096
 """Output whose parts average this size is written without being joined, which would copy it."""
 UNJOINED_PARTS_MAX: Final = 1024
 """The number of buffers that one system call accepts (IOV_MAX)."""
+INTERRUPT_GRACE_S: Final = 0.5
+"""The time left to an interrupted send that can't be continued later, as on a WebSocket."""
 _WHOLE_CONNECTION: Final = frozenset({0})
 
 
@@ -59,6 +61,8 @@ class ConnectionOutput:
         self.rest: Output = []
         """The output that waits for the socket or a lease, and so needs `send_rest`."""
         self.is_sending = False
+        self.is_interrupted = False
+        """Whether `interrupt` was called during the latest `send_rest`."""
         self.is_broken = False
         """Whether the client has disconnected or was aborted."""
 
@@ -120,23 +124,43 @@ class ConnectionOutput:
         self._session.sent_bytes += len(data)
         # Create the scope now, because `abort` may be called before the coroutine starts.
         self.rest, self.is_sending, self._send_scope = [], True, trio.CancelScope()
+        self.is_interrupted = False
         return self._send_rest(data, self._send_scope)
 
     async def _send_rest(self, data: memoryview, scope: trio.CancelScope) -> None:
         stream, is_leased = self._stream, bool(self.deliveries.leases)
         with scope, suppress(*DISCONNECT_ERRORS):
             while data and (not is_leased or await self.deliveries.renew()):
-                if not (is_leased and isinstance(stream, TcpStream | TlsStream)):
+                if not isinstance(stream, TcpStream | TlsStream):
                     await stream.send_all(data)
                     data = data[:0]
                 elif data := data[stream.send_now(data) :]:
                     await stream.wait_writable()
-        self.is_broken |= bool(data)
+        if scope.cancelled_caught and self.is_interrupted and self._can_continue_send:
+            self._session.sent_bytes -= len(data)
+            self.rest.insert(0, data)
+        elif data:
+            self.is_broken = True
         self.is_sending = False
 
+    @property
+    def _can_continue_send(self) -> bool:
+        return isinstance(self._stream, TcpStream | TlsStream)
+
+    def interrupt(self) -> None:
+        """Stop waiting for the client to read. A socket's unsent output returns to `rest`."""
+        if (scope := self._send_scope) is None or scope.cancel_called or self.is_interrupted:
+            return
+        self.is_interrupted = True
+        if self._can_continue_send:
+            scope.cancel()
+        else:
+            scope.deadline = trio.current_time() + INTERRUPT_GRACE_S
+
     def abort(self) -> None:
-        """Cancel a send that is waiting for the client to read."""
+        """Cancel a send that is waiting for the client to read, which breaks the connection."""
         if self._send_scope is not None:
+            self.is_interrupted = False
             self._send_scope.cancel()
 
     def close(self) -> None:

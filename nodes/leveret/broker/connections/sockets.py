@@ -86,14 +86,13 @@ class TcpStream(PlainSocket):
         Closing with unread input would cause a TCP reset, and the client could lose the last
         output.
         """
-        with trio.move_on_after(LINGER_S, shield=True):
-            try:
+        try:
+            with trio.move_on_after(LINGER_S), suppress(OSError):  # The peer may be gone already.
                 self.socket.shutdown(socket.SHUT_WR)
                 while await self.socket.recv(65_536):
                     pass
-            except OSError:
-                pass  # the peer has already disconnected
-        self.socket.close()
+        finally:
+            self.socket.close()
 
 
 class TlsStream(TlsSocket):

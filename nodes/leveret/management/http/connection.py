@@ -17,7 +17,7 @@ import h11
 import trio
 import wsproto.events
 from hypercorn.config import Config
-from hypercorn.events import Closed, Event
+from hypercorn.events import Closed, Event, RawData
 from hypercorn.protocol.h11 import H11Protocol, H11WSConnection
 from hypercorn.protocol.ws_stream import FrameTooLargeError, WebsocketBuffer
 from hypercorn.trio.tcp_server import TCPServer
@@ -280,4 +280,15 @@ class _HypercornServer(TCPServer):
     async def protocol_send(self, event: Event) -> None:
         """Send data, unless another task is already closing the connection."""
         with suppress(trio.BusyResourceError):
-            await super().protocol_send(event)
+            if not isinstance(event, RawData):
+                await super().protocol_send(event)
+                return
+            # Hypercorn shields its send, so a client that doesn't read would hold up a close.
+            async with self.send_lock:
+                try:
+                    await self.stream.send_all(event.data)
+                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                    await self.protocol.handle(Closed())
+                except trio.Cancelled:
+                    await trio.aclose_forcefully(self.stream)  # A part may have been sent.
+                    raise

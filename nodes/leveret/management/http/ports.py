@@ -23,9 +23,7 @@ log = logging.getLogger(__name__)
 
 BACKLOG: Final = 1024
 SEND_TIMEOUT_S: Final = 5.0
-"""How long a client may leave sent data unread before it is disconnected.
-
-Hypercorn can't be cancelled while sending, so this must be less than `node.stop_timeout_s`."""
+"""How long a client may leave sent data unread before it is disconnected."""
 
 
 class ManagementSockets(NamedTuple):

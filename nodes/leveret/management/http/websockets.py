@@ -13,6 +13,7 @@ import trio
 from starlette.types import Message
 from starlette.websockets import WebSocket, WebSocketDisconnect, WebSocketState
 
+from leveret.broker.connections.sockets import LINGER_S
 from leveret.management.operations.context import NodeContext
 from leveret.protocols.stomp.codec import split_frames
 
@@ -73,7 +74,8 @@ class WebSocketStream:
     async def close(self) -> None:
         """Close the WebSocket, if it is still open."""
         if self._websocket.application_state is WebSocketState.CONNECTED:
-            await self._websocket.close()
+            with trio.move_on_after(LINGER_S):
+                await self._websocket.close()
 
 
 class StompWebSocketStream(WebSocketStream):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 from leveret.actors import tell
 from leveret.transport import NodeId, Peers
@@ -10,8 +10,6 @@ from leveret.transport import NodeId, Peers
 from .wills import TakenOver
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from leveret.actors import Ref
 
     from .wills import WillRegistry
@@ -20,29 +18,19 @@ CHANNEL: Final = "mqtt"
 """The channel on the links between nodes that is used to announce newly connected clients."""
 
 
-class _LocalConnection(NamedTuple):
-    ref: Ref[object]
-    abort_send: Callable[[], None]
-
-
 class ClientRegistry:
     """Ensures that each MQTT client ID has only one connection in the cluster."""
 
     def __init__(self, links: Peers, wills: WillRegistry) -> None:
         self._links = links
         self._wills = wills
-        self._local_connections: dict[tuple[str, str], _LocalConnection] = {}
+        self._local_connections: dict[tuple[str, str], Ref[object]] = {}
         links.on_message(CHANNEL, self._on_peer_message)
 
-    def register(
-        self, vhost: str, client_id: str, ref: Ref[object], abort_send: Callable[[], None]
-    ) -> None:
-        """Register a client's new connection, and close its other connections.
-
-        abort_send: cancels a send that is waiting for the client to read.
-        """
+    def register(self, vhost: str, client_id: str, ref: Ref[object]) -> None:
+        """Register a client's new connection, and close its other connections."""
         self._take_over(vhost, client_id)
-        self._local_connections[vhost, client_id] = _LocalConnection(ref, abort_send)
+        self._local_connections[vhost, client_id] = ref
         self.announce(vhost, client_id)
 
     def end_session(self, vhost: str, client_id: str) -> None:
@@ -58,8 +46,7 @@ class ClientRegistry:
 
     def unregister(self, vhost: str, client_id: str, ref: Ref[object]) -> bool:
         """Forget a connection. Return False if a newer one has already taken over."""
-        connection = self._local_connections.get((vhost, client_id))
-        if connection is None or connection.ref is not ref:
+        if self._local_connections.get((vhost, client_id)) is not ref:
             return False
         del self._local_connections[vhost, client_id]
         return True
@@ -68,9 +55,7 @@ class ClientRegistry:
         connection = self._local_connections.pop((vhost, client_id), None)
         self._wills.on_connected((vhost, client_id))
         if connection is not None:
-            # The connection's actor handles no messages while a send is blocked.
-            connection.abort_send()
-            tell(connection.ref, TakenOver())
+            tell(connection, TakenOver())
 
     def _on_peer_message(self, _: NodeId, payload: object) -> None:
         match payload:

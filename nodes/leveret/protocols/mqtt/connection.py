@@ -23,6 +23,7 @@ from leveret.broker.connections.messages import ClientDisconnected, Shutdown
 from leveret.broker.connections.one_channel import ONLY_CHANNEL, OneChannelConnection
 from leveret.broker.outside_users import Question
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
+from leveret.broker.queues.messages import ConsumerTimedOut
 from leveret.catalog.model import RETAINED_STREAM
 from leveret.catalog.wills import ConnectionId
 
@@ -84,6 +85,8 @@ class _CheckRoom:
 
 class MqttConnection(OneChannelConnection[PubAck | PubRec]):
     """Serves one logged-in MQTT client."""
+
+    closing_messages = OneChannelConnection.closing_messages | {TakenOver, ConsumerTimedOut}
 
     def __init__(
         self,
@@ -253,7 +256,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         """Register this connection, which closes the client's other connections."""
         if is_clean:
             self._clients.end_session(*self._client_key)
-        self._clients.register(*self._client_key, self.ref, self._output.abort)
+        self._clients.register(*self._client_key, self.ref)
 
     async def _open_session(self, packet: Connect, local: LocalWill) -> WorkCallback:
         is_session_present = await self._mqtt_session.open(
@@ -571,6 +574,14 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             self._settle_delivery(sent.tag)
 
     # Closing
+
+    def _prepare_close(self, message: object) -> bool:
+        if isinstance(message, ConsumerTimedOut) and not (
+            self._is_channel_open
+            and self.channel.delivery_handler.has_consumer(message.uid, message.consumer)
+        ):
+            return False  # The client has unsubscribed, so the timeout closes nothing.
+        return super()._prepare_close(message)
 
     def _disconnect(self, reason: ReasonCode) -> None:
         """Close the connection, sending the reason if the protocol version allows that."""

@@ -439,7 +439,9 @@ class StreamConnection(OneChannelConnection[None]):
             self.services.timers.send_after(REPAIR_RETRY_DELAY_S, self.ref, PollSubscriptions())
 
     def _deliver(self) -> None:
-        budget_bytes = 0 if self._output.held else DELIVERY_BUDGET_BYTES
+        budget_bytes = (
+            0 if self._output.held or self._output.is_interrupted else DELIVERY_BUDGET_BYTES
+        )
         for subscription in list(self.subscriptions.values()):
             if subscription.subscription_id not in self.subscriptions:
                 continue
