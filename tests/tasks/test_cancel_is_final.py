@@ -24,7 +24,7 @@ ROUNDS = 4
 ROUND_S = 8
 PAUSE_S = 7 * DAY_S
 TRAVEL_S = 0.1
-"""How long a cancel may take to reach a worker that already has the call."""
+"""How long the cancel of a caller that only publishes it takes to reach a worker."""
 
 
 class Office:
@@ -111,6 +111,7 @@ class Office:
         else:
             answer = await self.here.api.call("POST", f"/api/tasks/%2F/{id_}/revoke")
             assert answer.status < 300
+            self.cancelled.add(id_)
         await trio.sleep(TRAVEL_S)
         self.cancelled.add(id_)
 

@@ -7,11 +7,12 @@ from functools import partial
 import pytest
 import trio
 
-from leveret.client import AccessRefused, PreconditionFailed, connect, lowlevel
+from leveret.broker.queues.leader.filters import FilterValueCache
+from leveret.client import AccessRefused, Message, PreconditionFailed, connect, lowlevel
 from leveret.extensions import revocations
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
-from leveret.tasks import App
+from leveret.tasks import App, signals
 from leveret.tasks.calls.outbox.sender import _send_messages
 from leveret.tasks.calls.outbox.stored_messages import encode_batch
 from leveret.tasks.endpoint.operations import OperationChannel
@@ -117,7 +118,6 @@ def test_a_prefetched_call_frees_its_key_and_a_running_one_keeps_it(app, other):
             may_end.set()
 
 
-@pytest.mark.drops("cancelled", "celery", count=1)
 def test_a_revoked_call_makes_room_in_a_full_queue(app, erase, other):
     limit = {"x-max-length": 1, "x-overflow": "reject-publish"}
     app.conf.task_queues = [Queue("celery", queue_arguments=limit)]
@@ -130,6 +130,109 @@ def test_a_revoked_call_makes_room_in_a_full_queue(app, erase, other):
     assert "PENDING" == erase.delay().state
     with pytest.raises(TaskRevokedError):
         first.get(timeout=60)
+
+
+@pytest.mark.parametrize("overflow", ["reject-publish", "drop-head"])
+@pytest.mark.parametrize("options", [{}, {"ordered_by": "key"}])
+async def test_revoked_calls_take_no_room_and_still_reach_a_worker(
+    app, leveret_broker, autojump_clock, overflow, options
+):
+    limit = {"x-max-length": 4, "x-overflow": overflow}
+    app.conf.task_queues = [Queue("celery", queue_arguments=limit)]
+    reported, url = [], leveret_broker.url
+
+    @app.task(bind=True, **options)
+    async def book(self, key):
+        if key == "retry":
+            raise self.retry(countdown=DAY_S)
+
+    def on_revoked(request, **_):
+        reported.append(request.id)
+
+    async with worker(app, url):
+        revoked = [await book.send("retry")]
+        await trio.sleep(1)
+    async with worker(app, url, queues=["other"]):
+        healthy = [await book.send("a")]
+        revoked.append(await book.s("b").set(countdown=2).send())
+        revoked.append((await (book.s("a") | book.si("a")).send()).parent)
+        revoked.append(await book.send("c"))
+        await revoke_at(url, ids := [result.id for result in revoked])
+        healthy += [await book.send("a"), await book.send("b")]
+        await leveret_broker.kill()
+        await leveret_broker.start()
+        await trio.sleep(5)
+        healthy.append(await book.send("retry again"))
+    signals.task_revoked.connect(on_revoked)
+    try:
+        async with worker(app, url):
+            await trio.sleep(30)
+            with trio.fail_after(1):
+                for result in healthy:
+                    await result
+    finally:
+        signals.task_revoked.disconnect(on_revoked)
+
+    assert sorted(ids) == sorted(reported)
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+async def test_a_call_shows_revoked_only_when_its_workers_know(
+    app, erase, autojump_clock, monkeypatch, nodes
+):
+    may_read, ack = trio.Event(), Message.ack
+
+    async def stall(message, **options):
+        if message.body == b"stall":
+            await may_read.wait()
+        return await ack(message, **options)
+
+    @app.task(rate_limit="1/h")
+    async def convert():
+        pass
+
+    async def shown_as_revoked():
+        page = await here.api.get("/api/tasks/%2F", state="REVOKED")
+        return sum(total["revoked"] for total in page["totals"])
+
+    monkeypatch.setattr(Message, "ack", stall)
+    async with managed(nodes) as here, worker(app, url := here.cluster.url):
+        await (await convert.send())
+        held = await convert.send()
+        elsewhere = await erase.s().set(queue="bin").send()
+        await trio.sleep(1)
+        assert {"heard": ""} == (await revoke_at(url, ["heard"])).names
+        await here.api.call("POST", "/api/tasks/%2F/stall/revoke")
+
+        with trio.fail_after(1):  # Only the first caller waits.
+            revocation = await revoke_at(url, [held.id, "unsent", elsewhere.id])
+        await trio.sleep(10)
+        assert [None, None, "erase"] == list(revocation.names.values())
+        assert 0 == await shown_as_revoked()
+
+        may_read.set()
+        await trio.sleep(10)
+        assert 3 == await shown_as_revoked()
+
+
+async def test_a_starting_worker_skips_the_stored_announcements_and_no_others(
+    app, leveret_broker, autojump_clock, monkeypatch
+):
+    tested, matches = [], FilterValueCache.matches
+
+    def spy(self, *arguments):
+        tested.append(arguments)
+        return matches(self, *arguments)
+
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        for id_ in "ab":
+            await revoke_at(leveret_broker.url, [new_id() for _ in range(1100)])
+            await channel.publish(id_.encode(), "celery.revoked")
+    monkeypatch.setattr(FilterValueCache, "matches", spy)
+
+    async with worker(app, leveret_broker.url) as running:
+        assert {"a", "b"} <= running.registry.revoked.keys()
+    assert len(tested) < 200
 
 
 async def test_a_revoked_retry_frees_its_ordered_key_at_once(app, leveret_broker, autojump_clock):

@@ -34,11 +34,12 @@ class Revoke(msgspec.Struct, tag="revoke"):
 class Revoked(msgspec.Struct, tag="revoked"):
     """The reply to `Revoke`.
 
-    names: the task's name for each ID, or "" if it is unknown.
+    names: the task's name for each ID, or "" if it is unknown. None if a worker might still start
+        the call, so that it must not show REVOKED yet.
     is_released: if False, a call may still hold something, and `Release` waits for that.
     """
 
-    names: list[str]
+    names: list[str | None]
     is_released: bool
 
 

@@ -53,6 +53,7 @@ from leveret.management.operations.operation import register_operations
 from leveret.management.operations.problem_state import ProblemState
 from leveret.management.operations.problems.listing import watch_problems
 from leveret.management.operations.registry import OPERATIONS
+from leveret.management.operations.revocations.confirmation import report_when_confirmed
 from leveret.management.operations.revocations.requests import serve_revocations
 from leveret.management.operations.sampling.depths import local_depths
 from leveret.management.operations.sampling.queue_history import QueueStatsHistory
@@ -482,6 +483,7 @@ async def _run_broker(
                 nursery.start_soon(context.processors.run)
                 nursery.start_soon(context.links.run)
                 nursery.start_soon(RunWatchdog(context).run)
+                nursery.start_soon(report_when_confirmed, context)
                 if is_managed:
                     services.audit.flush_when_supported()
                 if stack.environment.has_control_socket or context.endpoints.management:

@@ -175,8 +175,9 @@ class Control:
             revocation = self.app.link.run_operation(partial(revocations.revoke, ids=part))
             arguments[STORED] = revocation.is_stored
             unreleased += revocation.unreleased
-            # Callers find out now, even without a worker.
-            self.app._keep_revoked({id_: revocation.names.get(id_, "") for id_ in part})
+            names = {id_: revocation.names.get(id_, "") for id_ in part}
+            confirmed = {id_: name for id_, name in names.items() if name is not None}
+            self.app._keep_revoked(confirmed)  # Callers find out now, even without a worker.
         replies = self.broadcast("revoke", arguments, destination=destination, **options)
         self._release(unreleased)
         return replies

@@ -195,9 +195,10 @@ async def revoke_task(
                 REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS, durable=True
             )
             await channel.send("", REVOCATION_STREAM, Properties(), id.encode())
-        if context.catalog.model.queue(vhost, RESULT_STREAM) is not None:
+        (name,) = revoked.names
+        if name is not None and context.catalog.model.queue(vhost, RESULT_STREAM) is not None:
             # Store the result, so that callers learn of it now rather than when the task is due.
-            await channel.send("", RESULT_STREAM, *revoked_message(id, *revoked.names))
+            await channel.send("", RESULT_STREAM, *revoked_message(id, name))
         arguments = {
             "task_id": [id],
             "terminate": terminate,

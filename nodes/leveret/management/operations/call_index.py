@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from leveret.broker.clients.services import BrokerServices
+    from leveret.broker.queues.messages import LocalConsumer
     from leveret.broker.queues.replicated.state import QueueState
     from leveret.catalog.model import Queue
 
@@ -51,7 +52,12 @@ class CallIndex:
         self._indexes: dict[int, KeyIndex] = {}
         self._indexed_counts: dict[int, int] = {}
         self.change_lock = trio.Lock()
-        """Held while messages are moved or removed, because a leader refuses a second action."""
+        """Held while messages are moved, because a leader refuses a second action."""
+        self.unconfirmed: dict[str, set[str]] = {}
+        """By virtual host, the revoked calls that a worker might still start."""
+        self.has_unconfirmed = trio.Event()
+        self.missed_announcements: dict[str, dict[LocalConsumer, int]] = {}
+        """By virtual host, the position that each slow worker was last awaited at."""
 
     def drop_outdated(self) -> None:
         """Drop the indexes of which most messages have left their queue."""

@@ -23,8 +23,8 @@ class Revocation:
 
     is_stored: bool
     """False if the broker only keeps its list of the last day."""
-    names: dict[str, str] = field(default_factory=dict)
-    """The task's name, by ID. It is empty if the broker doesn't know it."""
+    names: dict[str, str | None] = field(default_factory=dict)
+    """The task's name, by ID, as in `Revoked`."""
     unreleased: list[str] = field(default_factory=list)
     """The keys to pass to `release`."""
 

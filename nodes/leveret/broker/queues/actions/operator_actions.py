@@ -14,6 +14,7 @@ from leveret.broker.queues.messages import QueueGone
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.balance import outcome_of
 from leveret.broker.queues.replicated.ranges import to_ranges
+from leveret.broker.queues.replicated.state import RetryState
 from leveret.storage import DamagedEntry
 
 from .action import LeaderAction, NotLeader
@@ -106,6 +107,34 @@ class DiscardMessages(LeaderAction[int]):
             _remove_messages(leader, chosen, self)
         else:
             self.reply(0)
+
+
+class ExemptMessages(LeaderAction[None]):
+    """Turns ready or delayed messages into due retries, which no length limit counts."""
+
+    def __init__(self, sequences: Iterable[int]) -> None:
+        super().__init__()
+        self._sequences = sequences
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Reply when the log has applied that."""
+        messages = leader.messages
+        exempt = messages.exempt_retries()
+        chosen = select_ready_or_delayed(leader, set(self._sequences) - exempt)
+        if not chosen:
+            self.reply(None)
+            return
+        messages.withdraw(delayed := list(filter(messages.is_delayed, chosen)))
+
+        def on_applied(_: object) -> None:
+            messages.restore_to_ready(delayed, delivered=False)
+            messages.on_exempted(chosen)
+            leader.schedule_flush()
+            self.reply(None)
+
+        bounds = commands.to_bounds(to_ranges(chosen))
+        command = commands.Retry(leader.uid, bounds, 0, RetryState(0).in_format_9())
+        leader.submit(command.encode(), on_applied)
 
 
 def select_ready_or_delayed(leader: QueueLeader, sequences: Iterable[int]) -> list[int]:

@@ -122,6 +122,19 @@ class PeekSequences(LeaderAction["list[PeekedMessage]"]):
         self.reply(list(filter(None, peeked)))
 
 
+class ScanFilterValues(LeaderAction[int]):
+    """Lets readers with a filter skip a stream's new messages. Returns its next sequence number."""
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Only reply, because a queue has no such readers."""
+        self.reply(leader.state.next_sequence)
+
+    def execute_on_stream(self, leader: StreamLeader) -> None:
+        """Scan one step, and reply."""
+        leader.filter_values.scan(leader.state)
+        self.reply(leader.state.next_sequence)
+
+
 def peek_message(
     leader: QueueLeader, position: int, sequence: int, body_bytes: int
 ) -> PeekedMessage | None:

@@ -35,7 +35,7 @@ from .chunk_unpacker import UNPACK_STEP_BYTES, ChunkCursor, ChunkUnpacker
 from .consumer import Consumer, Delivery
 from .delivery_sender import read_records
 from .dispatch import PARKING_CONSUMERS_MIN
-from .filters import FilterValueCache, ReaderFilter
+from .filters import RUN_MESSAGES_MIN, FilterValueCache, ReaderFilter
 from .key_indexer import STEP_BYTES, KeyIndexer
 from .key_search import KeySearch
 from .key_watch import KeyWatch
@@ -125,7 +125,7 @@ class StreamLeader(Leader):
         self._unpacker = ChunkUnpacker(
             self._log, partial(_convert_stream_message, self._context, self._features.name)
         )
-        self._filter_values = FilterValueCache(self._unpacker)
+        self.filter_values = FilterValueCache(self._unpacker)
         self._truncating_through = 0
         """The last sequence number that the most recent retention command removes."""
         self._next_to_expire: int | None = None
@@ -211,7 +211,7 @@ class StreamLeader(Leader):
         if self._indexer is not None:
             self._indexer.release_entry()
         self._unpacker.clear()
-        self._filter_values.release_entry()
+        self.filter_values.release_entry()
         self._enforce_retention(state)
 
     def _deliver(self, state: QueueState) -> None:
@@ -380,10 +380,12 @@ class StreamLeader(Leader):
             reader.position = sequence + 1
             if location is None or (
                 stream_filter is not None
-                and not self._filter_values.matches(stream_filter, sequence, location)
+                and not self.filter_values.matches(stream_filter, sequence, location)
             ):
                 skipped += 1
-                if skipped == STEP_MESSAGES_MAX:
+                if location is not None and not skipped % RUN_MESSAGES_MIN:
+                    reader.position = self.filter_values.end_of_run(sequence)
+                if skipped == STEP_MESSAGES_MAX or reader.position > sequence + 1:
                     # Continue after the other messages in the mailbox.
                     self._ref.tell(LeaderTimerFired())
                     break

@@ -308,6 +308,12 @@ class MessageTracker:
             return published | self._exempt_retries
         return self._exempt_retries
 
+    def on_exempted(self, sequences: Iterable[int]) -> None:
+        """Note that the log has turned messages into retries, although they may be ready."""
+        for sequence in sequences:
+            if sequence in self.state.retries and self.is_ready(sequence):
+                self._add_ready_retry(sequence)
+
     def _add_ready_retry(self, sequence: int) -> None:
         self._ready_retries.add(sequence)
         if not self.state.is_ordinary_retry(sequence):

@@ -21,6 +21,7 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import STATE_HEADER, TASK_NAME_HEADER
 from leveret.task_protocol.revocations import REUSE_AFTER_S, stamp_keys
 
+from .confirmation import confirm_later, find_unconfirmed
 from .store import RevocationStore, read_newest
 from .waiting_calls import find_calls
 
@@ -99,8 +100,13 @@ async def _revoke(
             if headers.get(STATE_HEADER) == states.SUCCESS and is_generated_id(id_):
                 succeeded.append(id_)
         await store.close(succeeded if found.is_complete else ())
+    unconfirmed = set(() if request.is_relayed else ids)
+    with suppress(OperationError):
+        unconfirmed = set(await find_unconfirmed(context, vhost, unconfirmed, found))
+    confirm_later(context, vhost, unconfirmed)
     return revocations.Revoked(
-        [_shorten(names.get(id_, "")) for id_ in request.ids], found.is_released
+        [None if id_ in unconfirmed else _shorten(names.get(id_, "")) for id_ in request.ids],
+        found.is_released,
     )
 
 

@@ -19,12 +19,17 @@ from leveret.amqp.fields import encode_table
 from leveret.broker.channels.in_process import InProcessChannel, run_channel
 from leveret.broker.channels.operations.requests import change_catalog
 from leveret.broker.queues.actions.keys import ListKeyHashes, ReadNewestHeaders
+from leveret.broker.queues.actions.peek import ScanFilterValues
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.catalog.commands import DeclareBuiltInQueue
 from leveret.extensions.revocations import Hashes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
-from leveret.management.operations.queues.leaders import call_queue_leader, run_as_leader
+from leveret.management.operations.queues.leaders import (
+    call_queue_leader,
+    queue_not_found,
+    run_as_leader,
+)
 from leveret.management.operations.table import OperationError
 from leveret.task_protocol.names import (
     RESULT_STREAM,
@@ -63,6 +68,13 @@ async def list_local_hashes(context: NodeContext, uid: int, cursor: int, count: 
     """List some hashes of the keys in a stream that this node leads."""
     await _pass_barrier(context, uid)
     return Hashes(*await run_as_leader(context, uid, ListKeyHashes(cursor, count)))
+
+
+@operation(name="node scan_filter_values")
+async def scan_local_filter_values(context: NodeContext, uid: int) -> int:
+    """Scan the new messages of a stream that this node leads, and return where it ends."""
+    await _pass_barrier(context, uid)
+    return await run_as_leader(context, uid, ScanFilterValues())
 
 
 async def _pass_barrier(context: NodeContext, uid: int) -> None:
@@ -132,6 +144,12 @@ class RevocationStore:
         if stamps:
             messages.append((Properties(headers={**mark, STAMPS_HEADER: json.dumps(stamps)}), b""))
         await self._append(REVOCATION_STREAM, messages)
+
+    async def end_of_announcements(self) -> int:
+        """Return the next announcement's number, and let starting workers skip the earlier ones."""
+        if (queue := self._context.catalog.model.queue(self._vhost, REVOCATION_STREAM)) is None:
+            raise queue_not_found(self._vhost, REVOCATION_STREAM)
+        return await call_queue_leader(self._context, queue, scan_local_filter_values)
 
     async def report(self, names: Mapping[str, str]) -> None:
         """Store the state REVOKED in a worker's place, given the tasks' names by their IDs."""

@@ -22,9 +22,8 @@ from leveret.broker.queues.actions.move import (
     MoveMessages,
     MoveSelection,
 )
-from leveret.broker.queues.actions.operator_actions import DiscardMessages, LeaderBusy
+from leveret.broker.queues.actions.operator_actions import ExemptMessages, LeaderBusy
 from leveret.broker.queues.actions.peek import PeekedMessage, PeekSequences
-from leveret.broker.queues.group_headers import FIRST_HEADER
 from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
@@ -36,15 +35,13 @@ from leveret.management.operations.queues.leaders import run_as_leader
 from leveret.management.operations.table import OperationError
 from leveret.management.operations.task_index import task_queues
 from leveret.task_protocol.locks import KEY_HEADER, OWNER_ARGUMENT, owner_hash
-from leveret.task_protocol.names import KEY_QUEUE_PREFIX, RESULT_STREAM
+from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 
-from .store import RevocationStore, catch_up
+from .store import catch_up
 
 SEARCH_TIMEOUT_S: Final = 3.0
 RPC_TIMEOUT_S: Final = 4.0
 STEP_MESSAGES: Final = 250
-BODY_BYTES_MAX: Final = 1 << 16
-"""A longer body isn't decoded, so its call is left to a worker."""
 
 Mode = Literal["find", "release"]
 """With "release", a search also frees what the calls hold."""
@@ -55,6 +52,10 @@ class FoundCalls(msgspec.Struct):
 
     names: dict[str, str] = {}
     """The task's name, by the ID of each call that had a message."""
+    queues: dict[str, list[int]] = {}
+    """The uids of the queues that have these messages."""
+    holders: list[tuple[str, int | None]] = []
+    """The ID of each call that a worker has, and that worker's node. None if it is disconnected."""
     has_held_locks: bool = False
     """Whether a worker has a call whose unique key isn't free yet."""
     is_complete: bool = False
@@ -85,6 +86,9 @@ async def find_calls(
     unsearched = {group.group_id for group in context.groups if group.group_id}
     for reply in replies.values():
         found.names |= reply.names
+        found.holders += reply.holders
+        for id_, uids in reply.queues.items():
+            found.queues.setdefault(id_, []).extend(uids)
         found.has_held_locks |= reply.has_held_locks
         found.is_complete &= reply.is_complete
         unsearched.difference_update(reply.groups)
@@ -128,23 +132,29 @@ class _QueueSearch:
 
     async def run(self, mode: Mode) -> None:
         sequences = await self._context.calls.find(self._queue, self._keys)
-        body_bytes = BODY_BYTES_MAX if self._is_limited else 0
         for start in range(0, len(sequences), STEP_MESSAGES):
-            peek = PeekSequences(sequences[start : start + STEP_MESSAGES], body_bytes)
+            peek = PeekSequences(sequences[start : start + STEP_MESSAGES], body_bytes=0)
             messages = await run_as_leader(self._context, self._queue.uid, peek)
             calls = []
             async for message in paced(messages):
                 with suppress(AmqpError):
                     call = _Call(message)
                     if call.name and self._keys.intersection(call.keys):
-                        self._found.names[call.id] = call.name
+                        self._record(call)
                         calls.append(call)
             if mode == "release":
                 await self._release(calls)
 
+    def _record(self, call: _Call) -> None:
+        found, holder = self._found, call.message.holder
+        found.names[call.id] = call.name
+        found.queues.setdefault(call.id, []).append(self._queue.uid)
+        if call.message.place == "unacknowledged":
+            found.holders.append((call.id, None if holder is None else holder[0]))
+
     async def _release(self, calls: list[_Call]) -> None:
         context, uid = self._context, self._queue.uid
-        to_remove: list[_Call] = []
+        to_exempt: list[int] = []
         to_deliver: list[int] = []
         async with trio.open_nursery() as nursery:
             for call in calls:
@@ -154,19 +164,13 @@ class _QueueSearch:
                     continue
                 if lock is not None:
                     nursery.start_soon(self._delete_lock, lock)
-                # A worker reports the call's end, so its message stays unless it takes up room.
-                if self._is_limited and not call.needs_worker():
-                    to_remove.append(call)
-                elif message.place == "delayed" and (
-                    not self._is_limited or call.headers.get(FIRST_HEADER)
-                ):
+                # The message stays, because a worker must report the call's end.
+                if self._is_limited:
+                    to_exempt.append(message.sequence)
+                elif message.place == "delayed":
                     to_deliver.append(message.sequence)
-        if to_remove:
-            store = RevocationStore(context, self._queue.vhost)
-            await store.report({call.id: call.name for call in to_remove if call.reply_to})
-            discard = DiscardMessages([call.message.sequence for call in to_remove])
-            async with context.calls.change_lock:
-                await run_as_leader(context, uid, discard)
+        if to_exempt:
+            await run_as_leader(context, uid, ExemptMessages(to_exempt))
         while to_deliver:
             # The ETA stays, for a worker that doesn't know of the revocation.
             selection = MoveSelection(to_deliver, keeps_eta=True)
@@ -198,17 +202,6 @@ class _Call:
         self.keys = keys_of(message.header)
         self.id = self.keys[0]
         properties = Properties.decode(message.header)
-        self.reply_to = properties.reply_to or ""
         self.headers = properties.headers or {}
         is_own_id = self.headers.get("id") == self.id  # a caller can choose the correlation ID
         self.name = str(self.headers.get("task") or "") if is_own_id else ""
-
-    def needs_worker(self) -> bool:
-        """Return whether a chain, a chord, a run or a caller may wait for a worker's report."""
-        if self.reply_to not in {"", RESULT_STREAM}:
-            return True
-        try:
-            _, _, following = msgspec.json.decode(self.message.body)
-            return bool(following["chain"] or following["chord"])
-        except (ValueError, TypeError, LookupError, RecursionError):
-            return True
