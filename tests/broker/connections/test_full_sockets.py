@@ -132,7 +132,7 @@ async def test_a_full_websocket_is_closed(
     monkeypatch: pytest.MonkeyPatch, blocked: list[ConnectionActor]
 ) -> None:
     monkeypatch.setattr(ports, "SEND_TIMEOUT_S", 600)
-    settings = SETTINGS | {"management.listen": "127.0.0.1:0"}
+    settings = SETTINGS | {"management.listen": "127.0.0.1:0", "stomp.websocket": True}
     async with cluster(1, settings=settings) as nodes:
         await fill_queue(nodes)
         websocket = wsproto.WSConnection(wsproto.ConnectionType.CLIENT)
