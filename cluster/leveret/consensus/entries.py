@@ -229,7 +229,7 @@ def decode_entry(payload: bytes | memoryview, *, newest_format: int = NEWEST_FOR
         raise BadEntry(
             "the log entry is damaged: there are extra bytes after its last batch of commands"
         )
-    return Entry(timestamp_ms, batches)
+    return tuple.__new__(Entry, (timestamp_ms, batches))  # faster than the constructor
 
 
 def split_commands(batch: Batch) -> list[tuple[bytes | memoryview, int]]:

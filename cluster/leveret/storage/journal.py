@@ -637,13 +637,13 @@ class Journal:
             change, size = self._buffered_changes.popleft()
             self._written_count += len(change)
             self._buffered_bytes -= size
-        first = len(opening_records)
-        for record, offset in zip(records[first:], offsets[first:], strict=True):
+        for position in range(len(opening_records), len(records)):
+            record = records[position]
             if record.kind == RecordKind.DROP:
                 self.sealed_segment_sizes.pop(record.number, None)
             else:
                 group_log = self._logs[record.group]
-                group_log.on_written(record, active.number, offset)
+                group_log.on_written(record, active.number, offsets[position])
                 self._unsynced_logs[group_log] = None
         if opening_records:
             for listener in self._segment_listeners:

@@ -160,9 +160,10 @@ class Group(Actor[GroupMessage]):
             cluster's.
         """
         assert 0 < len(command) <= COMMAND_BYTES_MAX, "empty, or too large for a message"
-        self.member.outbox.add(
-            command, on_done, durability, max(required_format, self.member.formats.agreed())
-        )
+        version = self.member.formats.agreed()
+        if required_format > version:  # noqa: PLR1730 - no call for what is rare
+            version = required_format
+        self.member.outbox.add(command, on_done, durability, version)
         if durability.waits_for_batch and not self.member.outbox.has_full_batch:
             self.unquiesce()
         else:
@@ -451,9 +452,9 @@ class Group(Actor[GroupMessage]):
                     self._overrule_or_stop(message.sender, violation)
             return
         member.needs_processing = True
+        if type(message) is Wake:
+            return
         match message:
-            case Wake():
-                pass
             case Tick():
                 member.tick()
             case LinkChanged(node, is_up, incarnation):

@@ -486,8 +486,12 @@ class RaftEngine:
             and commit < self._log.durable_index
             and (self.is_only_voter or self._replication.has_ack_beyond(commit))
         )
-        last = max(commit, self._log.speculative_index)
-        return self._may_commit or self._needs_advance or self.applied_index < last
+        return (
+            self._may_commit
+            or self._needs_advance
+            or self.applied_index < commit
+            or self.applied_index < self._log.speculative_index
+        )
 
     def advance(self) -> bool:
         """Commit, apply and replicate as many entries as possible now.

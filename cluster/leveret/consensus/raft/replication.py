@@ -261,6 +261,8 @@ class Replication:
 
     def update_safe_index(self, applied_index: int) -> None:
         """Raise `safe_index` to the last applied entry that every member has on disk."""
+        if applied_index <= self.safe_index:
+            return
         matches = map(_get_match_index, self.followers.values())
         stored_index = min(self._log.durable_index, applied_index, *matches)
         self.safe_index = max(self.safe_index, stored_index)

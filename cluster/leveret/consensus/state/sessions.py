@@ -401,11 +401,11 @@ class CommandOutbox:
             if commands and size + next_size > BATCH_BYTES_MAX:
                 break
             self._unbatched_commands.popleft()
-            self.unbatched_count -= 1
             commands.append(command)
             callbacks.append(callback)
             apply_before_commit &= is_speculative
             size += next_size
+        self.unbatched_count = len(self._unbatched_commands)
         self._unbatched_bytes -= size
         self._has_urgent_command &= bool(self._unbatched_commands)
         self._last_sequence += 1

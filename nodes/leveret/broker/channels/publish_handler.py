@@ -294,14 +294,14 @@ class PublishHandler:
                 self._flow.check_transaction_limit()
             self._open_route = route
             batch = self.open_batch = PublishBatch(
-                connection=self._connection.ref,
-                channel=self._channel,
-                epoch=self._epoch,
-                exchange=route.exchange,
-                routing_key=route.routing_key,
-                mandatory=mandatory,
-                first_confirm=0 if confirms is None else confirms.last_issued_tag + 1,
-                publisher_sequence=None if confirms is None else self._publisher_sequence,
+                self._connection.ref,
+                route.exchange,
+                route.routing_key,
+                self._channel,
+                self._epoch,
+                mandatory,
+                0 if confirms is None else confirms.last_issued_tag + 1,
+                None if confirms is None else self._publisher_sequence,
             )
             batch.claim = owner
             self.order.open_batches[self.flush_batch] = None
@@ -310,7 +310,7 @@ class PublishHandler:
         if confirms is not None:
             confirms.last_issued_tag += len(records)
         batch.records += records
-        batch.size_bytes += sum(map(len, records))
+        batch.size_bytes += len(records[0]) if len(records) == 1 else sum(map(len, records))
         batch.has_attributes |= has_attributes
         batch.is_always_traced |= is_traced
         batch.cc_keys = cc_keys
@@ -385,7 +385,9 @@ class PublishHandler:
         if batch.needs_response:
             self._pending_response_count += count
         self.order.add(batch)
-        if self.confirms is None and not self._transaction.is_selected:
+        if self.confirms is not None:
+            counters.published_to_confirm += count
+        elif not self._transaction.is_selected:
             batch.may_defer = self._may_defer  # A lone message is often followed by a close.
             self._may_defer = True
         counters.published += count
@@ -393,8 +395,6 @@ class PublishHandler:
         if not self._has_published:
             self._has_published = True
             counters.publishers += 1
-        if self.confirms is not None:
-            counters.published_to_confirm += count
         if (checks := self._owner_checks) is not None and (checks.waiting or needs_log(batch)):
             checks.add(batch, partial(self._route, batch, actor))
         else:
@@ -445,18 +445,15 @@ class PublishHandler:
                 self._all_stored = None
         if self.confirms is not None and batch.first_confirm_tag:
             count = len(batch.records)
-            is_mixed = batch.accepted_count < count or batch.refused_positions
-            for start, taken, is_refused in batch.outcomes() if is_mixed else ((0, count, False),):
-                first = batch.first_confirm_tag + start
-                if is_refused:
-                    self.confirms.record_outcome(
-                        first, taken, refused=True, is_from_former_owner=batch.is_from_former_owner
-                    )
-                    continue
-                self.confirms.record_outcome(first, taken, refused=False, returned=returned)
-                if is_counted:
-                    self._counters.confirmed += taken
-                    self._counts.confirmed += taken
+            if batch.accepted_count < count or batch.refused_positions:
+                count = _record_mixed_outcomes(self.confirms, batch, returned)
+            else:
+                self.confirms.record_outcome(
+                    batch.first_confirm_tag, count, refused=False, returned=returned
+                )
+            if is_counted:
+                self._counters.confirmed += count
+                self._counts.confirmed += count
             return
         for record in returned:
             self._connection.on_return(self._channel, record)
@@ -575,6 +572,23 @@ class PublishHandler:
     def _commit(self, actors: list[Ref[PublishBatch]]) -> Steps[None]:
         self._flow.release_transaction(self._transaction.cost_bytes)
         yield from map(self.send_batch, self._transaction.take_batches(), actors)
+
+
+def _record_mixed_outcomes(
+    confirms: ConfirmTracker, batch: PublishBatch, returned: tuple[bytes, ...]
+) -> int:
+    """Record the outcomes of a batch with refused messages. Return how many were accepted."""
+    accepted_count = 0
+    for start, count, is_refused in batch.outcomes():
+        first = batch.first_confirm_tag + start
+        if is_refused:
+            confirms.record_outcome(
+                first, count, refused=True, is_from_former_owner=batch.is_from_former_owner
+            )
+        else:
+            confirms.record_outcome(first, count, refused=False, returned=returned)
+            accepted_count += count
+    return accepted_count
 
 
 def no_exchange_error(vhost: str, name: str) -> errors.AmqpError:

@@ -147,8 +147,13 @@ class NodeCounters(DeliveryCounts):
         needs_ack: bool = True,
     ) -> None:
         """Count messages of a queue that were sent to a consumer."""
-        for counts in (self, self.queues[uid], channel):
-            counts.delivered += count
+        queue = self.queues[uid]
+        self.delivered += count
+        queue.delivered += count
+        channel.delivered += count
+        if needs_ack and not redelivered:
+            return
+        for counts in (self, queue, channel):
             counts.redelivered += redelivered
             if not needs_ack:
                 counts.delivered_no_ack += count

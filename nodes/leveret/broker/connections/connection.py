@@ -247,35 +247,40 @@ class ConnectionActor(Actor[object], Generic[C]):
         """Handle one actor message. Any output is sent by `flush`."""
         if self._channels_with_buffered_deliveries and not isinstance(message, Deliver):
             self._flush_buffered_deliveries()
+        # A class pattern costs several times as much as these tests.
+        if type(message) is EventsReceived:
+            if len(message.events) < PACED_EVENTS_MIN and not message.queued_bytes:
+                self.on_events(message.events)
+            else:
+                self._handle_events_in_slices(message)
+            message.is_handled = True
+            if message.queued_bytes:
+                self.flow.release_queued_input(message.queued_bytes)
+        elif isinstance(message, PublishBatch):
+            if message.durability.waits_for_sync and self.services.sync_barrier.is_closed:
+                records = self._output.published_records
+                records[0] = records[message.channel] = self.services.sync_barrier.written_count
+            self.flow.on_batch_complete(message)
+            channel = self._channel_of(message)
+            if channel is not None:
+                channel.publish_handler.on_batch_complete(message)
+                self._channels_with_confirms[channel.number] = channel
+        elif type(message) is Deliver:
+            channel = self._channels.get(message.consumer.channel)
+            if channel is not None and channel.delivery_handler.deliver(message):
+                self._channels_with_buffered_deliveries[channel.number] = self._channels_to_flush[
+                    channel.number
+                ] = channel
+            if (
+                len(message.sequences) >= FLUSH_THRESHOLD_MESSAGES
+                or self._written_bytes >= FLUSH_THRESHOLD_BYTES
+            ):
+                raise EndBatch
+        else:
+            self._receive_other(message)
+
+    def _receive_other(self, message: object) -> None:
         match message:
-            case EventsReceived():
-                if len(message.events) < PACED_EVENTS_MIN and not message.queued_bytes:
-                    self.on_events(message.events)
-                else:
-                    self._handle_events_in_slices(message)
-                message.is_handled = True
-                if message.queued_bytes:
-                    self.flow.release_queued_input(message.queued_bytes)
-            case PublishBatch():
-                if message.durability.waits_for_sync and self.services.sync_barrier.is_closed:
-                    records = self._output.published_records
-                    records[0] = records[message.channel] = self.services.sync_barrier.written_count
-                self.flow.on_batch_complete(message)
-                channel = self._channel_of(message)
-                if channel is not None:
-                    channel.publish_handler.on_batch_complete(message)
-                    self._channels_with_confirms[channel.number] = channel
-            case Deliver():
-                channel = self._channels.get(message.consumer.channel)
-                if channel is not None and channel.delivery_handler.deliver(message):
-                    self._channels_with_buffered_deliveries[
-                        channel.number
-                    ] = self._channels_to_flush[channel.number] = channel
-                if (
-                    len(message.sequences) >= FLUSH_THRESHOLD_MESSAGES
-                    or self._written_bytes >= FLUSH_THRESHOLD_BYTES
-                ):
-                    raise EndBatch
             case OperationDone():
                 number = message.channel.number
                 if self._channels.get(number) is message.channel and not self._is_closed:
@@ -332,14 +337,16 @@ class ConnectionActor(Actor[object], Generic[C]):
             return self._flush_after_long_work()
         if self._channels_with_buffered_deliveries:
             self._flush_buffered_deliveries()
-        for channel in self._channels_to_flush.values():
-            if channel.publish_handler.open_batch is not None:
-                channel.publish_handler.flush_batch()
-            channel.ack_handler.flush_acks()
-        self._channels_to_flush.clear()
-        for channel in self._channels_with_confirms.values():
-            channel.publish_handler.write_confirms()
-        self._channels_with_confirms.clear()
+        if self._channels_to_flush:
+            for channel in self._channels_to_flush.values():
+                if channel.publish_handler.open_batch is not None:
+                    channel.publish_handler.flush_batch()
+                channel.ack_handler.flush_acks()
+            self._channels_to_flush.clear()
+        if self._channels_with_confirms:
+            for channel in self._channels_with_confirms.values():
+                channel.publish_handler.write_confirms()
+            self._channels_with_confirms.clear()
         output = self._output
         if self.out or output.held or output.rest:
             frames, self.out = self.out, []

@@ -84,7 +84,8 @@ class ConnectionOutput:
                 for channel in ours if len(frames) != self.independent_count else ():
                     if channel in published and published[channel] > record:
                         record = published[channel]
-                record = min(record, barrier.written_count)
+                if record > barrier.written_count:  # noqa: PLR1730 - no call for what is rare
+                    record = barrier.written_count
             if must_follow or record > barrier.durable_count:
                 if not held:
                     # One system call tells all connections of this turn whether the sync has ended.
@@ -102,13 +103,17 @@ class ConnectionOutput:
             return False
         if self.deliveries.leases and not is_heartbeat and self.deliveries.are_in_doubt():
             return False
-        self.rest, size_bytes = [], sum(map(len, data))
+        self.rest = []
         try:
-            parts_max = min(size_bytes // UNJOINED_PART_BYTES_MIN, UNJOINED_PARTS_MAX)
-            if 1 < len(data) <= parts_max and self._tcp is not None:
+            if (
+                1 < len(data) <= UNJOINED_PARTS_MAX
+                and self._tcp is not None
+                and (size_bytes := sum(map(len, data))) >= len(data) * UNJOINED_PART_BYTES_MIN
+            ):
                 sent = self._tcp.send_now(*data)
             else:
                 data = [joined := b"".join(data)]
+                size_bytes = len(joined)
                 sent = self._stream.send_now(joined)
         except DISCONNECT_ERRORS:
             self.is_broken = True

@@ -29,6 +29,7 @@ LINK_PREFIX: Final = "link."
 MESSAGE_OVERHEAD_BYTES: Final = 256
 """The fixed size that flow control adds for each message, to limit the number of small messages."""
 
+_WRITTEN: Final = Durability.WRITTEN  # Reading it from the enum is slow before Python 3.12.
 
 ConnectionMessage = object
 """The type of the messages that a connection's actor receives.
@@ -121,13 +122,12 @@ class PublishBatch:
 
     def __init__(
         self,
-        *,
         connection: Ref[ConnectionMessage],
         exchange: str,
         routing_key: str,
         channel: int = 0,
         epoch: int = 0,
-        mandatory: bool = False,
+        mandatory: bool = False,  # noqa: FBT001, FBT002 - keywords make a class slow to call
         first_confirm: int = 0,
         publisher_sequence: PublisherSequence | None = None,
     ) -> None:
@@ -177,7 +177,7 @@ class PublishBatch:
         """False for a client's messages that get no confirm, receipt or commit."""
         self.is_dropped = False
         """Whether the batch was routed to no queue."""
-        self.durability = Durability.WRITTEN
+        self.durability = _WRITTEN
         """The durability required before the confirm is sent.
 
         It becomes `SYNCED` if any destination queue uses that mode."""
@@ -382,7 +382,8 @@ class PublishBatch:
 
         The batch completes when the last of its queues has replied.
         """
-        self.accepted_count = min(self.accepted_count, accepted)
+        if accepted != ALL_MESSAGES:
+            self.accepted_count = min(self.accepted_count, accepted)
         self.pending_queue_count -= 1
         if self.pending_queue_count <= 0:
             (self.hurry_verification or self.complete)()

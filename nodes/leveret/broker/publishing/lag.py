@@ -48,7 +48,8 @@ class ConsumerLag:
             self._are_consumers_fast = 2 * (cursor - self._sample_start_cursor) >= arrived
             self._sample_start_sequence, self._sample_start_cursor = next_sequence, cursor
         if not self._are_consumers_fast:
-            self.clear()
+            if self.is_behind:
+                self.clear()
         elif not self.is_behind:
             self.is_behind = True
             self._caught_up = trio.Event()

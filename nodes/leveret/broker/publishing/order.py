@@ -189,7 +189,8 @@ class ConnectionOrder:
         batch.number = logs.last_number = logs.last_number + 1
         route = batch.exchange, batch.routing_key
         if not self.batches:
-            self.announcers = {}
+            if self.announcers:
+                self.announcers = {}
         elif route != self._route and not batch.is_awaited:
             self.route_start = batch.number
             for announce in self.announcers:

@@ -113,22 +113,18 @@ class EnqueueBatcher:
             incoming = self._take_verified(incoming)
         elif self._is_verified:
             self._is_verified.clear()
+        has_limit = features.publish_limit or (features.drops_head and self._may_be_blocked())
         for batch in incoming:
             if batch.has_attributes:
                 self._prepare_groups(batch.records)
-            fence = batch.fence if batch.claim else None
-            if fence is not None and fence.queue == features.name:
+            if batch.claim and (fence := batch.fence) is not None and fence.queue == features.name:
                 if batches:
                     self._submit_batches(batches)
                     batches, size = [], 0
                 self._submit_as_owner(batch, fence)
                 continue
             if batch.is_queue_move or (
-                (
-                    self.features.publish_limit
-                    or (self.features.drops_head and self._may_be_blocked())
-                )
-                and (self._needs_no_room(batch) or self._is_circular(batch))
+                has_limit and (self._needs_no_room(batch) or self._is_circular(batch))
             ):
                 if batches:
                     self._submit_batches(batches)
@@ -279,11 +275,11 @@ class EnqueueBatcher:
             self.has_no_sync_consumer and len(records) == 1
         ):
             durability = durability.immediate
-        stored = partial(on_stored, batches, limit=limit)
-        cannot_be_refused = limit is None and not batches[0].is_queue_move
+        stored = partial(on_stored, batches, limit)
         if (
-            isinstance(self._log, RemoteTransientLog)
-            and cannot_be_refused
+            type(self._log) is RemoteTransientLog
+            and limit is None
+            and not batches[0].is_queue_move
             and any(batch.queue_count > 1 for batch in batches)
             and batches[0].may_confirm_early
         ):
@@ -314,7 +310,7 @@ class EnqueueBatcher:
             is_bound=bool(features.bound),
         )
         # With a limit, a lost reply counts as a refusal.
-        stored = partial(self._on_stored, [batch], limit=limit or _UNLESS_BLOCKED)
+        stored = partial(self._on_stored, [batch], limit or _UNLESS_BLOCKED)
         self.unapplied.submit(command, stored, Durability.SYNCED, [batch])
 
     def _transient_durability(
@@ -338,10 +334,10 @@ class EnqueueBatcher:
         return Durability.WRITTEN if state.speculation else Durability.SYNCED_IMMEDIATE
 
     def _on_transient_applied(
-        self, batches: list[PublishBatch], reply: object, *, limit: LengthLimit | None
+        self, batches: list[PublishBatch], limit: LengthLimit | None, reply: object
     ) -> None:
         """Complete the batches after their commit, because a close-ok vouches for them."""
-        stored = partial(self._on_stored, batches, reply, limit=limit)
+        stored = partial(self._on_stored, batches, limit, reply)
         cast("Shard", self._log).call_when_committed(stored)
 
     def _pass_gate(
@@ -359,7 +355,7 @@ class EnqueueBatcher:
                 self._actor_state.pending_publishes.insert(self._held_count, batch)
                 self._held_count += 1
             elif verdict == "confirm":
-                self._on_stored([batch], machine.OK, is_from_log=False)
+                self._on_stored([batch], None, machine.OK, is_from_log=False)
             else:
                 batch.on_queue_done(accepted=0)
         return passed
@@ -409,9 +405,9 @@ class EnqueueBatcher:
     def _on_stored(
         self,
         batches: list[PublishBatch],
+        limit: LengthLimit | None,
         reply: object,
         *,
-        limit: LengthLimit | None = None,
         is_from_log: bool = True,
     ) -> None:
         if self.gate is not None and is_from_log:

@@ -424,7 +424,7 @@ class LeaderProxy:
             return 0
         if features.groups:
             return ALL_RECORDS
-        return self._log.required_record(self._uid, max(sequences, default=0))
+        return self._log.required_record(self._uid, max(sequences) if sequences else 0)
 
     def _send_to_connection(self, message: Deliver) -> None:
         consumer = message.consumer

@@ -209,58 +209,61 @@ class QueueActor(Actor[QueueMessage]):
             self._adopt_features()
         if type(message) not in _MESSAGES_WITHOUT_FLUSH:
             self._needs_leader_flush = True
-        match message:  # The most frequent messages come first.
-            case CommandsApplied():
-                effects, later = message.effects, None
-                for at, effect in enumerate(effects if self._log.is_durable else ()):
-                    if self._settled_in_batch >= STEP_MESSAGES_MAX:
-                        effects, later = effects[:at], effects[at:]
-                        break
-                    for low, high in effect.ranges if type(effect) is machine.Settled else ():
-                        self._settled_in_batch += high - low + 1
-                if later:  # One log entry can hold many steps of a purge or an acknowledgement.
-                    self.ref.push_front(CommandsApplied(later))
-                if self._leader is not None:
-                    self._leader.on_applied(effects)
-                if _ONLY_SETTLED.issuperset(map(type, effects)):
+        # A class pattern costs several times as much as these tests.
+        if type(message) is Settle:
+            outcome = AUTO_ACKNOWLEDGED if message.is_automatic else ACKNOWLEDGED
+            self._actor_state.pending_removals[outcome] += message.sequences
+            # Release the messages in the leader now. The removal might be applied only after
+            # the consumer has detached, which would requeue them.
+            queue_leader = self._current_leader()
+            if queue_leader is not None:
+                queue_leader.release_acked(self._context.node, message.sequences)
+                # If the ack isn't urgent, no message is waiting for the freed credit.
+                if message.is_urgent:
                     self._flush_unless_drained()
-                else:
-                    self._needs_leader_flush = True
-                if later:
-                    raise EndBatch
-            case PeerMessage():
-                self._on_peer_message(message.node, message.body)
-            case DeadLetter() if message.is_completion_for(self.uid):
-                sender = None if self._leader is None else self._leader.dead_letterer
-                complete_dead_letter(
-                    message, sender, self._features, self._context, self._actor_state
-                )
-                self._completed_dead_letters += 1
-                if self._completed_dead_letters % (STEP_WORK_MAX // DEAD_LETTER_WORK) == 0:
-                    raise EndBatch
-            case PublishBatch():
-                if self._is_deleted:
-                    self._batcher.on_queue_deleted([message])
-                elif (traits := self._features.traits).feature and not traits.admits(message):
-                    message.on_queue_reserved()
-                else:
-                    self._actor_state.pending_publishes.append(message)
-            case Settle():
-                outcome = AUTO_ACKNOWLEDGED if message.is_automatic else ACKNOWLEDGED
-                self._actor_state.pending_removals[outcome] += message.sequences
-                # Release the messages in the leader now. The removal might be applied only after
-                # the consumer has detached, which would requeue them.
-                queue_leader = self._current_leader()
-                if queue_leader is not None:
-                    queue_leader.release_acked(self._context.node, message.sequences)
-                    # If the ack isn't urgent, no message is waiting for the freed credit.
-                    if message.is_urgent:
-                        self._flush_unless_drained()
-                else:
-                    release = protocol.ReleaseSettled(message.sequences)
-                    self._send_in_parts(release, is_urgent=message.is_urgent)
-                for number in self._proxy.read_ahead_buffers:
-                    self._proxy.deliver_buffered(number, message.sequences)
+            else:
+                release = protocol.ReleaseSettled(message.sequences)
+                self._send_in_parts(release, is_urgent=message.is_urgent)
+            for number in self._proxy.read_ahead_buffers:
+                self._proxy.deliver_buffered(number, message.sequences)
+        elif type(message) is CommandsApplied:
+            effects, later = message.effects, None
+            for at, effect in enumerate(effects if self._log.is_durable else ()):
+                if self._settled_in_batch >= STEP_MESSAGES_MAX:
+                    effects, later = effects[:at], effects[at:]
+                    break
+                for low, high in effect.ranges if type(effect) is machine.Settled else ():
+                    self._settled_in_batch += high - low + 1
+            if later:  # One log entry can hold many steps of a purge or an acknowledgement.
+                self.ref.push_front(CommandsApplied(later))
+            if self._leader is not None:
+                self._leader.on_applied(effects)
+            if _ONLY_SETTLED.issuperset(map(type, effects)):
+                self._flush_unless_drained()
+            else:
+                self._needs_leader_flush = True
+            if later:
+                raise EndBatch
+        elif type(message) is PeerMessage:
+            self._on_peer_message(message.node, message.body)
+        elif isinstance(message, DeadLetter) and message.is_completion_for(self.uid):
+            sender = None if self._leader is None else self._leader.dead_letterer
+            complete_dead_letter(message, sender, self._features, self._context, self._actor_state)
+            self._completed_dead_letters += 1
+            if self._completed_dead_letters % (STEP_WORK_MAX // DEAD_LETTER_WORK) == 0:
+                raise EndBatch
+        elif isinstance(message, PublishBatch):
+            if self._is_deleted:
+                self._batcher.on_queue_deleted([message])
+            elif (traits := self._features.traits).feature and not traits.admits(message):
+                message.on_queue_reserved()
+            else:
+                self._actor_state.pending_publishes.append(message)
+        else:
+            self._receive_other(message)
+
+    def _receive_other(self, message: QueueMessage) -> None:
+        match message:
             case Get() | GetCounts() | Attach() | Cancel() | Purge() | AskAboutSession():
                 leader = self._leader
                 if not (type(message) is GetCounts and leader and leader.is_count_current):

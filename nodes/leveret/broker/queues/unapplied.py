@@ -59,11 +59,12 @@ class UnappliedPublishes:
         pending.last_batch = number
         is_awaited = True
         is_followed = False
+        is_led_elsewhere = self._actor_state.leader is None
         for batch in batches:
             if not batch.needs_response:
                 pending.last_unconfirmed_batch = number
             is_awaited = is_awaited and batch.is_awaited
-            if self._actor_state.leader is None and (order := batch.order) is not None:
+            if is_led_elsewhere and (order := batch.order) is not None:
                 order.announcers[self._announce] = None
                 is_followed = is_followed or batch.number < order.route_start
         if not is_awaited:

@@ -100,6 +100,15 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
 
     def on_events(self, events: list[Event]) -> None:
         """Handle events from the frame parser, with similar publishes and acks in batches."""
+        if len(events) == 1:  # Grouping would cost more than the parsing did.
+            event = events[0]
+            if type(event) is Publish:
+                self._pass_to_channel(event.channel, Amqp091Channel.receive_publishes, [event])
+            elif type(event) is Ack:
+                self._pass_to_channel(event.channel, Amqp091Channel.receive_acks, [event])
+            else:
+                self.on_event(event)
+            return
         for kind, of_kind in groupby(events, type):
             if kind is Publish:
                 for (channel, _, _, _), batch in groupby(of_kind, _destination_of):

@@ -161,5 +161,7 @@ class Consumer:
             return 0
         room = self.window_messages - self.unwritten_count
         if self.prefetch and not self.no_ack:
-            room = min(room, self.prefetch + self.read_ahead_limit - len(self.held_messages))
-        return max(room, 0)
+            free = self.prefetch + self.read_ahead_limit - len(self.held_messages)
+            if free < room:  # noqa: PLR1730 - `min` and `max` would double the time
+                room = free
+        return max(0, room)

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     LocalReplyCallback = Callable[[int, protocol.LeaderReply | protocol.ConsumerNotice], None]
     """Passes the leader's reply to a requester on the leader's own node."""
 
+_NO_ENTRY: Final = memoryview(b"")
 REMOTE_DELIVER_BYTES_MAX: Final = 1 << 20
 """The size at which deliveries to another node are split into several `Deliver` messages."""
 CONGESTION_RETRY_S: Final = 0.05
@@ -109,7 +110,7 @@ def read_records(log: EntryReader, deliveries: Iterable[Delivery]) -> list[bytes
     """Return the messages of `deliveries` as they are stored, without copying them."""
     records: list[bytes | memoryview] = []
     entry: EntryView
-    last, entry = -1, memoryview(b"")
+    last, entry = -1, _NO_ENTRY
     for _, (index, offset, size), _ in deliveries:
         if index != last:
             last, entry = index, log.read(index)

@@ -223,6 +223,8 @@ class Dispatcher:
                 for consumer in busy[: consumer_count - 1]:  # A round robin is never empty.
                     consumer.is_parked = True
                     del self._round_robins[consumer.priority][consumer]
+            if not credits_left and is_in_order and ready_max > 0:
+                continue
             rotation, last = deque(credits_left), None
             if not messages.selections:
                 last = self._deal_batches(rotation, credits_left, assigned)
@@ -279,7 +281,9 @@ class Dispatcher:
             self._left_bytes -= len(batch) * MESSAGE_COST_BYTES
             rotation.rotate(-len(batch))
             last = rotation[-1]
-            if is_anybody_full:
+            if not credits_left:
+                rotation.clear()
+            elif is_anybody_full:
                 remaining = list(filter(credits_left.__contains__, rotation))
                 rotation.clear()
                 rotation += remaining

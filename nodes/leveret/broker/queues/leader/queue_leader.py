@@ -372,11 +372,11 @@ class QueueLeader(Leader):
         if not self._has_replicated_state:
             self._adopt_state()
         for effect in effects:
-            if isinstance(effect, machine.Settled):
+            if type(effect) is machine.Settled:
                 self.messages.on_settled(effect.ranges)
                 if self._annotations.recent_notes:
                     self._annotations.on_settled(effect.ranges)
-            elif isinstance(effect, machine.WatermarkAdvanced):
+            elif type(effect) is machine.WatermarkAdvanced:
                 self._deliverer.on_watermark_applied()
             elif self.messages.groups is not None and isinstance(effect, machine.GroupPauseChanged):
                 self.messages.groups.on_pause_changed(effect.name)

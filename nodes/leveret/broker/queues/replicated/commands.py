@@ -710,7 +710,9 @@ def settle(uid: int, ranges: Iterable[Range], purge_id: str = "", outcome: int =
 
     purge_id: the purge that counts them, if any. The reply is then its count so far.
     """
-    bounds = [*chain.from_iterable(ranges)]
+    bounds: list[int] = []
+    for pair in ranges:
+        bounds += pair
     if purge_id:
         return Purge(uid, bounds, purge_id, outcome).encode()
     return Settle(uid, bounds, outcome).encode()

@@ -22,11 +22,13 @@ def split_for_peer_message(sequences: Sequence[int]) -> Iterator[Sequence[int]]:
 
 def to_ranges(sequences: Iterable[int]) -> list[Range]:
     """Return the sequence numbers as ascending ranges without repeats."""
-    ranges: list[Range] = []
-    low = high = -1
     ordered = sorted(sequences)
+    if len(ordered) == 1:
+        return [(ordered[0], ordered[0])]
     if ordered and ordered[-1] - ordered[0] + 1 == len(ordered) == len(set(ordered)):
         return [(ordered[0], ordered[-1])]
+    ranges: list[Range] = []
+    low = high = -1
     for sequence in ordered:
         if sequence == high + 1 and low >= 0:
             high = sequence
