@@ -56,7 +56,7 @@ from leveret.tasks.runtime.current import (
     set_current,
     set_default_factory,
 )
-from leveret.tasks.runtime.lifespan import Hook, Lifespan, require_async
+from leveret.tasks.runtime.lifespan import Hook, Lifespan
 from leveret.tasks.signals import Once
 from leveret.tasks.signature import Signature, register_stamper
 from leveret.tasks.stamps import stamp
@@ -234,18 +234,34 @@ class App(Producer):
     def on_init(self) -> None:
         """Called when the app has been created."""
 
-    def on_startup(self, hook: H) -> H:
+    @overload
+    def on_startup(self, hook: H, *, in_child_processes: bool = False) -> H: ...
+
+    @overload
+    def on_startup(self, *, in_child_processes: bool = False) -> Callable[[H], H]: ...
+
+    def on_startup(self, hook: Hook | None = None, *, in_child_processes: bool = False) -> Any:
         """Run an `async def` before a process's first task, on the tasks' loop: `@app.on_startup`.
 
         If it raises an exception, the worker doesn't start.
-        """
-        self._lifespan.startup_hooks.append(require_async(hook))
-        return hook
 
-    def on_shutdown(self, hook: H) -> H:
+        in_child_processes: also run it in the processes for `def` tasks with a time limit.
+        """
+        hooks = self._lifespan.startup_hooks
+        add = partial(self._lifespan.add, hooks, in_child_processes=in_child_processes)
+        return add if hook is None else add(hook)
+
+    @overload
+    def on_shutdown(self, hook: H, *, in_child_processes: bool = False) -> H: ...
+
+    @overload
+    def on_shutdown(self, *, in_child_processes: bool = False) -> Callable[[H], H]: ...
+
+    def on_shutdown(self, hook: Hook | None = None, *, in_child_processes: bool = False) -> Any:
         """Run an `async def` after a process's last task: `@app.on_shutdown`."""
-        self._lifespan.shutdown_hooks.append(require_async(hook))
-        return hook
+        hooks = self._lifespan.shutdown_hooks
+        add = partial(self._lifespan.add, hooks, in_child_processes=in_child_processes)
+        return add if hook is None else add(hook)
 
     def close(self) -> None:
         """Close the connection to the broker. After eager calls, run the shutdown hooks first."""

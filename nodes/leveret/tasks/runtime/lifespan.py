@@ -36,11 +36,29 @@ class Lifespan:
     def __init__(self, conf: Configuration) -> None:
         self.startup_hooks: list[Hook] = []
         self.shutdown_hooks: list[Hook] = []
+        self.child_hooks: list[Hook] = []
+        """The hooks of either kind that a worker's child processes run, too."""
         self.eager_start_lock = threading.Lock()
         """Held by the eager call that runs the start-up hooks, so that other calls wait."""
         self._conf = conf
         self._started_in_pid: int | None = None
         self._worker_count = 0
+
+    def add(self, hooks: list[Hook], hook: Hook, *, in_child_processes: bool) -> Hook:
+        """Add a hook to the list for the start-up or for the shutdown, and return it."""
+        hooks.append(require_async(hook))
+        if in_child_processes:
+            self.child_hooks.append(hook)
+        return hook
+
+    def take_child_hooks(self) -> Lifespan:
+        """Move the `child_hooks` to a new lifespan, so that an async task won't repeat them."""
+        child = Lifespan(self._conf)
+        child.startup_hooks = [hook for hook in self.startup_hooks if hook in self.child_hooks]
+        child.shutdown_hooks = [hook for hook in self.shutdown_hooks if hook in self.child_hooks]
+        for hooks in self.startup_hooks, self.shutdown_hooks:
+            hooks[:] = [hook for hook in hooks if hook not in self.child_hooks]
+        return child
 
     @property
     def needs_start(self) -> bool:

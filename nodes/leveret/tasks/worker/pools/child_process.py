@@ -62,6 +62,10 @@ CHANGEABLE_FIELDS: Final = ("children", "added_to_chord", "chain", "callbacks", 
 THREADS_TIMEOUT_S: Final = 2.0
 """How long a spawned child waits at its exit for the threads that tasks have left behind."""
 REPEAT_SIGNAL_AFTER_S: Final = 0.01
+MISSING_HOOKS_HINT: Final = (
+    "task %s has failed in a child process, as used for time limits, where on_startup hasn't run. "
+    "If it needs what a hook opens, write @app.on_startup(in_child_processes=True)"
+)
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
 
 
@@ -90,13 +94,15 @@ def run_spawned_child(app_name: str, connection: Connection, log_level: int) -> 
     app = find_app(app_name)
     app.import_modules()
     app.runs_tasks = True  # a hook may connect
+    lifespan = app._lifespan.take_child_hooks()
+    loop.may_lack_hooks = bool(app._lifespan.startup_hooks)
     try:
-        start_lifespan(app._lifespan)  # before the first task, whose time limit would count it
+        start_lifespan(lifespan)  # before the first task, whose time limit would count it
     except Exception:
         # The hook has succeeded in the worker, so it may need something exclusive, such as a port.
         log.exception("an on_startup hook failed in a child process, whose tasks run without it")
     loop.run(app)
-    stop_lifespan(app._lifespan)
+    stop_lifespan(lifespan)
     exit_timer = Timer(THREADS_TIMEOUT_S, os._exit, [0])
     exit_timer.daemon = True
     exit_timer.start()
@@ -117,6 +123,8 @@ class _TaskLoop:
     """
 
     def __init__(self, fd: int, *, calls_errbacks: bool) -> None:
+        self.may_lack_hooks = False
+        """Whether the next failure should point to the start-up hooks that haven't run here."""
         self._calls_errbacks = calls_errbacks
         self._pipe = ChildPipe(fd, is_blocking=True)
         self._send_lock = interruptible_lock()
@@ -143,6 +151,9 @@ class _TaskLoop:
                 values, soft_s, sent_at = self._pipe.receive()
                 request = Request.from_values(values)
                 outcome = self._run_task(app, request, soft_s, sent_at)
+                if self.may_lack_hooks and outcome.is_failure and app._lifespan.needs_start:
+                    self.may_lack_hooks = False
+                    log.warning(MISSING_HOOKS_HINT, request.task)
                 self._send(_pickle_outcome(app, request, outcome))
         signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
 
