@@ -260,16 +260,16 @@ class OddError(Exception):
         super().__init__(text)
 
 
-async def test_an_error_that_cannot_be_made_again_names_itself(app, leveret_worker):
+async def test_an_error_that_its_constructor_cannot_make_again_keeps_its_class(app, leveret_worker):
     @app.task
     async def fail():
         raise OddError(7, "no hare")
 
     async with leveret_worker(app):
         result = await fail.send()
-        with pytest.raises(Exception, match=r"OddError\('no hare'\)") as caught:
+        with pytest.raises(OddError) as caught:
             await result
-    assert "OddError" == type(caught.value).__name__
+    assert ("no hare",) == caught.value.args
 
 
 def test_tasks_that_call_each_other_in_place_are_a_family(app):

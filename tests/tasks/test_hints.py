@@ -7,9 +7,9 @@ from leveret.tasks.calls import dynamic_schedule
 from leveret.testing.tasks import worker
 
 
-def test_skip_time_in_a_plain_test_asks_for_an_async_one(app):
+def test_skip_time_without_a_virtual_clock_names_the_fixture(app):
     with (
-        pytest.raises(TypeError, match="write the test with `async def`"),
+        pytest.raises(TypeError, match="use the fixture leveret_worker"),
         worker(app, "memory://", skip_time=True),
     ):
         pass

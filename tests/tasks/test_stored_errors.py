@@ -65,6 +65,7 @@ def received(error):
         (OSError(2, "No such file", "a.pdf"), lambda error: (error.errno, error.filename)),
         (subprocess.CalledProcessError(1, ["ls"], stderr=b"\xff"), lambda error: error.stderr),
         (ExceptionGroup("two", [NoOrder(7), KeyError(1)]), lambda error: repr(error.exceptions)),
+        (StatusError("long" * TASK_STATE_SIZE, response=None), lambda error: error.args),
         (NoOrder(7), lambda error: error.order),
         (Busy("later", 5), lambda error: (error.wait_s, error.lock.locked())),
         (Busy("long" * TASK_STATE_SIZE, 5), lambda error: (error.wait_s, error.text)),
@@ -80,6 +81,10 @@ def test_an_exception_keeps_its_class_text_and_attributes(error, read, in_child)
 
 def test_a_plain_exception_is_stored_as_celery_stores_it():
     assert {"exc_type", "exc_message", "exc_module"} == exception_to_dict(KeyError(1)).keys()
+
+
+def test_an_exception_among_the_args_arrives_as_text_as_in_celery():
+    assert ("KeyError(1)",) == received(ValueError(KeyError(1))).args
 
 
 def test_an_input_that_pydantic_hides_is_not_stored():
@@ -128,3 +133,29 @@ async def test_every_kind_of_result_raises_the_real_class(
             with trio.fail_after(10), pytest.raises(json.JSONDecodeError, match="Expecting value"):
                 await result
         assert results[0].result.doc.startswith("Sure!")
+
+
+@pytest.mark.parametrize("leveret_settings", [{"amqp.max_message_size_bytes": 20_000}])
+async def test_a_text_that_the_broker_refuses_is_cut_and_repeats_no_task(
+    leveret_worker, autojump_clock
+):
+    app = App(backend="rpc://", set_as_current=False)
+    started = []
+
+    @app.task(shared=False, bind=True)
+    async def fail(self, name):
+        started.append(name)
+        error = LookupError("long" * 10_000)
+        if name != "retry":
+            raise error
+        if not self.request.retries:
+            raise self.retry(exc=error, countdown=1)
+        return "done"
+
+    async with leveret_worker(app):
+        for call in fail.s("alone"), fail.s("chain") | fail.s(), chord([fail.s("chord")], fail.s()):
+            with trio.fail_after(10), pytest.raises(LookupError, match="longlong"):
+                await (await app.call_async(call))
+        assert "done" == await (await fail.send("retry"))
+        await trio.sleep(30)
+    assert ["alone", "chain", "chord", "retry", "retry"] == started

@@ -12,7 +12,7 @@ import json
 import math
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
@@ -58,13 +58,20 @@ def error_state(error: Exception, *, only_text: str | None = None, size: float =
     return json.dumps(state, default=json_default)
 
 
-def error_from_state(state: str) -> Exception:
+def error_from_state(state: str, whole_args: Sequence[object] = ()) -> Exception:
     """Rebuild an exception. If its class isn't loaded, use a look-alike with the same bases.
+
+    whole_args: replace the state's own `args`, if those may have been cut.
 
     Raises:
         Exception: the state is malformed.
     """
     packed: Any = from_json(state.encode())
+    is_group = ["builtins", "ExceptionGroup"] in packed["classes"]
+    if whole_args and packed.get("is_cut") and not is_group:
+        packed["args"] = [_pack(argument, DEPTH_MAX, _Budget(math.inf)) for argument in whole_args]
+        if (text := str(Exception(*whole_args))).startswith(packed["text"]):
+            packed["text"] = text
     return _unpack_error(packed)
 
 

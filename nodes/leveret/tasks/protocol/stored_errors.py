@@ -27,6 +27,7 @@ TASK_STATE_KEY: Final = "exc_task_state"
 """Like `STATE_KEY`, for a task. Celery and callers before 1.3.0 ignore it."""
 TASK_STATE_SIZE: Final = 64 * 1024
 BRIEF_STATE_SIZE: Final = 1024
+BRIEF_ARGS_MAX: Final = 8
 
 
 def task_error_state(error: BaseException) -> str | None:
@@ -54,6 +55,15 @@ def with_smaller_state(stored: dict[str, Any], size: int = 0) -> dict[str, Any]:
     return smaller
 
 
+def with_brief_args(stored: dict[str, Any]) -> dict[str, Any]:
+    """Return a serialized exception with only the start of each long argument."""
+    args = [
+        text[:BRIEF_STATE_SIZE] if len(text := str(argument)) > BRIEF_STATE_SIZE else argument
+        for argument in stored.get("exc_message", ())[:BRIEF_ARGS_MAX]
+    ]
+    return {**stored, "exc_message": args}
+
+
 def _is_plain(error: Exception) -> bool:
     kind = type(error)
     is_plain_class = kind.__module__ in {"builtins", rebuilt.__module__} or (
@@ -61,13 +71,7 @@ def _is_plain(error: Exception) -> bool:
         and "<locals>" not in kind.__qualname__
         and vars(kind).keys().isdisjoint({"__init__", "__new__", "__str__"})
     )
-    return is_plain_class and not (has_state(error) or _wraps_errors(error))
-
-
-def _wraps_errors(error: Exception) -> bool:
-    return isinstance(error, ExceptionGroup) or any(
-        isinstance(argument, Exception) for argument in error.args
-    )
+    return is_plain_class and not (has_state(error) or isinstance(error, ExceptionGroup))
 
 
 def exception_from_dict(stored: Mapping[str, Any]) -> BaseException:
@@ -80,15 +84,16 @@ def exception_from_dict(stored: Mapping[str, Any]) -> BaseException:
     if (state := stored.get(TASK_STATE_KEY)) is None:
         return constructed
     if "_is_look_alike" in vars(type(constructed)):
-        for restore in (error_from_state, bare_error_from_state):
-            with suppress(Exception):
-                return restore(state)
+        with suppress(Exception):
+            return error_from_state(state, args)
+        with suppress(Exception):
+            return bare_error_from_state(state)
         return constructed
     with suppress(Exception):
-        restored = error_from_state(state)
+        restored = error_from_state(state, args)
         if isinstance(restored, type(constructed)):
             # Many constructors build the text from their arguments, and have now done so twice.
-            if list(constructed.args) != list(args) or _wraps_errors(restored):
+            if list(constructed.args) != list(args) or isinstance(restored, ExceptionGroup):
                 return restored
             add_state(constructed, state)
     return constructed

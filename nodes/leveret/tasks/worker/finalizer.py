@@ -56,7 +56,11 @@ from leveret.tasks.execution.runner import (
 )
 from leveret.tasks.execution.step_errors import is_step, step_error_to_dict
 from leveret.tasks.protocol import message, serialization
-from leveret.tasks.protocol.stored_errors import TASK_STATE_SIZE, with_smaller_state
+from leveret.tasks.protocol.stored_errors import (
+    TASK_STATE_SIZE,
+    with_brief_args,
+    with_smaller_state,
+)
 from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature, signature
@@ -85,6 +89,7 @@ if TYPE_CHECKING:
     from .direct_reply import DirectReplySender
     from .task_context import TaskContext
 
+BRIEF_TRACEBACK_LENGTH: Final = 4096
 RETRY_DELAY_S: Final = 0.1
 RETRY_DELAY_MAX_S: Final = 30.0
 """The upper limit of the delay before a refused publish is retried."""
@@ -388,6 +393,8 @@ class TaskFinalizer:
             except MessageTooLarge:
                 briefer = list(map(_with_brief_error, unsent))
                 if briefer == unsent:
+                    briefer = [_with_brief_error(outgoing, cuts_text=True) for outgoing in unsent]
+                if briefer == unsent:
                     raise
                 batch.messages = briefer
                 _mark_as_resent(batch)
@@ -644,8 +651,11 @@ def _mark_as_resent(batch: OutgoingBatch) -> None:
             headers[message.RESENT_HEADER] = True
 
 
-def _with_brief_error(outgoing: OutgoingMessage) -> OutgoingMessage:
-    """Cut the attributes of the exception in a result. Return any other message as it is."""
+def _with_brief_error(outgoing: OutgoingMessage, *, cuts_text: bool = False) -> OutgoingMessage:
+    """Cut the attributes of the exception in a result. Return any other message as it is.
+
+    cuts_text: also cut its `args` and its traceback.
+    """
     content_type = outgoing.properties.content_type
     if (
         content_type
@@ -655,6 +665,10 @@ def _with_brief_error(outgoing: OutgoingMessage) -> OutgoingMessage:
         match content := serialization.get_serializer(content_type).decode(outgoing.body):
             case {"status": state, "result": dict(error)} if state in states.EXCEPTION_STATES:
                 content["result"] = with_smaller_state(error)
+                if cuts_text:
+                    content["result"] = with_brief_args(content["result"])
+                    if traceback := content.get("traceback"):
+                        content["traceback"] = traceback[:BRIEF_TRACEBACK_LENGTH]
                 body = serialization.encode(content, content_type).body
                 if len(body) < len(outgoing.body):
                     return outgoing._replace(body=body)

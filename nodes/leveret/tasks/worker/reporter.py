@@ -17,6 +17,7 @@ from leveret.client import (
     ClientError,
     ConnectionClosed,
     Message,
+    MessageTooLarge,
     OwnershipLost,
     outcomes,
 )
@@ -298,9 +299,10 @@ class OutcomeReporter:
             reported = await self._finalizer.finalize(
                 request, task, outcome, is_rejected=is_rejected, attempt=attempt, ending=ending
             )
-        except (ClientError, RequeueMessage):
-            raise
         except Exception as error:
+            is_permanent = isinstance(error, MessageTooLarge)
+            if isinstance(error, ClientError | RequeueMessage) and not is_permanent:
+                raise
             log.exception(
                 "the worker could not prepare the follow-ups of task %s (callbacks, chain or "
                 "chord), so they will not run",
