@@ -7,6 +7,7 @@ from leveret.management.operations.workflows import run_states
 from leveret.task_protocol.histories import records
 from leveret.tasks import App
 from leveret.tasks.workflows import Cancelled, UnknownRun
+from leveret.tasks.workflows.activation import WorkflowActivation
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
 from tests.support.management.workflows import RUNS, serving, shop_on
@@ -98,3 +99,54 @@ async def test_a_cancel_revokes_waiting_tasks_while_no_worker_has_the_run(throug
                 await here.api.call("POST", f"{RUNS}/main/7/cancel", {"terminate": True})
             await trio.sleep(30)
     assert ["shielded"] == done
+
+
+async def test_a_status_shows_the_effect_of_an_earlier_signal_or_cancel(monkeypatch) -> None:
+    workflow, activate = make_workflow(), WorkflowActivation.run
+
+    async def activate_late(self):
+        await trio.sleep(0.5)
+        return await activate(self)
+
+    monkeypatch.setattr(WorkflowActivation, "run", activate_late)
+    async with serving(workflow.app):
+        for name in "ab":
+            await workflow.start_async(name, 0)
+        await trio.sleep(3)
+        await workflow.run("a").signal_async("size", 1)
+        assert "SUCCESS" == await workflow.run("a").status_async()
+        await workflow.run("b").cancel_async()
+        assert "FAILURE" == await workflow.run("b").status_async()
+
+
+async def test_polls_for_a_result_wake_the_run_only_once(monkeypatch) -> None:
+    workflow, activations, activate = make_workflow(), [], WorkflowActivation.run
+    async with serving(workflow.app):
+        run = await workflow.start_async("7", 0)
+        await trio.sleep(3)
+        monkeypatch.setattr(
+            WorkflowActivation, "run", lambda self: activations.append(1) or activate(self)
+        )
+        for _ in range(5):
+            with trio.move_on_after(1.5):
+                await workflow.run("7")
+        assert 1 == len(activations)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run.signal_async, "size", 2)
+            assert "xx" == await workflow.run("7")
+
+
+async def test_a_bulk_cancel_can_interrupt_steps() -> None:
+    app = App("paper", backend="rpc://", set_as_current=False)
+
+    @app.workflow
+    async def main(flow):
+        await flow.call(trio.sleep, 100)
+
+    async with managed(1) as here, worker(app, here.cluster.url):
+        run = await main.send()
+        await trio.sleep(2)
+        request = {"state": "running", "terminate": True}
+        await here.api.call("POST", "/api/workflow-batches/%2F/cancel", request)
+        with trio.fail_after(10), pytest.raises(Cancelled):
+            await run

@@ -44,7 +44,9 @@ class Selection:
                     groups[key] = group
         self.groups = sorted(groups.values(), key=lambda group: -group["count"])
 
-    def apply(self, action: str, rate: int, on_batch: Callable[[int], object]) -> int:
+    def apply(
+        self, action: str, rate: int, on_batch: Callable[[int], object], **options: object
+    ) -> int:
         """Change at most `rate` items per second, and return how many were changed.
 
         on_batch: is called with the size of each finished batch.
@@ -55,7 +57,7 @@ class Selection:
         self.skipped = []
         for request, start in self._starts.items():
             began_s = time.monotonic()
-            for reply in _replies(request, start, action=action, limit=limit):
+            for reply in _replies(request, start, action=action, limit=limit, **options):
                 done += reply["changed"]
                 self.warning = reply.get("warning") or self.warning
                 if reply.get("skipped") and reply["skipped"] not in self.skipped:

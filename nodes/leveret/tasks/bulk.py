@@ -100,10 +100,15 @@ class WorkflowRuns:
         return _apply(self._selection, "resume", rate, progress)
 
     def cancel(
-        self, *, rate: int = DEFAULT_RATE, progress: Callable[[int], object] = lambda _: None
+        self,
+        *,
+        rate: int = DEFAULT_RATE,
+        progress: Callable[[int], object] = lambda _: None,
+        terminate: bool = False,
     ) -> int:
         """Ask the runs to cancel themselves, and return their number."""
-        return self._selection.apply("cancel", rate, progress)
+        options = {"terminate": True} if terminate else {}  # older nodes don't know it
+        return self._selection.apply("cancel", rate, progress, **options)
 
 
 def _apply(selection: Selection, action: str, rate: int, progress: Callable[[int], object]) -> int:

@@ -7,7 +7,9 @@ broker after a silence, because nodes, operators and older workers change a run 
 from __future__ import annotations
 
 import os
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import cache
 from typing import Final
 
@@ -35,7 +37,7 @@ THREADS_MAX: Final = 4
 
 @cache
 def _threads(_pid: int) -> ThreadPoolExecutor:
-    """Return the threads that a process's async followers share if their app isn't opened."""
+    """Return the threads that a process's followers share if their app isn't opened."""
     return ThreadPoolExecutor(THREADS_MAX, "leveret.tasks follow")
 
 
@@ -58,7 +60,8 @@ class RunStates:
         if self._subscription is not None and not self._must_ask:
             return self._on_report(self._subscription.next(min(timeout_s, self._silence_s)))
         try:
-            return self._on_answer(self._ask_blocking())
+            with suppress(TimeoutError):
+                return self._on_answer(self._ask_within(timeout_s))
         except (OperationalError, UnknownRun) as error:
             self._on_error(error)
         return None
@@ -78,6 +81,17 @@ class RunStates:
     def close(self) -> None:
         if self._subscription is not None:
             self._subscription.close()
+
+    def _ask_within(self, timeout_s: float) -> TaskMeta | StoredState | None:
+        """Ask in another thread, so that the time-out holds while a node stalls."""
+        # An opened app may need this very thread for its event loop.
+        if not 0 < timeout_s < threading.TIMEOUT_MAX or self._app._async_transport is not None:
+            return self._ask_blocking()
+        answer = _threads(os.getpid()).submit(self._ask_blocking)
+        try:
+            return answer.result(timeout_s)
+        finally:
+            answer.cancel()
 
     def _ask_blocking(self) -> TaskMeta | StoredState | None:
         self._watch.reply_to = self._app.reply_to()

@@ -61,6 +61,14 @@ async def read_state(
     return None
 
 
+async def has_worker(workflow: str, channel: OperationChannel) -> bool:
+    """Return whether any worker takes the wake-ups of a workflow."""
+    with suppress(NotFound, AccessRefused):
+        wakeups = await channel.declare_queue(records.wakeup_queue_name(workflow), passive=True)
+        return wakeups.consumer_count > 0
+    return False
+
+
 async def revoke_steps(run: str, channel: OperationChannel) -> None:
     """Have the broker revoke the waiting tasks of a cancelled run, if it can."""
     if channel.capabilities.run_states:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
 
+from leveret.client.loops import current_loop
 from leveret.client.round_trips import refuse_changes
 from leveret.client.tracing import traceparent
 from leveret.client.type_tags import read_header
@@ -24,7 +25,11 @@ from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.unique_keys import check_key_option, key_value
 from leveret.tasks.endpoint.updates import Update, Updates
-from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
+from leveret.tasks.exceptions import (
+    ImproperlyConfigured,
+    OperationalError,
+    TimeoutError,  # noqa: A004 - Celery's name
+)
 from leveret.tasks.protocol import serialization
 from leveret.tasks.result import AsyncResult
 from leveret.tasks.routing import Queue
@@ -46,14 +51,24 @@ from .following import RunStates
 from .options import WAIT_MAX_S, Duration, to_seconds
 from .replay import Replay
 from .result_waiter import ResultWaiter
+from .sent_records import SentRecords
 from .signal_sources import MessageToSignal, SignalSource
-from .state_reader import check_exists, decode_end, read_state, revoke_steps
+from .state_reader import (
+    StoredState,
+    check_exists,
+    decode_end,
+    has_worker,
+    read_state,
+    revoke_steps,
+)
 
 P = ParamSpec("P")
 T = TypeVar("T")
 F = TypeVar("F", bound=MessageToSignal)
 ANSWER_TIMEOUT_S: Final = 30.0
 CLOCK_SKEW_MARGIN_MS: Final = 60_000
+WATCH_REUSE_MS: Final = 600_000
+"""For how long later calls of `result` can share the watch of an earlier one."""
 RUN_ID_HEADER: Final = "run-id"
 """The entry of a signature's `headers` option that chooses the ID of the run."""
 _TASK_ONLY_OPTIONS: Final = ("chord", "countdown", "eta", "link", "link_error")
@@ -108,6 +123,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         self.pauses_on_changed_arguments = pause_on_changed_arguments
         self.has_sent_directly = False
         self._keep_s = keep
+        self._sent = SentRecords()
         self.__doc__ = function.__doc__
 
     def __repr__(self) -> str:
@@ -317,12 +333,17 @@ class Run(Generic[T]):
         """Wait for the end of the run. Return its value, or raise its exception."""
         answer, watch = self._result, self._make_record(records.WATCH)
         if answer is None:
-            if (end := self._app._run_operation(self._read_end)) is not None:
+            stored = self._app._run_operation(self._read_with_end)
+            if stored and (end := decode_end(stored, self._app.conf)):
                 return self._value_or_raise(end)
             if timeout is not None:
                 watch.due_ms = messages.now_ms() + int(timeout * 1000) + CLOCK_SKEW_MARGIN_MS
-            answer = self._prepare_reply(watch)
-            self._send(watch)
+            if (answer := self._pending_answer(stored, watch)) is None:
+                if timeout is not None and stored:
+                    watch.due_ms += WATCH_REUSE_MS
+                answer = self._prepare_reply(watch)
+                self._send(watch)
+                self._remember_watch(stored, watch)
         return self._typed(self._waiter(answer, watch).get(timeout))
 
     def __await__(self) -> Generator[Any, None, T]:
@@ -331,16 +352,32 @@ class Run(Generic[T]):
     async def _await_result(self) -> T:
         answer, watch = self._result, self._make_record(records.WATCH)
         if answer is None:
-            if (end := await self._app._run_operation_async(self._read_end)) is not None:
+            stored = await self._app._run_operation_async(self._read_with_end)
+            if stored and (end := decode_end(stored, self._app.conf)):
                 return self._value_or_raise(end)
             await self._app._prepare_reply_to()
-            answer = self._prepare_reply(watch)
-            await self._send_async(watch)
+            if (answer := self._pending_answer(stored, watch)) is None:
+                answer = self._prepare_reply(watch)
+                await self._send_async(watch)
+                self._remember_watch(stored, watch)
         return self._typed(await self._waiter(answer, watch).wait())
 
-    async def _read_end(self, channel: OperationChannel) -> TaskMeta | None:
-        stored = await read_state(self._history_queue, channel, with_end=True)
-        return None if stored is None else decode_end(stored, self._app.conf)
+    async def _read_with_end(self, channel: OperationChannel) -> StoredState | None:
+        return await read_state(self._history_queue, channel, with_end=True)
+
+    def _remember_watch(self, stored: StoredState | None, watch: Record) -> None:
+        if stored is not None and stored.start_id:
+            self._workflow._sent.add_watch(self._history_queue, stored.start_id, watch)
+
+    def _pending_answer(self, stored: StoredState | None, watch: Record) -> AsyncResult[Any] | None:
+        """Return the answer to an earlier watch, because a new one costs a worker a replay."""
+        if stored is None or stored.status != records.STATE_RUNNING:
+            return None
+        sent = self._workflow._sent.find_watch(self._history_queue, stored.start_id, watch.due_ms)
+        if sent is None or not self._app._receives_states_of(sent.id):
+            return None
+        # If it has been answered, an operator has continued the run since.
+        return None if self._app.replies.has_final_state(sent.id) else self._answer(sent.id)
 
     def _value_or_raise(self, end: TaskMeta) -> T:
         return self._typed(self._answer(self.id)._value_or_raise(end, propagate=True))
@@ -415,12 +452,32 @@ class Run(Generic[T]):
     def status(self, *, timeout: float = ANSWER_TIMEOUT_S) -> str:
         """Return whether the run is RUNNING or PAUSED, or has ended with SUCCESS or FAILURE."""
         stored = self._app._run_operation(partial(read_state, self._history_queue))
-        return str(self.query("", timeout=timeout)) if stored is None else stored.status
+        if stored is None:
+            return str(self.query("", timeout=timeout))
+        wait_s = self._take_input_wait_s(stored)
+        if wait_s and self._app._run_operation(partial(has_worker, self._workflow.name)):
+            with suppress(TimeoutError):
+                return str(self.query("", timeout=min(wait_s, timeout or wait_s)))
+        return stored.status
 
     async def status_async(self) -> str:
         """Return the run's status, such as RUNNING or SUCCESS, from trio or asyncio code."""
         stored = await self._app._run_operation_async(partial(read_state, self._history_queue))
-        return str(await self.query_async("")) if stored is None else stored.status
+        if stored is None:
+            return str(await self.query_async(""))
+        wait_s = self._take_input_wait_s(stored)
+        ask = partial(has_worker, self._workflow.name)
+        if wait_s and await self._app._run_operation_async(ask):
+            loop = current_loop()
+            with loop.cancel_scope(loop.now() + wait_s):
+                return str(await self.query_async(""))
+        return stored.status
+
+    def _take_input_wait_s(self, stored: StoredState) -> float:
+        """Return how long to wait for the effect of this process's latest signal or cancel."""
+        if stored.status in records.ENDED_STATES or not self._app.has_results:
+            return 0
+        return self._workflow._sent.take_input_wait_s(self._history_queue)
 
     def cancel(self, *, force: bool = False, terminate: bool = False) -> None:
         """Raise `Cancelled` in the run, so that it can undo what it has done.
@@ -461,6 +518,8 @@ class Run(Generic[T]):
             return
         self._app._run_operation(self._check_exists)
         self._app._send(self._batch_for_record(record))
+        if record.kind in {records.SIGNAL, records.CANCEL}:
+            self._workflow._sent.add_input(self._history_queue)
         if record.kind == records.CANCEL:
             with suppress(OperationalError):  # the cancel is stored, so a worker revokes them
                 self._app._run_operation(partial(revoke_steps, self._history_queue))
@@ -471,6 +530,8 @@ class Run(Generic[T]):
             return
         await self._app._run_operation_async(self._check_exists)
         await self._app._send_async(self._batch_for_record(record))
+        if record.kind in {records.SIGNAL, records.CANCEL}:
+            self._workflow._sent.add_input(self._history_queue)
         if record.kind == records.CANCEL:
             with suppress(OperationalError):
                 await self._app._run_operation_async(partial(revoke_steps, self._history_queue))

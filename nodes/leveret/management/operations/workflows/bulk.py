@@ -71,6 +71,7 @@ async def run_batch(
     older_than: Annotated[str, Option("For example 10min.", metavar="AGE")] = "",
     failed_in_step: bool = False,
     after_clean_up: bool = False,
+    terminate: bool = False,
     action: Literal["count", "retry", "resume", "cancel"] = "count",
     cursor: str = "",
     limit: BatchLimit = BATCH_MAX,
@@ -105,7 +106,8 @@ async def run_batch(
             reply, _ = await repeat_through_failover(partial(resume_run, context, vhost, name, run))
             result.warning = result.warning or reply.warning
         elif action == "cancel":
-            await repeat_through_failover(partial(cancel_run, context, vhost, name, run))
+            cancel = partial(cancel_run, context, vhost, name, run, terminate=terminate)
+            await repeat_through_failover(cancel)
         result.changed += action != "count"
 
     deadline_s = trio.current_time() + BATCH_TIME_LIMIT_S
@@ -269,7 +271,11 @@ def resume_runs(target: CommandTarget, rate: int, **filters: Any) -> None:  # no
     confirm_and_apply(target, selection, "resume", rate, "runs", "resumed")
 
 
-@run_batch.command(_state_option("running", "paused"), *BULK_OPTIONS)
+@run_batch.command(
+    _state_option("running", "paused"),
+    click.Option(["--terminate"], is_flag=True, help="Interrupt their running steps."),
+    *BULK_OPTIONS,
+)
 def cancel_runs(target: CommandTarget, rate: int, **filters: Any) -> None:  # noqa: ANN401
     """Cancel all running or all paused runs.
 

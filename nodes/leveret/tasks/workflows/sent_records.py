@@ -1,0 +1,51 @@
+"""What a process has recently sent to the runs of a workflow, through any `Run` object."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final, TypeVar
+
+from leveret.task_protocol.histories.records import Record
+
+from . import messages
+
+K = TypeVar("K")
+V = TypeVar("V")
+RUNS_MAX: Final = 10_000
+INPUT_WAIT_MS: Final = 3_000
+"""For how long after a signal or a cancel `status` waits for a worker to handle it."""
+
+
+class SentRecords:
+    """The latest input and the latest watch of each run. Any thread may use it."""
+
+    def __init__(self) -> None:
+        self._input_times_ms: OrderedDict[str, int] = OrderedDict()
+        self._watches: OrderedDict[tuple[str, str], Record] = OrderedDict()
+
+    def add_input(self, run: str) -> None:
+        """Note that a signal or a cancel has been stored."""
+        _put(self._input_times_ms, run, messages.now_ms())
+
+    def take_input_wait_s(self, run: str) -> float:
+        """Return how long to wait for a worker. Only one caller waits for each input."""
+        age_ms = messages.now_ms() - self._input_times_ms.pop(run, 0)
+        return max(INPUT_WAIT_MS - abs(age_ms), 0) / 1000
+
+    def add_watch(self, run: str, start_id: str, watch: Record) -> None:
+        """Note that a request for the result has been stored."""
+        _put(self._watches, (run, start_id), watch)
+
+    def find_watch(self, run: str, start_id: str, due_ms: int) -> Record | None:
+        """Return a watch that lasts until `due_ms`, where 0 means for ever."""
+        watch = self._watches.get((run, start_id))
+        if watch is not None and (not watch.due_ms or 0 < due_ms <= watch.due_ms):
+            return watch
+        return None
+
+
+def _put(entries: OrderedDict[K, V], key: K, value: V) -> None:
+    entries.pop(key, None)
+    entries[key] = value
+    if len(entries) > RUNS_MAX:
+        entries.popitem(last=False)
