@@ -375,7 +375,8 @@ class WorkflowActivation:
             if handled_wakeups is not None and self._lock.ownership and self._lock.is_lost:
                 # The run must not wait for a former owner's functions, which may hang.
                 await self._worker.postpone_wakeups(self._wakeups)
-            if not reader.must_release_run:  # the run pauses or ends after its functions
+            # Functions may take long. Without them, the answers wait for the run's end.
+            if not reader.must_release_run and (steps.running_function_count or not is_ending):
                 with suppress(ClientError):  # then the next activation answers
                     await self._answer_queries()
             await reader.wait()
