@@ -25,6 +25,12 @@ class VirtualTime:
         self.clock.current_time = lambda: self._now_s  # type: ignore[method-assign]
         self.clock._autojump = self._jump  # type: ignore[method-assign]  # noqa: SLF001
 
+    def spend(self, duration_s: float) -> None:
+        """Let time pass within the running task, as work does."""
+        assert self.network is not None
+        self._now_s += duration_s
+        self.network.call_due(self._now_s)
+
     def _jump(self) -> None:
         runner = GLOBAL_RUN_CONTEXT.runner
         assert self.network is not None

@@ -1,14 +1,19 @@
-"""Makes simulated nodes take the paths of busy ones, although simulated work takes no time."""
+"""Makes simulated nodes take the paths of busy ones."""
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from random import Random
 from typing import Final
+from unittest.mock import patch
 
 import trio
 
-from leveret.actors.pacing import SLICE_S, SliceScheduler
+from chaos.simulation.clock import VirtualTime
+from leveret.actors.fair_queue import SLICE_S, FairQueue
+from leveret.amqp import ServerConnection
 from leveret.storage.journal import LONG_WRITE_BYTES
 
 
@@ -47,7 +52,7 @@ def generate_load(seed: int) -> Load:
     )
 
 
-class RandomSlices(SliceScheduler):
+class RandomSlices(FairQueue):
     """Ends one node's time slices at random, and lets time pass between them."""
 
     def __init__(self, load: Load, rng: Random) -> None:
@@ -61,3 +66,16 @@ class RandomSlices(SliceScheduler):
 
     async def serve_others(self) -> None:
         await trio.sleep(self._rng.uniform(0, self._load.slice_wait_s))
+
+
+@contextmanager
+def input_takes_time(time: VirtualTime, s_per_byte: float) -> Iterator[None]:
+    """Let nodes spend time on AMQP 0-9-1 input. All processes share one clock, and so one core."""
+    decode = ServerConnection.receive_data
+
+    def decode_slowly(connection: ServerConnection, data: bytes) -> object:
+        time.spend(s_per_byte * len(data))
+        return decode(connection, data)
+
+    with patch.object(ServerConnection, "receive_data", decode_slowly):
+        yield

@@ -175,7 +175,9 @@ class SimulatedCluster:
         transport_config: TransportConfig,
         folder: Path,
         load: Load,
+        time: VirtualTime,
     ) -> None:
+        self.time = time
         self._load = load
         self._folder = folder
         self.seed = seed
@@ -477,7 +479,7 @@ class SimulatedCluster:
         host.disk.faults.thread_write_s = self._load.thread_write_s
         return Environment(
             open_selector=self.open_selector,
-            slice_scheduler=slices if self._load.slice_end_rate else None,
+            fair_queue=slices if self._load.slice_end_rate else None,
             open_disk=lambda _: host.disk,
             wall_clock_ms=lambda: self.wall_clock_ms(host),
             secure_random_bytes=secrets.randbytes,
@@ -606,6 +608,7 @@ def run_simulated_cluster(
                 transport_config=transport_config,
                 folder=folder,
                 load=load,
+                time=time,
             )
             time.network = world.network
             world.logged_exceptions = crashes

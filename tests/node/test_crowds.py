@@ -16,7 +16,7 @@ from itertools import pairwise
 import pytest
 import trio
 
-from leveret.actors.pacing import BURST_STEPS_MAX
+from leveret.actors.fair_queue import LIFECYCLE_STEPS_PER_SLICE
 from leveret.client import Properties, connect
 from leveret.client.sockets import HOSTS_IN_MEMORY
 from tests.support import crowds
@@ -156,8 +156,7 @@ async def test_a_crowd_comes_and_goes_a_few_at_a_time(kind: str) -> None:
         trio.lowlevel.remove_instrument(instrument)
 
     assert (max(counts), counts[-1]) == (120, 0)
-    # The steps of two iterations of the gate can end in the same turn.
-    assert max(abs(one - other) for one, other in pairwise(counts)) <= 2 * 3 * BURST_STEPS_MAX
+    assert max(abs(one - other) for one, other in pairwise(counts)) <= LIFECYCLE_STEPS_PER_SLICE
 
 
 async def test_a_client_that_has_left_uses_up_no_deliveries() -> None:

@@ -7,8 +7,9 @@ other part of Leveret.
 
 from leveret.actors.actor import Actor, ActorObserver, EndBatch, EndSlice
 from leveret.actors.eager import EagerTask, Latch, require_task
+from leveret.actors.fair_queue import Account, current_fair_queue
 from leveret.actors.mailbox import Mailbox
-from leveret.actors.pacing import Pacer, burst_gate, is_time_slice_used_up, paced
+from leveret.actors.pacing import Pacer, is_time_slice_used_up, paced
 from leveret.actors.ref import (
     ActorError,
     ActorStopped,
@@ -23,6 +24,7 @@ from leveret.actors.timers import RepeatingTimer, Timer, TimerWheel
 from leveret.actors.turn import Turn, current_turn
 
 __all__ = [
+    "Account",
     "Actor",
     "ActorError",
     "ActorObserver",
@@ -42,7 +44,7 @@ __all__ = [
     "Timer",
     "TimerWheel",
     "Turn",
-    "burst_gate",
+    "current_fair_queue",
     "current_turn",
     "is_time_slice_used_up",
     "paced",

@@ -1,28 +1,23 @@
 """Keeps clients with expensive requests from monopolizing the event loop.
 
 If a client controls how expensive some work is, the work runs in timed *slices*. Once the slices
-add up to `SLICE_S`, further expensive slices wait until the event loop has served the other tasks.
-So the delay for a cheap request doesn't grow with the number of expensive clients.
-
-Some cheap work comes in bursts, as when thousands of clients connect or leave at once. Its cost is
-spread over several tasks and can't be timed, so the `BurstGate` counts it instead.
+add up to `SLICE_S`, further expensive slices wait in the `FairQueue`. So the delay for a cheap
+request doesn't grow with the number of expensive clients.
 
 Slices never wait outside an event loop.
 """
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from contextlib import suppress
-from contextvars import ContextVar, copy_context
-from functools import partial
-from heapq import heappop, heappush
 from itertools import count
 from typing import TYPE_CHECKING, Final, Generic, Self, TypeAlias, TypeVar
 
 import trio
 
 from leveret.actors.eager import Latch
+from leveret.actors.fair_queue import NODE_QUEUE, SLICE_S, Account, Lane, current_fair_queue
 from leveret.actors.ref import ActorStopped
 from leveret.actors.turn import current_turn
 
@@ -34,14 +29,10 @@ T = TypeVar("T")
 Steps: TypeAlias = "Generator[None, None, T]"
 """Long work as a generator, which yields after each short step and returns the result."""
 
-SLICE_S: Final = 0.02
 CHEAP_WORK_S: Final = 0.001
 """Work never has to wait if it is expected to take less than this time."""
 SHARED_WORK_S: Final = SLICE_S / 4
 """Work that is expected to take longer runs alone, so that its time is known exactly."""
-LOOP_ITERATIONS_BETWEEN_SLICES: Final = 12
-"""The number of event loop iterations between two slices. It is enough to read, store and confirm a
-message."""
 STEPS_BETWEEN_CLOCK_READS: Final = 32
 """Work with fewer steps is never interrupted, however slow the machine is."""
 STEP_ITEMS_MAX: Final = 250
@@ -58,66 +49,6 @@ STEP_WORK_MAX: Final = 5_000
 INITIAL_S_PER_BYTE: Final = 1e-6
 """The assumed processing time per byte, until a client's work has been measured."""
 S_PER_BYTE_MIN: Final = 1e-10
-COST_PENALTY_FACTOR: Final = 200
-"""Waiting work is ranked by its arrival time plus its cost times this factor, so cheap work can
-overtake expensive work for a limited time."""
-BURST_STEPS_MAX: Final = 4
-"""The number of steps that pass the `BurstGate` in one event loop iteration, from each of its three
-sources. A step, with the work that follows it, takes up to a millisecond."""
-
-
-class SliceScheduler:
-    """A priority queue of the time slices that wait to run. Each node has one."""
-
-    def __init__(self) -> None:
-        self.spent_s = 0.0
-        """The time spent in slices since the event loop last served the other tasks."""
-        self._waiting: list[tuple[float, int, float, Callable[[], object]]] = []
-        self._tiebreaker = count()
-        self._idle_task = trio.lowlevel.ParkingLot()
-        self.burst_gate = BurstGate()
-
-    def ends_slice_early(self) -> bool:
-        """Return whether a slice is over before its time. A simulated clock stands still in it."""
-        return False
-
-    async def serve_others(self) -> None:
-        """Wait between two slices."""
-        for _ in range(LOOP_ITERATIONS_BETWEEN_SLICES):
-            await trio.lowlevel.checkpoint()
-
-    def add(self, started_s: float, cost_s: float, resume: Callable[[], object]) -> None:
-        self._idle_task.unpark()
-        rank = started_s + COST_PENALTY_FACTOR * min(cost_s, 2 * SLICE_S)
-        heappush(self._waiting, (rank, next(self._tiebreaker), cost_s, resume))
-
-    async def run(self) -> None:
-        """Resume the waiting slices, until cancelled."""
-        while True:
-            if not self._waiting:
-                await self._idle_task.park()
-            await self.serve_others()
-            self.spent_s = planned_s = 0.0
-            while self._waiting and planned_s < SLICE_S:
-                _, _, cost_s, resume = heappop(self._waiting)
-                planned_s += cost_s
-                resume()
-
-
-_SCHEDULER: trio.lowlevel.RunVar[SliceScheduler] = trio.lowlevel.RunVar("leveret pacing")
-NODE_SCHEDULER: ContextVar[SliceScheduler | None] = ContextVar("leveret pacing", default=None)
-
-
-def _scheduler() -> SliceScheduler:
-    try:
-        return NODE_SCHEDULER.get() or _SCHEDULER.get()
-    except LookupError:  # Code outside a node, such as an offline repair, has no `open_runtime`.
-        _SCHEDULER.set(scheduler := SliceScheduler())
-        for run in (scheduler.run, scheduler.burst_gate.run):
-            trio.lowlevel.spawn_system_task(run)
-        return scheduler
-    except RuntimeError:
-        return SliceScheduler()
 
 
 def _now_s() -> float:
@@ -133,7 +64,7 @@ def _has_slice_ended(end_s: float) -> bool:
             return True
     except RuntimeError:
         return False
-    return (installed := NODE_SCHEDULER.get()) is not None and installed.ends_slice_early()
+    return (installed := NODE_QUEUE.get()) is not None and installed.ends_slice_early()
 
 
 class Pacer:
@@ -143,16 +74,21 @@ class Pacer:
     """
 
     __slots__ = (
+        "_account",
+        "_charged_s",
         "_estimated_s_per_byte",
         "_expected_s",
         "_is_admitted",
-        "_scheduler",
+        "_queue",
         "_slice_bytes",
         "_started_s",
     )
 
-    def __init__(self) -> None:
-        self._scheduler = _scheduler()
+    def __init__(self, account: Account | None = None) -> None:
+        """account: the client who pays. Without one, the work counts as the node's own."""
+        self._queue = current_fair_queue()
+        self._account = account
+        self._charged_s = 0.0
         self._estimated_s_per_byte = INITIAL_S_PER_BYTE
         self._is_admitted = False
         self._started_s = self._expected_s = 0.0
@@ -169,21 +105,17 @@ class Pacer:
             self._is_admitted = False
             return False
         return (
-            self._scheduler.spent_s > SLICE_S
-            and size_bytes * self._estimated_s_per_byte > CHEAP_WORK_S
+            self._queue.spent_s > SLICE_S and size_bytes * self._estimated_s_per_byte > CHEAP_WORK_S
         )
 
-    def try_share(self, size_bytes: int) -> bool:
-        """Return whether `size_bytes` may be processed now, together with other clients' work.
+    def expected_s(self, size_bytes: int) -> float:
+        """Return how long `size_bytes` will probably take."""
+        return size_bytes * self._estimated_s_per_byte
 
-        If so, the expected time counts as spent until `record` corrects it.
-        """
-        expected_s = size_bytes * self._estimated_s_per_byte
-        if expected_s > SHARED_WORK_S or self.must_wait(size_bytes):
-            return False
-        self._scheduler.spent_s += expected_s
+    def reserve(self, expected_s: float) -> None:
+        """Count time as spent until `record` corrects it, for work that shares a turn."""
+        self._queue.spent_s += expected_s - self._expected_s
         self._expected_s = expected_s
-        return True
 
     def defer(
         self, size_bytes: int, resume: Callable[[], object], since_s: float | None = None
@@ -198,10 +130,8 @@ class Pacer:
             self._is_admitted = True
             resume()
 
-        if since_s is None:
-            self._scheduler.add(trio.current_time(), size_bytes * self._estimated_s_per_byte, allow)
-        else:
-            self._scheduler.add(since_s, 2 * SLICE_S, allow)
+        cost_s = self.expected_s(size_bytes) if since_s is None else 2 * SLICE_S
+        self._charged_s = self._queue.add(cost_s, allow, self._account, since_s=since_s)
 
     async def wait(self, size_bytes: int) -> None:
         """Wait until the next slice may run."""
@@ -231,73 +161,15 @@ class Pacer:
 
     def record(self, took_s: float, size_bytes: int) -> None:
         """Count a slice that the caller has timed itself."""
-        self._scheduler.spent_s += took_s - self._expected_s
+        self._queue.spent_s += took_s - self._expected_s
         self._expected_s = 0.0
+        if self._charged_s:
+            self._queue.correct(self._account, Lane.BULK, took_s - self._charged_s)
+            self._charged_s = 0.0
         # The estimate falls slowly, so that one cheap slice doesn't hide the expensive ones.
         self._estimated_s_per_byte = max(
             took_s / size_bytes, self._estimated_s_per_byte / 2, S_PER_BYTE_MIN
         )
-
-
-class BurstGate:
-    """Spreads a burst of steps over many event loop iterations. Each node has one.
-
-    In each iteration, a few new steps pass at once, and a few of the newest and of the oldest
-    waiting steps follow. So a step that comes after a burst doesn't wait for it, and none starves.
-    """
-
-    def __init__(self) -> None:
-        self._waiting: deque[Callable[[], object]] = deque()
-        self._is_running = False
-        self._idle_task = trio.lowlevel.ParkingLot()
-        self._passed_count = 0
-        self._first_passed_s = 0.0
-
-    def try_pass(self) -> bool:
-        """Return whether a step may run now. If not, `defer` it."""
-        if not self._is_running and (now_s := _now_s()) > self._first_passed_s + SLICE_S / 2:
-            self._passed_count, self._first_passed_s = 0, now_s
-        self._passed_count += 1
-        return self._passed_count <= BURST_STEPS_MAX
-
-    def defer(self, step: Callable[[], object]) -> None:
-        """Call `step`, which must not raise, in a later iteration and outside any turn."""
-        self._waiting.append(partial(copy_context().run, step))
-        if not self._is_running:
-            self._is_running = True
-            self._idle_task.unpark()
-
-    def call(self, step: Callable[[], object]) -> None:
-        """Call `step` now if it may pass, or else later."""
-        if self.try_pass():
-            step()
-        else:
-            self.defer(step)
-
-    async def wait(self) -> None:
-        """Wait until the caller's next step may run. This is a checkpoint only if it waits."""
-        if not self.try_pass():
-            passed = Latch()
-            self.defer(passed.open)
-            await passed.wait()
-
-    async def run(self) -> None:
-        """Call the deferred steps, until cancelled."""
-        waiting = self._waiting
-        while True:
-            if not waiting:
-                self._is_running = False
-                await self._idle_task.park()
-            self._passed_count = 0
-            for take in (waiting.popleft, waiting.pop):
-                for _ in range(min(BURST_STEPS_MAX, len(waiting))):
-                    take()()
-            await trio.lowlevel.checkpoint()
-
-
-def burst_gate() -> BurstGate:
-    """Return the `BurstGate` of the running node."""
-    return _scheduler().burst_gate
 
 
 def is_time_slice_used_up() -> bool:
@@ -314,7 +186,7 @@ def is_time_slice_used_up() -> bool:
 async def wait_for_slice() -> None:
     """Wait until the other tasks have been served, and a whole time slice may run."""
     allowed = Latch()
-    _scheduler().add(trio.current_time(), SLICE_S, allowed.open)
+    current_fair_queue().add(SLICE_S, allowed.open)
     await allowed.wait()
 
 
@@ -422,7 +294,7 @@ class PacedQueue(Generic[T]):
         with suppress(ActorStopped):
             while self.waiting:
                 if handled and not handled % STEPS_BETWEEN_CLOCK_READS and deadline.has_passed():
-                    _scheduler().add(_now_s(), SLICE_S, self._run_slice)
+                    current_fair_queue().add(SLICE_S, self._run_slice)
                     return
                 self._handle(self.waiting.popitem(last=False)[0])
                 handled += 1

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 import outcome
 import trio
 
-from leveret.actors.pacing import BURST_STEPS_MAX, SLICE_S
+from leveret.actors.fair_queue import SLICE_S, FairQueue
 from leveret.actors.turn import current_turn
 
 if TYPE_CHECKING:
@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
 SOCKETS_PER_TURN_MAX: Final = 128
 """The maximum number of sockets that share a turn. The others are first in the next turn."""
+BURST_SOCKETS_MIN: Final = 5
+ROUND_MAX_S: Final = 4 * SLICE_S
+"""If reading each ready socket once may take longer, the fair queue decides their order."""
 POLLS_MAX: Final = 8
 POLLING_MAX_S: Final = 0.002
 """Timers and other tasks run after this many polls, or after this time."""
@@ -34,8 +37,11 @@ POLLING_MAX_S: Final = 0.002
 class PolledReader(Protocol):
     """The reader of one client's socket."""
 
-    def read_now(self, *, is_burst: bool) -> int:
-        """Read the socket. Return the number of bytes that were forwarded to an actor."""
+    def read_now(self, *, is_burst: bool, is_crowded: bool) -> int:
+        """Read the socket. Return the number of bytes that were forwarded to an actor.
+
+        is_burst: several sockets are ready. is_crowded: so many are that all input must queue.
+        """
 
     def finish_read(self, s_per_byte: float) -> None:
         """Account for the forwarded bytes, after the actors have run."""
@@ -75,7 +81,10 @@ def open_epoll() -> Selector:
 class Poller:
     """Serves the descriptors of a node while `run` is running."""
 
-    def __init__(self, selector: Selector) -> None:
+    def __init__(self, selector: Selector, queue: FairQueue) -> None:
+        queue.after_slice = self._read_admitted
+        self._admitted: list[int] = []
+        self._s_per_read = 0.0
         self._selector = selector
         self._turn = current_turn()
         self._now_s = trio.lowlevel.current_clock().current_time
@@ -91,6 +100,16 @@ class Poller:
         """Stop reading a client's socket."""
         del self._readers[descriptor]
         self._selector.unregister(descriptor)
+
+    def admit(self, descriptor: int) -> None:
+        """Call a socket's reader at the end of the fair queue's slice, in a turn with others."""
+        self._admitted.append(descriptor)
+
+    def _read_admitted(self) -> None:
+        admitted, self._admitted = self._admitted, []
+        for start in range(0, len(admitted), SOCKETS_PER_TURN_MAX):
+            part = admitted[start : start + SOCKETS_PER_TURN_MAX]
+            self._read_clients([*filter(self._readers.__contains__, part)], self._now_s(), 0)
 
     async def watch(self, descriptor: int, read: Callable[[], bool]) -> None:
         """Call `read` in a turn whenever there may be input, until it returns False or raises.
@@ -121,14 +140,16 @@ class Poller:
                 watched: list[int] = []
                 for descriptor, _ in ready:
                     (clients if descriptor in readers else watched).append(descriptor)
+                ready_count = client_count = len(clients)
                 if len(ready) == SOCKETS_PER_TURN_MAX:
+                    ready_count = len(readers)  # Any of them may be.
                     watched = [*self._watchers]  # Votes and syncs never queue behind clients.
                 if clients:
-                    forwarded_count += self._read_clients(clients, polled_s)
+                    forwarded_count += self._read_clients(clients, polled_s, ready_count)
                 if watched:
                     self._read_watched(watched)
                 poll_count, polled_s = poll_count + 1, now_s()
-                if forwarded_count < len(clients) // 2 and polled_s < started_s + SLICE_S:
+                if forwarded_count < client_count // 2 and polled_s < started_s + SLICE_S:
                     continue  # Deferring is cheap. Get past a burst, to the clients after it.
                 if (
                     poll_count >= POLLS_MAX
@@ -137,17 +158,22 @@ class Poller:
                 ):
                     break
 
-    def _read_clients(self, descriptors: list[int], started_s: float) -> int:
+    def _read_clients(self, descriptors: list[int], started_s: float, ready_count: int) -> int:
         """Read these sockets and run the actors. Return how many sockets have shared the turn."""
-        forwarded, size_bytes, is_burst = [], 0, len(descriptors) > BURST_STEPS_MAX
+        forwarded, size_bytes = [], 0
+        is_burst = ready_count >= BURST_SOCKETS_MIN
+        is_crowded = is_burst and ready_count * self._s_per_read > ROUND_MAX_S
         try:
             with self._turn:
                 for descriptor in descriptors:
                     reader = self._readers[descriptor]
-                    if read_bytes := reader.read_now(is_burst=is_burst):
+                    if read_bytes := reader.read_now(is_burst=is_burst, is_crowded=is_crowded):
                         forwarded.append(reader)
                         size_bytes += read_bytes
-            s_per_byte = (self._now_s() - started_s) / (size_bytes or 1)
+            took_s = self._now_s() - started_s
+            s_per_byte = took_s / (size_bytes or 1)
+            if forwarded:
+                self._s_per_read = took_s / len(forwarded)
             for reader in forwarded:
                 reader.finish_read(s_per_byte)
         except Exception as error:  # noqa: BLE001 - it ends these connections, not the node

@@ -1,4 +1,4 @@
-"""Runs the tasks that all actors of a node share: the poller, time slices and the burst gate."""
+"""Runs the tasks that all actors of a node share: the poller and the fair queue."""
 
 from __future__ import annotations
 
@@ -7,27 +7,27 @@ from contextlib import ExitStack, asynccontextmanager, suppress
 
 import trio
 
-from leveret.actors.pacing import NODE_SCHEDULER, SliceScheduler
+from leveret.actors.fair_queue import NODE_QUEUE, FairQueue
 from leveret.actors.poller import NODE_POLLER, Poller, Selector, open_epoll
 
 
 @asynccontextmanager
 async def open_runtime(
-    open_selector: Callable[[], Selector] = open_epoll, scheduler: SliceScheduler | None = None
+    open_selector: Callable[[], Selector] = open_epoll, queue: FairQueue | None = None
 ) -> AsyncIterator[None]:
     """Serve the block and the tasks that it starts. Its error is raised without a group."""
-    scheduler, failure = scheduler or SliceScheduler(), None
+    queue, failure = queue or FairQueue(), None
     with ExitStack() as stack:
         poller = None
         with suppress(OSError):  # Each task then waits for its own descriptor.
-            poller = Poller(selector := open_selector())
+            poller = Poller(selector := open_selector(), queue)
             stack.callback(selector.close)
         stack.callback(NODE_POLLER.reset, NODE_POLLER.set(poller))
-        stack.callback(NODE_SCHEDULER.reset, NODE_SCHEDULER.set(scheduler))
+        stack.callback(NODE_QUEUE.reset, NODE_QUEUE.set(queue))
         # A cancelled block may still need the tasks while it cleans up.
         scope = trio.CancelScope(shield=True)
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_run_tasks, scope, scheduler, poller)
+            nursery.start_soon(_run_tasks, scope, queue, poller)
             try:
                 yield
             except Exception as error:  # noqa: BLE001 - it is raised below
@@ -38,12 +38,9 @@ async def open_runtime(
         raise failure
 
 
-async def _run_tasks(
-    scope: trio.CancelScope, scheduler: SliceScheduler, poller: Poller | None
-) -> None:
+async def _run_tasks(scope: trio.CancelScope, queue: FairQueue, poller: Poller | None) -> None:
     with scope:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(scheduler.run, name="pacing")
-            nursery.start_soon(scheduler.burst_gate.run, name="burst gate")
+            nursery.start_soon(queue.run, name="fair queue")
             if poller is not None:
                 nursery.start_soon(poller.run, name="poller")

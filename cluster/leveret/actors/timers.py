@@ -15,7 +15,7 @@ from typing import Final, Protocol, TypeVar, cast
 
 import trio
 
-from leveret.actors.pacing import SLICE_S
+from leveret.actors.fair_queue import SLICE_S
 from leveret.actors.ref import ActorStopped, MailboxFull
 
 SLOT_S: Final = 0.01  # A timer fires at most this late, and never early.

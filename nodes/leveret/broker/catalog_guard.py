@@ -26,7 +26,8 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, NamedTuple
 
 from leveret.actors import Latch, Pacer
-from leveret.actors.pacing import SLICE_S, STEP_WORK_MAX, Deadline, Steps
+from leveret.actors.fair_queue import SLICE_S
+from leveret.actors.pacing import STEP_WORK_MAX, Deadline, Steps
 from leveret.transport import Format, NodeId
 
 from .pending_changes import PendingChanges

@@ -11,7 +11,7 @@ A running node has these layers, from top to bottom. Each layer may use the ones
 - replicas: one actor per Raft group, and the election timers
 - peers: the links to the other nodes
 - journal: the only writer to the disk
-- runtime: the poller, time slices and the burst gate
+- runtime: the poller and the fair queue
 """
 
 from __future__ import annotations
@@ -164,7 +164,7 @@ async def serve_until(
     async with AsyncExitStack() as stack:
         stack.callback((disk := environment.open_disk(config)).close)
         await stack.enter_async_context(
-            open_runtime(environment.open_selector, environment.slice_scheduler)
+            open_runtime(environment.open_selector, environment.fair_queue)
         )
         load_membership = partial(
             load_or_create_membership,

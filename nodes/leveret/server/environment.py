@@ -31,7 +31,7 @@ from leveret.transport import TransportConfig
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Sequence
 
-    from leveret.actors.pacing import SliceScheduler
+    from leveret.actors.fair_queue import FairQueue
     from leveret.broker.access import ThreadRunner
     from leveret.broker.clients.services import BrokerServices
     from leveret.catalog.model import PasswordHash
@@ -81,7 +81,7 @@ class Environment:
     manage_heap: runs the collections that `tune_gc` has turned off, until cancelled.
     client_sockets, peer_sockets: socket factories for clients and for other nodes.
     open_selector: returns what tells the poller which descriptors have input.
-    slice_scheduler: decides when time slices end and resume; None for the usual one.
+    fair_queue: decides when time slices end and resume; None for the usual one.
     transport_config: chunk sizes and limits of the links to other nodes.
     hash_password: hashes a password with a salt; called through `in_thread`.
     memory: measures the memory of the node's process.
@@ -104,7 +104,7 @@ class Environment:
     client_sockets: SocketFactory = trio.socket
     peer_sockets: SocketFactory = trio.socket
     open_selector: Callable[[], Selector] = open_epoll
-    slice_scheduler: SliceScheduler | None = None
+    fair_queue: FairQueue | None = None
     transport_config: TransportConfig = field(default_factory=TransportConfig)
     hash_password: Callable[[bytes, bytes], PasswordHash] = hash_password
     memory: ProcessMemory = field(default_factory=UnknownMemory)

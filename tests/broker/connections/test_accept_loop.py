@@ -1,43 +1,36 @@
-"""In which order clients are served that come faster than the node can serve them."""
+"""Clients that come faster than the node can log them in."""
 
 from __future__ import annotations
 
 import trio
 
-from leveret.broker.connections.accept_loop import HANDSHAKES_PER_ITERATION_MAX, accept_connections
+from leveret.broker.connections.accept_loop import accept_connections
+from leveret.broker.connections.connection_limiter import ConnectionLimiter
+from leveret.broker.connections.pending_logins import PendingLogin
 
 
-async def test_all_who_wait_are_taken_and_the_newest_begin_first() -> None:
-    taken: list[int] = []
-    begun: list[int] = []
-    count = 10 * HANDSHAKES_PER_ITERATION_MAX
+async def test_a_login_that_waits_for_the_node_is_not_evicted() -> None:
+    evictions: list[bool] = []
+    count = 120
+    limiter = ConnectionLimiter(1000, count // 2)
     listening = trio.socket.socket()
     await listening.bind(("127.0.0.1", 0))
     listening.listen(count)
     clients = [await trio.open_tcp_stream(*listening.getsockname()) for _ in range(count)]
 
+    async def serve(client: trio.socket.SocketType, _: object, login: PendingLogin) -> None:
+        with client, limiter.unauthenticated_slot() as slot:
+            await login.wait_for_start()
+        evictions.append(slot.cancel_called)
+        if len(evictions) == count:
+            listening.close()
+
     async with trio.open_nursery() as nursery:
-
-        async def serve(client: trio.socket.SocketType, turn: trio.Event, number: int) -> None:
-            with client:
-                await turn.wait()
-                begun.append(number)
-                if len(begun) == count:
-                    listening.close()
-
-        def take(client: trio.socket.SocketType, _: object, turn: trio.Event) -> None:
-            assert not begun
-            taken.append(len(taken))
-            nursery.start_soon(serve, client, turn, taken[-1])
-
         with trio.fail_after(30):
-            await accept_connections(listening, take)
+            await accept_connections(
+                listening, limiter, lambda *accepted: nursery.start_soon(serve, *accepted)
+            )
     for client in clients:
         await client.aclose()
 
-    assert list(range(count)) == taken
-    assert (
-        min(begun[:HANDSHAKES_PER_ITERATION_MAX])
-        >= count // 2
-        > max(begun[-HANDSHAKES_PER_ITERATION_MAX:])
-    )
+    assert not any(evictions)

@@ -14,7 +14,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from leveret.actors import Actor, Ref, pacing, supervise
+from leveret.actors import Actor, Ref, fair_queue, pacing, supervise
 from leveret.actors import poller as poller_module
 from leveret.actors.runtime import open_runtime
 from leveret.broker.clients.flow_control import FlowControl
@@ -158,7 +158,7 @@ async def test_a_message_passes_a_crowd_that_joins(mock_clock: MockClock) -> Non
 
     assert {*joins, b"message"} == set().union(*queue.batches)
     assert b"message" in queue.batches[1]
-    assert max(map(len, queue.batches)) <= pacing.BURST_STEPS_MAX
+    assert max(map(len, queue.batches)) <= fair_queue.LIFECYCLE_STEPS_PER_SLICE
 
 
 async def test_a_blocked_client_is_not_read_but_the_others_are() -> None:
@@ -243,7 +243,7 @@ async def test_without_a_poller_each_task_reads_its_socket(monkeypatch: pytest.M
 async def test_bulk_input_keeps_its_task_until_the_input_is_cheap_again(
     monkeypatch: pytest.MonkeyPatch, mock_clock: MockClock
 ) -> None:
-    monkeypatch.setattr(pacing, "SHARED_WORK_S", -1)
+    monkeypatch.setattr("leveret.broker.connections.reader.SHARED_WORK_S", -1)
     bulk, read = bytes(SMALL_READ_BYTES), SocketReader._read
     with patch.object(SocketReader, "_read", autospec=True, side_effect=read) as tasks:
         async with connected(2) as (queue, connections):

@@ -9,7 +9,8 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from leveret.actors import ActorStopped, Ref, supervise
-from leveret.actors.pacing import LOOP_ITERATIONS_BETWEEN_SLICES, run_at_once
+from leveret.actors.fair_queue import LOOP_ITERATIONS_BETWEEN_SLICES
+from leveret.actors.pacing import run_at_once
 from leveret.amqp import encode_record, encode_route
 from leveret.broker.exchange import ExchangeActor, RoutingState
 from leveret.broker.publishing.batch import BatchReturned, PublishBatch

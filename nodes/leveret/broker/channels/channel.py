@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, TypeAlias
 import trio
 
 from leveret.actors import ActorStopped, EagerTask, current_turn, require_task, tell
-from leveret.actors.pacing import BURST_STEPS_MAX, Steps, run_one_slice, wait_for_slice
+from leveret.actors.pacing import Steps, run_one_slice, wait_for_slice
 from leveret.amqp import errors
 from leveret.amqp.events import split_route
 from leveret.broker.clients.permissions import PermissionPending
@@ -45,6 +45,9 @@ from .state import ChannelState
 from .transaction import AckOutcome
 
 log = logging.getLogger(__name__)
+
+EAGER_BACKLOG_MAX: Final = 4
+"""With more requests waiting, a channel yields to the event loop after each one."""
 
 ReplyWriter: TypeAlias = Callable[[], None]
 """Writes the reply to a request. It is called inside the connection's actor."""
@@ -214,7 +217,7 @@ class Channel(ChannelState):
             outcome = errors.internal_error()
         if outcome is not None:
             await self.publish_handler.wait_for_responses()
-        if self._backlog and len(self._backlog) > BURST_STEPS_MAX:
+        if self._backlog and len(self._backlog) > EAGER_BACKLOG_MAX:
             await require_task()  # Other clients get a turn between this one's requests.
         with current_turn().join():
             tell(self.connection.ref, OperationDone(self, outcome))

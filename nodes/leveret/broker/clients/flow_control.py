@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from leveret.actors import Account
 from leveret.amqp import errors
 from leveret.broker.publishing.batch import BROKER_IDENTITY, MESSAGE_OVERHEAD_BYTES
 from leveret.broker.publishing.budget import InFlightBudget
@@ -70,11 +71,14 @@ class FlowControl:
         "_is_waiting",
         "_is_watching_for_stall",
         "_lagging_messages",
+        "_light_wait",
         "_partial_bytes_at_last_check",
         "_queued_bytes",
         "_resumed",
         "_stalled_checks",
         "_transaction_bytes",
+        "_waited_s_at_last_check",
+        "account",
         "budget",
         "delivered_bytes",
         "delivered_count",
@@ -83,7 +87,6 @@ class FlowControl:
         "has_overdrawn",
         "in_flight_bytes",
         "in_flight_bytes_max",
-        "is_deferred",
         "is_publisher",
         "lag",
         "missed_heartbeats",
@@ -144,8 +147,10 @@ class FlowControl:
         self._is_reading_stopped = False
         """Whether an alarm or this publisher's own limit has stopped reading from the socket."""
         self._is_waiting = False
-        self.is_deferred = False
-        """Whether the client's input waits behind a burst of other clients."""
+        self.account = Account()
+        self._waited_s_at_last_check = 0.0
+        self._light_wait: trio.CancelScope | None = None
+        """A light client's wait for the shared budget. It ends when its own messages are stored."""
         self.has_input_ended = False
         """Whether the client has disconnected. Its connection may still wait to be closed."""
         self.missed_heartbeats = 0
@@ -237,6 +242,8 @@ class FlowControl:
     def on_batch_complete(self, batch: PublishBatch) -> None:
         """Release a batch that its queues have stored or refused."""
         self.in_flight_bytes -= batch.flow_bytes
+        if self._light_wait is not None and not self.in_flight_bytes:
+            self._light_wait.cancel()
         if self._is_reading_stopped:
             self._resume_if_possible()
         if batch.sender is BROKER_IDENTITY:
@@ -318,6 +325,11 @@ class FlowControl:
         ):
             self._stalled_checks = 0
             return False
+        waited_s = self.account.waited_s - self._waited_s_at_last_check
+        self._waited_s_at_last_check += waited_s
+        if self.account.waiting_count or waited_s > STALL_CHECK_INTERVAL_S / 2:
+            self._stalled_checks = 0
+            return False
         if had_turn and self._had_budget_turn and 0 <= grown < PROGRESS_BYTES_MIN:
             return True
         self._stalled_checks = 0 if grown else self._stalled_checks + 1
@@ -343,8 +355,12 @@ class FlowControl:
             and not self._has_budget()
         )
 
-    async def wait_until_readable(self) -> None:
-        """Wait until the socket may be read. This is a checkpoint only if it waits."""
+    async def wait_until_readable(self, *, is_light: bool = False) -> None:
+        """Wait until the socket may be read. This is a checkpoint only if it waits.
+
+        is_light: the last read was small. Such a client may always have one read in flight, even
+            if others have used up the shared budget.
+        """
         if self.lag is not None and self._must_pause_for(self.lag):
             self._lagging_messages = 0
             with trio.move_on_after(LAG_PAUSE_S):
@@ -353,11 +369,16 @@ class FlowControl:
             self._is_waiting = True
             if self._resumed is not None:
                 await self._resumed.wait()
-            if not self._has_budget():
-                if self.budget.is_exhausted:
+            elif not self.budget.is_exhausted:
+                await self.budget.wait_for_turn(self)
+            elif not is_light or self.unfinished_bytes:
+                await self.budget.wait_for_room()
+            elif self.in_flight_bytes:
+                with trio.CancelScope() as self._light_wait:
                     await self.budget.wait_for_room()
-                else:
-                    await self.budget.wait_for_turn(self)
+                self._light_wait = None
+            else:
+                break
         self._is_waiting = False
 
     def close(self) -> None:
@@ -378,8 +399,10 @@ class FlowControl:
 
         Time during which the socket isn't read doesn't count.
         """
-        is_read = not (self.is_throttled or self.is_deferred)
-        self.missed_heartbeats = self.missed_heartbeats + 1 if is_read else 0
+        if self.is_throttled:
+            self.missed_heartbeats = 0
+        elif not self.account.waiting_count:
+            self.missed_heartbeats += 1
         return self.missed_heartbeats > SILENT_CHECKS_MAX
 
     def _add_in_flight(self, size_bytes: int) -> None:

@@ -1,8 +1,7 @@
 """Accepts client connections, and paces the start of their handshakes.
 
-All pending connections are accepted at once, so they count against the node's limits and none waits
-in the kernel's backlog. A few handshakes then start per event loop iteration, newest first. So a
-burst of unauthenticated clients delays neither existing connections nor a later valid login.
+Each handshake starts when the fair queue allows it. While many logins of a port wait for the node,
+further clients stay in the kernel's backlog, because accepting them would evict healthy ones.
 """
 
 from __future__ import annotations
@@ -15,19 +14,18 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from .pending_logins import PendingLogin, PortLogins
+
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    AcceptCallback = Callable[[trio.socket.SocketType, tuple[str, int], trio.Event], None]
-    """Called with a new socket, its address, and an event that is set when its handshake may
-    start."""
+    from .connection_limiter import ConnectionLimiter
+
+    AcceptCallback = Callable[[trio.socket.SocketType, tuple[str, int], PendingLogin], None]
 
 log = logging.getLogger(__name__)
 
-HANDSHAKES_PER_ITERATION_MAX: Final = 8
-"""The maximum number of handshakes that start in one event loop iteration.
-
-Each handshake takes a millisecond or two of the event loop's time."""
+ROOM_CHECK_INTERVAL_S: Final = 0.02
 ACCEPTS_PER_ITERATION_MAX: Final = 128
 RETRY_DELAY_S: Final = 0.1
 """The pause after an accept fails for lack of file descriptors or memory."""
@@ -37,23 +35,23 @@ _OUT_OF_RESOURCES_ERRNOS: Final = frozenset(
 
 
 async def accept_connections(
-    listening_socket: trio.socket.SocketType, on_accept: AcceptCallback
+    listening_socket: trio.socket.SocketType, limiter: ConnectionLimiter, on_accept: AcceptCallback
 ) -> None:
     """Pass each new connection to `on_accept`, until the listening socket is closed."""
-    waiting: list[trio.Event] = []
+    port = PortLogins()
+    limiter.ports.append(port)
 
     def register(client: trio.socket.SocketType, address: tuple[str, int]) -> None:
-        may_start = trio.Event()
-        waiting.append(may_start)
-        on_accept(client, address, may_start)
+        login = PendingLogin(port, address[0])
+        login.request_start()
+        on_accept(client, address, login)
 
     while True:
+        while limiter.room_at(port) <= 0:  # noqa: ASYNC110 - all ports' logins change it
+            await trio.sleep(ROOM_CHECK_INTERVAL_S)
         try:
-            if waiting:
-                await trio.lowlevel.checkpoint()
-            else:
-                register(*await listening_socket.accept())
-            _accept_pending(listening_socket, register)
+            register(*await listening_socket.accept())
+            _accept_pending(listening_socket, register, limiter.room_at(port))
         except trio.ClosedResourceError:
             return  # the node is stopping
         except OSError as error:
@@ -68,22 +66,21 @@ async def accept_connections(
                 )
                 await trio.sleep(RETRY_DELAY_S)
             # Other errors mean that a client disconnected before it was accepted.
-        for _ in range(min(HANDSHAKES_PER_ITERATION_MAX, len(waiting))):
-            waiting.pop().set()
 
 
 def _accept_pending(
     listening_socket: trio.socket.SocketType,
     register: Callable[[trio.socket.SocketType, tuple[str, int]], None],
+    count_max: int,
 ) -> None:
-    """Accept all pending connections without waiting. Trio accepts only one per call."""
+    """Accept pending connections without waiting. Trio accepts only one per call."""
     try:
         copy = socket.socket(fileno=os.dup(listening_socket.fileno()))
     except NotImplementedError:
         return  # an in-memory socket has no file descriptor
     with copy:
         copy.setblocking(False)
-        for _ in range(ACCEPTS_PER_ITERATION_MAX):
+        for _ in range(min(count_max, ACCEPTS_PER_ITERATION_MAX)):
             try:
                 client, address = copy.accept()
             except BlockingIOError:

@@ -25,7 +25,7 @@ from leveret.actors import (
     EndSlice,
     Pacer,
     RepeatingTimer,
-    burst_gate,
+    current_fair_queue,
     is_time_slice_used_up,
     tell,
 )
@@ -51,6 +51,7 @@ from leveret.task_protocol.histories.records import is_history_queue
 
 from .codec import Codec
 from .context import ConnectionContext
+from .deadlines import ClientTimer
 from .descriptions import DescribeConnection
 from .messages import (
     Blocked,
@@ -176,7 +177,7 @@ class ConnectionActor(Actor[object], Generic[C]):
         self._written_bytes = 0
         self._output = ConnectionOutput(context, self._on_synced)
         self.unsent_leases = self._output.deliveries.leases
-        self._event_pacer = Pacer()
+        self._event_pacer = Pacer(flow.account)
         self._is_monitoring_slow_reader = False
         self._timers: tuple[RepeatingTimer, ...] = ()
         self._channels_with_confirms: dict[int, Channel] = {}
@@ -609,6 +610,11 @@ class ConnectionActor(Actor[object], Generic[C]):
     def _start_close_timer(self) -> None:
         self.services.timers.send_after(CLOSE_TIMEOUT_S, self.ref, CloseTimeout())
 
+    def _send_after_listening(self, limit_s: float, message: object) -> None:
+        """Send this actor a timeout, for which the client's waits for the node don't count."""
+        on_expired = partial(tell, self.ref, message)
+        ClientTimer(self.services.timers, self.flow.account, limit_s, on_expired)
+
     def _close_after_send(self) -> None:
         """Release the client's resources, and close the socket once all output has been sent."""
         self._is_closing = self._hangs_up_after_send = True
@@ -767,7 +773,7 @@ class ConnectionActor(Actor[object], Generic[C]):
     def _check_heartbeats(self) -> None:
         if self.flow.has_missed_heartbeats():
             self.flow.has_input_ended, self.flow.missed_heartbeats = True, 0
-            burst_gate().call(self._abort_silent_client)
+            current_fair_queue().call_step(self.flow.account, self._abort_silent_client)
 
     def _abort_silent_client(self) -> None:
         log.warning(

@@ -13,6 +13,8 @@ from typing import Final
 
 import trio
 
+from .pending_logins import PortLogins
+
 log = logging.getLogger(__name__)
 
 UNAUTHENTICATED_MIN: Final = 10
@@ -31,6 +33,7 @@ class ConnectionLimiter:
         self._unauthenticated_max = unauthenticated_max
         self._unauthenticated_scopes: dict[trio.CancelScope, None] = {}
         self._authenticated_count = 0
+        self.ports: list[PortLogins] = []
         self._last_warning_s = -WARNING_INTERVAL_S
 
     @property
@@ -38,11 +41,23 @@ class ConnectionLimiter:
         """Whether logged-in clients occupy all slots."""
         return self._authenticated_count >= self._connections_max
 
+    @property
+    def _login_slots(self) -> int:
+        left = max(self._connections_max - self._authenticated_count, UNAUTHENTICATED_MIN)
+        return min(self._unauthenticated_max, left)
+
+    def room_at(self, port: PortLogins) -> int:
+        """Return how many clients a port may accept now.
+
+        The logins that wait for the node get half of the slots, and the busy ports share these.
+        """
+        busy_count = sum(other is port or other.backlog > 0 for other in self.ports)
+        return max(self._login_slots // (2 * busy_count), 1) - port.backlog
+
     @contextmanager
     def unauthenticated_slot(self) -> Iterator[trio.CancelScope]:
         """Hold a slot during a login. The block is cancelled if the client is evicted."""
-        left = max(self._connections_max - self._authenticated_count, UNAUTHENTICATED_MIN)
-        slots = min(self._unauthenticated_max, left)
+        slots = self._login_slots
         while len(self._unauthenticated_scopes) >= slots:
             oldest = next(iter(self._unauthenticated_scopes))
             del self._unauthenticated_scopes[oldest]

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 import msgspec
 import trio
 
-from leveret.actors import Ref, burst_gate, tell
+from leveret.actors import Ref, current_fair_queue, tell
 from leveret.broker.channels.state import ChannelState
 from leveret.broker.clients.flow_control import FlowControl
 from leveret.broker.clients.services import BrokerServices
@@ -28,9 +28,11 @@ from .accept_loop import accept_connections
 from .certificates import BY_DISTINGUISHED_NAME, UserNameSource, user_from_certificate
 from .codec import Codec
 from .connection_limiter import ConnectionLimiter
+from .deadlines import fail_after_listening
 from .login import HandshakeFailed, LoginBase
 from .messages import Blocked, CloseTimeout, Shutdown
 from .peer_info import PeerInfo, publish_closed_event
+from .pending_logins import PendingLogin, PortLogins
 from .protocol_handler import ProtocolHandler
 from .proxy_protocol import Networks, is_loopback_address, is_trusted, read_proxy_header
 from .reader import serve_connection
@@ -68,7 +70,9 @@ class ConnectedClient(NamedTuple):
 
     def close(self, reason: str, *, shortens_grace: bool = False) -> None:
         """Close the client's connection, and send it the reason."""
-        burst_gate().call(partial(tell, self.ref, Shutdown(reason, shortens_grace)))
+        current_fair_queue().call_step(
+            self.flow.account, partial(tell, self.ref, Shutdown(reason, shortens_grace))
+        )
 
 
 class _LoggedIn(NamedTuple):
@@ -101,6 +105,8 @@ class Listener:
         self.connection_limiter = ConnectionLimiter(
             config.connections_max, config.unauthenticated_max
         )
+        self.fair_queue = current_fair_queue()
+        self._stream_logins = PortLogins()
         self._is_closing = False
         self._close_deadline_s = math.inf
         self._blocked_reason: str | None = None
@@ -173,7 +179,7 @@ class Listener:
         async with trio.open_nursery() as nursery:
 
             def on_accept(
-                client: trio.socket.SocketType, address: tuple[str, int], may_start: trio.Event
+                client: trio.socket.SocketType, address: tuple[str, int], pending: PendingLogin
             ) -> None:
                 if self.connection_limiter.is_full:
                     log.warning(
@@ -187,13 +193,13 @@ class Listener:
                     self._serve_client_safely,
                     client,
                     address,
-                    may_start,
+                    pending,
                     None if tls is None else tls(),
                     handler,
                     proxies,
                 )
 
-            await accept_connections(listening_socket, on_accept)
+            await accept_connections(listening_socket, self.connection_limiter, on_accept)
 
     def _make_login(
         self,
@@ -206,6 +212,7 @@ class Listener:
         name: str,
         certificate_user: Callable[[], str] | None,
         on_attempt: Callable[[str, str, str | None], None] | None = None,
+        pending: PendingLogin,
     ) -> LoginBase[Any]:
         return handler.make_login(
             stream,
@@ -218,11 +225,14 @@ class Listener:
             name=name,
             certificate_user=certificate_user,
             on_attempt=on_attempt,
+            pending=pending,
         )
 
-    async def _log_in(self, handshake: LoginBase[Any]) -> tuple[Session, list[Any]]:
+    async def _log_in(
+        self, handshake: LoginBase[Any], pending: PendingLogin
+    ) -> tuple[Session, list[Any]]:
         """Run a login with a timeout. Return the session and the events that followed the login."""
-        with trio.fail_after(self._config.handshake_timeout_s):
+        with fail_after_listening(self._services.timers, pending, self._config.handshake_timeout_s):
             return await handshake.run(self.next_connection_number())
 
     def set_blocked(self, reason: str | None) -> None:
@@ -277,7 +287,7 @@ class Listener:
         self,
         client: trio.socket.SocketType,
         address: tuple[str, int],
-        may_start: trio.Event,
+        pending: PendingLogin,
         tls: ssl.SSLContext | None,
         handler: ProtocolHandler,
         proxies: Networks,
@@ -292,9 +302,9 @@ class Listener:
                     return
                 ends = proxied
             login = await self._admit_socket(
-                client, PeerInfo(handler, *ends, tls is not None), may_start, tls
+                client, PeerInfo(handler, *ends, tls is not None), pending, tls
             )
-            del may_start  # An idle connection keeps as little as possible.
+            del pending  # An idle connection keeps as little as possible.
             if login is not None:
                 await self._serve_session(login)
         except Exception:  # A bug should close only this connection, not stop the node.
@@ -309,21 +319,23 @@ class Listener:
         self,
         client: trio.socket.SocketType,
         peer_info: PeerInfo,
-        may_start: trio.Event,
+        pending: PendingLogin,
         tls: ssl.SSLContext | None,
     ) -> _LoggedIn | None:
         """Secure a client's socket if the port has TLS, and log the client in."""
 
         async def connect(name: str) -> tuple[ClientStream, Callable[[], str] | None]:
-            await may_start.wait()
+            await pending.wait_for_start()
             if tls is None:
                 return TcpStream(client), None
             has_received_data = False
             secured = TlsStream(client, tls)
             try:
-                with trio.fail_after(self._config.tls_handshake_timeout_s):
+                with fail_after_listening(
+                    self._services.timers, pending, self._config.tls_handshake_timeout_s
+                ):
                     has_received_data = bool(await client.recv(1, socket.MSG_PEEK))
-                    await secured.do_handshake()
+                    await secured.do_handshake(pending)
             except (trio.TooSlowError, *DISCONNECT_ERRORS) as error:
                 _log_failed_handshake(name, error, has_received_data=has_received_data)
                 raise HandshakeFailed from None
@@ -334,7 +346,7 @@ class Listener:
             )
 
         is_loopback = is_loopback_address(peer_info.peer[0])
-        return await self._admit(connect, peer_info, is_loopback=is_loopback)
+        return await self._admit(connect, peer_info, pending, is_loopback=is_loopback)
 
     async def serve_stream(
         self,
@@ -361,7 +373,8 @@ class Listener:
             return stream, partial(user_from_certificate, certificate, self._config.login_from)
 
         peer_info = PeerInfo(handler, peer, local, is_tls)
-        login = await self._admit(connect, peer_info, is_loopback=is_loopback)
+        pending = PendingLogin(self._stream_logins, peer[0])
+        login = await self._admit(connect, peer_info, pending, is_loopback=is_loopback)
         if login is not None:
             on_login()
             await self._serve_session(login)
@@ -370,6 +383,7 @@ class Listener:
         self,
         connect: Callable[[str], Awaitable[tuple[ClientStream, Callable[[], str] | None]]],
         peer_info: PeerInfo,
+        pending: PendingLogin,
         *,
         is_loopback: bool,
     ) -> _LoggedIn | None:
@@ -383,7 +397,9 @@ class Listener:
         try:
             with self.connection_limiter.unauthenticated_slot() as login_scope:
                 stream, certificate_user = await connect(name)
-                with trio.fail_after(self._config.handshake_timeout_s):
+                with fail_after_listening(
+                    self._services.timers, pending, self._config.handshake_timeout_s
+                ):
                     handler, initial_data = await handler.detect_protocol(stream)
                 peer_info = peer_info._replace(handler=handler)
                 protocol = handler.make_codec(self._config.message_size_max)
@@ -395,25 +411,19 @@ class Listener:
                     address=peer_info.peer[0],
                     name=name,
                     certificate_user=certificate_user,
+                    pending=pending,
                     on_attempt=partial(peer_info.publish_login_event, self._services.events),
                 )
                 handshake.on_refused = partial(peer_info.record_refusal, self._services.audit)
                 handshake.initial_data, handshake.bytes_max = initial_data, handler.login_bytes_max
                 handshake.local_port = peer_info.local[1]
-                session, early_events = await self._log_in(handshake)
+                session, early_events = await self._log_in(handshake, pending)
                 session.outside_user = handshake.outside_user
             if login_scope.cancelled_caught:
                 return None
         except HandshakeFailed:
             return None
         except (trio.TooSlowError, *DISCONNECT_ERRORS) as error:
-            if handshake is not None and handshake.is_checking_password:
-                log.warning(
-                    "refused a login, because the node could not check the password in time. Too "
-                    "many clients are logging in at once, or a login back end is slow",
-                    extra={"connection": name, "setting": "amqp.handshake_timeout_s"},
-                )
-                return None
             _log_failed_handshake(
                 name, error, has_received_data=handshake is not None and handshake.has_received_data
             )

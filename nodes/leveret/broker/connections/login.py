@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Any, Final, Generic, NoReturn, TypeVar
 
 import trio
 
-from leveret.actors import Pacer, burst_gate
+from leveret.actors import Pacer, current_fair_queue
 from leveret.amqp import errors
 from leveret.amqp.fields import decode_table
 from leveret.broker.access import LoginRefused, VirtualHostRefused, subject_of
 from leveret.broker.outside_users import LoginAttempt, OutsideUser, settle
 
 from .codec import Codec
+from .pending_logins import PendingLogin, PortLogins
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
@@ -65,6 +66,7 @@ class LoginBase(Generic[C]):
         name: str,
         certificate_user: Callable[[], str] | None = None,
         on_attempt: Callable[[str, str, str | None], None] | None = None,
+        pending: PendingLogin | None = None,
     ) -> None:
         """Prepare the login of a newly connected client.
 
@@ -95,11 +97,10 @@ class LoginBase(Generic[C]):
         self._events: deque[Any] = deque()
         """Events that are decoded, but not handled yet."""
         self._received_bytes = 0
-        self._pacer = Pacer()
+        self._pending = pending or PendingLogin(PortLogins(), address)
+        self._pacer = Pacer(self._pending)
         self.has_received_data = False
         """Whether the client has sent any data. A load balancer's port check sends none."""
-        self.is_checking_password = False
-        """Whether the client is waiting for the node to verify its password."""
         self.mechanism = ""
         """The SASL mechanism that the client used."""
         self.allowed_mechanisms = self._rules.mechanisms
@@ -148,7 +149,7 @@ class LoginBase(Generic[C]):
             )
             raise HandshakeFailed
         self.has_received_data = True
-        await burst_gate().wait()
+        await current_fair_queue().wait_for_step(self._pending)
         self._events.extend(await self._decode(data))
 
     async def _decode(self, data: bytes) -> list[Any]:
@@ -236,11 +237,10 @@ class LoginBase(Generic[C]):
         """
         started_s = trio.current_time()
         self.mechanism = mechanism
-        self.is_checking_password = True
         try:
-            user = await self._await_if_allowed(mechanism, lookup)
+            with self._pending.checking_password():
+                user = await self._await_if_allowed(mechanism, lookup)
         except LoginRefused as error:
-            self.is_checking_password = False
             log.warning(
                 "refused a client's login", extra={"connection": self._name, "reason": str(error)}
             )
@@ -248,7 +248,6 @@ class LoginBase(Generic[C]):
             self.on_refused(name, "")
             await trio.sleep_until(started_s + self._server_info.refused_login_delay_s)
             raise
-        self.is_checking_password = False
         self._account = user
         self._report_attempt(user.name, mechanism, None)
         return user.name

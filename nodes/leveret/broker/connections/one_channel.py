@@ -23,12 +23,13 @@ from leveret.catalog.catalog import ChangeRefused
 from leveret.storage import ALL_RECORDS
 
 from .connection import (
+    CLOSE_TIMEOUT_S,
     EVENT_COST_BYTES,
     FLUSH_THRESHOLD_BYTES,
     FLUSH_THRESHOLD_MESSAGES,
     ConnectionActor,
 )
-from .messages import ClientDisconnected
+from .messages import ClientDisconnected, CloseTimeout
 from .publish_acks import PendingPublishAcks
 
 if TYPE_CHECKING:
@@ -125,7 +126,7 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
         self._last_confirm_number = 0
         """The confirm tag of the most recently published message."""
         self._buffered_bytes = 0
-        self._delivery_pacer = Pacer()
+        self._delivery_pacer = Pacer(self.flow.account)
 
     # Implemented by each protocol
 
@@ -170,7 +171,7 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
                 # Many clients disconnect right after their last request, which must still take
                 # effect.
                 self._add_to_backlog(message)
-                self._start_close_timer()
+                self._send_after_listening(CLOSE_TIMEOUT_S, CloseTimeout())
             case _:
                 super().receive(message)
         if self._long_work:

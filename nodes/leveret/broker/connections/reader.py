@@ -1,6 +1,6 @@
 """Runs a logged-in client's actor and reads its socket.
 
-The poller does most reads. A reader starts a task only while the client has to wait or sends
+The poller does most reads. A reader starts a task only while flow control stops the client, for
 expensive input, and for streams that can't be polled, such as WebSockets.
 """
 
@@ -14,14 +14,17 @@ import trio
 
 from leveret.actors import (
     ActorStopped,
+    Latch,
     Mailbox,
     Pacer,
     Ref,
-    burst_gate,
+    current_fair_queue,
     current_turn,
     run_unsupervised,
     tell,
 )
+from leveret.actors.fair_queue import SLICE_S, Lane
+from leveret.actors.pacing import CHEAP_WORK_S, SHARED_WORK_S
 from leveret.actors.poller import NODE_POLLER
 
 from .context import ConnectionContext
@@ -63,7 +66,9 @@ PACED_BYTES_MAX: Final = 128 * 1024
 """The maximum number of bytes of a partly received frame that count as decoding work.
 
 No more of such a frame is decoded in one read. Reads below `PACED_BYTES_MIN` are always cheap,
-so they aren't paced at all."""
+so they wait only if very many clients send at once."""
+
+_SMALL_INPUT: Final = Lane.SMALL_INPUT  # An enum's members are slow to look up.
 
 CONNECTION_MAILBOX_MAX: Final = 1 << 22
 """The maximum number of messages in a connection's mailbox.
@@ -94,6 +99,7 @@ async def serve_connection(
         extra={"connection": session.name, "user": session.user, "vhost": session.vhost},
     )
     session.connected_at_ms = services.now_ms()
+    flow.account.vhost = session.vhost
     services.counters.connections_opened += 1
     ref: Mailbox[object] = Mailbox(f"connection {session.name}", limit=CONNECTION_MAILBOX_MAX)
     actor = None
@@ -162,7 +168,12 @@ class SocketReader:
         self._ref = ref
         self._flow = flow
         self._estimate_memory: Callable[[list[Any], int], int] = _same_size
+        self._queue = current_fair_queue()
         self._pacer = Pacer()
+        self._admitted: bytes | None = None
+        """Input that has waited in the fair queue, and is next."""
+        self._runs_alone = False
+        self._expected_s = self._small_read_s = self._charged_s = 0.0
         self.read_bytes = READ_BYTES
         """The size of the next read."""
         self._last_read_bytes = self._paced_bytes = self._event_count = 0
@@ -205,18 +216,28 @@ class SocketReader:
         if stream is not None and self._poller is not None:
             self._poller.unregister(stream.descriptor)
 
-    def read_now(self, *, is_burst: bool) -> int:
+    def read_now(self, *, is_burst: bool, is_crowded: bool) -> int:
         """Read the socket. Return the number of bytes that were forwarded to the actor."""
         assert self._polled is not None
         try:
+            if data := self._admitted:
+                self._admitted = None
+                return self._forward(data)
             data = self._polled.receive_now(self.read_bytes)
-            if is_burst and self.try_defer(data):
-                self._leave_poller()
-            elif data and self.try_admit(data):
-                self.forward(data)
-                return len(data)
-            else:
+            if not data:
                 self.take_over(data)
+                return 0
+            must_wait = self._must_wait(data) or is_crowded
+            if is_burst and self._is_lifecycle_step(data) and not self._queue.try_step():
+                self._leave_poller()
+                self._queue.defer_step(self._flow.account, partial(self._on_admitted, data))
+            elif must_wait:
+                self._leave_poller()
+                self._defer(partial(self._on_admitted, data))
+            elif self._runs_alone:
+                self.take_over(data)
+            else:
+                return self._forward(data)
         except BlockingIOError:
             pass
         except Exception as error:  # noqa: BLE001 - it ends this connection, not the node
@@ -229,34 +250,46 @@ class SocketReader:
         if stream is not None and (not self.after_turn(s_per_byte) or stream.has_buffered_input):
             self.take_over(None)
 
-    def take_over(self, data: bytes | None) -> None:
+    def take_over(self, data: bytes | None, *, is_admitted: bool = False) -> None:
         """Handle `data`, if any, and read in a task until the poller can do so again."""
         self._leave_poller()
         if data == b"":
             self._on_end_of_input()
         elif not self._is_stopped:
-            self._flow.is_deferred = False
             self._task_scope = trio.CancelScope()
-            self._nursery.start_soon(self._read, self._task_scope, data, name="reader")
+            read = partial(self._read, self._task_scope, data, is_admitted=is_admitted)
+            self._nursery.start_soon(read, name="reader")
 
-    async def _read(self, scope: trio.CancelScope, data: bytes | None) -> None:
-        turn, stream = current_turn(), self._stream
+    async def _read(
+        self, scope: trio.CancelScope, data: bytes | None, *, is_admitted: bool
+    ) -> None:
+        turn, stream, queue = current_turn(), self._stream, self._queue
+        # The poller can't see a crowd of WebSockets, so even their small reads use up the slice.
+        counts_all = not isinstance(stream, (TcpStream, TlsStream))
         try:
             with scope:
                 while data != b"":
                     may_read = is_streaming = False
                     if data is not None:
-                        if not self.try_admit(data):
-                            is_streaming = len(data) >= SMALL_READ_BYTES
-                            await self._pacer.admit(self._paced_bytes)
+                        if not is_admitted and (
+                            self._must_wait(data) or (counts_all and queue.spent_s > SLICE_S)
+                        ):
+                            self._defer((admitted := Latch()).open)
+                            await admitted.wait()
+                        is_admitted = False
+                        is_streaming = self._runs_alone and len(data) >= SMALL_READ_BYTES
                         started_s = trio.current_time()
                         with turn:
-                            self.forward(data)
+                            self._forward(data)
                         may_read = self.after_turn((trio.current_time() - started_s) / len(data))
+                        if counts_all and self._paced_bytes < PACED_BYTES_MIN:
+                            queue.spent_s += self._small_read_s
                     if not may_read:
                         if self._is_actor_busy:
                             await self._ref.wait_for_room()
-                        await self._flow.wait_until_readable()
+                        await self._flow.wait_until_readable(
+                            is_light=0 < self._paced_bytes < SMALL_READ_BYTES
+                        )
                     # After bulk input, the poller would only hand the next read back to a new task.
                     if not is_streaming and self._hand_to_poller():
                         self._task_scope = None
@@ -269,7 +302,7 @@ class SocketReader:
 
     def _on_end_of_input(self) -> None:
         self._flow.has_input_ended = True
-        burst_gate().call(partial(tell, self._ref, ClientDisconnected()))
+        self._queue.call_step(self._flow.account, partial(tell, self._ref, ClientDisconnected()))
 
     def on_error(self, error: Exception) -> None:
         """End the connection, because it is lost or because of a bug."""
@@ -284,29 +317,53 @@ class SocketReader:
         )
         tell(self._ref, TaskCrashed())
 
-    def try_defer(self, data: bytes) -> bool:
-        """Keep `data` for later, if it is part of a burst of clients that connect or leave."""
+    def _is_lifecycle_step(self, data: bytes) -> bool:
         pattern = self.lifecycle_pattern
-        if (
-            pattern is None
-            or not pattern.match(data)
-            or self._flow.unfinished_bytes
-            or (gate := burst_gate()).try_pass()
-        ):
+        if pattern is None or self._paced_bytes >= PACED_BYTES_MIN or self._flow.unfinished_bytes:
             return False
-        self._flow.is_deferred = True
-        gate.defer(partial(self.take_over, data))
-        return True
+        return pattern.match(data) is not None
 
-    def try_admit(self, data: bytes) -> bool:
-        """Return whether `data` may be handled now, in a turn with other clients' input."""
-        self._paced_bytes = size_bytes = len(data)
+    def _must_wait(self, data: bytes) -> bool:
+        """Estimate the cost of `data`, and return whether it must go through the fair queue."""
+        queue = self._queue
+        self._paced_bytes = len(data)
         if self._flow.unfinished_bytes:
-            self._paced_bytes = size_bytes + min(self._flow.unfinished_bytes, PACED_BYTES_MAX)
-        return self._paced_bytes < PACED_BYTES_MIN or self._pacer.try_share(self._paced_bytes)
+            self._paced_bytes += min(self._flow.unfinished_bytes, PACED_BYTES_MAX)
+        if self._paced_bytes < PACED_BYTES_MIN:
+            self._expected_s = self._small_read_s
+            self._runs_alone = False
+        else:
+            self._expected_s = self._pacer.expected_s(self._paced_bytes)
+            self._runs_alone = self._expected_s > SHARED_WORK_S
+            if queue.waiting_counts[self._lane] or (
+                self._expected_s > CHEAP_WORK_S and queue.spent_s > SLICE_S
+            ):
+                return True
+        return queue.waiting_counts[_SMALL_INPUT] > 0
 
-    def forward(self, data: bytes) -> None:
-        """Decode `data`, and send the events to the connection's actor."""
+    @property
+    def _lane(self) -> Lane:
+        return _SMALL_INPUT if self._paced_bytes < SMALL_READ_BYTES else Lane.BULK
+
+    def _defer(self, resume: Callable[[], object]) -> None:
+        self._charged_s = self._queue.add(self._expected_s, resume, self._flow.account, self._lane)
+
+    def _on_admitted(self, data: bytes) -> None:
+        try:
+            is_polled = not self._runs_alone and self._hand_to_poller()
+        except OSError as error:
+            self.on_error(error)
+            return
+        if not is_polled:
+            self.take_over(data, is_admitted=True)
+        elif self._poller is not None and self._polled is not None:
+            self._admitted = data
+            self._poller.admit(self._polled.descriptor)
+
+    def _forward(self, data: bytes) -> int:
+        """Decode `data`, and send the events to the connection's actor. Return its size."""
+        if self._paced_bytes >= PACED_BYTES_MIN and not self._runs_alone:
+            self._pacer.reserve(self._expected_s)
         flow = self._flow
         self._last_read_bytes = size_bytes = len(data)
         flow.missed_heartbeats = 0
@@ -316,6 +373,7 @@ class SocketReader:
             self._event_count = len(events)
             self._received = EventsReceived(events)
             self._ref.tell(self._received)
+        return size_bytes
 
     def after_turn(self, s_per_byte: float) -> bool:
         """Finish a read after the actors have run. Return whether the next may follow at once.
@@ -332,10 +390,15 @@ class SocketReader:
                 )
                 flow.charge_queued_input(received.queued_bytes)
             self._undecoded_bytes = 0
+        took_s = s_per_byte * self._last_read_bytes
+        if self._charged_s:
+            self._queue.correct(flow.account, self._lane, took_s - self._charged_s)
+            self._charged_s = 0.0
         if self._paced_bytes >= PACED_BYTES_MIN:
-            self._pacer.record(s_per_byte * self._last_read_bytes, self._paced_bytes)
+            self._pacer.record(took_s, self._paced_bytes)
             self._choose_read_size(0 if received is None else self._event_count)
         else:
+            self._small_read_s = took_s
             self.read_bytes = READ_BYTES
         unfinished_bytes = self._protocol.unfinished_bytes
         if unfinished_bytes != flow.unfinished_bytes:

@@ -13,7 +13,7 @@ from typing import Final, Protocol
 
 import trio
 
-from leveret.actors import burst_gate
+from leveret.actors import Account, current_fair_queue
 from leveret.transport.sockets import PlainSocket
 from leveret.transport.tls_socket import TLS_RECORD_BYTES, TlsSocket
 
@@ -103,7 +103,7 @@ class TlsStream(TlsSocket):
     def __init__(self, client: trio.socket.SocketType, context: ssl.SSLContext) -> None:
         super().__init__(TcpStream(client), context, server_side=True)
 
-    async def do_handshake(self) -> None:
+    async def do_handshake(self, account: Account | None = None) -> None:
         """Perform the TLS handshake. May raise one of `DISCONNECT_ERRORS`."""
         while True:
             try:
@@ -113,7 +113,7 @@ class TlsStream(TlsSocket):
                 await self._flush()
                 if data := await self._tcp.receive(TLS_RECORD_BYTES):
                     self._incoming.write(data)
-                    await burst_gate().wait()
+                    await current_fair_queue().wait_for_step(account)
                 else:
                     self._incoming.write_eof()
             except ssl.SSLError:

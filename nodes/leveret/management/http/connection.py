@@ -27,6 +27,7 @@ from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from leveret.broker.connections.connection_limiter import ConnectionLimiter
+from leveret.broker.connections.pending_logins import PendingLogin
 from leveret.broker.connections.proxy_protocol import Ends, Networks, is_trusted, read_proxy_header
 
 log = logging.getLogger(__name__)
@@ -74,16 +75,16 @@ class HttpConnection:
         self,
         client: trio.socket.SocketType,
         address: tuple[str, int],
-        may_start: trio.Event,
+        login: PendingLogin,
         proxies: Networks,
     ) -> None:
-        """Wait until `may_start` is set, then serve the client until it disconnects.
+        """Wait for the client's turn, then serve it until it disconnects.
 
         proxies: connections from these networks begin with a PROXY header.
         """
         try:
             with self._exit_stack, self._limiter.unauthenticated_slot() as self._cancel_scope:
-                await may_start.wait()
+                await login.wait_for_start()
                 if is_trusted(address[0], proxies):
                     self._proxied_ends = await read_proxy_header(
                         client, address[:2], client.getsockname()[:2]

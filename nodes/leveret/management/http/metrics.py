@@ -17,6 +17,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 from starlette.responses import Response
 
+from leveret.actors.fair_queue import FairQueue, Lane
 from leveret.broker.clients.counters import BODY_SIZE_BUCKETS
 from leveret.links.status import LinkStatus
 from leveret.management.operations.cluster.repair import ScrubStatus, scrub_status
@@ -378,6 +379,18 @@ def _build_family(
     return family
 
 
+def _load_metrics(queue: FairQueue) -> Iterator[Metric]:
+    for name, value, description in (
+        ("leveret_overloaded", queue.is_overloaded, "Clients ask for more than the node can do"),
+        (
+            "leveret_client_wait_seconds",
+            queue.longest_wait_s(*Lane),
+            "Longest recent wait of a client for its turn",
+        ),
+    ):
+        yield _build_family(GaugeMetricFamily, name, description, [((), value)])
+
+
 def _storage_metrics(scrub: ScrubStatus) -> Iterator[Metric]:
     for name, value, description in (
         ("damaged_files", scrub.damaged_files, "Journal files in which damage was found"),
@@ -428,6 +441,7 @@ def _node_metrics(call: ApiCall, node: NodeDetails) -> Iterator[Metric]:
     yield _build_family(
         CounterMetricFamily, "leveret_event_loop_stalls", description, [((), counters.stalls)]
     )
+    yield from _load_metrics(call.context.listener.fair_queue)
     yield from _storage_metrics(scrub_status(call.context))
     for name, value, description in (
         ("publishers", counters.publishers, "Channels that have published"),

@@ -83,7 +83,8 @@ async def _accept_connections(
     async with trio.open_nursery() as nursery:
         await accept_connections(
             trio.socket.from_stdlib_socket(listener),
-            lambda client, address, turn: nursery.start_soon(
-                HttpConnection(app, limiter, get_ssl_context).run, client, address, turn, proxies
+            limiter,
+            lambda client, address, login: nursery.start_soon(
+                HttpConnection(app, limiter, get_ssl_context).run, client, address, login, proxies
             ),
         )

@@ -12,7 +12,8 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from leveret.actors import paced
-from leveret.actors.pacing import SLICE_S, STEPS_BETWEEN_CLOCK_READS, Deadline, Pacer
+from leveret.actors.fair_queue import SLICE_S
+from leveret.actors.pacing import STEPS_BETWEEN_CLOCK_READS, Deadline, Pacer
 from leveret.amqp.delivery import Record, encode_record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties

@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 import trio
 
-from leveret.actors import ActorStopped, Latch, paced, tell
-from leveret.actors.pacing import burst_gate
+from leveret.actors import Account, ActorStopped, Latch, current_fair_queue, paced, tell
 from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.broker.announcements.system_publisher import SystemMessage
 from leveret.broker.publishing.publisher_sequence import PublisherSequence
@@ -219,7 +218,7 @@ class WillPublisher:
                 self.start_background(self._publish, will)
 
     async def _publish(self, will: StoredWill) -> None:
-        await burst_gate().wait()
+        await current_fair_queue().wait_for_step(Account(will.client[0]))
         message = msgspec.msgpack.decode(will.message, type=WillMessage)
         vhost, key, now_ms = will.client[0], message.key, self._services.latest_ms()
         # The retained copy is first, so that a client that subscribes meanwhile gets one of them.

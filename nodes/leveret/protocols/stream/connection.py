@@ -537,8 +537,8 @@ class StreamConnection(OneChannelConnection[None]):
         self._last_correlation_id += 1
         fields = codec.u32(self._last_correlation_id), codec.u8(subscription), codec.u8(is_active)
         self.send(codec.encode_frame(frames.CONSUMER_UPDATE, *fields))
-        self.services.timers.send_after(
-            CONSUMER_UPDATE_TIMEOUT_S, self.ref, ConsumerUpdateTimeout(self._last_correlation_id)
+        self._send_after_listening(
+            CONSUMER_UPDATE_TIMEOUT_S, ConsumerUpdateTimeout(self._last_correlation_id)
         )
         return self._last_correlation_id
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from leveret.actors.fair_queue import Lane, current_fair_queue
 from leveret.broker.queues import protocol
 from leveret.broker.queues.delivery_ids import NO_MESSAGE, stamp_of
 from leveret.broker.queues.replicated import commands, machine
@@ -357,6 +358,8 @@ class SessionKeeper:
 
     def _end_grace_periods(self, starts: dict[_Session, int], grace_ms: int, now_ms: int) -> float:
         """End those that are over, and return when the next one is."""
+        # A consumer may be back in time, and wait for this node to log it in.
+        grace_ms += current_fair_queue().allowance_ms(Lane.LIFECYCLE, Lane.SMALL_INPUT)
         while starts:
             session, start_ms = next(iter(starts.items()))
             end_ms = self._corrections.end_of_wait(start_ms, grace_ms, now_ms)

@@ -15,7 +15,7 @@ import click
 import msgspec
 import trio
 
-from leveret.actors import ActorStopped, burst_gate
+from leveret.actors import ActorStopped
 from leveret.actors.pacing import paced
 from leveret.amqp.json_tables import table_to_json
 from leveret.broker.connections.descriptions import (
@@ -67,6 +67,7 @@ if TYPE_CHECKING:
 
 R = TypeVar("R")
 
+DESCRIPTIONS_PER_ITERATION: Final = 8
 DESCRIBE_TIMEOUT_S: Final = 1.0
 """The timeout for a connection to describe its channels. If it expires, the client isn't reading,
 and the connection is listed without channels."""
@@ -367,8 +368,9 @@ async def list_local_clients(
             return
 
     async with trio.open_nursery() as nursery:
-        for client in clients:
-            await burst_gate().wait()
+        for number, client in enumerate(clients):
+            if not number % DESCRIPTIONS_PER_ITERATION:
+                await trio.lowlevel.checkpoint()
             nursery.start_soon(describe, client)
     return [
         await _client_info(context, rate_tracker, client, described.get(client.session.number))

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import msgspec
 import trio
 
-from leveret.actors import ActorStopped, burst_gate
+from leveret.actors import ActorStopped
 from leveret.management.operations.access_rules import (
     ADMINISTRATOR,
     AmqpQueueAccess,
@@ -191,7 +191,7 @@ async def list_local_stream_clients(context: NodeContext) -> StreamClients:
     async with trio.open_nursery() as nursery:
         for client in context.listener.clients():
             if client.session.protocol == "stream":
-                await burst_gate().wait()
+                await trio.lowlevel.checkpoint()
                 nursery.start_soon(describe, client)
     found.publishers.sort(key=lambda one: one.connection_pid)
     found.consumers.sort(key=lambda one: one.connection_pid)

@@ -1,0 +1,372 @@
+"""Decides whose work runs next when a node has more than it can do.
+
+The method is hierarchical weighted fair queueing, with equal weights. The event loop's time is
+divided along a tree, and a branch without work leaves its part to the others:
+
+    the node's own long work
+    clients
+        each virtual host > each `Lane` > each connection
+        logins > each port > each address
+
+Work enters the queue only if it can't run at once, so a node with spare time doesn't use the tree.
+Raft, timers and the links between nodes never enter it. They run between its slices.
+"""
+
+from __future__ import annotations
+
+import math
+from contextvars import ContextVar, copy_context
+from enum import IntEnum
+from functools import partial
+from heapq import heappop, heappush, heapreplace
+from itertools import count
+from typing import TYPE_CHECKING, Final, NamedTuple
+from weakref import WeakValueDictionary
+
+import trio
+
+from leveret.actors.eager import Latch
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Hashable
+
+SLICE_S: Final = 0.02
+LOOP_ITERATIONS_BETWEEN_SLICES: Final = 12
+"""The number of event loop iterations between two slices. It is enough to read, store and confirm a
+message."""
+LIFECYCLE_STEPS_PER_SLICE: Final = 32
+"""The cost of such a step is spread over several tasks, so it is counted instead of timed."""
+COST_MIN_S: Final = 2e-5
+HEAD_START_S: Final = 0.002
+"""How much a client that has been quiet may use before it is level with the busy ones."""
+COST_PENALTY_FACTOR: Final = 200
+"""Within one share, work is ranked by its arrival time plus its cost times this factor, so cheap
+work can overtake expensive work for a limited time."""
+RECENT_S: Final = 10.0
+"""The time constant of the moving averages."""
+OVERLOADED_SATURATION: Final = 0.5
+NOTICEABLE_WAIT_S: Final = 0.1
+WAITS_PER_ANSWER: Final = 8
+"""About how often a client waits until it has reconnected, or its socket's buffer is read."""
+ALLOWANCE_MAX_S: Final = 60.0
+
+
+class Lane(IntEnum):
+    """The kinds of work that take turns within a virtual host."""
+
+    SMALL_INPUT = 0
+    BULK = 1
+    LIFECYCLE = 2
+    """The steps with which a client logs in, sets itself up or leaves."""
+
+
+class Share:
+    """A branch of the tree, or a leaf. Its times are virtual: seconds of service."""
+
+    __slots__ = ("__weakref__", "children", "finish_s", "parent", "virtual_s", "work")
+
+    def __init__(self, parent: Share | None) -> None:
+        self.parent = parent
+        self.finish_s = 0.0
+        """When its latest work has ended, on the parent's clock."""
+        self.virtual_s = 0.0
+        """Where a child starts that has been idle."""
+        self.children: list[tuple[float, int, Share]] = []
+        """A heap of the children that have work."""
+        self.work: list[_Work] = []
+        """A leaf's heap."""
+
+
+class _Work(NamedTuple):
+    rank: float
+    number: int
+    cost_s: float
+    added_s: float
+    account: Account | None
+    lane: Lane
+    resume: Callable[[], object]
+
+
+class _RecentSum:
+    """A sum whose parts fade with the time constant `RECENT_S`."""
+
+    __slots__ = ("_at_s", "_value")
+
+    def __init__(self, now_s: float) -> None:
+        self._value = 0.0
+        self._at_s = now_s
+
+    def add(self, amount: float, now_s: float) -> float:
+        """Return the new sum."""
+        self._value = self._value * math.exp((self._at_s - now_s) / RECENT_S) + amount
+        self._at_s = now_s
+        return self._value
+
+
+class Account:
+    """One client's place in the fair queue, and how long the node has kept it waiting."""
+
+    __slots__ = ("_shares", "_used", "_waited_s", "_waiting_since_s", "vhost", "waiting_count")
+
+    def __init__(self, vhost: str = "") -> None:
+        self.vhost = vhost
+        self.waiting_count = 0
+        self._waited_s = self._waiting_since_s = 0.0
+        # Most clients never wait, so these are created on demand.
+        self._shares: dict[Lane, Share] | None = None
+        self._used: _RecentSum | None = None
+
+    def share(self, queue: FairQueue, lane: Lane) -> Share:
+        """Return the leaf in which this client's work waits."""
+        if self._shares is None:
+            self._shares = {}
+        if lane not in self._shares:
+            self._shares[lane] = Share(queue.share_at(self.vhost, lane))
+        return self._shares[lane]
+
+    def begin_wait(self, now_s: float) -> None:
+        """Stop the client's deadlines, until `end_wait`."""
+        if not self.waiting_count:
+            self._waiting_since_s = now_s
+        self.waiting_count += 1
+
+    def end_wait(self, now_s: float) -> None:
+        """Undo one `begin_wait`."""
+        self.waiting_count -= 1
+        if not self.waiting_count:
+            self._waited_s += now_s - self._waiting_since_s
+
+    @property
+    def waited_s(self) -> float:
+        """The total time for which the client has waited for the node."""
+        if self.waiting_count:
+            return self._waited_s + trio.current_time() - self._waiting_since_s
+        return self._waited_s
+
+    def add_use(self, cost_s: float, now_s: float) -> None:
+        """Count work that has come through the queue."""
+        self._used = self._used or _RecentSum(now_s)
+        self._used.add(cost_s, now_s)
+
+    @property
+    def recently_used_s(self) -> float:
+        """The time that the queue has lately given to this client."""
+        return 0.0 if self._used is None else max(self._used.add(0, trio.current_time()), 0)
+
+
+class FairQueue:
+    """The work that waits for a time slice. Each node has one.
+
+    Work without an `Account` is the node's own.
+    """
+
+    def __init__(self) -> None:
+        self.spent_s = 0.0
+        """The time spent in slices since the event loop last served the other tasks."""
+        self.waiting_counts = [0] * len(Lane)
+        """The amount of clients' work in each lane."""
+        self.after_slice: Callable[[], None] = lambda: None
+        self._root = Share(None)
+        self._own = Share(self._root)
+        self._clients = Share(self._root)
+        self._shares: WeakValueDictionary[tuple[Hashable, ...], Share] = WeakValueDictionary()
+        self._numbers = count()
+        self._idle_task = trio.lowlevel.ParkingLot()
+        self._step_count = 0
+        self._last_step_s = -math.inf
+        self._backlogged = _RecentSum(-math.inf)
+        self._longest_waits = [(0.0, -math.inf)] * len(Lane)
+        """The longest recent wait in each lane, and until when it counts."""
+
+    def ends_slice_early(self) -> bool:
+        """Return whether a slice is over before its time. A simulated clock stands still in it."""
+        return False
+
+    async def serve_others(self) -> None:
+        """Wait between two slices."""
+        for _ in range(LOOP_ITERATIONS_BETWEEN_SLICES):
+            await trio.lowlevel.checkpoint()
+
+    def share_at(self, *path: Hashable) -> Share:
+        """Return a part of the clients' share. It exists for as long as it is in use."""
+        if not path:
+            return self._clients
+        if (share := self._shares.get(path)) is None:
+            share = self._shares[path] = Share(self.share_at(*path[:-1]))
+        return share
+
+    def add(
+        self,
+        cost_s: float,
+        resume: Callable[[], object],
+        account: Account | None = None,
+        lane: Lane = Lane.BULK,
+        *,
+        since_s: float | None = None,
+    ) -> float:
+        """Call `resume`, which must not raise, when its time has come. Return the cost to charge.
+
+        since_s: counts as the time of arrival.
+        """
+        now_s = trio.current_time()
+        cost_s = min(max(cost_s, COST_MIN_S), 2 * SLICE_S)
+        leaf = self._own
+        if account is not None:
+            leaf = account.share(self, lane)
+            account.begin_wait(now_s)
+            self.waiting_counts[lane] += 1
+        if not leaf.work:
+            # A client's first estimate is far too high, and must not cost it several rounds.
+            self._activate(leaf, min(cost_s, SLICE_S / 4))
+        rank = (now_s if since_s is None else since_s) + COST_PENALTY_FACTOR * cost_s
+        heappush(leaf.work, _Work(rank, next(self._numbers), cost_s, now_s, account, lane, resume))
+        return cost_s
+
+    def _activate(self, share: Share, cost_s: float) -> None:
+        while (parent := share.parent) is not None:
+            share.finish_s = max(share.finish_s, parent.virtual_s)
+            heappush(parent.children, (share.finish_s + cost_s, next(self._numbers), share))
+            if len(parent.children) > 1:
+                return
+            share, cost_s = parent, 0.0
+        self._idle_task.unpark()
+
+    def correct(self, account: Account | None, lane: Lane, extra_s: float) -> None:
+        """Charge the difference between the measured and the expected cost of some work."""
+        share = self._own
+        if account is not None:
+            share = account.share(self, lane)
+            account.add_use(extra_s, trio.current_time())
+        extra_s = min(extra_s, SLICE_S)  # The system may have paused the process meanwhile.
+        while share.parent is not None:
+            share.finish_s += extra_s
+            share = share.parent
+
+    def _take(self) -> _Work:
+        share = self._root
+        while share.children:
+            share = share.children[0][2]
+        work = heappop(share.work)
+        cost_s = work.cost_s
+        while (parent := share.parent) is not None:
+            siblings = parent.children
+            # The clock lags behind busy children, so that quiet ones go first. But it never
+            # stands still, or a stream of newcomers would bury the others.
+            parent.virtual_s = max(
+                parent.virtual_s + cost_s / (2 * len(siblings)), share.finish_s - HEAD_START_S
+            )
+            share.finish_s += cost_s
+            if share.children or share.work:
+                heapreplace(siblings, (share.finish_s, next(self._numbers), share))
+            else:
+                heappop(siblings)
+            share = parent
+        return work
+
+    async def run(self) -> None:
+        """Resume the waiting work, until cancelled."""
+        while True:
+            if not self._root.children:
+                await self._idle_task.park()
+                await self.serve_others()
+            started_s = trio.current_time()
+            self._run_slice(started_s)
+            is_backlogged = bool(self._clients.children)
+            self.after_slice()
+            if self._root.children:
+                await self.serve_others()
+            if is_backlogged:
+                now_s = trio.current_time()
+                self._backlogged.add(min(now_s - started_s, RECENT_S / 4), now_s)
+
+    def _run_slice(self, now_s: float) -> None:
+        self.spent_s = planned_s = 0.0
+        self._step_count = 0
+        while self._root.children and planned_s < SLICE_S:
+            _, _, cost_s, added_s, account, lane, resume = self._take()
+            planned_s += cost_s
+            if account is not None:
+                self.waiting_counts[lane] -= 1
+                account.end_wait(now_s)
+                account.add_use(cost_s, now_s)
+                if now_s - added_s > NOTICEABLE_WAIT_S:
+                    self._record_wait(lane, now_s - added_s, now_s)
+            resume()
+
+    # Steps of `Lane.LIFECYCLE`
+
+    def try_step(self) -> bool:
+        """Return whether a step may run now. If not, call `defer_step`."""
+        if self.waiting_counts[Lane.LIFECYCLE]:
+            return False
+        now_s = trio.current_time()
+        if now_s > self._last_step_s + SLICE_S:
+            self._step_count = 0
+        self._last_step_s = now_s
+        self._step_count += 1
+        return self._step_count <= LIFECYCLE_STEPS_PER_SLICE // 2
+
+    def defer_step(self, account: Account | None, step: Callable[[], object]) -> None:
+        """Call `step`, which must not raise, in a later slice and outside any turn."""
+        resume = partial(copy_context().run, step)
+        self.add(SLICE_S / LIFECYCLE_STEPS_PER_SLICE, resume, account, Lane.LIFECYCLE)
+
+    def call_step(self, account: Account, step: Callable[[], object]) -> None:
+        """Call `step` now if it may run, or else later."""
+        if self.try_step():
+            step()
+        else:
+            self.defer_step(account, step)
+
+    async def wait_for_step(self, account: Account | None) -> None:
+        """Wait until the caller's next step may run. This is a checkpoint only if it waits."""
+        if not self.try_step():
+            allowed = Latch()
+            self.defer_step(account, allowed.open)
+            await allowed.wait()
+
+    # The load
+
+    @property
+    def saturation(self) -> float:
+        """The part of the recent time in which clients had more work than fits into a slice."""
+        return min(self._backlogged.add(0, trio.current_time()) / RECENT_S, 1.0)
+
+    @property
+    def is_overloaded(self) -> bool:
+        """Whether clients have lately asked for more than the node can do."""
+        return self.saturation > OVERLOADED_SATURATION
+
+    def _record_wait(self, lane: Lane, wait_s: float, now_s: float) -> None:
+        longest_s, until_s = self._longest_waits[lane]
+        if wait_s >= longest_s or now_s > until_s:
+            self._longest_waits[lane] = wait_s, now_s + RECENT_S
+
+    def longest_wait_s(self, *lanes: Lane) -> float:
+        """Return the longest noticeable time for which a client has lately waited, or 0."""
+        longest_s = 0.0
+        for lane in lanes:
+            wait_s, until_s = self._longest_waits[lane]
+            if wait_s > longest_s and trio.current_time() <= until_s:
+                longest_s = wait_s
+        return longest_s
+
+    def allowance_ms(self, *lanes: Lane) -> int:
+        """Return how much to add to the deadline of a client whose `Account` isn't known."""
+        return int(1000 * min(WAITS_PER_ANSWER * self.longest_wait_s(*lanes), ALLOWANCE_MAX_S))
+
+
+_LOOP_QUEUE: trio.lowlevel.RunVar[FairQueue] = trio.lowlevel.RunVar("leveret fair queue")
+NODE_QUEUE: ContextVar[FairQueue | None] = ContextVar("leveret fair queue", default=None)
+
+
+def current_fair_queue() -> FairQueue:
+    """Return the `FairQueue` of the running node."""
+    try:
+        return NODE_QUEUE.get() or _LOOP_QUEUE.get()
+    except LookupError:  # Code outside a node, such as an offline repair, has no `open_runtime`.
+        _LOOP_QUEUE.set(queue := FairQueue())
+        trio.lowlevel.spawn_system_task(queue.run)
+        return queue
+    except RuntimeError:
+        return FairQueue()

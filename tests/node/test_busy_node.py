@@ -1,0 +1,118 @@
+"""A simulated node whose work takes time stays fair at two and ten times its capacity."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from statistics import median
+
+import pytest
+import trio
+
+from chaos.simulation.client import SimulationClient
+from chaos.simulation.load import input_takes_time
+from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster
+from leveret.amqp import Ack, Properties, spec
+from leveret.management.operations.problems.listing import local_problems
+from leveret.transport import NodeId
+from tests.support.node.replication import connected, is_confirmed, start
+
+NODE = NodeId(1)
+PUBLISHERS_AT_CAPACITY = 20
+LOAD_S = 14
+
+
+@dataclass
+class Outcome:
+    confirmed_count: int = 0
+    light_waits_s: list[float] = field(default_factory=list)
+    login_s: float = 0
+    problems: dict[str, str] = field(default_factory=dict)
+
+
+async def problems(world: SimulatedCluster) -> dict[str, str]:
+    found = await world.operate(NODE, local_problems)
+    return {problem.kind: problem.text for problem in found}
+
+
+async def confirm_s(client: SimulationClient, size_bytes: int) -> float:
+    started_s = trio.current_time()
+    assert await is_confirmed(client, "synced", bytes(size_bytes), 60)
+    return trio.current_time() - started_s
+
+
+def overload(factor: int, size_bytes: int, interval_s: float) -> Outcome:
+    """Each client raises if it is closed, or misses the node's heartbeats."""
+    outcome = Outcome()
+
+    async def publish(world: SimulatedCluster, start_s: float) -> None:
+        client = await connected(world, NODE)
+        due_s = start_s
+        while trio.current_time() < start_s + LOAD_S:
+            await client.next_event(within_s=due_s - trio.current_time())
+            await client.publish_together([("synced", bytes(size_bytes), Properties())])
+            assert isinstance(await client.next_event(within_s=60), Ack)
+            outcome.confirmed_count += trio.current_time() < start_s + LOAD_S
+            due_s += interval_s
+        await client.close()
+
+    async def observe(world: SimulatedCluster, at_s: float) -> None:
+        await trio.sleep_until(at_s)
+        client = await connected(world, NODE)
+        outcome.login_s = trio.current_time() - at_s
+        outcome.problems = await problems(world)
+        client.drop()
+
+    async def main(world: SimulatedCluster) -> None:
+        await start(world)
+        light = await connected(world, NODE)
+        start_s = trio.current_time() + 1
+        async with trio.open_nursery() as nursery:
+            for _ in range(factor * PUBLISHERS_AT_CAPACITY):
+                nursery.start_soon(publish, world, start_s)
+            nursery.start_soon(observe, world, start_s + LOAD_S - 3)
+            await trio.sleep_until(start_s)
+            with input_takes_time(world.time, interval_s / PUBLISHERS_AT_CAPACITY / size_bytes):
+                while nursery.child_tasks:
+                    await light.next_event(within_s=2)
+                    outcome.light_waits_s.append(await confirm_s(light, size_bytes // 4))
+                assert await confirm_s(light, size_bytes // 4) < 0.05
+        await trio.sleep(8)
+        assert "overloaded" not in await problems(world)
+        assert [] == world.failures + world.logged_exceptions
+
+    run_simulated_cluster(1, main, nodes=1, snapshot_entries=100_000)
+    return outcome
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("size_bytes", "interval_s"), [(9000, 1.0)])
+def test_an_overloaded_node_stays_fair_and_says_so(size_bytes: int, interval_s: float) -> None:
+    capacity = PUBLISHERS_AT_CAPACITY * LOAD_S / interval_s
+
+    twice, tenfold = (overload(factor, size_bytes, interval_s) for factor in (2, 10))
+
+    assert tenfold.confirmed_count > 0.95 * twice.confirmed_count > 0.8 * capacity
+    for outcome in twice, tenfold:
+        assert median(outcome.light_waits_s) < 0.3
+        assert max(outcome.light_waits_s) < 1.5  # At first, the node doesn't know the costs.
+        assert outcome.login_s < 2
+        assert 'user "guest" in virtual host "/"' in outcome.problems["overloaded"]
+
+
+def test_no_login_fails_while_it_waits_for_the_node() -> None:
+    async def log_in(world: SimulatedCluster) -> None:
+        client = SimulationClient(world.hosts[NODE].address, AMQP_PORT)
+        await client.open(within_s=100)
+        await client.call(spec.ConfirmSelect(), spec.ConfirmSelectOk, within_s=100)
+
+    async def main(world: SimulatedCluster) -> None:
+        world.client_heartbeat_s = 0
+        await start(world)
+        started_s = trio.current_time()
+        with input_takes_time(world.time, 5e-4):
+            async with trio.open_nursery() as nursery:
+                for _ in range(300):
+                    nursery.start_soon(log_in, world)
+        assert trio.current_time() - started_s > 2 * world.timings.amqp.handshake_timeout_s
+
+    run_simulated_cluster(1, main, nodes=1)
