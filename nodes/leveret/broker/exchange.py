@@ -146,7 +146,8 @@ class RoutingState:
     def hand_out(self, batch: PublishBatch, targets: deque[Queue], count: int) -> None:
         """Send a batch to the first `count` of its targets, and remove them."""
         message_count = len(batch.records)
-        for _ in range(count):
+        while count > 0:
+            count -= 1
             queue = targets[0]
             if queue.name != self._delay_queue_name:  # That message is counted when it is due.
                 self.publish_out += message_count

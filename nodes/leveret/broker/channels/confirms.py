@@ -92,6 +92,13 @@ class ConfirmTracker:
 
     def take_frames(self) -> list[Confirm]:
         """Return the confirms that can be sent now."""
+        outcomes = self.unsent_outcomes
+        if len(outcomes) == 1 and not self._confirmed_ahead:
+            first, last, refused, returned, _ = outcomes[0]
+            if first == self.next_unconfirmed and not (refused or returned):  # nothing to merge
+                outcomes.pop()
+                self.next_unconfirmed = last + 1
+                return [Confirm(last, multiple=last > first, refused=False)]
         frames: list[Confirm] = []
         last_sent, acknowledged = self.next_unconfirmed - 1, 0
         while True:

@@ -15,6 +15,7 @@ from leveret.actors import tell
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.amqp.delivery import Record
 from leveret.amqp.properties import is_persistent
+from leveret.broker.publishing.batch import PublishBatch
 from leveret.consensus import Durability, UnknownReply
 
 from .dead_letters import DeadLetterCopy
@@ -38,7 +39,6 @@ if TYPE_CHECKING:
 
     from leveret.actors import Ref
     from leveret.amqp.owners import Fence
-    from leveret.broker.publishing.batch import PublishBatch
     from leveret.broker.publishing.lag import ConsumerLag
 
     from .features import LengthLimit, QueueFeatures
@@ -98,14 +98,17 @@ class EnqueueBatcher:
 
     def submit_publishes(self) -> None:
         """Submit all pending publishes to the log."""
-        batches: list[PublishBatch] = []
         size = self._held_count = 0
+        are_plain = True
         incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
         for batch in incoming:
             if (order := batch.order) is not None and batch in order.logs.in_transit:
                 del order.logs.in_transit[batch]
                 if batch.queue_count == 1:
                     order.batches[batch] = self._uid
+            size += batch.size_bytes
+            if type(batch) is not PublishBatch or batch.has_attributes or batch.claim:
+                are_plain = False
         features = self.features
         needs_proof = features.has_ttl_policy and self._context.may_be_outdated(self._uid, features)
         self._unproven_ttl_ms = self._provisional_ttl_ms(incoming) if needs_proof else 0
@@ -113,6 +116,21 @@ class EnqueueBatcher:
             incoming = self._take_verified(incoming)
         elif self._is_verified:
             self._is_verified.clear()
+        if (
+            are_plain
+            and incoming
+            and size < COMMAND_BYTES_MAX
+            and not (features.publish_limit or features.drops_head)
+        ):
+            self._submit_batches(incoming)
+        else:
+            self._submit_in_parts(incoming)
+
+    def _submit_in_parts(self, incoming: list[PublishBatch]) -> None:
+        """Submit batches of which some may need a command of their own."""
+        features = self.features
+        batches: list[PublishBatch] = []
+        size = 0
         has_limit = features.publish_limit or (features.drops_head and self._may_be_blocked())
         for batch in incoming:
             if batch.has_attributes:
@@ -221,9 +239,12 @@ class EnqueueBatcher:
         has_attributes = features.needs_message_attributes or limit is not None
         for batch in batches:
             records += batch.records
-            is_deduplicated = is_deduplicated or batch.publisher_sequence is not None
-            has_attributes = has_attributes or batch.has_attributes
-            is_always_traced = is_always_traced or batch.is_always_traced
+            if batch.publisher_sequence is not None:
+                is_deduplicated = True
+            if batch.has_attributes:
+                has_attributes = True
+            if batch.is_always_traced:
+                is_always_traced = True
         if is_always_traced or self._uid not in self._context.recorder.untraced_queues:
             self._context.recorder.on_published(self._uid, batches)
         margin_ms = self._context.clock_corrections.margin_ms

@@ -200,6 +200,21 @@ class Dispatcher:
         # The single active consumer must be chosen even while the queue is empty.
         elif ready_max <= 0 and not messages.features.single_active_consumer:
             return []
+        elif self.subscribed_count == 1 and not (
+            self.is_crowded or messages.features.single_active_consumer
+        ):
+            # One message for the only consumer needs no round robin.
+            (consumer,) = self._subscribed
+            room = consumer.available_credit()
+            if not room:
+                return []
+            if (
+                (room == 1 or ready_max == 1)
+                and can_send_to(consumer.key[0])
+                and (batch := messages.order.take_fresh_batch(1, STEP_BYTES_MAX))
+            ):
+                messages.assign_fresh_batch(consumer, batch)
+                return [(consumer, batch)]
         assigned: dict[Consumer, list[Delivery]] = {}
         self._left_bytes = STEP_BYTES_MAX
         for consumers in self._eligible_consumers():
@@ -223,8 +238,6 @@ class Dispatcher:
                 for consumer in busy[: consumer_count - 1]:  # A round robin is never empty.
                     consumer.is_parked = True
                     del self._round_robins[consumer.priority][consumer]
-            if not credits_left and is_in_order and ready_max > 0:
-                continue
             rotation, last = deque(credits_left), None
             if not messages.selections:
                 last = self._deal_batches(rotation, credits_left, assigned)

@@ -225,6 +225,8 @@ class ReadyMessages:
             stop = min(self._uncleared.intersection(range(first, stop)), default=stop)
         locations = state.consecutive_locations(first, stop, bytes_max)
         self.cursor += len(locations)
+        if len(locations) == 1:
+            return [new_delivery((first, locations[0], False))]
         return list(map(new_delivery, zip(range(first, stop), locations, repeat(False))))
 
     def take_if_fresh(self, sequence: int) -> bool:

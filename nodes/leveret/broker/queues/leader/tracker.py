@@ -778,8 +778,11 @@ class MessageTracker:
             # them all.
             if self._holders and (held := self._holders.keys() & removed):
                 self.mark_acked(held)
-            for sequence in self._acked.keys() & removed if self._acked else ():
-                del self._acked[sequence]
+            if low == high:
+                self._acked.pop(low, None)
+            elif self._acked:
+                for sequence in self._acked.keys() & removed:
+                    del self._acked[sequence]
             if self._settling and (settling := self._settling.keys() & removed):
                 self._take_pending(settling)
             for sequences in (

@@ -732,6 +732,8 @@ class QueueState:
         low, high = start - block.first_sequence, stop - block.first_sequence
         if block.removed_flags and (removed := block.removed_flags.find(1, low, high)) >= 0:
             high = removed
+        if low + 1 == high <= len(block.sizes):
+            return [_new_location((block.entries[low], block.offsets[low], block.sizes[low]))]
         sizes = block.sizes[low:high]
         if sum(sizes) >= bytes_max:
             del sizes[bisect_left(list(accumulate(sizes)), bytes_max) + 1 :]
