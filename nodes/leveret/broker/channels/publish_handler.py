@@ -304,7 +304,7 @@ class PublishHandler:
                 None if confirms is None else self._publisher_sequence,
             )
             batch.claim = owner
-            self.order.open_batches[self.flush_batch] = None
+            self.order.open_batches[self] = None
             if self._services.firehose.traced_vhosts:
                 batch.firehose_origin = firehose_origin(self._connection, self._channel)
         if confirms is not None:
@@ -360,7 +360,7 @@ class PublishHandler:
         batch, self.open_batch = self.open_batch, None
         if batch is None:
             return
-        del self.order.open_batches[self.flush_batch]
+        del self.order.open_batches[self]
         if self._transaction.is_selected:
             batch.needs_verification = True
             self._transaction.batches.append(batch)

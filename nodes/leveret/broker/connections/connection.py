@@ -56,7 +56,6 @@ from .descriptions import DescribeConnection
 from .messages import (
     Blocked,
     CallInActor,
-    CheckForStall,
     ClientDisconnected,
     CloseTimeout,
     EventsReceived,
@@ -262,8 +261,8 @@ class ConnectionActor(Actor[object], Generic[C]):
                 records = self._output.published_records
                 records[0] = records[message.channel] = self.services.sync_barrier.written_count
             self.flow.on_batch_complete(message)
-            channel = self._channel_of(message)
-            if channel is not None:
+            channel = self._channels.get(message.channel)
+            if channel is not None and channel.epoch == message.epoch:
                 channel.publish_handler.on_batch_complete(message)
                 self._channels_with_confirms[channel.number] = channel
         elif type(message) is Deliver:
@@ -294,8 +293,8 @@ class ConnectionActor(Actor[object], Generic[C]):
                 if channel is not None:
                     channel.delivery_handler.deliver_replies(message)
             case BatchReturned():
-                channel = self._channel_of(message.batch)
-                if channel is not None:
+                channel = self._channels.get(message.batch.channel)
+                if channel is not None and channel.epoch == message.batch.epoch:
                     channel.publish_handler.on_returned(message.batch)
             case LeaderChanged() | ConsumerCancelled() | ConsumerFailed():
                 channel = self._channels.get(message.consumer.channel)
@@ -306,8 +305,6 @@ class ConnectionActor(Actor[object], Generic[C]):
                 channel = self._channels.get(message.channel)
                 if channel is not None:
                     self._channels_to_flush[channel.number] = channel
-            case CheckForStall():
-                self._check_for_stall()
             case SendHeartbeat():
                 self.out.append(self.heartbeat_frame)
             case Blocked():
@@ -722,22 +719,22 @@ class ConnectionActor(Actor[object], Generic[C]):
         self._output.close()
         self.permissions.on_renewed = lambda: None
 
-    def _channel_of(self, batch: PublishBatch) -> Channel | None:
-        channel = self._channels.get(batch.channel)
-        return channel if channel is not None and channel.epoch == batch.epoch else None
-
     # Partial messages
 
     def _schedule_stall_check(self) -> None:
-        self.services.timers.send_after(STALL_CHECK_INTERVAL_S, self.ref, CheckForStall())
+        self.start_background(self._close_if_stalled())
 
-    def _check_for_stall(self) -> None:
-        """Disconnect a client that has stopped in the middle of sending a message."""
-        is_stalled = self.flow.is_stalled()
+    async def _close_if_stalled(self) -> None:
+        """Disconnect a client that has stopped in the middle of sending a message.
+
+        This runs outside the actor, which may be waiting for the same client to read.
+        """
+        is_stalled: bool | None = False
+        while is_stalled is False:
+            await trio.sleep(STALL_CHECK_INTERVAL_S)
+            is_stalled = self.flow.is_stalled()
         if is_stalled:
-            self._fail(errors.connection_forced("a message was begun, and nothing more of it came"))
-        elif is_stalled is not None:
-            self._schedule_stall_check()
+            tell(self.ref, Shutdown("a message was begun, and nothing more of it came"))
 
     # Heartbeats and alarms
 

@@ -46,10 +46,6 @@ class SendHeartbeat:
     """An actor message that asks a connection to send a heartbeat to its client."""
 
 
-class CheckForStall:
-    """A timer message that asks a connection to check the progress of a partly received message."""
-
-
 class OutputReleased:
     """An actor message saying that output that waited for a disk sync can now be sent."""
 

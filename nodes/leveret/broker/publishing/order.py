@@ -40,6 +40,13 @@ class OrderedBatch(Protocol):
     is_routed: bool
 
 
+class BatchingChannel(Protocol):
+    """A channel that collects publishes."""
+
+    def flush_batch(self) -> None:
+        """Send the batch that is being filled."""
+
+
 class OrderedLog(Protocol):
     """A log whose commands may wait on this node."""
 
@@ -163,8 +170,8 @@ class ConnectionOrder:
 
     def __init__(self, logs: LogOrder) -> None:
         self.logs = logs
-        self.open_batches: dict[Callable[[], None], None] = {}
-        """For each batch that a channel is filling, the callback that sends it."""
+        self.open_batches: dict[BatchingChannel, None] = {}
+        """The channels that are filling a batch."""
         self.batches: dict[OrderedBatch, int] = {}
         """The unapplied batches, each with the uid of its only queue after it arrives, or 0."""
         self.record = 0
@@ -177,8 +184,8 @@ class ConnectionOrder:
 
     def flush(self) -> None:
         """Send the open batches, oldest first."""
-        for flush_batch in list(self.open_batches):
-            flush_batch()
+        for channel in list(self.open_batches):
+            channel.flush_batch()
 
     def add(self, batch: OrderedBatch) -> None:
         """Number a batch that leaves its channel."""

@@ -84,7 +84,8 @@ class Amqp091Channel(Channel):
 
     def receive_publishes(self, events: list[Publish]) -> None:
         """Handle consecutive publishes that have the same route and flags."""
-        first, records = events[0], list(map(_record_of, events))
+        first = events[0]
+        records = [first.record] if len(events) == 1 else list(map(_record_of, events))
         if self._is_operation_running:
             self._add_to_backlog(partial(self.receive_publishes, events), records)
             return
