@@ -227,6 +227,8 @@ class LeveretCluster(ProcessCluster):
                 return f"{node} does not answer"
             if status.phase != "serving":
                 return f"{node} is {status.phase}"
+            if status.is_catching_up:
+                return f"{node} is catching up"
             if sorted([*status.linked, node.number]) != numbers:
                 return f"{node} has links to {status.linked} alone"
             for group in status.groups:

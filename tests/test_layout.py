@@ -72,7 +72,7 @@ def is_pure(path: Path) -> bool:
     return (
         "amqp" in parts
         or "extensions" in parts
-        or path.name == "machine.py"
+        or path.name in {"machine.py", "verdicts.py"}
         or parts[2:4] in {("broker", "routing"), ("client", "core")}
         or parts[:2] == ("chaos", "checkers")
     ) and parts[0] != "tests"

@@ -14,10 +14,16 @@ from chaos.simulation.workload import QUEUES, Publisher
 from chaos.simulation.world import NORMAL_SYNC_RANGE_S
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from chaos.simulation.workload import SimulatedClients
+    from chaos.simulation.world import SimulatedCluster
     from leveret.transport import NodeId
 
-GRAY_FAILURE_KINDS: Final = ("hanging-disk", "crawling-disk", "all-disks-slow", "broken-link")
+DEFAULT_KINDS: Final = ("hanging-disk", "crawling-disk", "all-disks-slow", "broken-link")
+GRAY_FAILURE_KINDS: Final = (*DEFAULT_KINDS, "starved-node", "all-nodes-starved")
+STARVED_SHARE: Final = 0.05
+STARVED_HAND_OVER_S: Final = 12.0
 ONE_IN_N_SEEDS: Final = 10
 """One in this many seeds has a gray failure instead of other faults."""
 CONFIRM_DEADLINE_S: Final = 3.0
@@ -32,7 +38,7 @@ def choose_gray_failure(seed: int, kinds: tuple[str, ...], *, is_default: bool) 
     """Return the kind of gray failure for a seed, or "" if it has none."""
     rng = Random(f"gray/{seed}")
     if is_default and not rng.randrange(ONE_IN_N_SEEDS):
-        kinds = GRAY_FAILURE_KINDS
+        kinds = DEFAULT_KINDS
     wanted = [kind for kind in kinds if kind in GRAY_FAILURE_KINDS]
     return rng.choice(wanted) if wanted else ""
 
@@ -46,6 +52,27 @@ async def run_gray_failure(clients: SimulatedClients, kind: str) -> list[str]:
     if kind:
         await failure.run(kind)
     return failure.problems
+
+
+async def limit_cpu(
+    world: SimulatedCluster, node: NodeId, share: float, is_busy: Callable[[], bool] = lambda: True
+) -> None:
+    """Let a busy node serve its sockets only ten times a second, until cancelled.
+
+    share: the part of the time between in which it works. For the rest, it waits for the CPU.
+    """
+    rng, process = world.rng(f"cpu {node}"), world.hosts[node].process
+    assert process is not None
+    while True:
+        period_s = rng.uniform(0.08, 0.11)
+        if is_busy():
+            process.pause()
+            process.cpu_time_s += share * period_s
+        try:
+            await trio.sleep(period_s)
+        finally:
+            process.resume()
+        await trio.sleep(0.005)
 
 
 class _GrayFailure:
@@ -67,6 +94,10 @@ class _GrayFailure:
         world.trace(f"fault {kind} {node}")
         if kind == "broken-link":
             await self._break_link(node)
+        elif kind == "starved-node":
+            await self._starve(node)
+        elif kind == "all-nodes-starved":
+            await self._starve_all()
         elif kind == "all-disks-slow":
             await self._slow_all_disks()
         else:
@@ -96,6 +127,26 @@ class _GrayFailure:
         if terms != self._current_terms():
             self.problems.append("leaders change although all disks are equally slow")
         self._set_all_sync_durations(NORMAL_SYNC_RANGE_S)
+
+    async def _starve(self, node: NodeId) -> None:
+        world = self._world
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(limit_cpu, world, node, STARVED_SHARE)
+            await trio.sleep(STARVED_HAND_OVER_S)
+            await self._check_confirms()
+            nursery.cancel_scope.cancel()
+        if node in map(world.leader, range(world.group_count)):
+            self.problems.append(f"node {node} keeps or takes back leaders while it is starved")
+
+    async def _starve_all(self) -> None:
+        terms = self._current_terms()
+        async with trio.open_nursery() as nursery:
+            for node in self._world.nodes:
+                nursery.start_soon(limit_cpu, self._world, node, STARVED_SHARE)
+            await trio.sleep(STARVED_HAND_OVER_S)
+            nursery.cancel_scope.cancel()
+        if terms != self._current_terms():
+            self.problems.append("leaders change although all nodes are equally starved")
 
     def _set_all_sync_durations(self, sync_s: tuple[float, float]) -> None:
         for host in self._world.hosts.values():

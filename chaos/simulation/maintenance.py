@@ -43,7 +43,7 @@ async def run_maintenance(
             if kind == "rebalance":
                 move_leaders(world, node)
             elif not await _restart_node(world, node):
-                return [f"node {node} does not serve clients after a restart"]
+                return [f"node {node} does not get ready after a restart"]
         history.add(Fault(began, trio.current_time(), kind, world.nodes, is_down=False))
     return []
 
@@ -53,7 +53,15 @@ async def _restart_node(world: SimulatedCluster, node: NodeId) -> bool:
     starts = host.start_count
     world.stop_gracefully(node)
     return await wait_until(
-        lambda: host.start_count > starts and world.are_all_serving, within_s=RESTART_TIMEOUT_S
+        lambda: host.start_count > starts and are_all_ready(world), within_s=RESTART_TIMEOUT_S
+    )
+
+
+def are_all_ready(world: SimulatedCluster) -> bool:
+    """Return whether all nodes serve clients, and have caught up."""
+    return world.are_all_serving and all(
+        replicas and not replicas.catch_up.is_active
+        for replicas in map(world.replicas, world.nodes)
     )
 
 

@@ -343,7 +343,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         SourceEdit(
             _ENQUEUE_BATCHER_TARGET + "_submit_batches",
             "self.unapplied.submit(command, stored, durability, batches)",
-            "self._log.submit(command, lambda _: None)\nself._on_stored(batches, None)",
+            "self._log.submit(command, lambda _: None)\nself._on_stored(batches, None, None)",
         ),
         kinds=("kill-leader", "kill-two", "outage", "isolate"),
     ),
@@ -613,9 +613,23 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         SourceEdit(_LEADER_BALANCER_TARGET + "_yield_to_faster_node", "self._is_faster_on", "None"),
         kinds=("all-disks-slow",),
     ),
+    "starved-node-leads": Mutation(
+        "a node that gets hardly any CPU time keeps its leaders",
+        SourceEdit(
+            _LEADER_BALANCER_TARGET + "_is_faster_on", "self._cpu.is_faster_on(node)", "False"
+        ),
+        kinds=("starved-node",),
+    ),
+    "starved-nodes-swap-leaders": Mutation(
+        "a starved node gives its leaders to nodes that get just as little CPU time",
+        SourceEdit(
+            _LEADER_BALANCER_TARGET + "_is_faster_on", "self._cpu.is_faster_on(node)", "True"
+        ),
+        kinds=("all-nodes-starved",),
+    ),
     "slow-link-leads": Mutation(
         "a node with a slow network keeps its leaders",
-        SourceEdit(_LEADER_BALANCER_TARGET + "tick", "self._links.is_slow_on(self._node)", "False"),
+        SourceEdit(_LEADER_BALANCER_TARGET + "tick", "self._is_slow", "self._disk.is_slow"),
         kinds=LAG_KINDS,
     ),
     "slow-node-keeps-lease": Mutation(
@@ -625,7 +639,11 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "slow-node-is-awaited": Mutation(
         "a declaration waits until a slow node has applied it",
-        SourceEdit("leveret.catalog.apply_tracker:ApplyTracker.wait", "links.slow_nodes", "set()"),
+        SourceEdit(
+            "leveret.catalog.apply_tracker:ApplyTracker.wait",
+            "links.verdicts.should_wait_for",
+            "None",
+        ),
         kinds=LAG_KINDS,
     ),
     "no-relay": Mutation(

@@ -35,6 +35,8 @@ class SimulatedProcess:
         self.guest_scopes: list[trio.CancelScope] = []
         """The scopes in which tasks of the simulation run code of this process."""
         self.is_paused = False
+        self.cpu_time_s = 0.0
+        """The CPU time that the process has used. A pause that stands for work adds to it."""
         self._paused_tasks: list[Task] = []
 
     def pause(self) -> None:

@@ -482,6 +482,7 @@ class SimulatedCluster:
             fair_queue=slices if self._load.slice_end_rate else None,
             open_disk=lambda _: host.disk,
             wall_clock_ms=lambda: self.wall_clock_ms(host),
+            cpu_time_s=lambda: host.process.cpu_time_s if host.process else 0.0,
             secure_random_bytes=secrets.randbytes,
             in_thread=_run_without_thread,
             tune_gc=lambda: None,

@@ -155,8 +155,8 @@ class Node:
     def peers(self) -> set[int]:
         return self.up
 
-    def slow_nodes(self) -> set[int]:
-        return set()
+    def should_wait_for(self, node: int) -> bool:
+        return True
 
     def known_nodes(self) -> set[int]:
         return set(NODES) - {self.node}

@@ -27,11 +27,21 @@ async def serves(_: NodeProcess) -> bool:
     return True
 
 
+async def has_caught_up(_: NodeProcess) -> str:
+    return "done"
+
+
 def node(
-    folder: Path, *, command: Callable[[int], list[str]] = lambda _: SERVES, serves=serves
+    folder: Path,
+    *,
+    command: Callable[[int], list[str]] = lambda _: SERVES,
+    serves=serves,
+    catch_up_state=has_caught_up,
 ) -> ProcessSupervisor:
     config = replace(NodeConfig(), node=NodeSection(data_dir=folder))
-    return ProcessSupervisor(config, [1, 2, 3], build_command=command, is_serving=serves)
+    return ProcessSupervisor(
+        config, [1, 2, 3], build_command=command, is_serving=serves, catch_up_state=catch_up_state
+    )
 
 
 @asynccontextmanager
@@ -136,3 +146,21 @@ def test_a_hangup_renews_where_the_terminal_is_still_there_or_never_was(
             os.kill(os.getpid(), signal.SIGHUP)
 
     assert told == ["renew", "renew", "end"]
+
+
+async def test_a_rolling_restart_waits_while_a_process_catches_up(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("leveret.cli.processes.STATUS_TIMEOUT_S", 0.01)
+    states = ["active", "unknown", "active"]
+
+    async def catch_up_state(child: NodeProcess) -> str:
+        if child.process_number != 1 or not states:
+            return "done"
+        assert (pid, False) == (second.pid, second.is_restart_requested)
+        return states.pop()
+
+    async with running(supervisor := node(tmp_path, catch_up_state=catch_up_state)):
+        second = supervisor.children[1]
+        pid = second.pid
+        supervisor.request_rolling_restart()
+        await until(lambda: second.pid != pid)
+        assert [] == states

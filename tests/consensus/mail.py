@@ -9,13 +9,14 @@ from collections.abc import Callable
 import trio
 
 from leveret.transport import NodeId
+from leveret.transport.verdicts import Verdicts
 from tests.support.links import carried
 
 
 class FastLinks:
     """A `LinkHealth` that finds no link slow."""
 
-    is_slow = may_turn_slow = was_just_cut_off = False
+    is_slow = may_be_slow = False
     majority_delay_s = 0.0
 
     def cut_off_from(self, _):
@@ -31,7 +32,7 @@ class Mail:
     def __init__(self, net: Net, node: NodeId) -> None:
         self._net, self.node = net, node
         self.link_health = FastLinks()
-        self.is_reconnecting = False
+        self.verdicts = Verdicts(trio.current_time, lambda _: True)
         self.up_nodes: frozenset[NodeId] = frozenset()
         self.handlers: dict[str, Callable[[NodeId, object], None]] = {}
         self.up_handlers: list[Callable[[NodeId], None]] = []

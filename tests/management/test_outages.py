@@ -48,7 +48,7 @@ async def test_a_cluster_corrects_itself_and_survives_losing_most_nodes_in_one_p
         with trio.fail_after(30):
             async with connect(here.cluster.urls[4]) as c, c.channel() as channel:
                 await channel.declare_queue("orders")
-        assert here.parts[5].peers.has_responsive_majority
+        assert here.parts[5].peers.verdicts.has_majority
         assert (await here.nodes[5].get("/api/nodes/node-5"))["has_majority"]
 
 

@@ -17,7 +17,7 @@ from chaos.simulation.world import (
 from leveret.amqp import Ack, ContentReceived, spec
 from leveret.consensus.config import ReplicasConfig
 from leveret.management.operations.accounts.users import set_permissions
-from leveret.transport import NodeId
+from leveret.transport import NodeId, PeerState
 from tests.support.node.gray_failures import QUEUE, play, term
 from tests.support.node.replication import SHARD, connected, cut, is_confirmed, set_syncs, start
 
@@ -316,7 +316,7 @@ def test_only_an_operators_change_waits_for_a_node_that_is_back_but_has_not_caug
         await client.call(spec.ExchangeDeclare(exchange="missed"), spec.ExchangeDeclareOk)
         cut(world, away, other, is_cut=False)
         peers = world.replicas(other)._peers
-        assert await wait_until(lambda: away not in peers.overdue_nodes, within_s=5)
+        assert await wait_until(lambda: peers.verdicts.should_wait_for(away), within_s=5)
 
         async with trio.open_nursery() as nursery:
             change = partial(world.operate, user="guest", configure=".*", write="", read="")
@@ -354,7 +354,9 @@ def test_no_group_is_rebalanced_while_a_third_node_is_falling_silent(phase_s: fl
         await trio.sleep(phase_s)
         peers = world.replicas(preferred)._peers
         world.pause(silent)
-        assert await wait_until(lambda: peers.has_stalled_link, within_s=2)
+        assert await wait_until(
+            lambda: bool(peers.verdicts.nodes_in(PeerState.STALLED)), within_s=2
+        )
         for node in leader, preferred:
             world.replicas(node).set_preferred_leader(SHARD, preferred)
 

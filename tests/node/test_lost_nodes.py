@@ -9,7 +9,9 @@ import trio.testing
 from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog import commands as c
 from leveret.catalog.model import PasswordHash
-from leveret.node.members.lost_nodes import POLL_INTERVAL_S, LostNodeDetector
+from leveret.node.members.lost_nodes import LostNodeRecorder
+from leveret.transport.timing import TICK_S
+from leveret.transport.verdicts import Contact, Verdicts
 from tests.support.catalog_groups import Group
 from tests.support.links import Links as CatalogLinks
 
@@ -19,7 +21,22 @@ LOST_AFTER_S = 5.0
 class Links:
     def __init__(self, up: set[int]) -> None:
         self.up_nodes = up
+        self.known_nodes = frozenset(up)
         self.ended: set[int] = set()
+        self.verdicts = Verdicts(trio.current_time, bool)
+        self.tick_listeners = []
+        self.on_tick = self.tick_listeners.append
+
+    async def run(self) -> None:
+        while True:
+            for node in self.up_nodes:
+                self.verdicts.on_link_up(node, boot=1, can_resume=True)
+            contacts = dict.fromkeys(self.known_nodes, Contact.NONE)
+            contacts |= dict.fromkeys(self.up_nodes, Contact.FLOWING)
+            self.verdicts.tick(contacts, next_in_s=TICK_S)
+            for listener in self.tick_listeners:
+                listener()
+            await trio.sleep(TICK_S)
 
     async def is_process_down(self, node: int) -> bool:
         await trio.sleep(0 if node in self.ended else 1)
@@ -54,7 +71,7 @@ class Lab:
         return {queue.name for queue in self.catalog.model.queues("/")}
 
     async def run(self) -> None:
-        await LostNodeDetector(
+        await LostNodeRecorder(
             node=1,
             links=self.links,
             catalog=self.catalog,
@@ -67,6 +84,7 @@ class Lab:
 def lab(nursery: trio.Nursery) -> Lab:
     made = Lab()
     nursery.start_soon(made.run)
+    nursery.start_soon(made.links.run)
     return made
 
 
@@ -79,7 +97,7 @@ async def test_a_node_without_a_link_is_lost_after_the_set_time(
     await trio.sleep(LOST_AFTER_S - 0.1)
     assert lab.queues() == {"q"}
 
-    await trio.sleep(2 * POLL_INTERVAL_S)
+    await trio.sleep(2 * TICK_S)
     assert lab.queues() == set()
     assert lab.catalog.model.node(2) is not None
 
@@ -89,7 +107,7 @@ async def test_a_node_whose_process_has_ended_is_lost_at_once(
 ) -> None:
     lab.links.up_nodes, lab.links.ended = {3}, {2}
 
-    await trio.sleep(2 * POLL_INTERVAL_S)
+    await trio.sleep(2 * TICK_S)
 
     assert lab.queues() == set()
 
@@ -101,7 +119,7 @@ async def test_a_link_that_comes_back_in_time_begins_the_wait_anew(
         lab.links.up_nodes = {3}
         await trio.sleep(LOST_AFTER_S - 1)
         lab.links.up_nodes = {2, 3}
-        await trio.sleep(2 * POLL_INTERVAL_S)
+        await trio.sleep(2 * TICK_S)
 
     assert lab.queues() == {"q"}
 
@@ -115,7 +133,7 @@ async def test_only_the_leader_of_the_catalog_says_so_and_a_new_one_knows_since_
     assert lab.group.call_after_pending_applied == 0
 
     lab.is_leader = True
-    await trio.sleep(2 * POLL_INTERVAL_S)
+    await trio.sleep(2 * TICK_S)
 
     assert lab.queues() == set()
 

@@ -6,6 +6,7 @@ import trio
 import trio.testing
 
 from leveret.node.members.quorum import QuorumMonitor
+from leveret.transport.verdicts import Contact, Verdicts
 
 TIMEOUT_S = 2.0
 
@@ -13,8 +14,7 @@ TIMEOUT_S = 2.0
 class Links:
     def __init__(self, *up: int) -> None:
         self.up_nodes = set(up)
-        self.silent_nodes: set[int] = set()
-        self.majority_seen_s = float("inf")
+        self.verdicts = Verdicts(trio.current_time, lambda _: False)
 
 
 class Group:
@@ -43,12 +43,13 @@ async def lasts(watched: QuorumMonitor) -> bool:
 async def test_a_follower_does_not_wait_again_after_its_links_have_been_silent() -> None:
     links = Links(2, 3)
     watched = majority(links, Group(2), nodes=3)
-    links.silent_nodes = {3}
+    links.verdicts.observe({2: Contact.FLOWING, 3: Contact.SILENT})
     assert not watched.is_lost()
 
-    links.silent_nodes = {2, 3}
+    links.verdicts.observe({2: Contact.SILENT, 3: Contact.SILENT})
     assert watched.is_lost()
-    links.up_nodes, links.silent_nodes = set(), set()
+    links.up_nodes = set()
+    links.verdicts.observe({})
     assert watched.is_lost()
     links.up_nodes = {2}
     assert not watched.is_lost()
@@ -60,7 +61,7 @@ async def test_links_that_close_count_as_lost_since_they_stalled(
     links = Links(2, 3)
     watched = majority(links, Group(2), nodes=3)
     assert not watched.is_lost()
-    links.majority_seen_s = trio.current_time()
+    links.verdicts.majority_seen_s = trio.current_time()
     assert not await lasts(watched)
 
     links.up_nodes = set()

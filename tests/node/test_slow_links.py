@@ -183,6 +183,7 @@ def test_a_busy_node_keeps_its_leaders(pause_s: float) -> None:
         (busy, *_), before = await start(world), term(world)
         for _ in range(80):
             process = world.pause(busy)
+            process.cpu_time_s += pause_s
             await trio.sleep(pause_s)
             process.resume()
             await trio.sleep(0.0001)
@@ -219,7 +220,11 @@ def test_a_slow_node_serves_again_when_the_majority_needs_it(round_trip_s: float
         client, before = await connected(world, follower), term(world)
         world.retire(leader)
 
-        assert await is_confirmed(client, QUEUE, b"x", 3 + 7 * round_trip_s)
+        await client.publish("", QUEUE, b"x")
+        with trio.fail_after(3 + 7 * round_trip_s):
+            # If the catalog has lost its leader too, publishers are blocked during the election.
+            while not isinstance(event := await client.next_event(within_s=60), Ack):
+                assert isinstance(event.method, spec.ConnectionBlocked | spec.ConnectionUnblocked)
         assert before + 1 == term(world)
         assert [] == await failing_nodes(world)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from leveret.transport import LapseCounter, TransportConfig
+from leveret.transport.verdicts import Verdicts
 
 
 class InstantLeases:
@@ -22,10 +23,10 @@ class LinksWithLeases:
 
     config = TransportConfig()
     up_nodes: Collection[int]
-    slow_nodes: frozenset[int] = frozenset()
 
     def __init__(self) -> None:
         self.routing_leases, self.delivery_leases = InstantLeases(), InstantLeases()
+        self.verdicts = Verdicts(lambda: 0.0, lambda _: True)
 
     @property
     def known_nodes(self) -> Collection[int]:

@@ -22,7 +22,6 @@ class Links(LinksWithLeases):
     def __init__(self) -> None:
         super().__init__()
         self.up_nodes: frozenset[int] = frozenset()
-        self.overdue_nodes: frozenset[int] = frozenset()
         self.full: set[int] = set()
         """Nodes to which too much is on its way."""
         self.sent: list[tuple[int, object]] = []

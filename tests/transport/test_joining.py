@@ -437,7 +437,7 @@ async def test_without_a_certificate_one_may_only_ask_to_join(
         at = await cluster.start(nursery)
         cluster.node.peers.add_peer(TWO, ANYWHERE)
         second = Node(identity(2), members={ONE: at}, tls=founded(tmp_path / "2"))
-        second.peers._client_tls = unverified_context()
+        second.peers._connector._client_tls = unverified_context()
         await start(nursery, second)
         with trio.fail_after(30):
             while not any("did not present a certificate" in why for _, why in said(caplog)):

@@ -106,7 +106,7 @@ def test_a_member_survives_whatever_a_newcomer_says(said: list[bytes]) -> None:
             await wait_all_tasks_blocked()
 
             assert [] == cluster.requests
-            assert not cluster.node.peers._unauthenticated_connections
+            assert not cluster.node.peers._connector._unauthenticated_connections
             nursery.cancel_scope.cancel()
 
     trio.run(main, clock=MockClock(autojump_threshold=0))

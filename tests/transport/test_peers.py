@@ -188,7 +188,7 @@ async def test_a_wrong_token_is_logged_once_on_each_side(
         )
         await start(nursery, second)
         with trio.fail_after(30):
-            while second.peers._dial_count < 5:
+            while second.peers._connector._dial_count < 5:
                 await trio.lowlevel.checkpoint()
         nursery.cancel_scope.cancel()
 
@@ -370,7 +370,7 @@ async def test_a_node_is_linked_when_it_becomes_a_member_and_not_after() -> None
         second = Node(identity(2), members={ONE: await start(nursery, first)}, config=config)
         await start(nursery, second)
         with trio.fail_after(30):
-            while second.peers._dial_count < 3:
+            while second.peers._connector._dial_count < 3:
                 await trio.lowlevel.checkpoint()
         assert [] == first.events
 

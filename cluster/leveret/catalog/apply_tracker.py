@@ -100,7 +100,7 @@ class ApplyTracker:
             return True
         for node in (asked := lagging_nodes & links.up_nodes):
             links.send(NodeId(node), CHANNEL, AwaitApplied(index))
-        expected = asked - self._unresponsive_nodes - links.overdue_nodes - links.slow_nodes
+        expected = set(filter(links.verdicts.should_wait_for, asked - self._unresponsive_nodes))
         if is_routing_only:
             expected -= self._returning_nodes
         absent = {n for n in lagging_nodes - expected if self._assured_indexes.get(n, 0) < index}

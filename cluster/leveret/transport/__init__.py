@@ -22,6 +22,7 @@ from .security import (
     new_token,
 )
 from .sockets import SocketFactory, receive, send_now
+from .verdicts import PeerState
 
 __all__ = [
     "ATTACHMENT_BYTES_MIN",
@@ -41,6 +42,7 @@ __all__ = [
     "NodeId",
     "OutdatedFolder",
     "PeerMessage",
+    "PeerState",
     "Peers",
     "RequestType",
     "Requests",

@@ -9,8 +9,9 @@ from typing import TYPE_CHECKING, Protocol
 
 import trio
 
-from .errors import HandshakeRefused, OutdatedFolder
+from .errors import HandshakeRefused, OutdatedFolder, RefusalCode
 from .handshake_frames import are_integers
+from .refusals import CodedRefusal
 from .witness import CLOCK_NUMBER_MIN, Sighting, Testimony, Witness
 
 if TYPE_CHECKING:
@@ -55,7 +56,7 @@ class Disputes:
         self._members, self._incarnations = members, incarnations
         self._announce_at_s = 0.0
         self._overruled_peers: dict[NodeId, Identity] = {}
-        self._overruled_by: set[NodeId] = set()
+        self._overruled_by: set[int] = set()
         self.is_serving = False
         """Whether a majority has accepted this start of the node."""
         self.removed_handler: Callable[[], None] = lambda: None
@@ -90,7 +91,7 @@ class Disputes:
         ]
         return self.is_serving and self.is_majority({self._identity.node, *supporters})
 
-    def is_majority(self, nodes: Collection[NodeId]) -> bool:
+    def is_majority(self, nodes: Collection[int]) -> bool:
         voters = self._peers.voters() or (self._identity.node, *self._members)
         return 2 * sum(one in nodes for one in voters) > len(voters)
 
@@ -102,7 +103,13 @@ class Disputes:
         is_alone = peer.is_recovering or not self._relays.relays_to(peer.node)
         contradicts = (accuses and is_alone) or self._overruled_peers.get(peer.node) == peer
         if contradicts and self._serves_without(peer.node):
-            raise HandshakeRefused(_overruled_reason(peer.node, by=me))
+            raise CodedRefusal(
+                RefusalCode.OVERRULED,
+                peer,
+                f"node {peer.node} has a different history than node {me}, which serves in a "
+                f"majority. Keep the data folder of node {peer.node}, because it may have messages "
+                "that the others lack",
+            )
 
     def check_has_not_left(self, peer_hello: Hello) -> None:
         """Refuse a peer that goes on alone, although the other voters don't need it.
@@ -122,23 +129,22 @@ class Disputes:
                 f"node {me.node} belongs to the former cluster. Keep only one of the two running"
             )
 
-    def on_refused(self, reason: str) -> None:
+    def on_refused(self, refusal: HandshakeRefused) -> None:
         """Act on a peer's refusal, if it means that this node can't go on."""
         me = self._identity
         if self._serves_without(None):
             return
-        if reason == removal_reason(me.node):
+        if refusal.code is RefusalCode.REMOVED:
             self.removed_handler()
         is_new_folder = self._witness and not (self._incarnations or me.is_recovering)
         if (
             is_new_folder
             and me.incarnation < CLOCK_NUMBER_MIN
-            and reason == outdated_reason(me.node)
+            and refusal.code is RefusalCode.OUTDATED
         ):
             raise OutdatedFolder from None
-        self._overruled_by |= {
-            n for n in self._members if reason == _overruled_reason(me.node, by=n)
-        }
+        if refusal.code is RefusalCode.OVERRULED and refusal.sender in self._members:
+            self._overruled_by.add(refusal.sender)
         if self.is_majority(self._overruled_by):
             self.overruled_handler()
 
@@ -194,27 +200,3 @@ class Disputes:
         now = self.testimony(peer.node)
         if sent and now and now.sighting != sent.sighting and now.sighting.boot != peer.boot:
             raise ConnectionAbortedError("the other node has just restarted")
-
-
-def outdated_reason(node: NodeId) -> str:
-    """Return the exact text with which releases before format 8 refuse a lower incarnation."""
-    return (
-        f"the data folder of node {node} is out of date; perhaps it was copied from a back-up. "
-        "Replace it with that node's latest data folder, or with an empty one"
-    )
-
-
-def _overruled_reason(node: NodeId, *, by: NodeId) -> str:
-    """Return the refusal of a node whose history differs. That node recognizes this exact text."""
-    return (
-        f"node {node} has a different history than node {by}, which serves in a majority. Keep the "
-        f"data folder of node {node}, because it may have messages that the others lack"
-    )
-
-
-def removal_reason(node: NodeId) -> str:
-    """Return the reason that is sent to a node that was removed from the cluster.
-
-    The removed node recognizes this exact text, so it must not change.
-    """
-    return f"node {node} was removed from the cluster"

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-__all__ = ["FrameError", "HandshakeRefused", "OutdatedFolder", "TransportError"]
+from enum import Enum
+
+__all__ = ["FrameError", "HandshakeRefused", "OutdatedFolder", "RefusalCode", "TransportError"]
 
 
 class TransportError(Exception):
@@ -13,15 +15,34 @@ class FrameError(TransportError):
     """A received frame is malformed, or a payload can't be encoded as a frame."""
 
 
+class RefusalCode(Enum):
+    """Why a node was refused, if it must act on that. The values travel between nodes."""
+
+    PROBE_ENDED = "probe-ended"
+    REMOVED = "removed"
+    OUTDATED = "outdated"
+    OVERRULED = "overruled"
+
+
 class HandshakeRefused(TransportError):
     """One node refused the other's connection, for the reason in the message.
 
-    `by_peer` is True if the other node refused, and False if this node did.
+    `by_peer` is True if the other node refused, and False if this node did. `sender` is the other
+    node, if its refusal names it.
     """
 
-    def __init__(self, reason: str, *, by_peer: bool = False) -> None:
+    def __init__(
+        self,
+        reason: str,
+        *,
+        by_peer: bool = False,
+        code: RefusalCode | None = None,
+        sender: int = 0,
+    ) -> None:
         super().__init__(reason)
         self.by_peer = by_peer
+        self.code = code
+        self.sender = sender
 
 
 class OutdatedFolder(Exception):

@@ -93,6 +93,8 @@ class Format:
     RUN_STATES: Final = 10
     SESSIONS: Final = 10
     REVOCATIONS: Final = 10
+    REFUSAL_CODES: Final = 10
+    CPU_HEALTH: Final = 10
 
     POLICIES_V3: Final = 10
 

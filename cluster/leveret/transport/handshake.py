@@ -32,6 +32,7 @@ from .handshake_frames import (
     send_frame,
 )
 from .identity import PLACEHOLDER_INCARNATION, Address, Identity, NodeId
+from .refusals import probe_ended
 from .security import ClusterCredentials
 from .wire import Wire
 from .witness import Sighting, Testimony
@@ -39,9 +40,6 @@ from .witness import Sighting, Testimony
 __all__ = ["HELLO_CHANNEL", "PROOF_CHANNEL", "WELCOME_CHANNEL", "Handshaker", "Hello"]
 
 HELLO_CHANNEL, PROOF_CHANNEL, WELCOME_CHANNEL = "#hello", "#proof", "#welcome"
-
-PROBE_ENDED = "the two nodes can reach each other, and will use another connection"
-"""The refusal that ends a successful probe (see `dialler`). Nodes recognize this exact text."""
 
 
 @dataclass(frozen=True)
@@ -271,7 +269,7 @@ class Handshaker:
             )
         if peer == me:
             if not hello.dial_number:  # `join` may name this node itself
-                raise HandshakeRefused(PROBE_ENDED)
+                raise probe_ended(peer)
             raise HandshakeRefused("this node now has the last known address of another member")
         if peer.node == me.node:
             raise HandshakeRefused(

@@ -16,6 +16,7 @@ import trio
 from . import framing
 from .errors import FrameError, HandshakeRefused
 from .identity import Address
+from .refusals import REASON_CHARS_MAX, parse_refusal, sanitize_peer_text
 from .wire import WIRE_ERRORS, Wire
 
 __all__ = [
@@ -30,7 +31,6 @@ __all__ = [
     "are_integers",
     "check_format_supported",
     "encode_frame",
-    "parse_refusal",
     "read_exactly",
     "read_frame",
     "send_frame",
@@ -48,7 +48,6 @@ REFUSED_CHANNEL = "#refused"
 
 HANDSHAKE_FRAME_MAX_BYTES = 64 * 1024
 NONCE_BYTES = 32
-REASON_CHARS_MAX = 200
 TEXT_MAX_BYTES = 255
 LINGER_S = 1.0
 """How long a closing side waits for the peer to read the last frame."""
@@ -105,7 +104,7 @@ async def read_frame(wire: Wire, channels: Collection[str], *, max_bytes: int) -
     if channel not in channels:
         raise HandshakeRefused(
             "unexpected message while two nodes were connecting: expected "
-            f"{' or '.join(channels)}, but received {_sanitize_peer_text(channel)}"
+            f"{' or '.join(channels)}, but received {sanitize_peer_text(channel)}"
         )
     return HandshakeFrame(channel, payload, body)
 
@@ -143,11 +142,6 @@ async def send_last_frame(wire: Wire, channel: str, payload: object) -> None:
 async def send_refusal(wire: Wire, reason: str) -> None:
     """Send a `#refused` frame with `reason`, as the connection's last frame."""
     await send_last_frame(wire, REFUSED_CHANNEL, reason[:REASON_CHARS_MAX])
-
-
-def parse_refusal(payload: object) -> HandshakeRefused:
-    """Return the exception for the payload of a `#refused` frame."""
-    return HandshakeRefused(_sanitize_peer_text(payload), by_peer=True)
 
 
 def check_format_supported(software: str, newest_format: int, agreed_format: int) -> None:
@@ -277,9 +271,3 @@ async def read_exactly(wire: Wire, size: int) -> bytes:
             )
         data += chunk
     return data
-
-
-def _sanitize_peer_text(payload: object) -> str:
-    """Sanitize a peer's text, so that it can't forge log lines or flood the log."""
-    text = payload if isinstance(payload, str) else "no reason"
-    return "".join(c if c.isprintable() else "?" for c in text[:REASON_CHARS_MAX])

@@ -31,8 +31,10 @@ from . import framing
 from .buffers import PART_BYTES_MIN, Buffer, BufferQueue
 from .errors import FrameError
 from .formats import Format
-from .handshake_frames import REFUSED_CHANNEL, parse_refusal, read_exactly, send_refusal
+from .handshake_frames import REFUSED_CHANNEL, read_exactly, send_refusal
+from .refusals import parse_refusal
 from .timing import ANNOUNCED_PAUSE_MAX_S, TICKS_UNTIL_SILENT, TICKS_UNTIL_STALLED
+from .verdicts import Contact
 from .wire import WIRE_ERRORS, PlainWire, TlsWire, describe_error
 
 if TYPE_CHECKING:
@@ -137,6 +139,7 @@ class Link:
         "dial_number",
         "failure_reason",
         "node",
+        "on_stall_eased",
         "peer_hello",
         "remote_address",
         "session_id",
@@ -163,6 +166,8 @@ class Link:
         self.remote_address: Address = wire.remote_address
         self.failure_reason: str | None = None
         """Why the link has failed. Once this is set, nothing is sent or dispatched."""
+        self.on_stall_eased: Callable[[], None] = lambda: None
+        """Called when an acknowledgement arrives on a link that has stalled."""
         self._wire = wire
         self._handlers = handlers
         self._config = config
@@ -225,6 +230,13 @@ class Link:
     def is_silent(self) -> bool:
         """Whether not even a keepalive has arrived for so long that the link will probably fail."""
         return not self._has_received_since_tick and self._silent_ticks >= TICKS_UNTIL_SILENT
+
+    @property
+    def contact(self) -> Contact:
+        """What this link shows of its node."""
+        if not self.is_stalled:
+            return Contact.FLOWING
+        return Contact.SILENT if self.is_silent else Contact.STALLED
 
     @property
     def can_relay(self) -> bool:
@@ -399,11 +411,17 @@ class Link:
         if not isinstance(offset, int) or not acked <= offset <= acked + resend.size:
             self.fail("the other node acknowledged data that this node has not sent")
             return
+        was_stalled = (
+            self._silent_ticks >= TICKS_UNTIL_STALLED
+            or self._ticks_without_new_ack >= TICKS_UNTIL_STALLED
+        )
         self._has_stale_ack = offset == acked
         if not self._has_stale_ack:
             resend.take(offset - acked)
             self._acked_bytes = offset
             self._ticks_without_new_ack = 0
+        if was_stalled:
+            self.on_stall_eased()
 
     def _write_now(self) -> None:
         """Write as much as the socket takes without blocking.

@@ -21,12 +21,12 @@ from .formats import Format
 from .identity import NodeId
 from .leases import Leases, Links
 from .link import Link, tick_interval_s
-from .timing import FAILOVER_MAX_S, TICK_S
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from .relay import TunnelManager
+    from .verdicts import Verdicts
 
 
 log = logging.getLogger("leveret.transport")
@@ -61,10 +61,7 @@ def slow_limit_s(usual_s: float) -> float:
 
 class _Peers(Links, Protocol):
     delivery_leases: Leases
-    majority_seen_s: float
-
-    @property
-    def has_responsive_majority(self) -> bool: ...
+    verdicts: Verdicts
 
 
 class _Traffic:
@@ -95,7 +92,7 @@ class _Traffic:
             self._full_ticks = max(self._full_ticks - 1, 0)
 
 
-class _Verdict:
+class _LinkSpeed:
     """Whether one peer's link counts as slow. It outlives the link, which may often break."""
 
     def __init__(self) -> None:
@@ -143,10 +140,10 @@ class LinkHealth:
         self._peers, self._links, self._relays, self._node = peers, links, relays, node
         self._traffic: dict[NodeId, _Traffic] = {}
         self._reports = {node: _Report()}
-        self._verdicts: dict[NodeId, _Verdict] = defaultdict(_Verdict)
+        self._speeds: dict[NodeId, _LinkSpeed] = defaultdict(_LinkSpeed)
         self._loop_delays_s: deque[float] = deque(maxlen=SAMPLE_COUNT)
         self._next_tick_s = math.inf
-        self._fast_at_s = self._released_at_s = self._cut_off_at_s = -math.inf
+        self._fast_at_s = self._released_at_s = -math.inf
         peers.delivery_leases.is_suspended = self._is_handing_over
         peers.on_message(CHANNEL, self._receive)
         peers.on_tick(self._tick)
@@ -159,19 +156,15 @@ class LinkHealth:
         return self._node in self.slow_nodes
 
     @property
-    def may_turn_slow(self) -> bool:
-        """Whether this node's round trips have grown so recently that reports may be on the way."""
-        return (
-            trio.current_time() < self._fast_at_s + REPORT_WAIT_S
-            and self._peers.delivery_leases.majority_round_trip_s() >= SLOW_ROUND_TRIP_S
-        )
+    def may_be_slow(self) -> bool:
+        """Whether this node's round trips are long, and only the reports of that may be missing.
 
-    @property
-    def was_just_cut_off(self) -> bool:
-        """Whether this node's clients may still be failing over, and its links coming back."""
-        now_s = trio.current_time()
-        has_just_thawed = now_s > self._next_tick_s + TICK_S
-        return has_just_thawed or now_s < self._cut_off_at_s + FAILOVER_MAX_S
+        They may be on their way, or have gone with a node that has failed.
+        """
+        was_reported = self._released_at_s > self._fast_at_s
+        return (
+            was_reported or trio.current_time() < self._fast_at_s + REPORT_WAIT_S
+        ) and self._peers.delivery_leases.majority_round_trip_s() >= SLOW_ROUND_TRIP_S
 
     def is_slow_on(self, node: NodeId) -> bool:
         """Return whether a node is slow, or at one end of a slow link."""
@@ -188,12 +181,7 @@ class LinkHealth:
     def _tick(self) -> None:
         peers, now_s = self._peers, trio.current_time()
         self._loop_delays_s.append(max(now_s - self._next_tick_s, 0.0))
-        if now_s > self._next_tick_s + TICK_S:  # this node was frozen
-            self._cut_off_at_s = now_s
-        interval_s = tick_interval_s(peers.config)
-        self._next_tick_s = now_s + interval_s
-        if peers.majority_seen_s < now_s - interval_s / 2:  # not at this tick
-            self._check_cut_off()
+        self._next_tick_s = now_s + tick_interval_s(peers.config)
         majority_s = peers.delivery_leases.majority_round_trip_s()
         if majority_s < SLOW_ROUND_TRIP_S:
             self._fast_at_s = now_s
@@ -201,20 +189,16 @@ class LinkHealth:
             self._sample(node, limit_s=slow_limit_s(majority_s))
         self._update()
 
-    def _check_cut_off(self) -> None:
-        if self._peers.majority_seen_s < math.inf and not self._peers.has_responsive_majority:
-            self._cut_off_at_s = trio.current_time()
-
     def _sample(self, node: NodeId, *, limit_s: float) -> None:
-        verdict, traffic = self._verdicts[node], self._traffic[node]
+        speed, traffic = self._speeds[node], self._traffic[node]
         traffic.sample(self._links[node])
         round_trip_s = self._peers.delivery_leases.round_trip_s(node)
-        if verdict.is_slow:
+        if speed.is_slow:
             is_slow = round_trip_s >= limit_s / 2
         else:
             is_slow = round_trip_s >= limit_s and not traffic.is_saturated
         weight = 2 if round_trip_s >= SLOW_FACTOR * limit_s else 1
-        verdict.sample(weight if is_slow else 0, is_slow_node=node in self.slow_nodes)
+        speed.sample(weight if is_slow else 0, is_slow_node=node in self.slow_nodes)
 
     def _is_busy(self) -> bool:
         """Return whether others report this node, although its network isn't to blame."""
@@ -239,7 +223,7 @@ class LinkHealth:
         peers, reports = self._peers, self._reports
         delay_s = peers.delivery_leases.last_majority_round_trip_s()
         self.majority_delay_s = delay_s if delay_s >= SLOW_ROUND_TRIP_S else 0.0
-        slow_peers = sorted(node for node, verdict in self._verdicts.items() if verdict.is_slow)
+        slow_peers = sorted(node for node, speed in self._speeds.items() if speed.is_slow)
         broken_links = [
             (node, other)
             for node in slow_peers
@@ -276,6 +260,7 @@ class LinkHealth:
         # Stop extending the node's lease now, because its own release may take long to arrive.
         self._peers.delivery_leases.revoke(slow_nodes - self.slow_nodes, lambda: None)
         was_slow, self.slow_nodes = self.is_slow, slow_nodes
+        self._peers.verdicts.set_slow_nodes(slow_nodes)
         if self.is_slow and not was_slow:
             # Reports come and go with their links, but one delay needs only one hand-over.
             if self._fast_at_s >= self._released_at_s:
@@ -302,7 +287,6 @@ class LinkHealth:
 
     def _on_link_down(self, node: NodeId) -> None:
         del self._reports[node], self._traffic[node]
-        self._check_cut_off()
         self._update()
 
     def _receive(self, sender: NodeId, payload: object) -> None:

@@ -136,6 +136,7 @@ class TunnelManager:
     def __init__(self, links: Mapping[NodeId, Link], accept: Callable[[Tunnel], None]) -> None:
         self._links = links
         self._accept = accept
+        self.on_links_announced: Callable[[], None] = lambda: None
         self._announced_links: dict[NodeId, bool] = {}
         self._peer_links: dict[NodeId, Mapping[NodeId, bool]] = {}
         """The links that each peer has announced, and whether each can carry a tunnel."""
@@ -181,6 +182,7 @@ class TunnelManager:
         match payload:
             case (int(op), dict(links)) if op == _OP_ANNOUNCE_LINKS:
                 self._peer_links[sender] = links
+                self.on_links_announced()
                 self._close_tunnels(
                     sender, links, f"node {sender} can no longer relay this connection"
                 )

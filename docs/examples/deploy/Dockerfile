@@ -27,6 +27,7 @@ WORKDIR /var/lib/leveret
 VOLUME /var/lib/leveret
 EXPOSE 5672 15672 25672
 # A node serves clients only while a majority of the cluster runs.
+# This passes while a node catches up, because Swarm restarts a container that fails it.
 HEALTHCHECK --interval=10s --start-period=60s \
     CMD ["rabbitmq-diagnostics", "-q", "check_running"]
 ENTRYPOINT ["docker-entrypoint.sh"]

@@ -8,6 +8,18 @@ x-node: &node
   image: leveret
   restart: on-failure:5
   stop_grace_period: 15s
+  # Healthy means caught up. To update, run `up --detach --no-deps --wait NODE` for each node.
+  healthcheck:
+    test:
+      - CMD
+      - python
+      - -c
+      - >-
+        import http.client, sys; node = http.client.HTTPConnection('127.0.0.1:15672');
+        node.request('GET', '/api/health/checks/is-in-service');
+        sys.exit(node.getresponse().status != 200)
+    interval: 5s
+    start_period: 1h
   environment:
     LEVERET_NODE_TOKEN: ${LEVERET_NODE_TOKEN:?is the secret that the nodes share}
     # The first user, from your environment. `guest` can't log in from outside a container.

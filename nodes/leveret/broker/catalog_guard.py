@@ -28,7 +28,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from leveret.actors import Latch, Pacer
 from leveret.actors.fair_queue import SLICE_S
 from leveret.actors.pacing import STEP_WORK_MAX, Deadline, Steps
-from leveret.transport import Format, NodeId
+from leveret.transport import Format, NodeId, PeerState
 
 from .pending_changes import PendingChanges
 from .policies.system_queues import declared_kind
@@ -124,8 +124,13 @@ class CatalogGuard(LapseBarrier):
                 if any(formats.get(NodeId(node), 0) < Format.LEASES for node in nodes):
                     self._lapses.add()
 
+        def on_tick() -> None:
+            if self._model.format < Format.LEASES:
+                answering = links.verdicts.nodes_in(PeerState.HEALTHY, PeerState.SLOW)
+                suspect(is_skipped=not links.up_nodes <= answering or catalog.is_behind)
+
         links.on_up(lambda node: formats.update({node: links.newest_format(node)}))
-        links.on_tick(lambda: suspect(is_skipped=links.has_stalled_link or catalog.is_behind))
+        links.on_tick(on_tick)
         links.on_down(lambda _: suspect(is_skipped=True))
 
     # Confirming

@@ -90,9 +90,9 @@ class NodeQueueContext:
         """Return the nodes to which this node is connected."""
         return self._links.up_nodes
 
-    def slow_nodes(self) -> Collection[int]:
-        """Return the nodes whose network is far slower than that of the others."""
-        return self._links.slow_nodes
+    def should_wait_for(self, node: int) -> bool:
+        """Return False if a node is overdue, or far slower than the others."""
+        return self._links.verdicts.should_wait_for(node)
 
     def known_nodes(self) -> Collection[int]:
         """Return all other nodes, whether they are connected or not."""

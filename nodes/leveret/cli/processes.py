@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import Final, cast
+from typing import Final, Literal, cast
 
 import click
 import trio
@@ -57,6 +57,8 @@ RESTART_TIMEOUT_S: Final = 120.0
 """Timeout for each process to come back during a rolling restart. After it, the restart is
 abandoned."""
 
+CatchUpState = Literal["active", "done", "unknown"]
+
 
 @dataclass(kw_only=True)
 class NodeProcess(ChildProcess):
@@ -84,14 +86,17 @@ class ProcessSupervisor:
         build_command: Callable[[int], Sequence[str]],
         pass_fds: Sequence[int] = (),
         is_serving: Callable[[NodeProcess], Awaitable[bool]] | None = None,
+        catch_up_state: Callable[[NodeProcess], Awaitable[CatchUpState]] | None = None,
     ) -> None:
         """Create the supervisor, without starting anything.
 
         build_command: returns the command line for a process number.
         pass_fds: the file descriptors that each process inherits.
         is_serving: checks whether a process serves clients; by default, through its control socket.
+        catch_up_state: likewise asks whether a process has caught up with the others.
         """
         self._is_serving = is_serving or _check_serving
+        self._catch_up_state = catch_up_state or _catch_up_state
         self._config = config
         self._build_command = build_command
         self._pass_fds = pass_fds
@@ -247,10 +252,15 @@ class ProcessSupervisor:
                 log.info("all processes were restarted")
 
     async def _restart_one(self, child: NodeProcess) -> bool:
-        """Wait until all processes are serving, then restart `child`. Return False on timeout."""
+        """Restart `child` once the other processes can do without it. Return False on timeout."""
         with trio.move_on_after(RESTART_TIMEOUT_S) as waiting:
-            for one in self.children:
-                await one.serving.wait()
+            for other in self.children:
+                await other.serving.wait()
+                while other is not child and (state := await self._catch_up_state(other)) != "done":
+                    if state == "active":  # That takes as long as the backlog needs.
+                        waiting.relative_deadline = RESTART_TIMEOUT_S
+                    await trio.sleep(STATUS_TIMEOUT_S)
+                    await other.serving.wait()
             if child.process is not None:
                 child.serving = trio.Event()
                 child.is_restart_requested = True
@@ -271,6 +281,13 @@ async def _check_serving(child: NodeProcess) -> bool:
         status = await call_node(child.folder, "status", NodeStatus)
         return status.pid == child.pid and status.phase == "serving"
     return False
+
+
+async def _catch_up_state(child: NodeProcess) -> CatchUpState:
+    with trio.move_on_after(STATUS_TIMEOUT_S), contextlib.suppress(CommandError):
+        status = await call_node(child.folder, "status", NodeStatus)
+        return "active" if status.is_catching_up else "done"
+    return "unknown"
 
 
 def run_processes(

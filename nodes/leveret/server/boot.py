@@ -72,7 +72,7 @@ from leveret.node.machine.disk_space import reclaim_disk_space
 from leveret.node.machine.memory import MemoryMonitor
 from leveret.node.members.admission import JoinHandler
 from leveret.node.members.bootstrap import bootstrap_if_new, has_held_data, mark_has_held_data
-from leveret.node.members.lost_nodes import LostNodeDetector
+from leveret.node.members.lost_nodes import LostNodeRecorder
 from leveret.node.members.membership import (
     Membership,
     MembershipError,
@@ -452,7 +452,7 @@ async def _run_broker(
                 nursery.start_soon(roster.run)
                 nursery.start_soon(store_sightings, stack.disk, stack.witness)
                 nursery.start_soon(context.placer.run)
-                nursery.start_soon(_build_lost_node_detector(stack, services).run)
+                nursery.start_soon(_build_lost_node_recorder(stack, services).run)
             nursery.start_soon((upgrader := _build_format_upgrader(stack)).run)
             nursery.start_soon(context.scrubber.run, config.storage.scrub_interval_s)
             if len(membership.members) < 2:
@@ -561,6 +561,8 @@ async def _join_cluster(
     if is_founder:
         await context.placer.wait_until_placed()
     await wait_until_imported(later, lambda: map(stack.peers.newest_format, stack.all_members()))
+    if membership.listen is not None:
+        await nursery.start(replicas.catch_up.run)
     return True
 
 
@@ -754,8 +756,8 @@ def _build_replica_placer(stack: ConsensusStack, alarms: Alarms) -> ReplicaPlace
     )
 
 
-def _build_lost_node_detector(stack: ConsensusStack, services: BrokerServices) -> LostNodeDetector:
-    return LostNodeDetector(
+def _build_lost_node_recorder(stack: ConsensusStack, services: BrokerServices) -> LostNodeRecorder:
+    return LostNodeRecorder(
         node=stack.node,
         links=stack.peers,
         catalog=stack.catalog,

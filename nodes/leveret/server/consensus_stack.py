@@ -213,6 +213,7 @@ def build_consensus_stack(
             rng=rng,
             config=_replicas_config(config),
             quarantine=poison_store.save,
+            cpu_time_s=environment.cpu_time_s,
             formats=FormatVersions(
                 environment.newest_format, partial(attrgetter("model.format"), catalog_machine)
             ),

@@ -73,6 +73,7 @@ class Environment:
 
     open_disk: opens the configured data folder; raises StorageError or OSError on failure.
     wall_clock_ms: milliseconds since 1970; may jump.
+    cpu_time_s: returns the CPU time that the node has used; None if it shares its process.
     secure_random_bytes: returns the given number of unpredictable bytes.
     in_thread: runs slow work outside the event loop.
     raise_descriptor_limit: tries to allow enough open files for the given number of connections,
@@ -100,6 +101,7 @@ class Environment:
     in_thread: ThreadRunner
     tune_gc: Callable[[], None]
     manage_heap: Callable[[Peers, Callable[[], Awaitable[int]]], Awaitable[None]] | None = None
+    cpu_time_s: Callable[[], float] | None = None
     raise_descriptor_limit: Callable[[int], int] = lambda connections: connections
     client_sockets: SocketFactory = trio.socket
     peer_sockets: SocketFactory = trio.socket
@@ -146,6 +148,7 @@ async def _manage_heap(peers: Peers, count_things: Callable[[], Awaitable[int]])
 SYSTEM_ENVIRONMENT: Final = Environment(
     open_disk=open_real_disk,
     wall_clock_ms=lambda: time.time_ns() // 1_000_000,
+    cpu_time_s=time.process_time,
     secure_random_bytes=secrets.token_bytes,
     in_thread=_in_thread,
     tune_gc=tune_garbage_collection,

@@ -173,8 +173,8 @@ class RepairRpc:
     def unsupported_nodes(self) -> list[NodeId]:
         """The connected nodes that are too old to answer repair requests."""
         peers = self._peers
-        identities = () if peers is None else map(peers.identity, sorted(peers.linked_nodes))
-        return [one.node for one in identities if one and one.newest_format < Format.REPAIR]
+        identities = () if peers is None else peers.identities.values()
+        return sorted(peer.node for peer in identities if peer.newest_format < Format.REPAIR)
 
     async def query(
         self,
@@ -192,7 +192,7 @@ class RepairRpc:
         responses: dict[NodeId, RepairResponse] = {}
         if peers is None:
             return responses
-        awaited_nodes = set(peers.linked_nodes if nodes is None else nodes).difference(
+        awaited_nodes = set(peers.identities if nodes is None else nodes).difference(
             self.unsupported_nodes
         )
         sender, results = trio.open_memory_channel[tuple[NodeId, object]](len(awaited_nodes))
@@ -205,7 +205,7 @@ class RepairRpc:
                 stack.callback(self._requests.send(node, _Query(request), partial(on_result, node)))
             await trio.lowlevel.checkpoint()
             # A recovering node is never up, so the end of its link isn't reported.
-            while awaited_nodes := awaited_nodes & peers.linked_nodes:
+            while awaited_nodes := awaited_nodes & peers.identities.keys():
                 with trio.move_on_after(RESPONSE_TIMEOUT_S / 50):
                     node, response = await results.receive()
                     awaited_nodes.discard(node)

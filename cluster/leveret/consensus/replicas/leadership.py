@@ -2,7 +2,8 @@
 
 Each group has a preferred leader, chosen by its placement or its number. That node requests the
 leadership, unless this would unbalance the load (see `leader_load`). A node with a slow disk, a
-slow link or too little space gives its groups to others, and requests none until it has recovered.
+slow link, or too little CPU time or space gives its groups to others, and requests none until it
+has recovered.
 """
 
 from __future__ import annotations
@@ -16,6 +17,8 @@ import trio
 from leveret.consensus.config import LEADERSHIP_TRANSFER_LAG_MAX, ReplicasConfig
 from leveret.consensus.disk_space import DiskSpace
 from leveret.consensus.group.group import Group
+from leveret.consensus.replicas.catch_up import CatchUp
+from leveret.consensus.replicas.cpu_health import CpuHealth
 from leveret.consensus.replicas.disk_health import SLOW_TOTAL_S, DiskHealth
 from leveret.consensus.replicas.leader_load import LoadTracker, is_high_load
 from leveret.transport import NodeId, Peers, typed_handler
@@ -52,6 +55,8 @@ class LeaderBalancer:
         peers: Peers,
         disk: DiskHealth,
         *,
+        cpu: CpuHealth,
+        catch_up: CatchUp,
         placement: Callable[[int], Sequence[int] | None],
         draining_nodes: Callable[[], Collection[NodeId]],
         disk_space: DiskSpace,
@@ -61,6 +66,8 @@ class LeaderBalancer:
         self._groups = groups
         self._peers = peers
         self._disk = disk
+        self._cpu = cpu
+        self._catch_up = catch_up
         self._links = peers.link_health
         self._slow_since_s: float | None = None
         self._slow_until_s = -math.inf
@@ -128,14 +135,32 @@ class LeaderBalancer:
             eligible[rotation % len(eligible)], waits_for_ack=not self._links.is_slow
         )
 
+    @property
+    def _is_slow(self) -> bool:
+        """Whether this node's disk, network or CPU holds up the groups that it leads."""
+        return (
+            self._disk.is_slow
+            or self._disk.is_lagging
+            or self._links.is_slow_on(self._node)
+            or self._cpu.is_starved
+        )
+
     def _is_slow_on(self, node: NodeId) -> bool:
-        return self._disk.is_slow_on(node) or self._links.is_slow_on(node)
+        return (
+            self._disk.is_slow_on(node)
+            or self._links.is_slow_on(node)
+            or self._cpu.is_slow_on(node)
+        )
 
     def _is_faster_on(self, node: NodeId) -> bool:
-        """Return whether `node` has the faster network or disk. A hanging disk weighs most."""
-        if self._links.is_slow_on(self._node) and not self._disk.is_slow:
+        """Return whether `node` has more of what this node lacks. A hanging disk weighs most."""
+        if self._disk.is_slow:
+            return self._disk.is_faster_on(node)
+        if self._links.is_slow_on(self._node):
             return not self._disk.is_hanging_on(node)
-        return self._disk.is_faster_on(node)
+        if self._disk.is_lagging:
+            return self._disk.is_faster_on(node)
+        return self._cpu.is_faster_on(node) and not self._disk.is_slow_on(node)
 
     def _caught_up_voters(
         self, group: Group, *, lag_max: int | None = LEADERSHIP_TRANSFER_LAG_MAX
@@ -156,7 +181,7 @@ class LeaderBalancer:
             for group in self._groups:
                 if group.is_leader:
                     self._yield_to_node_with_room(group)
-        if not (self._disk.is_slow or self._disk.is_lagging or self._links.is_slow_on(self._node)):
+        if not self._is_slow:
             self._slow_since_s = None
             return
         if self._slow_since_s is None:
@@ -192,6 +217,7 @@ class LeaderBalancer:
         if group.is_leader:
             roomy = [node for node in faster if node not in self._low_nodes]
             near = [node for node in roomy if not self._links.is_slow_on(node)]
+            near = [node for node in near if not self._cpu.is_slow_on(node)] or near
             if near or (roomy and self._disk.is_slow):
                 self._start_transfer(group, near or roomy)
         elif self._disk.longest_sync_s >= SLOW_TOTAL_S:
@@ -209,17 +235,10 @@ class LeaderBalancer:
                 {group.group_id: group.applied_work_units for group in self._groups}, now_s
             )
             # A new leader would have to wait for the node that it can't reach.
-            if self._peers.is_reconnecting or self._node in self._draining_nodes():
+            if not self._peers.verdicts.is_steady or self._node in self._draining_nodes():
                 continue
             self._shed_load(now_s)
-            if (
-                self._disk.is_slow
-                or self._links.is_slow_on(self._node)
-                or self._links.may_turn_slow
-                or self._links.was_just_cut_off
-                or self._node in self._low_nodes
-                or now_s < self._slow_until_s + self._slow_backoff_s
-            ):
+            if not self._is_fit_to_lead(now_s):
                 continue
             for group in self._groups:
                 if (
@@ -229,13 +248,19 @@ class LeaderBalancer:
                     self._leadership_requested_at_s[group.group_id] = now_s
                     self._loads.record_leadership_request(group.group_id)
 
+    def _is_fit_to_lead(self, now_s: float) -> bool:
+        has_recovered = not self._is_slow and now_s >= self._slow_until_s + self._slow_backoff_s
+        return has_recovered and not (
+            self._links.may_be_slow or self._catch_up.is_active or self._node in self._low_nodes
+        )
+
     def _should_request_leadership(self, group: Group, now_s: float) -> bool:
         """Return whether this node is the preferred leader and may request the group now."""
         group_id, voters = group.group_id, sorted(group.configuration.voters)
         leader = group.leader
         if len(voters) < 2 or leader is None or leader == self._node:
             return False
-        if self._disk.is_faster_on(leader):
+        if self._disk.is_faster_on(leader) or self._cpu.shares_limit_with(leader):
             return False
         # Wait for the preferred leader even if it has no replica yet, because clients notice each
         # change of leader.

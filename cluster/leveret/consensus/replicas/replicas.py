@@ -44,6 +44,8 @@ from leveret.consensus.messages import (
 )
 from leveret.consensus.raft.quiescence import CoalescedHeartbeats
 from leveret.consensus.repair.repairer import Repairer
+from leveret.consensus.replicas.catch_up import CatchUp
+from leveret.consensus.replicas.cpu_health import CpuHealth
 from leveret.consensus.replicas.disk_health import DiskHealth
 from leveret.consensus.replicas.leadership import LeaderBalancer
 from leveret.consensus.replicas.paused_replicas import PausedReplicaRefresher
@@ -122,6 +124,7 @@ class Replicas:
         config: ReplicasConfig | None = None,
         formats: FormatVersions | None = None,
         quarantine: Callable[[PoisonCommand], None] = lambda _: None,
+        cpu_time_s: Callable[[], float] | None = None,
     ) -> None:
         self._node = node
         self._incarnation = incarnation
@@ -172,11 +175,15 @@ class Replicas:
         )
         self.groups = tuple(Group(member, self._heartbeats, peers.overrule) for member in members)
         self.disk_health = DiskHealth(journal, peers, tick_s=self._config.tick_s)
+        self.cpu_health = CpuHealth(peers, cpu_time_s, lambda: journal.disk_blocked_s)
+        self.catch_up = CatchUp(node, self.groups, peers, self._is_counted_on)
         self._balancer = LeaderBalancer(
             node,
             self.groups,
             peers,
             self.disk_health,
+            cpu=self.cpu_health,
+            catch_up=self.catch_up,
             placement=placement,
             draining_nodes=lambda: self.draining_nodes,
             disk_space=self.disk_space,
@@ -291,6 +298,15 @@ class Replicas:
             return self._node in placement
         members = self._cluster_members()
         return not members or self._node in members
+
+    def _is_counted_on(self, group: Group) -> bool:
+        """Return whether this node votes in a group, or the group lacks a voter until it does."""
+        if self._node in group.full_nodes or self._node in self.draining_nodes:
+            return False  # Waiting would bring it no data.
+        voters, placement = group.configuration.voters, self._placement(group.group_id)
+        if self._node in voters or placement == ():
+            return True
+        return placement is not None and self._node in placement and len(voters) < len(placement)
 
     def _desired_voters(self, group: int, nodes: Collection[NodeId]) -> set[NodeId]:
         """Return which of the cluster's `nodes` should be voters in a group now."""
@@ -480,7 +496,10 @@ class Replicas:
             with current_turn():
                 self._tick(tick, now_s)
             await trio.sleep(self._config.tick_s)
-            if trio.current_time() - now_s > 2 * self._config.tick_s:
+            woken_s = trio.current_time()
+            late_s = woken_s - now_s - self._config.tick_s
+            self.cpu_health.on_tick(woken_s, late_s)
+            if late_s > self._config.tick_s:
                 # This node was held up, so it must read its links before it blames its peers.
                 for _ in range(READ_ITERATIONS):
                     await trio.lowlevel.checkpoint()

@@ -206,8 +206,8 @@ class QueueContext(Protocol):
     def peers(self) -> Collection[int]:
         """Return the nodes to which this node is connected."""
 
-    def slow_nodes(self) -> Collection[int]:
-        """Return the nodes whose network is far slower than that of the others."""
+    def should_wait_for(self, node: int) -> bool:
+        """Return False if a node is overdue, or far slower than the others."""
 
     def known_nodes(self) -> Collection[int]:
         """Return all other nodes, whether they are connected or not."""

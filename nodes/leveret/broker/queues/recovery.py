@@ -139,7 +139,7 @@ class LeaderRecovery:
             self.awaited_nodes.clear()
         elif self._waited_ms >= SILENT_NODE_TIMEOUT_MS:
             self.awaited_nodes &= {context.node, *context.peers()}
-            self.awaited_nodes.difference_update(context.slow_nodes())
+            self.awaited_nodes = set(filter(context.should_wait_for, self.awaited_nodes))
             if not self._is_planned_handoff:
                 self.awaited_nodes &= {context.node, *self._responded_nodes}
         if self.awaited_nodes:

@@ -218,6 +218,10 @@ def _state_text(node: NodeInfo) -> Text:
         return Text("full disk", style="red")
     if node.is_disk_slow:
         return Text("slow disk", style="red")
+    if node.is_starved:
+        return Text("starved", style="red")
+    if node.is_catching_up and node.phase == "serving":
+        return Text("catching up", style="yellow")
     return _phase_text(node.phase) if node.phase else Text("silent", style="yellow")
 
 

@@ -75,7 +75,7 @@ class ClusterRpc:
 
     def survey_timeout_s(self, node: NodeId, timeout_s: float) -> float:
         """Return how long a question to all nodes waits for `node`: briefly, if that is slow."""
-        if node not in self._links.slow_nodes:
+        if self._links.verdicts.should_wait_for(node):
             return timeout_s
         can_answer = self._links.delivery_leases.round_trip_s(node) < SLOW_NODE_TIMEOUT_S
         return min(timeout_s, SLOW_NODE_TIMEOUT_S) if can_answer else 0

@@ -149,6 +149,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     stream: list[str] = []
     stream_tls: list[str] = []
     is_disk_slow: bool = False
+    is_catching_up: bool = False
+    is_starved: bool = False
     relayed: dict[str, str] = {}
     """Maps each peer that is reachable only through a relay to the name of the relay node."""
 
@@ -174,6 +176,8 @@ class NodeInfo(msgspec.Struct, frozen=True, kw_only=True):
     """The number of stored Raft commands that couldn't be applied."""
     is_disk_full: bool = False
     is_disk_slow: bool = False
+    is_catching_up: bool = False
+    is_starved: bool = False
     relayed: dict[str, str] = {}
     """Maps each peer that is reachable only through a relay to the name of the relay node."""
 

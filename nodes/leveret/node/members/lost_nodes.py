@@ -1,7 +1,7 @@
 """Deletes the non-replicated queues of a node that is down.
 
-Every node watches its links, and the catalog's leader records a node as lost if its port refuses
-connections (so its process has exited) or it has been unreachable for too long. Consumers of its
+The catalog's leader records a node as lost if the transport's verdict says so, or if its port
+refuses connections, because its process must then have exited. Consumers of its
 queues then get `basic.cancel`, and messages for them become unroutable, instead of waiting for a
 node that may never return.
 
@@ -20,18 +20,17 @@ from leveret.catalog import Catalog
 from leveret.catalog.commands import MarkNodeLost
 from leveret.catalog.model import Queue
 from leveret.transport import NodeId, Peers
+from leveret.transport.timing import TICK_S
 
 log = logging.getLogger(__name__)
 
-POLL_INTERVAL_S: Final = 0.5
-"""How often to check the links. A loss is noticed at most this much later."""
-PROBE_TIMEOUT_S: Final = POLL_INTERVAL_S / 4
+PROBE_TIMEOUT_S: Final = TICK_S / 4
 """The timeout for a connection attempt that tests whether a peer's process has exited. A
 partitioned machine never replies."""
 
 
-class LostNodeDetector:
-    """Watches the peer links, and records unreachable nodes as lost in the catalog."""
+class LostNodeRecorder:
+    """Records lost nodes in the catalog. It sleeps while all nodes are up."""
 
     def __init__(
         self,
@@ -43,7 +42,7 @@ class LostNodeDetector:
         lost_after_s: float,
         on_queue_lost: Callable[[Queue], None] = lambda _: None,
     ) -> None:
-        """Create a detector that runs on `node` and watches the other cluster members.
+        """Create a recorder that runs on `node` and watches the other cluster members.
 
         is_leader: whether this node leads the catalog's group now.
         lost_after_s: how long a node may be unreachable before it counts as lost.
@@ -54,29 +53,31 @@ class LostNodeDetector:
         self._is_leader = is_leader
         self._lost_after_s = lost_after_s
         self._on_queue_lost = on_queue_lost
-        self._down_since_s: dict[int, float] = {}
+        self._check_due = trio.lowlevel.ParkingLot()
         self._pending_losses: set[int] = set()
         """Nodes whose loss has been proposed, but not yet committed."""
 
     async def run(self) -> None:
         """Watch until cancelled."""
+        self._links.on_tick(self._on_tick)
         while True:
-            now_s = trio.current_time()
-            members = {node.id: node for node in self._catalog.model.nodes()}
-            self._down_since_s = {
-                node_id: self._down_since_s.get(node_id, now_s)
-                for node_id in members.keys() - {self._node, *self._links.up_nodes}
-            }
-            for node_id, since_s in sorted(self._down_since_s.items()):
+            await self._check_due.park()
+            for member in list(self._catalog.model.nodes()):
                 if (
-                    self._is_leader()
-                    and self._catalog.model.local_queues(node_id)
-                    and (now_s - since_s >= self._lost_after_s or await self._has_exited(node_id))
+                    member.id not in {self._node, *self._links.up_nodes}
+                    and self._is_leader()
+                    and self._catalog.model.local_queues(member.id)
+                    and await self._is_lost(member.id)
                 ):
-                    self._propose_loss(node_id, members[node_id].boot)
-            await trio.sleep_until(now_s + POLL_INTERVAL_S)
+                    self._propose_loss(member.id, member.boot)
 
-    async def _has_exited(self, node_id: int) -> bool:
+    def _on_tick(self) -> None:
+        if self._links.known_nodes != self._links.up_nodes:
+            self._check_due.unpark()
+
+    async def _is_lost(self, node_id: int) -> bool:
+        if self._links.verdicts.is_lost(node_id, after_s=self._lost_after_s):
+            return True
         with trio.move_on_after(PROBE_TIMEOUT_S):
             return await self._links.is_process_down(NodeId(node_id))
         return False

@@ -11,6 +11,8 @@ from typing import TYPE_CHECKING, Protocol
 
 import trio
 
+from leveret.transport import PeerState
+
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection
 
@@ -58,7 +60,9 @@ class QuorumMonitor:
         Call this several times per timeout period.
         """
         now_s = trio.current_time()
-        in_reach, silent = {self._node, *self._links.up_nodes}, self._links.silent_nodes
+        verdicts = self._links.verdicts
+        in_reach = {self._node, *self._links.up_nodes}
+        silent = verdicts.nodes_in(PeerState.SILENT)
         if (
             silent
             and self._last_reachable_s is not None
@@ -69,7 +73,7 @@ class QuorumMonitor:
             self._last_reachable_s = now_s
         elif self._last_reachable_s is not None and not self._is_majority(in_reach):
             # The links may have stalled before they closed.
-            self._last_reachable_s = min(self._last_reachable_s, self._links.majority_seen_s)
+            self._last_reachable_s = min(self._last_reachable_s, verdicts.majority_seen_s)
         return (
             self._last_reachable_s is not None and now_s - self._last_reachable_s > self._timeout_s
         )

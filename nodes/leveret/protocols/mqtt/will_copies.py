@@ -14,6 +14,7 @@ import trio
 
 from leveret.catalog.catalog import CatalogTimeout
 from leveret.transport import Format, NodeId, Peers
+from leveret.transport.timing import TICK_S
 
 from .will_publisher import WillMessage, WillPublisher
 
@@ -86,7 +87,7 @@ class WillCopies:
         """Give the client's previous node time to publish its will."""
         deadline_s = trio.current_time() + within_s
         while trio.current_time() < deadline_s and any(  # noqa: ASYNC110 - only in an upgrade
-            client in clients and node not in self._links.overdue_nodes
+            client in clients and self._links.verdicts.should_wait_for(node, even_if_slow=True)
             for node, clients in self._unended.items()
         ):
             await trio.sleep(POLL_INTERVAL_S)
@@ -105,15 +106,10 @@ class WillCopies:
         remote_entry = self._remote_wills.get(node)
 
         async def publish_after_delay() -> None:
-            links, lapses = self._links, self._services.lapses
-            while True:
-                had_majority, lapse_count = links.has_responsive_majority, lapses.count()
-                await trio.sleep(self._lost_after_s)
-                if node in links.up_nodes or remote_entry is not self._remote_wills.get(node):
+            while not self._links.verdicts.is_lost(node, after_s=self._lost_after_s):
+                await trio.sleep(TICK_S)
+                if node in self._links.up_nodes or remote_entry is not self._remote_wills.get(node):
                     return
-                # To a node that is frozen or cut off itself, all others look lost.
-                if had_majority and links.has_responsive_majority and lapse_count == lapses.count():
-                    break
             _, wills = self._remote_wills.pop(node)
             await self._publish_for_lost_node(node, wills)
 

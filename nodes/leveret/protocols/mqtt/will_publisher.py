@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 import math
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -158,30 +159,30 @@ class WillPublisher:
         return node == self._services.node or node in self._links.up_nodes
 
     async def _watch_nodes(self) -> None:
-        missing_since_s: dict[tuple[int, int], float] = {}
+        known_since_s: dict[tuple[int, int], float] = {}
         while True:
             while not self._model.wills.by_client:
-                missing_since_s.clear()
                 await self._wait_for_change(math.inf)
-            lapse_count = self._services.lapses.count()
             await trio.sleep(POLL_INTERVAL_S)
-            # To a node that is frozen or cut off itself, all others look lost.
-            has_lapsed = lapse_count != self._services.lapses.count()
-            if has_lapsed or not self._links.has_responsive_majority:
-                missing_since_s.clear()
+            # After a restart, clients get their time to reconnect from when this node serves.
             now_s = trio.current_time()
-            missing_since_s = {
-                boot: missing_since_s.get(boot, now_s)
-                for boot in self._model.wills.by_boot
-                if not self.is_running(*boot)
+            known_since_s = {
+                boot: known_since_s.get(boot, now_s) for boot in self._model.wills.by_boot
             }
-            for boot, since_s in missing_since_s.items():
-                if self._is_leader() and now_s - since_s >= self._lost_after_s:
-                    await self._trigger_wills(boot, now_s - since_s)
+            for boot, since_s in known_since_s.items():
+                if self._is_leader() and not self.is_running(*boot):
+                    await self._trigger_wills_if_lost(boot, since_s)
 
-    async def _trigger_wills(self, boot: tuple[int, int], missing_s: float) -> None:
+    async def _trigger_wills_if_lost(self, boot: tuple[int, int], since_s: float) -> None:
+        is_lost = partial(self._links.verdicts.is_lost, boot[0], boot=boot[1], since_s=since_s)
+        if not is_lost(after_s=self._lost_after_s):
+            return
         stored = list(self._model.wills.by_boot.get(boot, {}).values())
-        wills = [one async for one in paced(stored) if not one.number and one.delay_s <= missing_s]
+        wills = [
+            will
+            async for will in paced(stored)
+            if not will.number and is_lost(after_s=will.delay_s)
+        ]
         if wills:
             log.info(
                 "a node has failed; publishing the Will Messages of its MQTT clients",

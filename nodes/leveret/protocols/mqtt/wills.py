@@ -23,7 +23,7 @@ from leveret.broker.connections.messages import Shutdown
 from leveret.broker.connections.one_channel import ConnectionEnded
 from leveret.catalog.commands import DeleteWill, PutWill, Restored, TriggerWill
 from leveret.catalog.wills import ClientKey, ConnectionId, StoredWill
-from leveret.transport import Format
+from leveret.transport import Format, PeerState
 
 from .fields import Property, encode_properties
 from .will_copies import WillCopies
@@ -165,7 +165,8 @@ class WillRegistry:
 
     def _is_attended(self, will: StoredWill) -> bool:
         """Return whether a will's own node can be expected to end it."""
-        node, boot, overdue = will.connection.node, will.connection.boot, self._links.overdue_nodes
+        node, boot = will.connection.node, will.connection.boot
+        overdue = self._links.verdicts.nodes_in(PeerState.OVERDUE)
         if overdue and (node in overdue or not overdue.isdisjoint(self._queues_to_probe(will))):
             return False
         return self._publisher.is_running(node, boot)
@@ -265,7 +266,7 @@ class WillRegistry:
     async def flush(self) -> None:
         """Wait briefly for the wills of the connections that a stopping node has closed."""
         with trio.move_on_at(self._publisher.stop_at_s):
-            while self._links.has_responsive_majority and self._is_publishing():  # noqa: ASYNC110
+            while self._links.verdicts.has_majority and self._is_publishing():  # noqa: ASYNC110
                 await trio.sleep(RETRY_DELAY_S)
 
     def _is_publishing(self) -> bool:

@@ -105,10 +105,13 @@ spec:
             {{- range $name, $port := .Values.ports }}
             - { name: {{ $name }}, containerPort: {{ $port }} }
             {{- end }}
-          # There is no liveness probe: a node that waits for the others must not be restarted.
+          # There is no liveness probe: a node that waits or catches up must not be restarted.
+          # It is ready once it has caught up, so an update or a drain waits for that.
           readinessProbe:
             httpGet: { path: /api/health/checks/is-in-service, port: 15672 }
             periodSeconds: 5
+            # The default of 1 s would take a busy node out of service.
+            timeoutSeconds: 5
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:

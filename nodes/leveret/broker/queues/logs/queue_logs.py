@@ -112,7 +112,7 @@ class QueueLogs:
             queue.home,
             partial(self._send_command, queue.uid),
             is_up=queue.home in self._links.up_nodes,
-            is_overdue=lambda: queue.home in self._links.overdue_nodes | self._links.slow_nodes,
+            is_overdue=lambda: not self._links.verdicts.should_wait_for(queue.home),
         )
 
     def _send_command(self, uid: int, node: int, command: ApplyCommand) -> bool:
@@ -135,7 +135,8 @@ class QueueLogs:
     def is_home_silent(self, queue: Queue) -> bool:
         """Return whether the queue is transient, and its node has stopped answering."""
         return self.may_be_lost(queue) or (
-            not queue.shard and queue.home in self._links.overdue_nodes
+            not queue.shard
+            and not self._links.verdicts.should_wait_for(queue.home, even_if_slow=True)
         )
 
     def probe(self, queue: Queue) -> Latch:

@@ -38,6 +38,8 @@ CHECK_PASSED: Final[JsonObject] = {"status": "ok"}
 CHECKS_ENDPOINT: Final = "GET /api/health/checks"
 DAYS_PER_UNIT: Final = {"days": 1, "weeks": 7, "months": 30, "years": 365}
 DAY_MS: Final = 86_400_000
+CATCH_UP_WAIT_S: Final = 0.3
+"""A health check waits this long, so that a node that has missed little doesn't fail it."""
 
 
 @operation(access=MONITORING)
@@ -94,6 +96,8 @@ async def status(context: NodeContext) -> NodeStatus:
         management=list(endpoints.management),
         put_aside=list(context.poison_store.file_names),
         is_disk_slow=context.replicas.disk_health.is_slow,
+        is_catching_up=context.replicas.catch_up.is_active,
+        is_starved=context.replicas.cpu_health.is_starved,
         relayed={
             node_name(context, node): node_name(context, via)
             for node, via in sorted(context.peers.relay_by_node.items())
@@ -146,6 +150,7 @@ class NodeHealth(msgspec.Struct, frozen=True, kw_only=True):
     is_disk_slow: bool = False
     is_network_slow: bool = False
     has_majority: bool = True
+    is_catching_up: bool = False
 
 
 class PingReply(msgspec.Struct, frozen=True):
@@ -163,6 +168,9 @@ async def ping(context: NodeContext) -> PingReply:
 @operation(access=MANAGEMENT)
 async def health(context: NodeContext) -> NodeHealth:
     """Return this node's health."""
+    if context.replicas.catch_up.is_active and not context.alarms.has_lost_quorum:
+        with trio.move_on_after(CATCH_UP_WAIT_S):
+            await context.replicas.catch_up.wait()
     return NodeHealth(
         phase=context.phase,
         connections=context.listener.connections,
@@ -179,6 +187,7 @@ async def health(context: NodeContext) -> NodeHealth:
         is_disk_slow=context.replicas.disk_health.is_slow,
         is_network_slow=context.peers.link_health.is_slow,
         has_majority=not context.alarms.has_lost_quorum,
+        is_catching_up=context.replicas.catch_up.is_active,
     )
 
 
@@ -346,6 +355,8 @@ async def check_service(_: ApiCall, reply: NodeHealth) -> object:
         return failed_check_reply("the node's network is far slower than that of the other nodes")
     if not reply.has_majority:
         return failed_check_reply("the node cannot reach a majority of the cluster's nodes")
+    if reply.is_catching_up:
+        return failed_check_reply("the node is still catching up with the other nodes")
     return CHECK_PASSED
 
 

@@ -100,6 +100,8 @@ def _node_info(
         put_aside=len(node_status.put_aside) if node_status else 0,
         is_disk_full=is_disk_full,
         is_disk_slow=node_status is not None and node_status.is_disk_slow,
+        is_catching_up=node_status is not None and node_status.is_catching_up,
+        is_starved=node_status is not None and node_status.is_starved,
         relayed=node_status.relayed if node_status else {},
     )
 

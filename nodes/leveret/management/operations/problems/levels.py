@@ -17,6 +17,7 @@ _LEVEL_BY_KIND: Final = {
     **dict.fromkeys(("format_held", "queue_paused", "hanging_task", "more"), "low"),
     "overloaded": "high",
     "policy_outdated": "low",
+    "starved": "high",
 }
 _QUEUE_KINDS: Final = (
     *("queue_crashed", "queue_paused", "hanging_task", "endless_retries", "stalled_reader"),

@@ -20,6 +20,7 @@ from leveret.management.operations.cluster.repair import scrub_status
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import Problem
 from leveret.node.members.force_new_cluster import ForceNewCluster
+from leveret.transport import PeerState
 from leveret.transport.listener import is_loopback
 
 from .levels import NODE_DOWN
@@ -38,7 +39,7 @@ _ALARM_REMEDIES: Final = {
 def cluster_problems(context: NodeContext) -> Iterator[Problem]:
     """Yield the problems with other nodes, as this node sees them."""
     me, peers = context.identity, context.peers
-    up = {me.node, *peers.up_nodes} - peers.silent_nodes
+    up = {me.node, *peers.up_nodes} - peers.verdicts.nodes_in(PeerState.SILENT)
     voters = voters_by_reach(context, up)
     stuck = stopped_groups(voters)
     is_surviving = False
@@ -158,7 +159,7 @@ def placement_problems(context: NodeContext) -> Iterator[Problem]:
 
 
 def resource_problems(context: NodeContext) -> Iterator[Problem]:
-    """Yield the alarms of all nodes, and the problems of this node's disk and clock."""
+    """Yield the alarms of all nodes, and the problems of this node's disk, CPU and clock."""
     for node, reason in context.alarms.active_alarms():
         if remedy := _ALARM_REMEDIES.get(reason):
             subject = f"{node_name(context, node)} is {reason}"
@@ -168,6 +169,9 @@ def resource_problems(context: NodeContext) -> Iterator[Problem]:
     if context.replicas.disk_health.is_slow:
         text = f"The disk of {me} hangs or is very slow."
         yield Problem("slow_disk", me, text, "Check the disk, and what else uses it.")
+    if (cpu := context.replicas.cpu_health).is_starved:
+        text = f"{me} gets only {cpu.limit:.0%} of a CPU core, so its clients have to wait."
+        yield Problem("starved", me, text, "Raise its CPU limit, or run less on its machine.")
     if forecast := _disk_forecast(context):
         text = f"The disk of {me} will soon be full: {forecast}. Then publishers have to wait."
         yield Problem("disk_filling", me, text, _ALARM_REMEDIES[LOW_ON_DISK])
