@@ -85,7 +85,7 @@ def overload(factor: int, size_bytes: int, interval_s: float) -> Outcome:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("size_bytes", "interval_s"), [(9000, 1.0)])
+@pytest.mark.parametrize(("size_bytes", "interval_s"), [(9000, 1.0), (1500, 0.15)])
 def test_an_overloaded_node_stays_fair_and_says_so(size_bytes: int, interval_s: float) -> None:
     capacity = PUBLISHERS_AT_CAPACITY * LOAD_S / interval_s
 
@@ -94,7 +94,7 @@ def test_an_overloaded_node_stays_fair_and_says_so(size_bytes: int, interval_s: 
     assert tenfold.confirmed_count > 0.95 * twice.confirmed_count > 0.8 * capacity
     for outcome in twice, tenfold:
         assert median(outcome.light_waits_s) < 0.3
-        assert max(outcome.light_waits_s) < 1.5  # At first, the node doesn't know the costs.
+        assert max(outcome.light_waits_s) < 1
         assert outcome.login_s < 2
         assert 'user "guest" in virtual host "/"' in outcome.problems["overloaded"]
 

@@ -36,6 +36,8 @@ LOOP_ITERATIONS_BETWEEN_SLICES: Final = 12
 message."""
 LIFECYCLE_STEPS_PER_SLICE: Final = 32
 """The cost of such a step is spread over several tasks, so it is counted instead of timed."""
+RESUMED_BETWEEN_CLOCK_READS: Final = 32
+"""Costs are only estimates, so a slice also ends when its real time is over."""
 COST_MIN_S: Final = 2e-5
 HEAD_START_S: Final = 0.002
 """How much a client that has been quiet may use before it is level with the busy ones."""
@@ -134,7 +136,7 @@ class Account:
         """Undo one `begin_wait`."""
         self.waiting_count -= 1
         if not self.waiting_count:
-            self._waited_s += now_s - self._waiting_since_s
+            self._waited_s += max(now_s - self._waiting_since_s, 0)
 
     @property
     def waited_s(self) -> float:
@@ -165,7 +167,8 @@ class FairQueue:
         """The time spent in slices since the event loop last served the other tasks."""
         self.waiting_counts = [0] * len(Lane)
         """The amount of clients' work in each lane."""
-        self.after_slice: Callable[[], None] = lambda: None
+        self.run_resumed: Callable[[], None] = lambda: None
+        """Runs the work that was resumed to share a turn."""
         self._root = Share(None)
         self._own = Share(self._root)
         self._clients = Share(self._root)
@@ -272,7 +275,7 @@ class FairQueue:
             started_s = trio.current_time()
             self._run_slice(started_s)
             is_backlogged = bool(self._clients.children)
-            self.after_slice()
+            self.run_resumed()
             if self._root.children:
                 await self.serve_others()
             if is_backlogged:
@@ -281,7 +284,7 @@ class FairQueue:
 
     def _run_slice(self, now_s: float) -> None:
         self.spent_s = planned_s = 0.0
-        self._step_count = 0
+        self._step_count = resumed_count = 0
         while self._root.children and planned_s < SLICE_S:
             _, _, cost_s, added_s, account, lane, resume = self._take()
             planned_s += cost_s
@@ -292,6 +295,11 @@ class FairQueue:
                 if now_s - added_s > NOTICEABLE_WAIT_S:
                     self._record_wait(lane, now_s - added_s, now_s)
             resume()
+            resumed_count += 1
+            if not resumed_count % RESUMED_BETWEEN_CLOCK_READS:
+                self.run_resumed()
+                if trio.current_time() > now_s + SLICE_S:
+                    break
 
     # Steps of `Lane.LIFECYCLE`
 

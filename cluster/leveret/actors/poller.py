@@ -29,6 +29,8 @@ SOCKETS_PER_TURN_MAX: Final = 128
 BURST_SOCKETS_MIN: Final = 5
 ROUND_MAX_S: Final = 4 * SLICE_S
 """If reading each ready socket once may take longer, the fair queue decides their order."""
+RECENT_READS: Final = 16
+"""The weight of earlier reads in the average cost of a read."""
 POLLS_MAX: Final = 8
 POLLING_MAX_S: Final = 0.002
 """Timers and other tasks run after this many polls, or after this time."""
@@ -82,7 +84,7 @@ class Poller:
     """Serves the descriptors of a node while `run` is running."""
 
     def __init__(self, selector: Selector, queue: FairQueue) -> None:
-        queue.after_slice = self._read_admitted
+        queue.run_resumed = self._read_admitted
         self._admitted: list[int] = []
         self._s_per_read = 0.0
         self._selector = selector
@@ -102,14 +104,14 @@ class Poller:
         self._selector.unregister(descriptor)
 
     def admit(self, descriptor: int) -> None:
-        """Call a socket's reader at the end of the fair queue's slice, in a turn with others."""
+        """Call a socket's reader later in the fair queue's slice, in a turn with others."""
         self._admitted.append(descriptor)
 
     def _read_admitted(self) -> None:
-        admitted, self._admitted = self._admitted, []
-        for start in range(0, len(admitted), SOCKETS_PER_TURN_MAX):
-            part = admitted[start : start + SOCKETS_PER_TURN_MAX]
-            self._read_clients([*filter(self._readers.__contains__, part)], self._now_s(), 0)
+        if self._admitted:
+            descriptors = [*filter(self._readers.__contains__, self._admitted)]
+            self._admitted.clear()
+            self._read_clients(descriptors, self._now_s(), 0)
 
     async def watch(self, descriptor: int, read: Callable[[], bool]) -> None:
         """Call `read` in a turn whenever there may be input, until it returns False or raises.
@@ -173,7 +175,8 @@ class Poller:
             took_s = self._now_s() - started_s
             s_per_byte = took_s / (size_bytes or 1)
             if forwarded:
-                self._s_per_read = took_s / len(forwarded)
+                recent_s = self._s_per_read * RECENT_READS + took_s
+                self._s_per_read = recent_s / (RECENT_READS + len(forwarded))
             for reader in forwarded:
                 reader.finish_read(s_per_byte)
         except Exception as error:  # noqa: BLE001 - it ends these connections, not the node

@@ -397,10 +397,12 @@ class Listener:
         try:
             with self.connection_limiter.unauthenticated_slot() as login_scope:
                 stream, certificate_user = await connect(name)
-                with fail_after_listening(
-                    self._services.timers, pending, self._config.handshake_timeout_s
-                ):
-                    handler, initial_data = await handler.detect_protocol(stream)
+                initial_data = b""
+                if handler.alternatives_by_header:
+                    with fail_after_listening(
+                        self._services.timers, pending, self._config.handshake_timeout_s
+                    ):
+                        handler, initial_data = await handler.detect_protocol(stream)
                 peer_info = peer_info._replace(handler=handler)
                 protocol = handler.make_codec(self._config.message_size_max)
                 handshake = self._make_login(
