@@ -24,13 +24,13 @@ MANY = Load(500, publishers=25, consumers=5, properties=TRACED, has_real_sockets
     ("nodes", "load", "syncs", "sends", "steps", "calls"),
     [
         (3, ALONE, 3.8, 10.3, 25.5, 1_060),
-        (3, STEADY, 1.05, 2.8, 8.8, 420),
-        (3, BATCHES, 0.2, 0.5, 1.2, 59),
+        (3, STEADY, 1.05, 2.8, 8.8, 405),
+        (3, BATCHES, 0.2, 0.5, 1.2, 56),
         (1, ALONE, 1.2, 2.2, 5.6, 358),
-        (1, ALONE._replace(is_durable=False), 0.1, 2.2, 4.4, 220),
+        (1, ALONE._replace(is_durable=False), 0.1, 2.2, 4.4, 217),
         (1, BATCHES, 0.1, 0.1, 0.5, 21),
-        (1, HEADERS, 0.1, 0.1, 0.5, 25),
-        (1, MANY, 0.1, 0.1, 0.4, 125),
+        (1, HEADERS, 0.1, 0.1, 0.5, 24),
+        (1, MANY, 0.1, 0.1, 0.4, 123),
         (3, MANY, 0.3, 0.6, 1.7, 183),
     ],
     ids=[

@@ -86,6 +86,23 @@ async def test_a_client_that_reads_again_gets_whole_frames_and_the_reason(
         assert b"by hand" in frame.body
 
 
+async def test_a_close_drops_no_delivery_that_needs_no_acknowledgement(
+    autojump_clock: MockClock, blocked: list[ConnectionActor]
+) -> None:
+    async with cluster(1, settings=SETTINGS) as nodes:
+        await ready_count(nodes)
+        client = await stomp.join(nodes)
+        await client.done("SUBSCRIBE", destination="/amq/queue/q", id=1, ack="auto")
+        await fill_queue(nodes)
+        blocked[0].ref.tell(Shutdown("by hand"))
+        await trio.sleep(1)
+
+        received_count = 0
+        while (await client.hear()).command == "MESSAGE":
+            received_count += 1
+        assert received_count + await ready_count(nodes) == COUNT
+
+
 async def test_a_client_that_stops_sending_and_reading_is_closed(autojump_clock: MockClock) -> None:
     async with cluster(1, settings=SETTINGS) as nodes:
         client = await hung_consumer(nodes)
@@ -150,4 +167,5 @@ async def test_a_full_websocket_is_closed(
             blocked[0].ref.tell(Shutdown("by hand"))
             await blocked[0].ref.wait_stopped()
 
+            assert blocked[0]._output.is_broken
             assert await ready_count(nodes) == COUNT

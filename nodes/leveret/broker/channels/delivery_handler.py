@@ -259,8 +259,9 @@ class DeliveryHandler:
         entry = self._consumers.get(consumer.tag or "")
         if entry is None or entry.consumer is not consumer:
             self._requeue_unsent(message)
-        elif not entry.is_ready or self._connection.flow.has_input_ended:
-            # For a client that has left, they must not count as deliveries.
+        elif not entry.is_ready or (self._connection.flow.has_input_ended and not consumer.no_ack):
+            # For a client that has left, they must not count as deliveries. Those without
+            # acknowledgements can't return to their queue, so they are written in any case.
             entry.buffered.append(message)
         elif entry.position_header is not None:
             return self._deliver_labelled(entry, entry.position_header.labels, message)

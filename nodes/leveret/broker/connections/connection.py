@@ -405,6 +405,7 @@ class ConnectionActor(Actor[object], Generic[C]):
             self._prepare_close(message) for message in ref.peek() if type(message) in closing
         )
         if is_close_queued or self._is_closed:
+            self._output.is_interrupted = True
             return None
         if self._output.is_broken:
             self._terminate()

@@ -62,7 +62,7 @@ class ConnectionOutput:
         """The output that waits for the socket or a lease, and so needs `send_rest`."""
         self.is_sending = False
         self.is_interrupted = False
-        """Whether `interrupt` was called during the latest `send_rest`."""
+        """Whether a close goes first. Output then only collects, until the next `send_rest`."""
         self.is_broken = False
         """Whether the client has disconnected or was aborted."""
 
@@ -99,7 +99,7 @@ class ConnectionOutput:
         if held and self._awaited_record <= barrier.durable_count:
             self._awaited_record = held[0][0]
             barrier.call_when_durable(self._on_synced, held[0][0], before_others=is_urgent)
-        if not data or self.is_sending:
+        if not data or self.is_sending or self.is_interrupted:
             return False
         if self.deliveries.leases and not is_heartbeat and self.deliveries.are_in_doubt():
             return False
