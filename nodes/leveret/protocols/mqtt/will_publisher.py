@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 import math
+from collections import defaultdict
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -38,7 +39,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from leveret.broker.clients.services import BrokerServices
-    from leveret.catalog.wills import ConnectionId, StoredWill
+    from leveret.catalog.wills import StoredWill
     from leveret.transport import Peers
 
     from .retained import RetainedStore
@@ -112,7 +113,8 @@ class WillPublisher:
         self._nursery = nursery
         self._is_leader = is_leader
         self._lost_after_s = lost_after_s
-        self._in_flight: set[ConnectionId] = set()
+        self._in_flight: defaultdict[int, set[int]] = defaultdict(set)
+        """The numbers of the wills that are being published, by their node."""
         self._changed = Latch()
         self._has_tasks = False
         self.stop_at_s = math.inf
@@ -206,16 +208,16 @@ class WillPublisher:
                 if node == self._services.node or (
                     self._is_leader() and not self._is_reachable(node)
                 ):
-                    for will in islice(wills.values(), WINDOW):
-                        self.publish(will)
+                    for number in sorted(set(islice(wills, WINDOW)) - self._in_flight[node]):
+                        self.publish(wills[number])
             await self._wait_for_change(POLL_INTERVAL_S if self._model.wills.due else math.inf)
 
     def publish(self, will: StoredWill) -> None:
         """Begin to publish a due will, unless that has begun, or older ones must come first."""
-        if will.connection not in self._in_flight and self._is_due(will):
+        if will.number not in self._in_flight[will.connection.node] and self._is_due(will):
             oldest = next(iter(self._model.wills.due[will.connection.node]))
             if will.number < oldest + WINDOW:
-                self._in_flight.add(will.connection)
+                self._in_flight[will.connection.node].add(will.number)
                 self.start_background(self._publish, will)
 
     async def _publish(self, will: StoredWill) -> None:
@@ -234,7 +236,7 @@ class WillPublisher:
         if self._is_due(will):
             done = DeleteWill(will.client, will.connection, is_published=True)
             await self._catalog.change(done, math.inf)
-        self._in_flight.remove(will.connection)
+        self._in_flight[will.connection.node].remove(will.number)
 
     def _is_due(self, will: StoredWill) -> bool:
         is_stored = self._model.wills.of(will.client, will.connection) is not None

@@ -149,7 +149,9 @@ class WillRegistry:
                 if not waits:
                     self._publisher.publish(previous)
                 local.wake_up = Latch()
-                await local.wake_up.wait(TAKEOVER_WAIT_S / 2)
+                # This node publishes its own due wills in any case, so there is nothing to retry.
+                is_own = previous.number and previous.connection.node == self._services.node
+                await local.wake_up.wait(math.inf if is_own else TAKEOVER_WAIT_S / 2)
             elif previous and previous.delay_s and is_clean:  # Its session ends.
                 trigger = TriggerWill(local.client, previous.connection)
                 await self._catalog.change(trigger, math.inf)
