@@ -11,10 +11,10 @@ import trio
 from chaos.simulation.client import SimulationClient
 from chaos.simulation.load import input_takes_time
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster
-from leveret.amqp import Ack, Properties, spec
+from leveret.amqp import Ack, ContentReceived, Properties, spec
 from leveret.management.operations.problems.listing import local_problems
 from leveret.transport import NodeId
-from tests.support.node.replication import connected, is_confirmed, start
+from tests.support.node.replication import connected, is_confirmed, messages, start
 
 NODE = NodeId(1)
 PUBLISHERS_AT_CAPACITY = 20
@@ -116,3 +116,31 @@ def test_no_login_fails_while_it_waits_for_the_node() -> None:
         assert trio.current_time() - started_s > 2 * world.timings.amqp.handshake_timeout_s
 
     run_simulated_cluster(1, main, nodes=1)
+
+
+def test_a_consumer_does_not_time_out_while_its_node_has_the_acknowledgement() -> None:
+    async def main(world: SimulatedCluster) -> None:
+        world.client_heartbeat_s = 0
+        _, follower, _ = await start(world)
+        consumer, *others = [await connected(world, follower) for _ in range(60)]
+        assert await is_confirmed(consumer, "synced", b"job", 5)
+        consume = spec.BasicConsume(queue="synced", arguments={"x-consumer-timeout": 1000})
+        await consumer.call(consume, spec.BasicConsumeOk)
+        assert isinstance(await consumer.next_event(within_s=5), ContentReceived)
+
+        with input_takes_time(world.time, 2e-6):
+            bulk = [("nowhere", bytes(30_000), Properties())]
+            async with trio.open_nursery() as nursery:
+                for client in others:
+                    nursery.start_soon(client.publish_together, bulk)
+            await trio.sleep(0.2)
+            await consumer.publish_together(bulk)
+            await consumer.send(spec.BasicAck(delivery_tag=1))
+            sent_s = trio.current_time()
+            assert isinstance(await consumer.next_event(within_s=20), Ack)
+
+        assert trio.current_time() - sent_s > 2
+        assert await consumer.next_event(within_s=30) is None
+        assert [] == await messages(world, follower, "synced")
+
+    run_simulated_cluster(1, main)

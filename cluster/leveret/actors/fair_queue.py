@@ -51,6 +51,8 @@ NOTICEABLE_WAIT_S: Final = 0.1
 WAITS_PER_ANSWER: Final = 8
 """About how often a client waits until it has reconnected, or its socket's buffer is read."""
 ALLOWANCE_MAX_S: Final = 60.0
+ALLOWANCE_CHECK_MS: Final = 1000
+"""How often an extended deadline is looked at, because the load may have ended."""
 
 
 class Lane(IntEnum):
@@ -103,6 +105,28 @@ class _RecentSum:
         self._value = self._value * math.exp((self._at_s - now_s) / RECENT_S) + amount
         self._at_s = now_s
         return self._value
+
+
+class RecentWaits:
+    """The longest time for which a client has lately waited in each lane."""
+
+    def __init__(self) -> None:
+        self._longest: dict[Lane, tuple[float, float]] = {}
+        """Each wait, and when it was recorded."""
+
+    def record(self, lane: Lane, wait_s: float, now_s: float) -> None:
+        """Count a wait. It replaces a longer one before that expires, so there is no gap."""
+        longest_s, at_s = self._longest.get(lane, (0.0, now_s))
+        if wait_s >= longest_s * (1 - (now_s - at_s) / RECENT_S):
+            self._longest[lane] = wait_s, now_s
+
+    def longest_s(self, *lanes: Lane) -> float:
+        """Return the longest wait in these lanes, or 0."""
+        longest_s = 0.0
+        for lane, (wait_s, at_s) in self._longest.items():
+            if lane in lanes and trio.current_time() < at_s + RECENT_S:
+                longest_s = max(longest_s, wait_s)
+        return longest_s
 
 
 class Account:
@@ -178,8 +202,10 @@ class FairQueue:
         self._step_count = 0
         self._last_step_s = -math.inf
         self._backlogged = _RecentSum(-math.inf)
-        self._longest_waits = [(0.0, -math.inf)] * len(Lane)
-        """The longest recent wait in each lane, and until when it counts."""
+        self._last_slice_s = -math.inf
+        self.waits = RecentWaits()
+        self.remote_waits = RecentWaits()
+        self.on_long_wait: Callable[[], None] = lambda: None
 
     def ends_slice_early(self) -> bool:
         """Return whether a slice is over before its time. A simulated clock stands still in it."""
@@ -292,14 +318,17 @@ class FairQueue:
                 self.waiting_counts[lane] -= 1
                 account.end_wait(now_s)
                 account.add_use(cost_s, now_s)
-                if now_s - added_s > NOTICEABLE_WAIT_S:
-                    self._record_wait(lane, now_s - added_s, now_s)
+                # Work that gets the very next slice has waited for a pause, not for other clients.
+                if (wait_s := self._last_slice_s - added_s) > NOTICEABLE_WAIT_S:
+                    self.waits.record(lane, wait_s, now_s)
+                    self.on_long_wait()
             resume()
             resumed_count += 1
             if not resumed_count % RESUMED_BETWEEN_CLOCK_READS:
                 self.run_resumed()
                 if trio.current_time() > now_s + SLICE_S:
                     break
+        self._last_slice_s = now_s
 
     # Steps of `Lane.LIFECYCLE`
 
@@ -345,23 +374,14 @@ class FairQueue:
         """Whether clients have lately asked for more than the node can do."""
         return self.saturation > OVERLOADED_SATURATION
 
-    def _record_wait(self, lane: Lane, wait_s: float, now_s: float) -> None:
-        longest_s, until_s = self._longest_waits[lane]
-        if wait_s >= longest_s or now_s > until_s:
-            self._longest_waits[lane] = wait_s, now_s + RECENT_S
-
     def longest_wait_s(self, *lanes: Lane) -> float:
-        """Return the longest noticeable time for which a client has lately waited, or 0."""
-        longest_s = 0.0
-        for lane in lanes:
-            wait_s, until_s = self._longest_waits[lane]
-            if wait_s > longest_s and trio.current_time() <= until_s:
-                longest_s = wait_s
-        return longest_s
+        """Return how long this node's busiest clients have lately waited for a turn."""
+        return self.waits.longest_s(*lanes)
 
     def allowance_ms(self, *lanes: Lane) -> int:
-        """Return how much to add to the deadline of a client whose `Account` isn't known."""
-        return int(1000 * min(WAITS_PER_ANSWER * self.longest_wait_s(*lanes), ALLOWANCE_MAX_S))
+        """Return how much to add to the deadline of a client that may be on any node."""
+        wait_s = max(self.waits.longest_s(*lanes), self.remote_waits.longest_s(*lanes))
+        return int(1000 * min(WAITS_PER_ANSWER * wait_s, ALLOWANCE_MAX_S))
 
 
 _LOOP_QUEUE: trio.lowlevel.RunVar[FairQueue] = trio.lowlevel.RunVar("leveret fair queue")

@@ -95,6 +95,7 @@ class Format:
     REVOCATIONS: Final = 10
     REFUSAL_CODES: Final = 10
     CPU_HEALTH: Final = 10
+    CLIENT_WAITS: Final = 10
 
     POLICIES_V3: Final = 10
 

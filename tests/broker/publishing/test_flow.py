@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import cast
+from unittest.mock import Mock
 
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
@@ -206,3 +207,30 @@ def test_a_busy_publisher_is_not_stalled_because_each_read_ends_inside_a_message
         assert not flow.is_stalled()
 
     assert [False, True] == [flow.is_stalled() for _ in range(2)]
+
+
+async def test_a_client_that_waits_for_its_turn_is_neither_silent_nor_stalled() -> None:
+    flow = FlowControl()
+    flow.set_unfinished_bytes(10)
+    flow.account.begin_wait(now_s := trio.current_time())
+    assert not any(flow.has_missed_heartbeats() or flow.is_stalled() for _ in range(20))
+
+    flow.account.end_wait(now_s)
+    assert any(flow.has_missed_heartbeats() for _ in range(20))
+    assert any(flow.is_stalled() for _ in range(20))
+
+
+async def test_a_light_client_waits_only_for_its_own_messages(autojump_clock: MockClock) -> None:
+    budget = InFlightBudget(1000)
+    budget.charge(1000)
+    flow = FlowControl(budget=budget)
+    flow.on_batch_sent(batch := Mock(cost_bytes=10, lag=None))
+
+    with trio.fail_after(1):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(lambda: flow.wait_until_readable(is_light=True))
+            await wait_all_tasks_blocked()
+            assert flow.is_throttled
+            flow.on_batch_complete(batch)
+
+    assert not await goes(flow)

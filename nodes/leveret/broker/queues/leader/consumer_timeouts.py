@@ -12,7 +12,7 @@ from collections.abc import Collection
 from itertools import islice
 from typing import Final
 
-from leveret.actors.fair_queue import Lane, current_fair_queue
+from leveret.actors.fair_queue import ALLOWANCE_CHECK_MS, Lane, current_fair_queue
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.consensus import ClockCorrections
 
@@ -63,19 +63,21 @@ class ConsumerTimeouts:
         late: list[tuple[Consumer, list[int]]] = []
         if not self._unchecked:
             self._unchecked, self._next_scan_ms = list(consumers), math.inf
-        # An acknowledgement may have arrived in time, and wait for this node to read it.
+        # An acknowledgement may have arrived in time, and wait for its node to read it.
         allowance_ms = current_fair_queue().allowance_ms(Lane.SMALL_INPUT, Lane.BULK)
         for consumer in self._unchecked[:STEP_MESSAGES_MAX]:
             if timeout_ms := self._timeout_of(consumer):
-                timeout_ms += allowance_ms
                 held = consumer.held_messages  # They are in the order of their delivery.
                 oldest_ms = next(iter(held.values()), now_ms)
-                if oldest_ms <= (late_ms := self._corrections.start_of_wait(timeout_ms, now_ms)):
+                late_ms = self._corrections.start_of_wait(timeout_ms + allowance_ms, now_ms)
+                if oldest_ms <= late_ms:
                     times = [*held.values(), now_ms]
                     count = bisect_right(times, late_ms)
                     late.append((consumer, list(islice(held, count))))
                     oldest_ms = times[count]
                 end_ms = self._corrections.end_of_wait(oldest_ms, timeout_ms, now_ms)
+                if allowance_ms:
+                    end_ms = max(end_ms, now_ms + ALLOWANCE_CHECK_MS)
                 self._next_scan_ms = min(self._next_scan_ms, end_ms)
         del self._unchecked[:STEP_MESSAGES_MAX]
         self.deadline_ms = now_ms if self._unchecked else self._next_scan_ms

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from leveret.actors.fair_queue import Lane, current_fair_queue
+from leveret.actors.fair_queue import ALLOWANCE_CHECK_MS, Lane, current_fair_queue
 from leveret.broker.queues import protocol
 from leveret.broker.queues.delivery_ids import NO_MESSAGE, stamp_of
 from leveret.broker.queues.replicated import commands, machine
@@ -98,7 +98,7 @@ class SessionKeeper:
         self._shared_until_ms = 0
         self._late = LateSessions()
         self._paused: dict[_Session, Consumer] = {}
-        self._paused_at_ms = 0
+        self._paused_at_ms = self._extended_until_ms = 0
         self._pending_commands = 0
         self.deadline_ms: float = math.inf
 
@@ -358,14 +358,21 @@ class SessionKeeper:
 
     def _end_grace_periods(self, starts: dict[_Session, int], grace_ms: int, now_ms: int) -> float:
         """End those that are over, and return when the next one is."""
-        # A consumer may be back in time, and wait for this node to log it in.
-        grace_ms += current_fair_queue().allowance_ms(Lane.LIFECYCLE, Lane.SMALL_INPUT)
         while starts:
             session, start_ms = next(iter(starts.items()))
             end_ms = self._corrections.end_of_wait(start_ms, grace_ms, now_ms)
             if now_ms < end_ms:
                 return end_ms
-            if now_ms > end_ms + STALL_MS or self._context.is_draining:
+            # The consumer may be back, and wait for its node to log it in.
+            if now_ms < end_ms + current_fair_queue().allowance_ms(
+                Lane.LIFECYCLE, Lane.SMALL_INPUT
+            ):
+                self._extended_until_ms = now_ms + ALLOWANCE_CHECK_MS
+                return self._extended_until_ms
+            if (
+                now_ms > max(end_ms, self._extended_until_ms) + STALL_MS
+                or self._context.is_draining
+            ):
                 self._start_grace(session)
             else:
                 self._record_end(session)
