@@ -832,7 +832,8 @@ class LimitsSection:
         " ports together.",
         bounds=(1, 1_000_000),
         at_limit="At the limit, the node closes the oldest of these connections to make room for a"
-        " new one. Clients that have logged in aren't affected.",
+        " new one. Clients that have logged in aren't affected. While half of the limit is taken"
+        " by logins that wait for the node, new clients wait to be accepted.",
     )
     refused_login_delay_s: float = SECONDS(
         1.0,

@@ -39,6 +39,13 @@ groups:
         annotations:
           summary: "The disk of {{ $labels.instance }} hangs or is very slow"
           description: Nodes with faster disks lead its queues. Check the disk, and what else uses it.
+      - alert: LeveretNodeIsOverloaded
+        expr: leveret_overloaded > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Clients ask {{ $labels.instance }} for more than it can do"
+          description: Run `leveret ctl list_problems` to see which clients cause the load.
       - alert: LeveretLinkIsRelayed
         expr: leveret_relayed_links > 0
         for: 5m
