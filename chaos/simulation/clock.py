@@ -8,6 +8,7 @@ from trio._core._run import GLOBAL_RUN_CONTEXT
 from trio.testing import MockClock
 
 from chaos.simulation.network import SimulatedNetwork
+from chaos.simulation.process import CURRENT_PROCESS
 
 
 class VirtualTime:
@@ -29,6 +30,7 @@ class VirtualTime:
         """Let time pass within the running task, as work does."""
         assert self.network is not None
         self._now_s += duration_s
+        CURRENT_PROCESS.get().cpu_time_s += duration_s
         self.network.call_due(self._now_s)
 
     def _jump(self) -> None:

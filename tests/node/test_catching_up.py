@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import replace
+from functools import partial
 
 import pytest
 import trio
@@ -14,6 +15,7 @@ from chaos.simulation.world import SimulatedCluster, wait_until
 from leveret.consensus.replicas.catch_up import LEADERLESS_S
 from leveret.consensus.replicas.replicas import Replicas
 from leveret.management.operations.cluster.node import CHECK_PASSED, check_service, health
+from leveret.node.configuration.sections import NodeSection
 from leveret.transport import TransportConfig
 from tests.support.node.gray_failures import QUEUE, play
 from tests.support.node.replication import SHARD, connected, cut, is_confirmed, start
@@ -118,3 +120,25 @@ def test_a_group_without_a_leader_keeps_no_node_out_of_service(monkeypatch) -> N
         await until_in_service(world, leader, within_s=LEADERLESS_S + 5)
 
     play(main)
+
+
+def test_a_process_that_starts_answers_for_the_others_on_its_machine(monkeypatch) -> None:
+    monkeypatch.setattr("chaos.simulation.world.NodeSection", partial(NodeSection, processes=2))
+
+    async def main(world: SimulatedCluster) -> None:
+        world.machine_names = "a", "a", "b", "b", "c"
+        await start(world)
+        await until_in_service(world, 1, within_s=3)
+        world.block_start(2)
+        world.kill(2)
+        assert await is_in_service(world, 1)
+
+        world.kill(1)
+        await trio.sleep(6)
+        assert world.hosts[1].process.is_serving
+        assert not world.replicas(1).catch_up.is_active
+        assert not await is_in_service(world, 1)
+        world.allow_start(2)
+        await until_in_service(world, 1, within_s=5)
+
+    play(main, nodes=5)

@@ -98,6 +98,8 @@ class NodeContext:
     phase: NodePhase = "starting"
     has_run_before: bool = False
     """Whether the node was restarted, and so has lost what it kept only in memory."""
+    has_machine_caught_up: bool = False
+    """Whether the other processes of this node have caught up, since this one started."""
 
     @property
     def cluster_name(self) -> str:

@@ -15,6 +15,7 @@ import msgspec
 import trio
 
 from leveret.amqp import codec
+from leveret.catalog.placement import failure_domains
 from leveret.consensus import GroupStatus
 from leveret.management.operations.access_rules import MANAGEMENT, MONITORING
 from leveret.management.operations.catalog_access import ChangeOutcome
@@ -40,6 +41,8 @@ DAYS_PER_UNIT: Final = {"days": 1, "weeks": 7, "months": 30, "years": 365}
 DAY_MS: Final = 86_400_000
 CATCH_UP_WAIT_S: Final = 0.3
 """A health check waits this long, so that a node that has missed little doesn't fail it."""
+PROCESS_START_S: Final = 120.0
+"""For how long a process that doesn't answer may still be reading its data."""
 
 
 @operation(access=MONITORING)
@@ -168,9 +171,7 @@ async def ping(context: NodeContext) -> PingReply:
 @operation(access=MANAGEMENT)
 async def health(context: NodeContext) -> NodeHealth:
     """Return this node's health."""
-    if context.replicas.catch_up.is_active and not context.alarms.has_lost_quorum:
-        with trio.move_on_after(CATCH_UP_WAIT_S):
-            await context.replicas.catch_up.wait()
+    is_catching_up = await _is_catching_up(context)
     return NodeHealth(
         phase=context.phase,
         connections=context.listener.connections,
@@ -187,8 +188,35 @@ async def health(context: NodeContext) -> NodeHealth:
         is_disk_slow=context.replicas.disk_health.is_slow,
         is_network_slow=context.peers.link_health.is_slow,
         has_majority=not context.alarms.has_lost_quorum,
-        is_catching_up=context.replicas.catch_up.is_active,
+        is_catching_up=is_catching_up,
     )
+
+
+async def _is_catching_up(context: NodeContext) -> bool:
+    catch_up = context.replicas.catch_up
+    if catch_up.is_active and not context.alarms.has_lost_quorum:
+        with trio.move_on_after(CATCH_UP_WAIT_S):
+            await catch_up.wait()
+    if catch_up.is_active or context.phase != "serving" or context.config.node.processes == 1:
+        return catch_up.is_active
+    # The processes share a port, so each answers for all. It does so only after its own start, or
+    # the restart of one would take all out of service.
+    if not context.has_machine_caught_up:
+        for nodes in failure_domains(context.placer.locations(), "machine").values():
+            if context.identity.node in nodes:
+                for node in sorted(nodes - {context.identity.node}):
+                    if await _is_process_behind(context, NodeId(node)):
+                        return True
+        context.has_machine_caught_up = True
+    return False
+
+
+async def _is_process_behind(context: NodeContext, node: NodeId) -> bool:
+    try:
+        reply = await context.rpc.call(node, status, timeout_s=RPC_TIMEOUT_S)
+    except OperationError:
+        return not context.peers.verdicts.is_lost(node, after_s=PROCESS_START_S)
+    return reply.phase == "starting" or reply.is_catching_up
 
 
 class AlarmInfo(msgspec.Struct, frozen=True, kw_only=True):
