@@ -93,7 +93,7 @@ class CatalogFollower:
                 self._services.publish_cache_version += 1
                 self._services.directory.remove_exchange(exchange.vhost, exchange.name)
             case Deleted(Queue() as queue):
-                if self._policies.system_queues.kinds.pop(queue.uid, None) is None:
+                if self._policies.system_queues.on_deleted(queue) is None:
                     self._report_deleted_messages(queue)
                 self._services.directory.remove_queue(queue.uid)
                 if queue.shard:

@@ -84,6 +84,8 @@ class ActorDirectory:
         self.deleted_exchanges: dict[str, ExchangeBalance] = {}
         """The totals of the deleted exchanges on this node, by virtual host."""
         self.actor_states: dict[int, QueueActorState] = {}
+        self.idle_listeners: list[Callable[[int], None]] = []
+        """Each is called with the uid of a queue whose actor has stopped because it was idle."""
         self._quarantine_errors: dict[int, QueueFailed] = {}
         """The errors of the queues that are quarantined on this node, by uid."""
 
@@ -147,6 +149,8 @@ class ActorDirectory:
             del self.queue_actors[uid], self.actor_states[uid]
             tell(ref, ReleaseMemory())
             ref.close()
+            for listener in self.idle_listeners:
+                listener(uid)
 
     def _restart_quarantined(self, uid: int) -> None:
         """Restart the actor of a quarantined queue."""

@@ -86,12 +86,15 @@ def plan_all(broker: BrokerServices) -> Iterator[PlannedLink]:
     for parameter in model.parameters():
         if parameter.component == SHOVEL:
             yield _plan_shovel(parameter)._replace(is_held=is_held(model, parameter))
+    federated = set()
     for vhost in model.vhosts():
         if any(b'"federation-upstream' in one.definition for one in model.policies(vhost.name)):
+            federated.add(vhost.name)
             for exchange in model.exchanges(vhost.name):
                 yield from plan_federation(broker, exchange)
-            for queue in model.queues(vhost.name):
-                yield from plan_federation(broker, queue)
+    for queue in broker.queues_without_histories.values() if federated else ():
+        if queue.vhost in federated:
+            yield from plan_federation(broker, queue)
 
 
 def _plan_shovel(parameter: Parameter) -> PlannedLink:

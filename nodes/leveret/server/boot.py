@@ -468,6 +468,7 @@ async def _run_broker(
                     stack.journal,
                     replicas,
                     is_disk_low=lambda: context.alarms.is_disk_low,
+                    count_queues=lambda: len(context.catalog.model.queue_uids()),
                 )
             )
             if await run_unless_stopped(

@@ -97,6 +97,7 @@ class BrokerServices:
         "policies",
         "publish_cache_version",
         "queue_context",
+        "queues_without_histories",
         "random_bytes",
         "read_run_state",
         "reconnections",
@@ -172,6 +173,8 @@ class BrokerServices:
         self.policies = policies
         self.system_queues = policies.system_queues.kinds
         """The kind of each system queue, by uid."""
+        self.queues_without_histories = policies.system_queues.without_histories
+        """The queues that periodic work may visit, by uid. Stored runs are too many for that."""
         self.reply_router = ReplyRouter(node=node, links=links)
         self.system_publisher = SystemPublisher(catalog, directory.exchange)
         self.firehose = Firehose(catalog, self.system_publisher, node=node)

@@ -107,7 +107,7 @@ class _CompiledPolicy:
             # A newer node wrote a pattern that this node can't compile, so it matches nothing here.
             self.pattern = None
         self.kinds = _KINDS_BY_APPLY_TO[policy.apply_to]
-        self._has_bound = not self.definition.keys().isdisjoint(BOUND_SETTINGS)
+        self.has_bound = not self.definition.keys().isdisjoint(BOUND_SETTINGS)
         self.is_outdated = not (
             isinstance(policy, PolicyV3) or _OVERRIDING_KEYS.isdisjoint(self.definition)
         )
@@ -127,13 +127,13 @@ class _CompiledPolicy:
 
     def conflict(self, queue: Queue, kind: str, *, is_system: bool) -> TypeConflict | None:
         """Return the conflict with a queue. A setting that it ignores can't cost it its bound."""
-        if is_system and self._has_bound and not is_retention_policy(self.policy.pattern, queue):
+        if is_system and self.has_bound and not is_retention_policy(self.policy.pattern, queue):
             return self._bound_conflicts.get(kind)
         return self.conflicts.get(kind)
 
     def limits_system_queue(self, queue: Queue) -> bool:
         """Return whether the policy is meant for a system queue that it matches."""
-        return self._has_bound or is_retention_policy(self.policy.pattern, queue)
+        return self.has_bound or is_retention_policy(self.policy.pattern, queue)
 
     def for_system_queue(self, queue: Queue) -> Mapping[str, object]:
         """Return the settings that apply to a system queue."""
@@ -216,6 +216,10 @@ class PolicyResolver:
     def may_have_conflicts(self, vhost: str) -> bool:
         """Return whether `conflicts` can find anything in a virtual host."""
         return self._vhost_policies(vhost).has_conflicts
+
+    def has_system_bounds(self, vhost: str) -> bool:
+        """Return whether a policy of a virtual host sets a bound for system queues."""
+        return any(self._compile(policy).has_bound for policy in self._model.policies(vhost))
 
     def conflicts(self, queue: Queue) -> tuple[Conflict, ...]:
         """Return the conflicts of the matching policies, unless a higher priority wins anyway."""

@@ -148,19 +148,26 @@ class SystemQueues:
         self._model = model
         self.kinds: dict[int, SystemKind] = {}
         """The kind of each system queue, by uid."""
+        self.without_histories: dict[int, Queue] = {}
+        """All queues but the histories of runs, by uid."""
         run_at_once(self.prepare_rebuild(model))()
 
     def prepare_rebuild(self, model: CatalogModel) -> Steps[Callable[[], None]]:
-        """Examine all queues of `model`, and return the function that updates `kinds`."""
+        """Examine all queues of `model`, and return the function that updates the indexes."""
         kinds: dict[int, SystemKind] = {}
+        without_histories: dict[int, Queue] = {}
         for vhost in model.vhosts():
             for queue in model.queues(vhost.name):
                 self._examine(queue, model, kinds)
+                if kinds.get(queue.uid) != "history":
+                    without_histories[queue.uid] = queue
                 yield
 
         def rebuild() -> None:
             self.kinds.clear()
             self.kinds.update(kinds)
+            self.without_histories.clear()
+            self.without_histories.update(without_histories)
 
         return rebuild
 
@@ -169,12 +176,20 @@ class SystemQueues:
         model, queue = self._model, None
         match entity:
             case Queue():
-                return self._examine(entity, model, self.kinds)
+                changed = self._examine(entity, model, self.kinds)
+                if self.kinds.get(entity.uid) != "history":
+                    self.without_histories[entity.uid] = entity
+                return changed
             case Exchange() if is_listing_exchange(entity.name, is_internal=entity.internal):
                 queue = model.queue(entity.vhost, entity.name.partition("/")[0])
             case Binding() if entity.destination.startswith(SCHEDULER_PREFIXES):
                 queue = model.queue(entity.vhost, entity.destination)
         return [] if queue is None else self._examine(queue, model, self.kinds)
+
+    def on_deleted(self, queue: Queue) -> SystemKind | None:
+        """Forget a queue, and return its kind."""
+        self.without_histories.pop(queue.uid, None)
+        return self.kinds.pop(queue.uid, None)
 
     @staticmethod
     def _examine(queue: Queue, model: CatalogModel, kinds: dict[int, SystemKind]) -> list[Queue]:

@@ -41,7 +41,9 @@ _UUID: Final = re.compile(UUID_PATTERN.pattern.encode())
 def task_queues(services: BrokerServices, vhost: str | None = None) -> Iterator[Queue]:
     """Yield the queues that this node leads, and whose first message is a task."""
     model, logs = services.catalog.model, services.logs
-    for uid in list(filterfalse(services.system_queues.__contains__, model.queue_uids())):
+    for uid in list(
+        filterfalse(services.system_queues.__contains__, services.queues_without_histories)
+    ):
         queue = model.queue_by_uid(uid)
         if queue is None or vhost not in {None, queue.vhost} or not logs.is_leader_of(queue):
             continue

@@ -33,6 +33,13 @@ FORCED_SNAPSHOT_INTERVAL_S: Final = 5.0
 """The minimum time between two rounds of snapshots forced by low disk space."""
 WASTE_SEGMENTS_MIN: Final = 1 / 16
 """A group looks for dead messages in its live entries once they fill this much of a segment."""
+ROWS_PER_INTERVAL: Final = 20_000
+"""A check visits every log entry and queue. It waits one interval for this many entries, which
+take about 0.5 % of that time."""
+ROWS_PER_QUEUE: Final = 8
+"""Visiting a queue takes as long as visiting this many entries."""
+INTERVALS_PER_SEGMENT: Final = 25
+"""Each newly filled segment shortens that wait by this much, so that little waste builds up."""
 
 
 async def reclaim_disk_space(
@@ -40,6 +47,7 @@ async def reclaim_disk_space(
     replicas: Replicas,
     *,
     is_disk_low: Callable[[], bool],
+    count_queues: Callable[[], int],
 ) -> None:
     """Free disk space periodically, until cancelled.
 
@@ -49,6 +57,8 @@ async def reclaim_disk_space(
         SyncFailed: the disk failed.
     """
     next_snapshots_s, appended, idle_rounds, damaged_files = 0.0, -1, 0, 0
+    checked_segment = waited_rounds = 0
+    is_wanted = is_urgent = False
     while True:
         await trio.sleep(LOW_DISK_INTERVAL_S if is_disk_low() else RECLAIM_INTERVAL_S)
         if is_disk_low() and trio.current_time() >= next_snapshots_s:
@@ -60,12 +70,23 @@ async def reclaim_disk_space(
         appended = journal.appended_count
         if journal.damaged_file_count > damaged_files:
             damaged_files, idle_rounds = journal.damaged_file_count, 0
-        if journal.sealed_segment_sizes and (
-            idle_rounds < 3 or not idle_rounds % IDLE_INTERVALS_PER_CHECK
-        ):
+            is_urgent = True
+        is_wanted |= idle_rounds < 3 or not idle_rounds % IDLE_INTERVALS_PER_CHECK
+        if not (is_wanted and journal.sealed_segment_sizes):
+            continue
+        waited_rounds += 1
+        newest_segment = max(journal.sealed_segment_sizes)
+        rounds = waited_rounds + INTERVALS_PER_SEGMENT * max(newest_segment - checked_segment, 0)
+        rows = sum(len(group.table) for group in journal.logs) + ROWS_PER_QUEUE * count_queues()
+        if is_urgent or is_disk_low() or rounds >= rows // ROWS_PER_INTERVAL:
+            checked_segment = max(checked_segment, newest_segment)
+            waited_rounds = 0
+            is_wanted = False
             reclaimed = await reclaim(journal)
+            is_urgent = reclaimed.moved_bytes > 0  # Only the next check deletes the originals.
             if await replicas.plan_sparse_entries(int(journal.segment_bytes * WASTE_SEGMENTS_MIN)):
                 idle_rounds = 0
+                is_urgent = True
             if reclaimed.dropped_segments:
                 log.info(
                     "deleted old journal files to free disk space",

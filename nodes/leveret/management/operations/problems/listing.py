@@ -112,8 +112,7 @@ async def local_problems(context: NodeContext) -> list[Problem]:
         *await overload_problems(context),
     ]
     async with memory.lock:
-        model = context.catalog.model
-        queue_count = sum(len(model.queues(vhost.name)) for vhost in model.vhosts())
+        queue_count = len(context.services.queues_without_histories)
         if trio.current_time() - memory.searched_s > 1 + INTERVAL_PER_QUEUE_S * queue_count:
             found += await _vhost_problems(context)
             memory.searched_s = trio.current_time()

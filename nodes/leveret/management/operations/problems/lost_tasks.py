@@ -85,8 +85,8 @@ class LostTaskFinder:
         services, known = self._context.services, self._first_seen_ms
         queues = [
             queue
-            async for uid in paced(list(services.system_queues))
-            if (queue := self._context.catalog.model.queue_by_uid(uid))
+            async for queue in paced(list(services.queues_without_histories.values()))
+            if queue.uid in services.system_queues
             and queue.name.startswith((KEY_QUEUE_PREFIX, CHORD_QUEUE_PREFIX))
         ]
         self._first_seen_ms = {one.uid: known.get(one.uid, now_ms) for one in queues}

@@ -26,7 +26,12 @@ async def problems_by_policy(context: NodeContext, vhost: str) -> dict[Policy, P
     if not resolver.may_have_conflicts(vhost):
         return {}
     examples: dict[Policy, dict[Conflict, str]] = defaultdict(dict)
-    async for queue in paced(list(model.queues(vhost))):
+    queues = model.queues(vhost)
+    others = context.services.queues_without_histories
+    if len(others) < len(queues) and not resolver.has_system_bounds(vhost):
+        # Nothing else in a policy can conflict with the history of a run.
+        queues = [queue for queue in others.values() if queue.vhost == vhost]
+    async for queue in paced(list(queues)):
         for conflict in resolver.conflicts(queue):
             examples[conflict.policy].setdefault(conflict, queue.name)
     return {policy: _problem(policy, found, model.format) for policy, found in examples.items()}

@@ -21,7 +21,6 @@ from leveret.management.operations.queues.contents import (
     read_message,
     sample_contents,
 )
-from leveret.management.operations.queues.counts import select_queues
 from leveret.storage import StorageError
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 
@@ -45,17 +44,15 @@ TASK_NAMES_MAX: Final = 1_000
 async def queue_problems(context: NodeContext) -> list[Problem]:
     """Return the problems, and update the ages and the counts of failures for the metrics."""
     services, memory = context.services, context.problems
-    found: list[Problem] = []
+    found = await _full_system_queues(context)
     oldest: dict[int, OldestMessage] = {}
     counted_until, progress = {}, {}
     balances: dict[int, Balance | None] = {}
     unused, no_removals, totals_before = QueueState(0), Balance(), services.drops.totals_before
     # Balances are durable, so a restarted node first has to see what was dropped before.
     is_starting = context.has_run_before and memory.searched_s == float("-inf")
-    async for queue in paced(select_queues(context.catalog.model, None, None)):
+    async for queue in paced(list(services.queues_without_histories.values())):
         uid, kind = queue.uid, services.system_queues.get(queue.uid)
-        if kind and uid in services.directory.queue_actors and services.logs.is_leader_of(queue):
-            found += _bound_problems(context, queue)
         is_scheduler = kind is not None and queue.name.startswith(SCHEDULER_PREFIXES)
         if kind not in {None, "failed", "timers", "delayed"} and not is_scheduler:
             continue
@@ -96,6 +93,16 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
     memory.oldest, memory.counted_until, memory.progress = oldest, counted_until, progress
     memory.balances = balances
     memory.contents = {uid: one for uid, one in memory.contents.items() if uid in progress}
+    return found
+
+
+async def _full_system_queues(context: NodeContext) -> list[Problem]:
+    services = context.services
+    found: list[Problem] = []
+    async for uid in paced(services.directory.queue_actors.keys() & services.system_queues.keys()):
+        queue = context.catalog.model.queue_by_uid(uid)
+        if queue is not None and services.logs.is_leader_of(queue):
+            found += _bound_problems(context, queue)
     return found
 
 

@@ -40,12 +40,13 @@ def _count_depths(services: BrokerServices) -> Steps[list[GroupDepth]]:
             live[0] += state.live_count
             unacked[0] += 0 if queue.uid in system else services.directory.unacked_count(queue.uid)
         yield
-    for number, shard in shards.items():
-        for uid in list(shard.queue_uids):
-            if uid not in system and (state := shard.queue_state(uid)) and state.live_count:
-                live[number] += state.live_count
-                unacked[number] += services.directory.unacked_count(uid)
-            yield
+    for queue in list(services.queues_without_histories.values()):
+        if queue.shard in shards and queue.uid not in system:
+            state = shards[queue.shard].queue_state(queue.uid)
+            if state is not None and state.live_count:
+                live[queue.shard] += state.live_count
+                unacked[queue.shard] += services.directory.unacked_count(queue.uid)
+        yield
     roles = [(0, 0, True), *((number, one.term, one.is_leader) for number, one in shards.items())]
     # Approximate: the two counts are taken at different times, and omit messages being settled.
     return [

@@ -94,9 +94,8 @@ class QueueStatsHistory:
             yield
         samples_max = max(TOTAL_SAMPLES_MAX // (busy_count or 1), SAMPLES_PER_QUEUE_MIN)
         for shard in services.logs.shards.values():
-            yield from map(
-                uids.add, filterfalse(services.system_queues.__contains__, list(shard.queue_uids))
-            )
+            stored = shard.queue_uids & services.queues_without_histories.keys()
+            yield from map(uids.add, filterfalse(services.system_queues.__contains__, stored))
         for uid in uids:
             yield
             queue = services.catalog.model.queue_by_uid(uid)

@@ -43,13 +43,11 @@ async def find_local_step_tasks(context: NodeContext, ids: list[str]) -> QueuedT
 
 
 async def _announced_digests(context: NodeContext) -> set[bytes]:
-    model = context.catalog.model
     digests: set[bytes] = set()
-    for vhost in list(model.vhosts()):
-        async for queue in paced(list(model.queues(vhost.name))):
-            state = context.services.queue_state(queue.uid)
-            if state is not None and state.sessions is not None:
-                digests |= state.sessions.announced_digests()
+    async for uid in paced(list(context.services.queues_without_histories)):
+        state = context.services.queue_state(uid)
+        if state is not None and state.sessions is not None:
+            digests |= state.sessions.announced_digests()
     return digests
 
 

@@ -1,7 +1,7 @@
 """Finds the workflow runs that nothing will wake up any more, and wakes or pauses them.
 
 Each node watches the histories that it leads. It reads a history once, when the history has stopped
-changing. After that, a sleeping run costs only a comparison of three numbers in each sweep.
+changing. After that, sweeps skip a sleeping or finished run until it is used, or its timer is due.
 
 Both remedies are harmless if the run wasn't stuck after all: a worker ignores a needless wake-up,
 and it resumes a paused run as soon as the awaited outcome arrives.
@@ -22,7 +22,15 @@ from leveret.actors import paced
 from leveret.amqp.fields import encode_table
 from leveret.broker.queues.messages import GetCounts
 from leveret.broker.queues.replicated.owners import Owner
-from leveret.catalog.commands import Bind, DeclareExchange, Unbind
+from leveret.catalog.commands import (
+    Bind,
+    Created,
+    DeclareExchange,
+    Deleted,
+    Event,
+    Restored,
+    Unbind,
+)
 from leveret.catalog.model import Binding, Queue
 from leveret.management.operations.catalog_access import change_catalog_batch, read_catalog
 from leveret.management.operations.context import NodeContext
@@ -33,7 +41,7 @@ from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 
-from .history import read_local_record
+from .history import is_run, read_local_record
 from .publishing import publish_records
 from .runs import listed_run_state
 from .step_tasks import missing_tasks
@@ -44,7 +52,7 @@ log = logging.getLogger(__name__)
 SWEEP_INTERVAL_S: Final = 4.0
 SWEEP_INTERVAL_MAX_S: Final = 10.0
 RUNS_PER_INTERVAL_S: Final = 10_000
-"""The interval between sweeps grows by a second for this many runs."""
+"""The interval between sweeps grows by a second for this many runs that it has to visit."""
 READ_TIME_MAX_S: Final = 5.0
 """How long one sweep reads histories. After a restart, the others wait for the next sweeps."""
 TIMER_GRACE_MS: Final = 4_000
@@ -116,14 +124,26 @@ class RunWatchdog:
         self._context = context
         self._services = context.services
         self._watches: dict[int, _Watch] = {}
+        self._to_visit: set[int] = set()
+        """The uids for the next sweep, besides those of the running actors and the due timers."""
+        self._wake_times_ms: dict[int, float] = {}
+        self._earliest_wake_ms = math.inf
         self._to_pause: dict[Queue, str] = {}
         self._to_relist: dict[Queue, bool] = {}
         """The runs whose listing is wrong, and whether each is paused."""
 
     async def run(self) -> None:
         """Sweep periodically, until cancelled."""
+        catalog = self._context.catalog
+        catalog.on_change(self._on_catalog_changed)
+        # Whatever changes a history starts its actor on the leader.
+        self._services.directory.idle_listeners.append(self._to_visit.add)
+        self._services.logs.on_role_change(
+            lambda shard, _: self._to_visit.update(catalog.model.queue_uids(shard))
+        )
+        self._to_visit.update(self._services.system_queues)
         while True:
-            extra_s = len(self._watches) / RUNS_PER_INTERVAL_S
+            extra_s = len(self._to_visit) / RUNS_PER_INTERVAL_S
             await trio.sleep(min(SWEEP_INTERVAL_S + extra_s, SWEEP_INTERVAL_MAX_S))
             try:
                 await self._sweep()
@@ -131,6 +151,13 @@ class RunWatchdog:
                 log.debug("the check for stuck workflow runs has to wait: %s", error)
             except Exception:
                 log.exception("the check for stuck workflow runs failed; trying again")
+
+    def _on_catalog_changed(self, event: Event) -> None:
+        match event:
+            case Created(Queue(uid=uid)) | Deleted(Queue(uid=uid)):
+                self._to_visit.add(uid)
+            case Restored():
+                self._to_visit.update(self._watches, self._services.system_queues)
 
     async def _sweep(self) -> None:
         self._context.step_tasks.drop_if_unused()
@@ -154,30 +181,66 @@ class RunWatchdog:
         """Update the watches. Return the idle runs that are overdue or wait for other work."""
         services, model = self._services, self._context.catalog.model
         now_ms, read_until_s = services.now_ms(), trio.current_time() + READ_TIME_MAX_S
-        watches, active = {}, []
-        async for uid in paced(list(services.system_queues)):
+        self._add_due_runs(now_ms)
+        self._to_visit |= services.directory.queue_actors.keys() & services.system_queues.keys()
+        active = []
+        async for uid in paced(sorted(self._to_visit)):
             queue = model.queue_by_uid(uid)
-            if queue is None or services.system_queues.get(uid) != "history":
+            if queue is None or not self._needs_watch(queue):
+                self._watches.pop(uid, None)
+                self._wake_times_ms.pop(uid, None)
+                self._to_visit.discard(uid)
                 continue
-            if not services.logs.is_leader_of(queue):
+            if (watch := self._watch_if_idle(queue)) is None:
                 continue
-            watch, version = self._watches.get(uid), self._version_of(queue)
-            watches[uid] = watch or _Watch(version, None)
-            if watch is None or services.directory.unacked_count(uid):
-                continue  # The run is new, or a worker has it.
-            if watch.version != version:
-                old, watch = watch, _Watch(version, watch.wakeup)
-                watches[uid] = watch
-                # Queries must not keep a run from being checked. They leave no records.
-                watch.missing_since_ms, watch.lost_task = old.missing_since_ms, old.lost_task
-                if version.live_count != old.version.live_count:
-                    continue
             if not watch.is_read and trio.current_time() < read_until_s:
                 await self._read(queue, watch)
             if watch.wake_at_ms <= now_ms or watch.waits.needs_checks:
                 active.append((queue, watch))
-        self._watches = watches
+            elif watch.is_read and self._is_unchanged(queue, watch):
+                self._skip_until(uid, watch.wake_at_ms)
+        remaining = list(self._to_visit)
+        self._to_visit.clear()  # Otherwise a set stays as slow to read as at its largest.
+        self._to_visit.update(remaining)
         return active
+
+    def _skip_until(self, uid: int, wake_at_ms: float) -> None:
+        self._to_visit.discard(uid)
+        if wake_at_ms < math.inf:
+            self._wake_times_ms[uid] = wake_at_ms
+            self._earliest_wake_ms = min(self._earliest_wake_ms, wake_at_ms)
+
+    def _add_due_runs(self, now_ms: int) -> None:
+        if now_ms < self._earliest_wake_ms:
+            return
+        for uid in [uid for uid, at_ms in self._wake_times_ms.items() if at_ms <= now_ms]:
+            del self._wake_times_ms[uid]
+            self._to_visit.add(uid)
+        self._earliest_wake_ms = min(self._wake_times_ms.values(), default=math.inf)
+
+    def _needs_watch(self, queue: Queue) -> bool:
+        """Return whether a queue is the history of a run that is led here, and hasn't succeeded."""
+        if not (is_run(self._context, queue) and self._services.logs.is_leader_of(queue)):
+            return False
+        listed = listed_run_state(self._context.catalog.model, queue)
+        return listed != records.SUCCESS or self._is_listed_as_paused(queue)
+
+    def _watch_if_idle(self, queue: Queue) -> _Watch | None:
+        """Update a run's watch. Return None if the run is new, is changing, or has a worker."""
+        old = self._watches.get(queue.uid)
+        version = self._version_of(queue)
+        if old is None:
+            self._watches[queue.uid] = _Watch(version, None)
+            return None
+        if self._services.directory.unacked_count(queue.uid):
+            return None
+        if old.version == version:
+            return old
+        # Queries must not keep a run from being checked. They leave no records.
+        watch = self._watches[queue.uid] = _Watch(
+            version, old.wakeup, missing_since_ms=old.missing_since_ms, lost_task=old.lost_task
+        )
+        return watch if version.live_count == old.version.live_count else None
 
     def _version_of(self, queue: Queue) -> _Version:
         state = self._services.logs.state(queue)
@@ -192,9 +255,6 @@ class RunWatchdog:
     async def _read(self, queue: Queue, watch: _Watch) -> None:
         """Read a history, without starting its queue's actor."""
         listed = listed_run_state(self._context.catalog.model, queue)
-        if listed == records.SUCCESS and not self._is_listed_as_paused(queue):
-            watch.is_read = True
-            return
         state = self._services.logs.state(queue)
         owner = state.owners.of_queue if state is not None and state.owners else Owner()
         history, last, is_visited = History(), Record(""), False
