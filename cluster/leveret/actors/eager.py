@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 import types
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Any
 
 import trio
@@ -75,7 +76,7 @@ class Latch:
             opened = trio.Event()
             self.waiters[opened.set] = None
             try:
-                with trio.move_on_after(within_s):
+                with trio.move_on_after(within_s) if within_s < math.inf else nullcontext():
                     await opened.wait()
             finally:
                 del self.waiters[opened.set]
