@@ -27,6 +27,19 @@ M = TypeVar("M")
 M_contra = TypeVar("M_contra", contravariant=True)
 
 
+def aligned_deadline(interval_s: float) -> float:
+    """Return the next multiple of `interval_s` on trio's clock."""
+    return ((trio.current_time() + SLOT_S) // interval_s + 1) * interval_s
+
+
+async def sleep_aligned(interval_s: float) -> None:
+    """Sleep between two runs of a periodic job, such that all those jobs share their wake-ups.
+
+    An idle process spends more time on waking up than on the jobs.
+    """
+    await trio.sleep_until(aligned_deadline(interval_s))
+
+
 class Receiver(Protocol[M_contra]):
     """An actor's address, or an eager task."""
 

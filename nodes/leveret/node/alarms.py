@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
+from leveret.actors.timers import sleep_aligned
 from leveret.amqp.blocked import LOW_ON_DISK, LOW_ON_MEMORY, NO_MAJORITY, text_of
 
 if TYPE_CHECKING:
@@ -173,7 +174,7 @@ class Alarms:
                 self._journal.cache.clear()
                 async with self._peers.announced_pause():
                     await self._in_thread(self._memory.trim)
-            await trio.sleep(POLL_INTERVAL_S)
+            await sleep_aligned(POLL_INTERVAL_S)
 
     def _check_alarms(self) -> None:
         low = set()

@@ -414,6 +414,8 @@ class Group(Actor[GroupMessage]):
         """
         if self.is_quiesced:
             self.is_quiesced = False
+            if not self._heartbeats.active_groups:
+                self._heartbeats.on_active()
             self._heartbeats.active_groups.add(self.group_id)
             self.member.engine.unquiesce()
 

@@ -103,15 +103,20 @@ class CoalescedHeartbeats:
     """A node's coalesced heartbeats, for all of its groups and links.
 
     unquiesce: called with a group's number just before a peer's claim for it is dropped.
+    on_active: called when a group needs ticks, after none did.
     active_groups: the groups that get ticks. All others are quiesced.
     """
 
     def __init__(
-        self, config: EngineConfig, unquiesce: Callable[[int], object] = lambda _: None
+        self,
+        config: EngineConfig,
+        unquiesce: Callable[[int], object] = lambda _: None,
+        on_active: Callable[[], object] = lambda: None,
     ) -> None:
         self._silence_timeout_s = CLAIM_EXPIRY_FRACTION * config.election_timeout_s[0]
         self._heartbeat_s = config.heartbeat_s
         self._unquiesce = unquiesce
+        self.on_active = on_active
         self._last_tick_s = NEVER_S
         self._was_last_tick_late = False
         self._links: dict[NodeId, _LinkClaims] = {}

@@ -11,8 +11,7 @@ import math
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Final
 
-import trio
-
+from leveret.actors.timers import sleep_aligned
 from leveret.consensus.group.group import Group
 from leveret.transport import NodeId
 
@@ -41,7 +40,7 @@ class PausedReplicaRefresher:
     async def run(self) -> None:
         """Check the paused replicas periodically, until cancelled."""
         while True:
-            await trio.sleep(CHECK_INTERVAL_S)
+            await sleep_aligned(CHECK_INTERVAL_S)
             for group in self._groups:
                 for node in sorted(group.member.engine.paused_followers):
                     await self._refresh(group, node)

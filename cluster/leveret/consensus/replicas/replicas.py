@@ -17,6 +17,7 @@ from typing import Any
 import trio
 
 from leveret.actors import ActorObserver, ActorStopped, current_turn, supervise
+from leveret.actors.timers import aligned_deadline
 from leveret.consensus.config import ReplicasConfig
 from leveret.consensus.disk_space import DiskSpace
 from leveret.consensus.errors import BadMessage
@@ -86,6 +87,9 @@ COALESCED_HEARTBEAT_CHANNEL = "node beats"
 PLACEMENT_CHECK_TICKS = 10
 """The number of ticks between two checks of whether a quiesced group's placement has changed."""
 
+IDLE_TICK_S = 1.0
+"""The time between ticks on a node without links whose groups are all quiesced."""
+
 READ_ITERATIONS = 3
 """The number of event loop iterations in which a link reads what is waiting in its socket."""
 
@@ -144,7 +148,10 @@ class Replicas:
         stores = [
             GroupSnapshotStore(snapshots, journal, journal.log(n)) for n in range(len(machines))
         ]
-        self._heartbeats = CoalescedHeartbeats(self._config.group.engine, unquiesce=self._unquiesce)
+        self._heartbeats = CoalescedHeartbeats(
+            self._config.group.engine, unquiesce=self._unquiesce, on_active=self._resume_ticks
+        )
+        self._idle_sleep: trio.CancelScope | None = None
         members = (
             RaftMember(
                 group_id,
@@ -493,8 +500,15 @@ class Replicas:
     async def _run_ticks(self) -> None:
         for tick in count():
             now_s = trio.current_time()
+            was_idle = self._is_idle
             with current_turn():
                 self._tick(tick, now_s)
+            if was_idle and self._is_idle:
+                with trio.move_on_at(aligned_deadline(IDLE_TICK_S)) as self._idle_sleep:
+                    await trio.sleep_forever()
+                self._idle_sleep = None
+                self.cpu_health.on_tick(trio.current_time(), late_s=0.0)
+                continue
             await trio.sleep(self._config.tick_s)
             woken_s = trio.current_time()
             late_s = woken_s - now_s - self._config.tick_s
@@ -504,6 +518,19 @@ class Replicas:
                 for _ in range(READ_ITERATIONS):
                     await trio.lowlevel.checkpoint()
 
+    @property
+    def _is_idle(self) -> bool:
+        """Whether a tick has no heartbeat to send, no timer to check and no slow disk to time."""
+        return not (
+            self._peers.up_nodes
+            or self._heartbeats.active_groups
+            or self.disk_health.longest_sync_s
+        )
+
+    def _resume_ticks(self) -> None:
+        if (sleep := self._idle_sleep) is not None:
+            sleep.deadline = min(sleep.deadline, trio.current_time() + self._config.tick_s)
+
     def _tick(self, tick: int, now_s: float) -> None:
         for node in self._peers.take_active_nodes(now_s):
             self._heartbeats.on_activity(node, now_s)
@@ -512,7 +539,7 @@ class Replicas:
             self._last_cluster_state = members, draining
             self._memberships.clear()
             self._reannounce_leaders()
-        if tick % PLACEMENT_CHECK_TICKS == 0 or not self._memberships:
+        if tick % PLACEMENT_CHECK_TICKS == 0 or not self._memberships or self._is_idle:
             self._unquiesce_moved_groups()
         self._throttle.changing_groups.clear()
         self._is_batching_heartbeats = True

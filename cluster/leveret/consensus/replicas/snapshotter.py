@@ -8,6 +8,7 @@ from collections.abc import Sequence
 import trio
 
 from leveret.actors.pacing import run_paced
+from leveret.actors.timers import sleep_aligned
 from leveret.consensus.group.group import Group
 from leveret.consensus.raft.engine import SnapshotPosition
 from leveret.consensus.snapshots.transfer import is_leftover_snapshot
@@ -98,7 +99,7 @@ class Snapshotter:
     async def run(self, interval_s: float) -> None:
         """Save the snapshots that are due, checking every `interval_s` seconds."""
         while True:
-            await trio.sleep(interval_s)
+            await sleep_aligned(interval_s)
             for group_id in sorted(self.dirty_groups):
                 if self._groups[group_id].member.is_snapshot_due():
                     await self.save(group_id)

@@ -15,7 +15,7 @@ import gc
 import sys
 from typing import TYPE_CHECKING, Final
 
-import trio
+from leveret.actors.timers import sleep_aligned
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
@@ -29,6 +29,9 @@ message creates no reference cycles. The others leave the older generations to t
 INTERVAL_S: Final = 0.25
 """How often new objects are collected. Python alone would let them pile up while as many old ones
 are freed."""
+IDLE_INTERVAL_S: Final = 0.5
+IDLE_OBJECTS_MAX: Final = 500
+"""After an interval with so few new objects, the next one is longer."""
 UNFROZEN_OBJECTS_MAX: Final = 20_000
 """Old objects are collected at this number. If half of them survive, they are frozen."""
 NEW_OBJECTS_MAX: Final = 50_000
@@ -72,9 +75,9 @@ async def _run_short_collections(count_things: Callable[[], Awaitable[int]]) -> 
     """Collect the objects that aren't frozen, until a full collection is due."""
     first_blocks, first_things = sys.getallocatedblocks(), await count_things()
     allowed_blocks = GROWTH_FACTOR * first_blocks
-    old_count = frozen_count = 0
+    new_count = old_count = frozen_count = 0
     while True:
-        await trio.sleep(INTERVAL_S)
+        await sleep_aligned(INTERVAL_S if new_count > IDLE_OBJECTS_MAX else IDLE_INTERVAL_S)
         new_count = len(gc.get_objects(0)) + len(gc.get_objects(1))
         old_count += new_count
         if old_count < UNFROZEN_OBJECTS_MAX:

@@ -29,6 +29,8 @@ _CGROUP_MEMBERSHIP: Final = Path("/proc/self/cgroup")
 _HUGE_PAGE_MODE: Final = Path("/sys/kernel/mm/transparent_hugepage/enabled")
 _HEAP_MAPPING: Final = re.compile(r"^(\w+)-(\w+) rw-p \w+ \S+ 0 +(?:\[heap\])?$", re.MULTILINE)
 _MADV_COLLAPSE: Final = 25
+TOTAL_CACHED_S: Final = 5.0
+"""How long it may take to notice that a container was resized."""
 COLLECTION_INTERVAL_S: Final = 600.0
 """The minimum time between two full garbage collections that memory alarms cause."""
 STATM_BYTES: Final = 256
@@ -71,6 +73,8 @@ class LinuxMemory:
 
     def __init__(self) -> None:
         self._next_collection_s = 0.0
+        self._total_bytes = 0
+        self._total_expiry_s = -math.inf
         self._page_bytes = os.sysconf("SC_PAGE_SIZE")
         # Keep the file open, because clients may later use up all descriptors.
         self._statm = os.open("/proc/self/statm", os.O_RDONLY | os.O_CLOEXEC)
@@ -86,8 +90,12 @@ class LinuxMemory:
 
     def total_bytes(self) -> int | None:
         """Return the machine's memory, or the lowest cgroup limit if that is less."""
-        machine = os.sysconf("SC_PHYS_PAGES") * self._page_bytes
-        return min([machine, *cgroup_memory_limits(_CGROUP_ROOT, _CGROUP_MEMBERSHIP)])
+        if (now_s := time.monotonic()) >= self._total_expiry_s:  # noqa: TID251 - a real machine
+            self._total_expiry_s = now_s + TOTAL_CACHED_S
+            machine = os.sysconf("SC_PHYS_PAGES") * self._page_bytes
+            limits = cgroup_memory_limits(_CGROUP_ROOT, _CGROUP_MEMBERSHIP)
+            self._total_bytes = min([machine, *limits])
+        return self._total_bytes
 
     def trim(self) -> None:
         """Collect garbage, then make the allocator return its free pages to the system."""

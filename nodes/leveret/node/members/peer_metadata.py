@@ -40,6 +40,8 @@ class PeerMetadataExchange:
         self, links: Peers, *, name: str, peer_address: str, is_fresh: Callable[[], bool]
     ) -> None:
         self.by_node: dict[NodeId, PeerMetadata] = {}
+        self.listeners: list[Callable[[], None]] = []
+        """Called when a peer's metadata has arrived."""
         self._links = links
         self._name = name
         self._peer_address = peer_address
@@ -65,6 +67,8 @@ class PeerMetadataExchange:
 
     def _on_peer_metadata(self, node: NodeId, message: Introduction) -> None:
         self.by_node[node] = PeerMetadata(*message, self._links.incarnation(node))
+        for listener in self.listeners:
+            listener()
 
     def _on_link_down(self, node: NodeId) -> None:
         self.by_node.pop(node, None)

@@ -14,6 +14,7 @@ from typing import Final
 import msgspec
 import trio
 
+from leveret.actors.timers import sleep_aligned
 from leveret.catalog import Catalog
 from leveret.catalog.commands import GrowShards, PlaceGroup, Refusal, ReportLocation
 from leveret.catalog.model import NodeLocation
@@ -74,7 +75,7 @@ class ReplicaPlacer:
                 self._add_shard()
                 for group, nodes in self.next_moves():
                     self._submit_placement(group, nodes)
-            await trio.sleep(POLL_INTERVAL_S)
+            await sleep_aligned(POLL_INTERVAL_S)
 
     def _update_last_seen(self) -> None:
         """Record which nodes are online. Downtime counts only while this node has a quorum."""

@@ -31,12 +31,12 @@ from leveret.transport import Address, Format, NodeId, Peers
 
 from .admission import member_addresses, sync_links_with_catalog
 from .membership import Membership, save_members
-from .peer_metadata import PeerMetadataExchange
+from .peer_metadata import PeerMetadata, PeerMetadataExchange
 
 log = logging.getLogger(__name__)
 
 POLL_INTERVAL_S: Final = 0.1
-"""How often to check for nodes to admit."""
+"""How often to check an admission or removal that is under way."""
 RETRY_DELAY_S: Final = 5.0
 """How long to wait before proposing the same node's admission again."""
 REMOVAL_GRACE_S: Final = 2.0
@@ -77,6 +77,8 @@ class Roster:
         self._on_removed = on_removed
         self._last_proposed_s: dict[NodeId, float] = {}
         self._disconnect_at_s: dict[NodeId, float] = {}
+        self._changed = trio.Event()
+        peer_metadata.listeners.append(self._wake)
         catalog.on_change(self._on_catalog_changed)
         links.on_removed(on_removed)
         sync_links_with_catalog(links, catalog.model)
@@ -84,6 +86,7 @@ class Roster:
     async def run(self) -> None:
         """Admit new members and disconnect removed ones, until cancelled."""
         while True:
+            self._changed = trio.Event()
             now_s = trio.current_time()
             self._admit_connected_nodes(now_s)
             for node in [node for node, at_s in self._disconnect_at_s.items() if now_s >= at_s]:
@@ -91,6 +94,11 @@ class Roster:
                 self._links.remove_peer(node)
             self._member = await save_members(self._disk, self._member, self._members())
             await trio.sleep(POLL_INTERVAL_S)
+            if not (self._disconnect_at_s or self._new_nodes()):
+                await self._changed.wait()
+
+    def _wake(self) -> None:
+        self._changed.set()
 
     def _members(self) -> dict[NodeId, Address]:
         """Return the catalog's nodes, plus the configured members that it doesn't know yet."""
@@ -100,17 +108,25 @@ class Roster:
         own = {n: at for n, at in waiting.items() if n == self._member.node}
         return waiting | member_addresses(model) | own
 
-    def _admit_connected_nodes(self, now_s: float) -> None:
+    def _new_nodes(self) -> dict[NodeId, PeerMetadata]:
+        """Return the connected nodes that the catalog lacks, or knows with an older data folder."""
         model = self._catalog.model
-        if model.cluster is None:
-            return
+        new_nodes = {}
         for node, metadata in self._peer_metadata.by_node.items():
             catalog_node = model.node(node)
             if catalog_node is None:
                 is_new = node in self._initial_members and node not in model.removed_nodes
             else:
                 is_new = metadata.incarnation > catalog_node.incarnation
-            if is_new and now_s - self._last_proposed_s.get(node, -RETRY_DELAY_S) >= RETRY_DELAY_S:
+            if is_new:
+                new_nodes[node] = metadata
+        return new_nodes
+
+    def _admit_connected_nodes(self, now_s: float) -> None:
+        if self._catalog.model.cluster is None:
+            return
+        for node, metadata in self._new_nodes().items():
+            if now_s - self._last_proposed_s.get(node, -RETRY_DELAY_S) >= RETRY_DELAY_S:
                 self._last_proposed_s[node] = now_s
                 log.info(
                     "the cluster is adding a node",
@@ -141,7 +157,8 @@ class Roster:
                 if self._member.node in self._catalog.model.removed_nodes:
                     self._on_removed()
             case _:
-                pass
+                return
+        self._wake()
 
 
 class DesiredMembers:

@@ -55,8 +55,8 @@ class FormatUpgrader:
         self._members = members
 
     async def run(self) -> None:
-        """Check for possible upgrades periodically, until cancelled."""
-        while True:
+        """Check for possible upgrades periodically, until this node knows no newer format."""
+        while self._catalog.model.format < self._identity.newest_format:
             if self._is_leader():
                 with suppress(CatalogTimeout):
                     await self.upgrade_if_supported()

@@ -9,8 +9,7 @@ from collections import Counter
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-import trio
-
+from leveret.actors.timers import sleep_aligned
 from leveret.broker.queues.replicated import commands
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.commands import Changed, Created, Deleted, Restored
@@ -120,7 +119,7 @@ class StreamHub:
     async def run(self) -> None:
         """Look for shards without a leader, and for consumers on failed nodes, until cancelled."""
         while True:
-            await trio.sleep(POLL_INTERVAL_S)
+            await sleep_aligned(POLL_INTERVAL_S)
             if self.listeners or self._leaderless_polls:
                 self._count_leaderless_polls()
             self._evict_absent_members()

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 
 import trio
 
+from leveret.actors.timers import sleep_aligned
 from leveret.broker.clients.counters import NodeCounters
 from leveret.catalog import Catalog
 from leveret.catalog.commands import Created, Deleted, Event
@@ -84,7 +85,7 @@ class NodeRateMeter:
                 depths = await get_depths()
                 self.history.append(NodeSample(slot, *flows, *led_totals(depths)))
                 self.depth_history.append((slot, depths))
-            await trio.sleep(POLL_INTERVAL_S)
+            await sleep_aligned(POLL_INTERVAL_S)
 
     def totals(self) -> Totals:
         """Return the counters' totals since the node started."""
