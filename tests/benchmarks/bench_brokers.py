@@ -112,6 +112,15 @@ def declare_many(urls: list[str], count: int, pids: list[int]) -> str:
     return f"{count} queues in {took:.1f} s: {rate:.0f} a second, {cpu_ms:.1f} ms of CPU each"
 
 
+def print_idle_cpu(clusters: dict[str, ProcessCluster], seconds: float) -> None:
+    pids = {name: processes_of(cluster) for name, cluster in clusters.items()}
+    before = {name: cpu_seconds(pids[name]) for name in clusters}
+    time.sleep(seconds)
+    for name, cluster in clusters.items():
+        share = (cpu_seconds(pids[name]) - before[name]) / seconds / len(cluster.nodes)
+        print(f"{name}: {share:.2%} of a core for each idle node", flush=True)
+
+
 def processes_of(cluster: ProcessCluster) -> list[int]:
     """Return the IDs of the nodes' processes. RabbitMQ's are a shell and its children."""
     groups = [node.pid for node in cluster.nodes]
@@ -232,6 +241,7 @@ def parse_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     add("--write-singly", action="store_true", help="one system call per message and per ack")
     add("--profile", action="store_true", help="print where Leveret spends its CPU time")
     add("--declares", type=int, help="declare so many replicated queues instead")
+    add("--idle", action="store_true", help="measure the CPU time of empty nodes instead")
     add("--save", type=Path, help="the page that gets the table and its plot")
     add("--rabbitmq", type=Path, default=PROGRAM.parent, help="the folder of its rabbitmq-server")
     options = parser.parse_args(arguments)
@@ -269,6 +279,9 @@ def main() -> None:
             for name, cluster in clusters.items():
                 result = declare_many(cluster.urls, options.declares, processes_of(cluster))
                 print(f"{name}: {result}", flush=True)
+    elif options.idle:
+        with running(nodes or 1, options) as clusters:
+            print_idle_cpu(clusters, options.seconds)
     elif options.urls:
         run = partial(measure_load, "broker", options.urls, options.pids)
         rows = [

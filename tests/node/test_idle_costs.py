@@ -1,4 +1,4 @@
-"""An empty node rarely wakes up. `tests/benchmarks/bench_idle.py` measures the CPU time."""
+"""An empty node rarely wakes up. `bench_brokers.py --idle` measures the CPU time."""
 
 import trio
 
