@@ -52,14 +52,10 @@ def test_a_group_that_keeps_any_leader_busy_is_not_passed_round(share: float, mo
     async def main(world: SimulatedCluster) -> None:
         for node in await start(world):
             limit_while_leading(world, node, share)
-        # This counts leaders instead of terms, because one hand-over may need a second election.
-        leaders = set()
-        for _ in range(700 if moves else 150):
-            groups = {node: world.replicas(node).groups[SHARD] for node in world.nodes}
-            leaders |= {(node, group.term) for node, group in groups.items() if group.is_leader}
-            await trio.sleep(0.1)
+        before = term(world)
+        await trio.sleep(70 if moves else 15)
 
-        assert 1 + moves == len(leaders)
+        assert before + moves == term(world)
         reply = await world.operate(world.leader(SHARD), health)
         assert CHECK_PASSED == await check_service(None, reply)
 

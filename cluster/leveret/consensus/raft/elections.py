@@ -130,8 +130,9 @@ class ElectionTimer:
         low, high = LINK_LOSS_TIMEOUT_S
         self._deadline_s = min(self._deadline_s, now_s + low + (high - low) * self._rng.random())
 
-    def on_timeout_now(self) -> None:
+    def on_timeout_now(self, now_s: float) -> None:
         """Record that the leader is transferring the leadership to this node."""
+        self.reset(now_s)  # A timer that is nearly due would start a second election at once.
         self.is_leadership_transfer = True
         self._pre_vote_term = 0
 

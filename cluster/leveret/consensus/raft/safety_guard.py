@@ -291,7 +291,7 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
             case TimeoutNow(term):
                 is_eligible = self.links.has_vote and self._may_campaign()
                 if term == core.term and peer == core.leader and is_eligible:
-                    self._election_timer.on_timeout_now()
+                    self._election_timer.on_timeout_now(core.now_s)
                     self.campaign()
             case SnapshotOffer(term):
                 self._receive_snapshot_offer(peer, term)
