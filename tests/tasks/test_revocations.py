@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 import trio
 
+from leveret.broker.queues.leader import key_indexer
 from leveret.broker.queues.leader.filters import FilterValueCache
 from leveret.client import AccessRefused, Message, PreconditionFailed, connect, lowlevel
 from leveret.extensions import revocations
@@ -218,6 +219,7 @@ async def test_a_call_shows_revoked_only_when_its_workers_know(
 async def test_a_starting_worker_skips_the_stored_announcements_and_no_others(
     app, leveret_broker, autojump_clock, monkeypatch
 ):
+    monkeypatch.setattr(key_indexer, "BATCH_MESSAGES_MAX", 64)
     tested, matches = [], FilterValueCache.matches
 
     def spy(self, *arguments):
@@ -228,6 +230,8 @@ async def test_a_starting_worker_skips_the_stored_announcements_and_no_others(
         for id_ in "ab":
             await revoke_at(leveret_broker.url, [new_id() for _ in range(1100)])
             await channel.publish(id_.encode(), "celery.revoked")
+    await trio.sleep(5)
+    await leveret_broker.restart(1)
     monkeypatch.setattr(FilterValueCache, "matches", spy)
 
     async with worker(app, leveret_broker.url) as running:

@@ -88,6 +88,7 @@ class Format:
     COUNT_SUBMITTED: Final = 9
     PROVISIONAL_DEADLINES: Final = 9
     KEY_WATCHES: Final = 10
+    FILTER_INDEX: Final = 10
     REPORT_SUBMITTED: Final = 10
     ORDINARY_RETRIES: Final = 10
     RUN_STATES: Final = 10

@@ -11,7 +11,9 @@ from trio.testing import MockClock
 
 from leveret.amqp.delivery import Record
 from leveret.amqp.properties import Properties
+from leveret.broker.queues.leader import key_indexer
 from leveret.broker.queues.leader.chunk_unpacker import BatchReader, UnreadableBatch
+from leveret.broker.queues.leader.filters import FilterValueCache
 from leveret.broker.queues.replicated.chunks import StoredChunk
 from leveret.client import connect
 from leveret.protocols.amqp10.messages import encode_section, iter_sections
@@ -189,3 +191,22 @@ def test_a_chunk_of_an_earlier_version_has_no_sender(stored: list[str | None]) -
     chunk = StoredChunk(1, 2, 2, 0, 0, 0, len(trailer), 0, 0)
 
     assert (False, ["eu", None]) == chunk.user_id_and_filter_values(trailer)
+
+
+async def test_the_index_of_filter_values_covers_chunks(
+    autojump_clock: MockClock, client: StreamClient, one: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(key_indexer, "BATCH_MESSAGES_MAX", 8)
+    red = {"x-stream-filter": "red"}
+    await consumed(one.url, arguments=red)
+    await client.do(frames.DeclarePublisher, 1, "named", "s")
+    for first in range(0, 600, 30):
+        values = ["blue"] * 29 + ["red" if first == 300 else "blue"]
+        await client.publish(1, range(first + 1, first + 31), [entry(b"x")] * 30, values)
+    await publish(one.url, b"y", headers={"x-stream-filter-value": "red"})
+    await trio.sleep(5)
+    tested, matches = [], FilterValueCache.matches
+    monkeypatch.setattr(FilterValueCache, "matches", lambda *a: tested.append(a) or matches(*a))
+
+    assert [329, 600] == [message.offset for message in await consumed(one.url, arguments=red)]
+    assert len(tested) < 100

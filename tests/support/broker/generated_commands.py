@@ -20,6 +20,7 @@ QUEUE, OTHER_QUEUE, STREAM = 1, 2, 3
 FOR_STREAMS = {
     commands.EnqueueStream,
     commands.IndexKeys,
+    commands.IndexFilterValues,
     commands.RemoveKeyed,
     commands.AppendChunk,
     commands.StoreOffset,

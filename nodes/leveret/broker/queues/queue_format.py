@@ -79,6 +79,11 @@ class QueueFormat:
         return self._version() >= Format.STREAM_KEYS
 
     @property
+    def has_filter_index(self) -> bool:
+        """Whether that index can have filter values, too."""
+        return self._version() >= Format.FILTER_INDEX
+
+    @property
     def has_message_groups(self) -> bool:
         """Whether the log stores groups, and clears single messages beyond the watermark."""
         return self._version() >= Format.MESSAGE_GROUPS

@@ -22,7 +22,13 @@ from leveret.task_protocol.names import (
     REVOCATION_STREAM,
     REVOCATION_STREAM_ARGUMENTS,
 )
-from leveret.task_protocol.results import NOT_A_TASK_HEADER, TASK_NAME_HEADER, TaskMeta
+from leveret.task_protocol.results import (
+    FILTER_VALUE_HEADER,
+    NOT_A_TASK_HEADER,
+    TASK_NAME_HEADER,
+    TaskMeta,
+)
+from leveret.task_protocol.revocations import STORED
 from leveret.tasks import states
 from leveret.tasks.control import requests_of
 from leveret.tasks.endpoint.async_transport import AsyncTransport
@@ -152,8 +158,12 @@ class RunWriter:
     ) -> None:
         """Revoke the task, or cancel the child workflow, of the step that has this first record."""
         if step.step == "task":
+            properties = Properties()
+            if self._transport.connection.capabilities.revocations:
+                # It is stored below, or else by the run's next owner.
+                properties.headers = {FILTER_VALUE_HEADER: STORED}
             outgoing = [
-                OutgoingMessage("", REVOCATION_STREAM, Properties(), key.encode(), _REVOCATIONS)
+                OutgoingMessage("", REVOCATION_STREAM, properties, key.encode(), _REVOCATIONS)
             ]
             if self.app.reply_to() == RESULT_STREAM:  # so that a running task can find out
                 serializer = self.app.conf.result_serializer

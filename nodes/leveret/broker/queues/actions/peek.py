@@ -122,7 +122,7 @@ class PeekSequences(LeaderAction["list[PeekedMessage]"]):
         self.reply(list(filter(None, peeked)))
 
 
-class ScanFilterValues(LeaderAction[int]):
+class StartFilterIndex(LeaderAction[int]):
     """Lets readers with a filter skip a stream's new messages. Returns its next sequence number."""
 
     def execute(self, leader: QueueLeader) -> None:
@@ -130,8 +130,8 @@ class ScanFilterValues(LeaderAction[int]):
         self.reply(leader.state.next_sequence)
 
     def execute_on_stream(self, leader: StreamLeader) -> None:
-        """Scan one step, and reply."""
-        leader.filter_values.scan(leader.state)
+        """Start the index, and reply."""
+        leader.index_filter_values()
         self.reply(leader.state.next_sequence)
 
 

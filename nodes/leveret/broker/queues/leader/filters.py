@@ -7,16 +7,14 @@ here the filter is exact.
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections import OrderedDict, deque
-from itertools import islice
+from collections import OrderedDict
 from typing import Final
 
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import HEADERS, Properties, flags
 from leveret.broker.queues.interfaces import EntryReader
-from leveret.broker.queues.replicated.state import Location, QueueState
+from leveret.broker.queues.replicated.state import Location
 from leveret.storage import EntryView
 
 FILTER_VALUE_HEADER: Final = "x-stream-filter-value"
@@ -27,10 +25,6 @@ CACHED_MESSAGES_MAX: Final = 4_096
 The cache helps because all consumers at the end of a stream test the same messages."""
 CACHED_CHARACTERS_MAX: Final = 256
 """A message's filter values are cached only if their total length is at most this."""
-RUN_MESSAGES_MIN: Final = 32
-"""From this length on, readers skip a run: consecutive messages with the same filter values."""
-RUNS_MAX: Final = 4_096
-SCAN_MESSAGES_MAX: Final = 2_000
 
 ReaderFilter = tuple[frozenset[str], bool]
 """A `StreamFilter` whose test takes the same time for any number of values."""
@@ -46,48 +40,34 @@ class FilterValueCache:
         """The log entry that was read last. One entry often holds many messages."""
         self._last_header = b""
         self._last_values: tuple[str, ...] = ()
-        self._runs: deque[tuple[int, int]] = deque(maxlen=RUNS_MAX)
-        """The start and stop of each long run before the newest."""
-        self._run_start = self._run_stop = 0
-        self._run_values: tuple[str, ...] = ()
 
     def matches(self, stream_filter: ReaderFilter, sequence: int, location: Location) -> bool:
         """Return whether a message passes a consumer's filter."""
-        values = self._cache.get(sequence)
-        if values is None:
-            if self._last_entry[0] != location.entry:
-                self._last_entry = location.entry, self._log.read(location.entry)
-            data = self._last_entry[1][location.offset : location.offset + location.size]
-            if (header := Record(data).header) != self._last_header:
-                self._last_header, self._last_values = header, _values_in(header)
-            values = self._last_values
-            if sequence >= self._run_stop:
-                if sequence > self._run_stop or values != self._run_values:
-                    if self._run_stop - self._run_start >= RUN_MESSAGES_MIN:
-                        self._runs.append((self._run_start, self._run_stop))
-                    self._run_start, self._run_values = sequence, values
-                self._run_stop = sequence + 1
-            if len(values) <= 4 and sum(map(len, values)) <= CACHED_CHARACTERS_MAX:
-                self._cache[sequence] = values
+        if values := self._cache.get(sequence) or self.read(sequence, location):
+            return not stream_filter[0].isdisjoint(values)
+        return stream_filter[1]
+
+    def read(self, sequence: int, location: Location) -> tuple[str, ...]:
+        """Return a message's filter values."""
+        if (values := self._cache.get(sequence)) is not None:
+            return values
+        if self._last_entry[0] != location.entry:
+            self._last_entry = location.entry, self._log.read(location.entry)
+        data = self._last_entry[1][location.offset : location.offset + location.size]
+        return self.parse(sequence, Record(data).header)
+
+    def parse(self, sequence: int, header: bytes) -> tuple[str, ...]:
+        """Return the filter values of a message whose content header is at hand."""
+        if (values := self._cache.get(sequence)) is not None:
+            return values
+        if header != self._last_header:
+            self._last_header, self._last_values = header, _values_in(header)
+        values = self._last_values
+        if len(values) <= 4 and sum(map(len, values)) <= CACHED_CHARACTERS_MAX:
+            self._cache[sequence] = values
             if len(self._cache) > CACHED_MESSAGES_MAX:
                 self._cache.popitem(last=False)
-        if not values:
-            return stream_filter[1]
-        return not stream_filter[0].isdisjoint(values)
-
-    def end_of_run(self, sequence: int) -> int:
-        """Return the first later message that may have other filter values."""
-        stop = self._run_stop
-        if sequence < self._run_start:
-            index = bisect_left(self._runs, (sequence + 1, 0))
-            stop = self._runs[index - 1][1] if index else 0
-        return max(stop, sequence + 1)
-
-    def scan(self, state: QueueState) -> None:
-        """Find the runs among the next messages, before a reader needs them."""
-        for sequence, location in islice(state.live_from(self._run_stop), SCAN_MESSAGES_MAX):
-            self.matches((frozenset(), False), sequence, location)
-        self.release_entry()
+        return values
 
     def release_entry(self) -> None:
         """Free the entry that was read last."""

@@ -5,6 +5,7 @@ the log in batches. Look-ups also search the batches that the log hasn't applied
 continues where the replicated index ends.
 
 A message's key is its correlation ID. Messages in chunks of the stream protocol have no key.
+Once a stream has had a reader with a filter, its filter values are indexed too (`filter_index`).
 
 A tombstone stays for a while, so that readers learn of the deletion. It is also indexed under the
 hash of the empty key, which lets any leader find the oldest one.
@@ -35,6 +36,8 @@ from leveret.broker.queues.replicated.state import Location, QueueState
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.consensus import ClockCorrections, Durability
 
+from .filter_index import chunk_hashes, message_hashes
+
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterator
 
@@ -44,6 +47,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.messages import LeaderEvent
     from leveret.storage import EntryView
 
+    from .filters import FilterValueCache
     from .incremental import WakeTimer
     from .rule_check import RuleCheck
 
@@ -118,6 +122,8 @@ class KeyIndexer:
         "_buckets_to_compact",
         "_cached_entry",
         "_corrections",
+        "_filter_values",
+        "_has_filter_values",
         "_hashes_to_compact",
         "_is_caught_up",
         "_is_compacting",
@@ -139,6 +145,7 @@ class KeyIndexer:
         "_timer",
         "_tombstone_ms",
         "_tombstones_checked_until",
+        "_wants_filter_values",
         "compacts",
         "next_sequence",
         "outcome",
@@ -153,6 +160,7 @@ class KeyIndexer:
         timer: WakeTimer,
         rule_check: RuleCheck,
         corrections: ClockCorrections,
+        filter_values: FilterValueCache,
     ) -> None:
         """Continue where the replicated index ends. `ref` is the stream's actor."""
         self._state = state
@@ -161,6 +169,9 @@ class KeyIndexer:
         self._timer = timer
         self._corrections = corrections
         self._rule_check = rule_check
+        self._filter_values = filter_values
+        self._has_filter_values = state.keys is not None and state.keys.filter_values_from > 0
+        self._wants_filter_values = False
         self.next_sequence = 1 if state.keys is None else state.keys.next_sequence
         """The first message that look-ups can't find yet."""
         self.compacts = False
@@ -206,6 +217,12 @@ class KeyIndexer:
                 self._hashes_to_compact.update(added)
         if tombstone_ms != self._tombstone_ms:
             self._tombstone_ms, self._next_tombstone_ms = tombstone_ms, 0
+
+    def include_filter_values(self) -> None:
+        """Index the filter values of all further messages, also under later leaders."""
+        if not self._has_filter_values:
+            self._wants_filter_values = True
+            self._is_caught_up = False
 
     # Look-ups
 
@@ -343,25 +360,61 @@ class KeyIndexer:
     def _index_forever(self) -> Iterator[None]:
         """Index one message after the other. Yields wherever the work may pause."""
         while True:
+            if self._wants_filter_values and not self._has_filter_values:
+                if self._batch_count or self._state.stream is not None:
+                    self._close_batch()
+                self._has_filter_values = True
+                self._close_batch()
             stop = self._state.next_sequence
+            has_chunks = self._has_filter_values and self._state.stream is not None
             for sequence in self.sequences(self.next_sequence, stop):
+                if has_chunks:
+                    yield from self._index_chunks(sequence)
                 message = self.read(sequence)
                 if message is not None:
                     self._last_entry = message.location.entry
                     self._batch_count += 1
                     self._batch_bytes += message.location.size
+                    if self._has_filter_values:
+                        for value_hash in self._value_hashes(sequence, message):
+                            self._added.setdefault(value_hash, []).append(sequence)
                     if message.key:
                         yield from self._index_message(sequence, message)
                 self.next_sequence = sequence + 1
                 if self._batch_count >= BATCH_MESSAGES_MAX or self._batch_bytes >= BATCH_BYTES_MAX:
                     self._close_batch()
                 yield
+            if has_chunks:
+                yield from self._index_chunks(stop)
             self.next_sequence = stop
             yield from self._compact_old_messages()
             yield from self._expire_tombstones()
             self._is_caught_up = stop == self._state.next_sequence and not (
                 self._hashes_to_compact or self._buckets_to_compact
             )
+            yield
+
+    def _value_hashes(self, sequence: int, message: KeyedMessage) -> set[int]:
+        values = self._filter_values.parse(sequence, message.header)
+        return message_hashes(sequence, values, message.key)
+
+    def _index_chunks(self, stop: int) -> Iterator[None]:
+        """Index the filter values of the chunks before `stop`."""
+        while self._state.stream is not None:
+            first, chunk = next(
+                self._state.stream.chunks.starting_at(self.next_sequence), (stop, None)
+            )
+            if chunk is None or first >= stop:
+                return
+            values = chunk.filter_values(self._log.read(chunk.log_entry))
+            for value_hash in chunk_hashes(first, values):
+                self._added.setdefault(value_hash, []).append(first)
+            self._last_entry = chunk.log_entry
+            self._batch_count += chunk.message_count
+            self._batch_bytes += chunk.size
+            self.next_sequence = first + chunk.message_count
+            if self._batch_count >= BATCH_MESSAGES_MAX or self._batch_bytes >= BATCH_BYTES_MAX:
+                self._close_batch()
             yield
 
     def _index_message(self, sequence: int, message: KeyedMessage) -> Iterator[None]:
@@ -470,6 +523,15 @@ class KeyIndexer:
         self._next_tombstone_ms = math.inf
 
     def _remove(self, key_hash: int, sequence: int) -> None:
+        if self._has_filter_values and (message := self.read(sequence)) is not None:
+            for value_hash in self._value_hashes(sequence, message):
+                self._remove_entry(value_hash, sequence)
+        self._remove_entry(key_hash, sequence)
+        self._removed_count += 1
+        if self._removed_count >= BATCH_MESSAGES_MAX:
+            self._close_removals()
+
+    def _remove_entry(self, key_hash: int, sequence: int) -> None:
         for added in self._unapplied_batches():
             sequences = added.get(key_hash, [])
             if (at := bisect_left(sequences, sequence)) < len(sequences) and sequences[
@@ -479,9 +541,6 @@ class KeyIndexer:
         location = self._state.locate(sequence)
         self.removing[sequence] = 0 if location is None else location.size
         self._removed.setdefault(key_hash, []).append(sequence)
-        self._removed_count += 1
-        if self._removed_count >= BATCH_MESSAGES_MAX:
-            self._close_removals()
 
     # Commands
 
@@ -499,7 +558,8 @@ class KeyIndexer:
     def _close_batch(self) -> None:
         # The removals go first, because no leader reads an indexed tombstone again.
         self._close_removals()
-        command = commands.IndexKeys(
+        kind = commands.IndexFilterValues if self._has_filter_values else commands.IndexKeys
+        command = kind(
             self._state.uid, self.next_sequence, [pair for pair in self._added.items() if pair[1]]
         ).encode()
         self._pending.append(_PendingCommand(command, self._last_entry, self._added, []))

@@ -11,6 +11,9 @@ continues with the oldest remaining message.
 A reader may ask for messages by key (see `key_search` and `key_watch`). From the first such reader
 on, the leaders of the stream maintain a key index (see `key_indexer`).
 
+A reader with a filter uses that index to catch up (see `filter_index`). At the stream's end it
+becomes *idle*: one scan serves all idle readers, and wakes only those that a message matches.
+
 Clients count from 0 (offsets), the log from 1 (sequences).
 """
 
@@ -35,13 +38,14 @@ from .chunk_unpacker import UNPACK_STEP_BYTES, ChunkCursor, ChunkUnpacker
 from .consumer import Consumer, Delivery
 from .delivery_sender import read_records
 from .dispatch import PARKING_CONSUMERS_MIN
-from .filters import RUN_MESSAGES_MIN, FilterValueCache, ReaderFilter
+from .filter_index import next_candidate
+from .filters import FilterValueCache, ReaderFilter
 from .key_indexer import STEP_BYTES, KeyIndexer
 from .key_search import KeySearch
 from .key_watch import KeyWatch
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator, Sequence
+    from collections.abc import Callable, Collection, Iterator, Sequence
 
     from leveret.actors import Ref
     from leveret.broker.queues.features import QueueFeatures, Retention
@@ -58,6 +62,8 @@ TIME_CHECK_BYTES_MIN: Final = 16 << 10
 """Once a round has unpacked this many bytes, it also ends if the actor's time slice is over."""
 
 
+SKIPPED_PER_LOOKUP: Final = 16
+"""A reader asks the index after this many mismatches in a row, which cost about as much."""
 COMPACTION_WAIT_MS: Final = 60_000
 """The longest time that the size limit waits for compaction, which may never catch up."""
 
@@ -76,7 +82,7 @@ class UnpackingUnfinished(Exception):
 class StreamReader(Consumer):
     """A consumer of the stream."""
 
-    __slots__ = ("cursor", "is_deferred", "key_search", "position", "stream_filter")
+    __slots__ = ("cursor", "is_deferred", "key_search", "mismatches", "position", "stream_filter")
 
     def __init__(
         self,
@@ -97,6 +103,8 @@ class StreamReader(Consumer):
         one."""
         self.stream_filter = stream_filter
         """The reader's filter, or None to receive all messages."""
+        self.mismatches = 0
+        """How many messages the reader has tested since its last match."""
         self.key_search: KeySearch | KeyWatch | None = None
         """The search that replaces `position` if the reader reads by key."""
         self.cursor = ChunkCursor()
@@ -120,12 +128,17 @@ class StreamLeader(Leader):
         """The readers that wait for the message `_awaited_sequence`, if there are many."""
         self._awaited_sequence = 0
         self._readers_by_hash: dict[int, dict[StreamReader, KeySearch | KeyWatch]] = {}
+        self._idle_readers: dict[ConsumerKey, StreamReader] = {}
+        """The readers with a filter that have no match before the position of `_idle_scan`."""
+        self._idle_scan = StreamReader((0, 0), 0, prefetch=0, attachment=0, stream_filter=None)
+        self._readers_by_value: dict[str | None, dict[ConsumerKey, StreamReader]] = {}
+        self._wants_filter_index = False
         self._pending_filters: dict[ConsumerKey, ReaderFilter] = {}
         """The filters of consumers that are about to attach."""
         self._unpacker = ChunkUnpacker(
             self._log, partial(_convert_stream_message, self._context, self._features.name)
         )
-        self.filter_values = FilterValueCache(self._unpacker)
+        self._filter_values = FilterValueCache(self._unpacker)
         self._truncating_through = 0
         """The last sequence number that the most recent retention command removes."""
         self._next_to_expire: int | None = None
@@ -211,7 +224,7 @@ class StreamLeader(Leader):
         if self._indexer is not None:
             self._indexer.release_entry()
         self._unpacker.clear()
-        self.filter_values.release_entry()
+        self._filter_values.release_entry()
         self._enforce_retention(state)
 
     def _deliver(self, state: QueueState) -> None:
@@ -222,6 +235,8 @@ class StreamLeader(Leader):
             self._awaited_sequence = state.next_sequence
             active |= self._caught_up_readers
             self._caught_up_readers = {}
+        if self._idle_readers and self._idle_scan.position < state.next_sequence:
+            self._scan_for_idle_readers(state)
         is_crowded = len(active) >= PARKING_CONSUMERS_MIN
         for reader in list(active.values()):
             if not self._sender.can_send_to(reader.key[0]):
@@ -248,6 +263,40 @@ class StreamLeader(Leader):
         for reader in served:
             if active.pop(reader.key, None):
                 active[reader.key] = reader
+
+    def _scan_for_idle_readers(self, state: QueueState) -> None:
+        """Wake the idle readers that the next messages match."""
+        scan = self._idle_scan
+        if scan.is_deferred:
+            return
+        if scan.cursor.pacer.must_wait(UNPACK_STEP_BYTES):
+            self._defer_reader(scan)
+            return
+        messages = self._unpacker.messages_from(state, scan.position, scan.cursor)
+        with scan.cursor.pacer.time_slice(UNPACK_STEP_BYTES):
+            for count, (sequence, location) in enumerate(messages, 1):
+                scan.position = sequence + 1
+                if location is not None:
+                    for value in self._filter_values.read(sequence, location) or (None,):
+                        if value in self._readers_by_value:
+                            self._wake_idle_readers(value, sequence)
+                if scan.position == state.next_sequence or not self._idle_readers:
+                    return
+                is_large = self._unpacker.unpacked_bytes > STEP_BYTES_MAX
+                if count == STEP_MESSAGES_MAX or is_large or is_time_slice_used_up():
+                    self._defer_reader(scan)
+                    return
+
+    def _wake_idle_readers(self, value: str | None, sequence: int) -> None:
+        for key, reader in self._readers_by_value[value].items():
+            if key in self._idle_readers and reader.position <= sequence:
+                reader.position = sequence
+                self._active_readers[key] = self._idle_readers.pop(key)
+
+    def _make_idle(self, reader: StreamReader) -> None:
+        if not self._idle_readers:
+            self._idle_scan.position = reader.position
+        self._idle_readers[reader.key] = self._active_readers.pop(reader.key)
 
     def handle_message(self, node: int, message: protocol.ToLeader) -> None:
         """Handle a message from the queue's actor on `node`."""
@@ -300,8 +349,14 @@ class StreamLeader(Leader):
     def _remove_reader(self, key: ConsumerKey) -> None:
         self._active_readers.pop(key, None)
         self._caught_up_readers.pop(key, None)
-        reader = self._readers.pop(key, None)
-        if reader is not None and reader.key_search is not None:
+        self._idle_readers.pop(key, None)
+        if (reader := self._readers.pop(key, None)) is None:
+            return
+        for value in _wanted_values(reader.stream_filter):
+            del self._readers_by_value[value][key]
+            if not self._readers_by_value[value]:
+                del self._readers_by_value[value]
+        if reader.key_search is not None:
             reader.key_search.close()
             for key_hash in reader.key_search.hashes:
                 self._stop_notifying(reader, key_hash)
@@ -325,11 +380,15 @@ class StreamLeader(Leader):
                 stream_filter=stream_filter,
             )
             reader.held_messages.update(dict.fromkeys(message.held, 0))
+            for value in _wanted_values(stream_filter):
+                self._readers_by_value.setdefault(value, {})[key] = reader
             if isinstance(message, protocol.AttachByKey):
                 resumes = message.start[0] != "first" and position > 1
                 self._start_key_search(reader, message.query, resumes=resumes)
             elif isinstance(message, protocol.AttachWatch):
                 reader.key_search = KeyWatch(self.uid, self.indexer, self._confirm_end)
+            elif stream_filter is not None:
+                self.index_filter_values()
         self._sender.send_reply(node, message.request, protocol.StreamAttached(position))
 
     def _resolve_start(self, start: StartPosition) -> int:
@@ -380,16 +439,18 @@ class StreamLeader(Leader):
             reader.position = sequence + 1
             if location is None or (
                 stream_filter is not None
-                and not self.filter_values.matches(stream_filter, sequence, location)
+                and not self._filter_values.matches(stream_filter, sequence, location)
             ):
                 skipped += 1
-                if location is not None and not skipped % RUN_MESSAGES_MIN:
-                    reader.position = self.filter_values.end_of_run(sequence)
+                reader.mismatches += 1
+                if stream_filter is not None and not reader.mismatches % SKIPPED_PER_LOOKUP:
+                    reader.position = next_candidate(state, stream_filter, reader.position)
                 if skipped == STEP_MESSAGES_MAX or reader.position > sequence + 1:
                     # Continue after the other messages in the mailbox.
                     self._ref.tell(LeaderTimerFired())
                     break
             else:
+                reader.mismatches = 0
                 deliveries.append(Delivery(sequence, location, redelivered=False))
                 reader.held_messages[sequence] = 0
                 reader.unwritten_count += 1
@@ -401,6 +462,9 @@ class StreamLeader(Leader):
             ):
                 self._defer_reader(reader)
                 break
+        is_at_end = reader.position >= state.next_sequence
+        if stream_filter is not None and is_at_end and not deliveries:
+            self._make_idle(reader)
         return deliveries
 
     def _defer_reader(self, reader: StreamReader, size_bytes: int = UNPACK_STEP_BYTES) -> None:
@@ -424,11 +488,19 @@ class StreamLeader(Leader):
                 self._timer,
                 self.rule_check,
                 self._context.clock_corrections,
+                self._filter_values,
             )
         self._indexer.outcome = self._indexer.outcome or self.outcome("compacted")
         return self._indexer
 
+    def index_filter_values(self) -> None:
+        """Index filter values from the next flush on, or once the cluster's format allows it."""
+        self._wants_filter_index = True
+
     def _index_new_messages(self, state: QueueState) -> None:
+        if self._wants_filter_index and self._context.format.has_filter_index:
+            self._wants_filter_index = False
+            self.indexer.include_filter_values()
         if self._indexer is None and state.keys is None:
             if not self._retention.compacts:
                 return
@@ -590,6 +662,14 @@ class StreamLeader(Leader):
             )
         else:
             reply(state.purge_count(message.purge_id))
+
+
+def _wanted_values(stream_filter: ReaderFilter | None) -> Collection[str | None]:
+    """Return a filter's values, and None if it matches messages without a value."""
+    if stream_filter is None:
+        return ()
+    values, matches_unfiltered = stream_filter
+    return [*values, None] if matches_unfiltered else values
 
 
 def _retention_step_end(state: QueueState, keep_from: int) -> int:

@@ -491,6 +491,11 @@ class IndexKeys(ChangeMessages, tag=34):
     """Ascending sequence numbers, by the hash of their key."""
 
 
+@_declare(Format.FILTER_INDEX, Waits.ALL_DELIVERIES, creates_queue=True)
+class IndexFilterValues(IndexKeys, tag=85):
+    """An `IndexKeys` that also has the hashes of the messages' filter values."""
+
+
 @_declare(Format.STREAM_KEYS, Waits.ALL_DELIVERIES, creates_queue=True)
 class RemoveKeyed(ChangeMessages, tag=35):
     """Remove messages, given as in `IndexKeys`, from the stream and its key index."""

@@ -43,11 +43,19 @@ class KeyIndex:
     Each bucket is a sorted array. An entry holds the rest of the hash, and then a sequence number.
     """
 
-    __slots__ = ("_buckets", "_sweep_bucket", "_sweep_credit", "next_sequence")
+    __slots__ = (
+        "_buckets",
+        "_sweep_bucket",
+        "_sweep_credit",
+        "filter_values_from",
+        "next_sequence",
+    )
 
     def __init__(self) -> None:
         self.next_sequence = 1
         """The first message that hasn't been indexed yet."""
+        self.filter_values_from = 0
+        """From this message on, the index has all filter values too. 0 if it has none."""
         self._buckets: dict[int, array[int]] = {}
         self._sweep_bucket = 0
         self._sweep_credit = 0
@@ -55,9 +63,13 @@ class KeyIndex:
     def __len__(self) -> int:
         return sum(map(len, self._buckets.values()))
 
-    def extend(self, stop: int, added: SequencesByHash) -> None:
+    def extend(self, stop: int, added: SequencesByHash, *, has_filter_values: bool = False) -> None:
         """Index the messages before `stop`, except those that an earlier leader has indexed."""
         start, buckets = self.next_sequence, self._buckets
+        if has_filter_values:
+            self.filter_values_from = self.filter_values_from or start
+        elif stop > start:
+            self.filter_values_from = 0
         for key_hash, sequences in added:
             number, base = _split_hash(key_hash)
             entries = array("Q", [base | one for one in sequences if one >= start])
@@ -127,12 +139,17 @@ class KeyIndex:
     def to_wire(self) -> list[object]:
         """Return the index as plain values for a snapshot; equal indexes give equal values."""
         buckets = [(number, one.tobytes()) for number, one in sorted(self._buckets.items()) if one]
-        return [self.next_sequence, self._sweep_bucket, self._sweep_credit, buckets]
+        wire: list[object] = [self.next_sequence, self._sweep_bucket, self._sweep_credit, buckets]
+        if self.filter_values_from:
+            wire.append(self.filter_values_from)
+        return wire
 
     @classmethod
     def from_wire(cls, wire: Sequence[Any]) -> KeyIndex:
         """Rebuild the index that `to_wire` returned."""
         index = cls()
-        index.next_sequence, index._sweep_bucket, index._sweep_credit, buckets = wire
+        index.next_sequence, index._sweep_bucket, index._sweep_credit, buckets, *later = wire
+        if later:
+            index.filter_values_from = later[0]
         index._buckets = {number: array("Q", entries) for number, entries in buckets}
         return index

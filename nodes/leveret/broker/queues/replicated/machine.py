@@ -608,7 +608,11 @@ class ShardMachine:
     # Streams
 
     def _index_keys(self, queue: QueueState, _: _Origin, command: commands.IndexKeys) -> object:
-        queue.get_or_create_key_index().extend(command.stop, command.added)
+        queue.get_or_create_key_index().extend(
+            command.stop,
+            command.added,
+            has_filter_values=isinstance(command, commands.IndexFilterValues),
+        )
         return OK
 
     def _remove_keyed(self, queue: QueueState, _: _Origin, command: commands.RemoveKeyed) -> object:
@@ -694,6 +698,7 @@ class ShardMachine:
             _handle(commands.SetSession, _set_session),
             _handle(commands.SetShared, _set_shared),
             _handle(commands.IndexKeys, _index_keys),
+            _handle(commands.IndexFilterValues, _index_keys),
             _handle(commands.RemoveKeyed, _remove_keyed),
             _handle(commands.StoreOffset, _store_offset),
             _handle(commands.Join, _change_group),

@@ -19,7 +19,7 @@ from leveret.amqp.fields import encode_table
 from leveret.broker.channels.in_process import InProcessChannel, run_channel
 from leveret.broker.channels.operations.requests import change_catalog
 from leveret.broker.queues.actions.keys import ListKeyHashes, ReadNewestHeaders
-from leveret.broker.queues.actions.peek import ScanFilterValues
+from leveret.broker.queues.actions.peek import StartFilterIndex
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.catalog.commands import DeclareBuiltInQueue
 from leveret.extensions.revocations import Hashes
@@ -70,11 +70,11 @@ async def list_local_hashes(context: NodeContext, uid: int, cursor: int, count: 
     return Hashes(*await run_as_leader(context, uid, ListKeyHashes(cursor, count)))
 
 
-@operation(name="node scan_filter_values")
-async def scan_local_filter_values(context: NodeContext, uid: int) -> int:
-    """Scan the new messages of a stream that this node leads, and return where it ends."""
+@operation(name="node start_filter_index")
+async def start_local_filter_index(context: NodeContext, uid: int) -> int:
+    """Index the filter values of a stream that this node leads, and return where it ends."""
     await _pass_barrier(context, uid)
-    return await run_as_leader(context, uid, ScanFilterValues())
+    return await run_as_leader(context, uid, StartFilterIndex())
 
 
 async def _pass_barrier(context: NodeContext, uid: int) -> None:
@@ -149,7 +149,7 @@ class RevocationStore:
         """Return the next announcement's number, and let starting workers skip the earlier ones."""
         if (queue := self._context.catalog.model.queue(self._vhost, REVOCATION_STREAM)) is None:
             raise queue_not_found(self._vhost, REVOCATION_STREAM)
-        return await call_queue_leader(self._context, queue, scan_local_filter_values)
+        return await call_queue_leader(self._context, queue, start_local_filter_index)
 
     async def report(self, names: Mapping[str, str]) -> None:
         """Store the state REVOKED in a worker's place, given the tasks' names by their IDs."""

@@ -1,0 +1,59 @@
+"""How filter values appear in a stream's key index, so that readers skip what can't match.
+
+The hashes are stored, so these rules must never change. A value that equals its message's key gets
+no entry of its own. A chunk's values are indexed under its first message.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+from leveret.broker.queues.replicated.key_index import hash_key
+
+if TYPE_CHECKING:
+    from collections.abc import Collection
+
+    from leveret.broker.queues.replicated.state import QueueState
+
+    from .filters import ReaderFilter
+
+SEGMENT_MESSAGES: Final = 1 << 16
+"""A value has another hash in each segment. Otherwise a common one would fill a single bucket."""
+INDEXED_VALUES_MAX: Final = 16
+_NO_VALUE: Final = b""
+_ANY_VALUE: Final = b"\xff"
+"""Stands for values that are unknown or too many. Every reader tests such a message."""
+
+
+def message_hashes(sequence: int, values: Collection[str], key: bytes) -> set[int]:
+    """Return the hashes under which a message is indexed, apart from that of its key."""
+    salt = sequence // SEGMENT_MESSAGES + 1
+    if not 0 < len(values) <= INDEXED_VALUES_MAX:
+        return {hash_key(_ANY_VALUE if values else _NO_VALUE, salt)}
+    return {hash_key(value, salt) for value in map(_encode, values) if value != key}
+
+
+def chunk_hashes(sequence: int, values: Collection[str | None]) -> set[int]:
+    """Return the hashes of a chunk. An entry without a value may have one in its properties."""
+    salt = sequence // SEGMENT_MESSAGES + 1
+    return {hash_key(_encode(value) if value else _ANY_VALUE, salt) for value in set(values)}
+
+
+def next_candidate(state: QueueState, stream_filter: ReaderFilter, position: int) -> int:
+    """Return where a reader can continue without missing a match, at most a segment further."""
+    chunk = None if state.stream is None else state.stream.chunks.containing(position)
+    start = position if chunk is None else chunk.first_sequence
+    index = state.keys
+    if index is None or not 0 < index.filter_values_from <= start < index.next_sequence:
+        return position
+    salt = start // SEGMENT_MESSAGES + 1
+    values = [*map(_encode, stream_filter[0]), _ANY_VALUE]
+    hashes = [*map(hash_key, values), *(hash_key(value, salt) for value in values)]
+    if stream_filter[1]:
+        hashes.append(hash_key(_NO_VALUE, salt))
+    found = filter(None, (index.next_candidate(value_hash, start) for value_hash in hashes))
+    return max(position, min(index.next_sequence, salt * SEGMENT_MESSAGES, *found))
+
+
+def _encode(value: str) -> bytes:
+    return value.encode(errors="surrogateescape")
