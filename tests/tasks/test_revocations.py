@@ -231,7 +231,7 @@ async def test_a_starting_worker_skips_the_stored_announcements_and_no_others(
             await revoke_at(leveret_broker.url, [new_id() for _ in range(1100)])
             await channel.publish(id_.encode(), "celery.revoked")
     await trio.sleep(5)
-    await leveret_broker.restart(1)
+    await leveret_broker.restart()
     monkeypatch.setattr(FilterValueCache, "matches", spy)
 
     async with worker(app, leveret_broker.url) as running:

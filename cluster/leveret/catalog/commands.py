@@ -573,6 +573,8 @@ class Deleted(msgspec.Struct, frozen=True, gc=False):
 
     entity: Entity
     user: str = ""
+    is_lost: bool = False
+    """Whether it has gone with a node."""
 
 
 class Restored(msgspec.Struct, frozen=True, gc=False):

@@ -376,7 +376,7 @@ class CatalogMachine:
     def _drop_local_queues(self, node: Node) -> Steps[None]:
         """Delete the node's non-replicated queues."""
         for queue in list(self.model.local_queues(node.id)):
-            yield from self._drop_queue(queue)
+            yield from self._drop_queue(queue, is_lost=True)
 
     def _drop_transient_exchanges(self, node: Node) -> Steps[None]:
         # A non-durable exchange lasts until the whole cluster stops. Only a single-node cluster can
@@ -597,7 +597,7 @@ class CatalogMachine:
         yield from self._drop_bindings(incoming)
         self._events.append(c.Deleted(exchange))
 
-    def _drop_bindings(self, bindings: list[Binding]) -> Steps[None]:
+    def _drop_bindings(self, bindings: list[Binding], *, is_lost: bool = False) -> Steps[None]:
         """Remove `bindings`, and any auto-delete exchange that loses its last binding.
 
         Deleting an exchange also removes the bindings to it, so the deletion can cascade.
@@ -617,7 +617,7 @@ class CatalogMachine:
                     self.model.bindings_to(source.vhost, "exchange", source.name)
                 )
                 self.model.remove_exchange(source)
-                self._events.append(c.Deleted(source))
+                self._events.append(c.Deleted(source, is_lost=is_lost))
 
     def _drop_binding(self, binding: Binding) -> None:
         self.model.remove_binding(binding)
@@ -687,12 +687,12 @@ class CatalogMachine:
             self._add_delay_queue(queue.vhost, queue.name.removeprefix(DELAY_QUEUE_PREFIX))
         return c.CommandResult("deleted", queue)
 
-    def _drop_queue(self, queue: Queue) -> Steps[None]:
+    def _drop_queue(self, queue: Queue, *, is_lost: bool = False) -> Steps[None]:
         yield from self._drop_bindings(
-            list(self.model.bindings_to(queue.vhost, "queue", queue.name))
+            list(self.model.bindings_to(queue.vhost, "queue", queue.name)), is_lost=is_lost
         )
         self.model.remove_queue(queue)
-        self._events.append(c.Deleted(queue))
+        self._events.append(c.Deleted(queue, is_lost=is_lost))
         yield
 
 

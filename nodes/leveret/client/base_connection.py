@@ -172,6 +172,8 @@ class BaseConnection:
             return min(
                 deadline_s, now + (REPEATED_PARTITION_GRACE_S if was_recent else PARTITION_GRACE_S)
             )
+        if core.pop_recovery_progress():
+            self._handshake_deadline_s = now_s() + self._target.connect_timeout_s
         return float("inf") if core.was_ready else self._handshake_deadline_s
 
     def _deadline_error(self, now_s: float) -> ConnectionLost:

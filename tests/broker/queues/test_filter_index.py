@@ -40,6 +40,7 @@ async def test_quiet_readers_skip_the_messages_of_others_also_after_restarts(siz
     async with cluster(size) as nodes, stream_at(nodes.url) as channel:
         async with trio.open_nursery() as nursery:
             received = [await nursery.start(collect, channel, name, True) for name in "abc"]
+            await trio.sleep(30)  # A new cluster still moves its leaders.
             await put(channel, "first", **{FILTER_VALUE_HEADER: "other"})
             await trio.sleep(1)
             tested.clear()

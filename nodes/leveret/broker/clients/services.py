@@ -42,6 +42,7 @@ from leveret.storage import SyncBarrier
 from leveret.transport import Format, Peers
 
 from .counters import NodeCounters
+from .deletion_notices import DeletionNotices
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
@@ -82,6 +83,7 @@ class BrokerServices:
         "consumer_timeout_ms",
         "counters",
         "default_delivery_limit",
+        "deletion_notices",
         "directory",
         "drops",
         "events",
@@ -226,6 +228,7 @@ class BrokerServices:
         self.pending_confirmed_acks = 0
         """The number of consumer acknowledgements that will be confirmed once they are
         committed."""
+        self.deletion_notices = DeletionNotices(catalog)
         self.publish_cache_version = 0
         """A counter that invalidates the channels' cached publish checks.
 

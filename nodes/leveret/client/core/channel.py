@@ -44,9 +44,6 @@ from .wire import Wire
 
 log = logging.getLogger("leveret.client")
 
-CONTROL_CHANNEL: Final = 1
-"""The channel number that the client reserves for redeclaring its topology after a reconnect."""
-
 _UNEXPLAINED_CLOSES_MAX: Final = 8
 """Maximum number of times in a row that a channel is reopened after a close of unknown cause.
 
@@ -78,6 +75,8 @@ class ChannelCore:
     ) -> None:
         self.topology = topology
         self.number = number
+        self.is_for_recovery = False
+        """Whether its declarations only repeat those that `topology` has."""
         self.confirms = confirms
         self.publisher, first = publisher
         self.error: ClientError | None = None
@@ -593,8 +592,11 @@ class ChannelCore:
             self._unexplained_close_count = 0
         if isinstance(method, spec.BasicGetEmpty):
             value = None
-        elif self._wire.is_robust and self.number != CONTROL_CHANNEL:
-            self.topology.record(call.method, method)
+        elif self._wire.is_robust:
+            if self.topology.deleted:
+                self.topology.note_existence(call.method)
+            if not self.is_for_recovery:
+                self.topology.record(call.method, method)
         if isinstance(call.method, spec.TxCommit | spec.TxRollback):
             self._on_transaction_end()
         call.succeed(value)

@@ -24,6 +24,7 @@ from leveret.amqp.events import (
     Event,
     MethodReceived,
 )
+from leveret.amqp.failover import CONTROL_CHANNEL
 from leveret.amqp.fields import Table, Value
 from leveret.amqp.frames import HEARTBEAT
 from leveret.amqp.states import ConnectionState
@@ -40,13 +41,13 @@ from leveret.client.errors import (
     copy_error,
 )
 
-from .channel import CHANNEL_CLOSE, CONTROL_CHANNEL, ChannelCore
+from .channel import CHANNEL_CLOSE, ChannelCore
 from .heartbeats import Heartbeats
 from .login import Login
 from .message import BaseMessage
 from .outcome import Outcome
 from .pending_calls import MethodCall
-from .recovery import TopologyRecovery
+from .recovery import DECLARATIONS_PER_CHANNEL_MIN, EXTRA_CHANNELS_MAX, TopologyRecovery
 from .topology import Topology
 from .wire import Wire
 
@@ -115,6 +116,7 @@ class ConnectionCore:
         self._login: Login | None = None
         self._secret_updates: list[MethodCall] = []
         self._recovery: TopologyRecovery | None = None
+        self._has_refused_channel = False
         self._publisher_count = 0
         self.failover_id = publisher
         """With `login_count`, this lets the broker replace the client's earlier connection."""
@@ -145,6 +147,13 @@ class ConnectionCore:
                 for consumer in channel.consumers.active.values()
             )
         return self._buffer_may_be_full
+
+    def pop_recovery_progress(self) -> bool:
+        """Return whether the broker has answered a redeclaration since the last call."""
+        if self._recovery is None or not self._recovery.has_progressed:
+            return False
+        self._recovery.has_progressed = False
+        return True
 
     @property
     def is_cut_off(self) -> bool:
@@ -268,6 +277,8 @@ class ConnectionCore:
             self.recoveries += 1
         for channel in list(self.channels.values()):
             channel.on_connection_lost(error)
+            if channel.is_for_recovery:
+                channel.close_locally()
         self._unblock()
         if previous_state is State.READY:
             interrupted, self.interrupted = self.interrupted, Outcome()
@@ -438,6 +449,8 @@ class ConnectionCore:
                 channel.on_channel_close(method)
                 if channel.error is None and self.state in _OPEN_STATES:
                     channel.open()
+            case spec.BasicCancel(consumer_tag=tag) if channel.number == CONTROL_CHANNEL:
+                self.topology.on_deleted(tag[:1], tag[1:])
             case spec.BasicCancel():
                 consumer = channel.on_basic_cancel(method)
                 if consumer is None:
@@ -511,6 +524,7 @@ class ConnectionCore:
             failover.CLIENT_ID: self.failover_id,
             failover.LOGIN_COUNT: self.login_count,
             failover.STREAM_STARTS: self.wire.is_robust,
+            failover.DELETION_NOTICES: self.wire.is_robust,
             ALARM_RESERVE: login.uses_alarm_reserve,
         }
         try:
@@ -533,6 +547,10 @@ class ConnectionCore:
         error = login.refusal_error(code, text) if is_refusal else connection_error(code, text)
         self.wire.failure = error
         cause = close.class_id, close.method_id
+        self._has_refused_channel |= cause == (
+            spec.ChannelOpen.CLASS_ID,
+            spec.ChannelOpen.METHOD_ID,
+        )
         channels = list(self.channels.values())
         if self._recovery is not None:
             channels.append(self._recovery.channel)
@@ -568,10 +586,22 @@ class ConnectionCore:
             publisher=("", 1),
             on_closed=self._remove_channel,
         )
-        self._recovery = TopologyRecovery(self.wire, control, self._on_recovered)
-        control.open()
+        channels = [control, *self._create_extra_channels()]
+        self._recovery = TopologyRecovery(self.wire, channels, self._on_recovered)
+        for channel in channels:
+            channel.is_for_recovery = True
+            channel.open()
         sessions = [channel.sessions for channel in self.channels.values()]
         self._recovery.start([request for group in sessions for request in group.extend_requests()])
+
+    def _create_extra_channels(self) -> list[ChannelCore]:
+        """Return more channels for a large recovery, unless the broker's limits forbid them."""
+        if self._has_refused_channel:
+            return []
+        unused = (self.wire.protocol.channel_max or _CHANNEL_NUMBER_MAX) - len(self.channels) - 1
+        wanted = len(self.topology) // DECLARATIONS_PER_CHANNEL_MIN
+        count = min(wanted, EXTRA_CHANNELS_MAX, unused // 2)
+        return [self.open_channel(confirms=False, transactional=False) for _ in range(count)]
 
     def _on_recovered(self) -> None:
         self.state = State.READY

@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
+from functools import partial
 from typing import Final
 
 from leveret.amqp import spec
@@ -92,6 +93,8 @@ class ConsumerCore:
         self._stream_id: int | None = None
         self.ownership: Ownership | None = None
         self.notify: Callable[[], None] | None = None
+        self.release_queue: Callable[..., None] | None = None
+        """Calls `Topology.remove_consumer`."""
         self.restarts = True
         """Whether the consumer restarts after it was interrupted. If not, it ends with an error."""
         self.is_resumable = False
@@ -171,11 +174,16 @@ class ConsumerCore:
             self.notify = None
             notify()
 
-    def finish(self, error: ClientError | None) -> None:
-        """Mark the consumer as ended. The messages in `ready` can still be taken."""
+    def finish(self, error: ClientError | None, *, is_closing: bool = False) -> None:
+        """Mark the consumer as ended. The messages in `ready` can still be taken.
+
+        is_closing: its channel is closed for good.
+        """
         if not self.is_finished:
             self.is_finished = True
             self.error = error
+            if self.release_queue is not None:
+                self.release_queue(is_done=self.has_started and (is_closing or error is None))
             self.leave_session()
             if error is not None:
                 self.started.fail(error)
@@ -239,6 +247,8 @@ class ChannelConsumers:
         if previous is not None and previous.cancel_call is not None:
             self._waiting_for_tag.append(consumer)
             return
+        name = self._topology.add_consumer(consumer.queue)
+        consumer.release_queue = partial(self._topology.remove_consumer, name)
         self.active[consumer.encoded_tag] = consumer
         if self._settlements.is_channel_open:
             self._send_consume(consumer)
@@ -267,7 +277,7 @@ class ChannelConsumers:
         """End all consumers with `error`."""
         for consumer in self.active.values():
             consumer.discard_buffered()
-            consumer.finish(error)
+            consumer.finish(error, is_closing=True)
         self.active.clear()
         self.sessions.end_all()
 

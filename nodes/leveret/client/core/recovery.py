@@ -1,7 +1,7 @@
-"""Redeclares a connection's topology after a reconnect, on the control channel.
+"""Redeclares a connection's topology after a reconnect.
 
-This happens before any other channel opens. A declaration that fails is logged and forgotten, so
-the program gets an error only when it uses that object.
+This happens before the program's channels open. A declaration that fails is logged and forgotten,
+so the program gets an error only when it uses that object.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from leveret.amqp import spec
+from leveret.amqp.states import ConnectionState
 from leveret.client.errors import ConnectionLost, NotFound, ResourceLocked
 
 from .topology import DECLARATION_REPLIES
@@ -29,15 +30,25 @@ log = logging.getLogger("leveret.client")
 
 DECLARATIONS_PER_EXTENSION: Final = 20
 """How many declarations may use up the grace of resumable consumers. Each may take a few syncs."""
+DECLARATIONS_PER_CHANNEL_MIN: Final = 16
+EXTRA_CHANNELS_MAX: Final = 31
+"""A broker stores a channel's declarations one by one, but those of many channels share a sync."""
 
 
 class TopologyRecovery:
-    """Redeclares the topology on the open `channel`, and then calls `on_recovered`."""
+    """Redeclares the topology on the open `channels`, and then calls `on_recovered`.
 
-    def __init__(self, wire: Wire, channel: ChannelCore, on_recovered: Callable[[], None]) -> None:
-        self.channel = channel
+    Only the first of them, the control channel, stays open.
+    """
+
+    def __init__(
+        self, wire: Wire, channels: list[ChannelCore], on_recovered: Callable[[], None]
+    ) -> None:
+        self.channel = channels[0]
+        self.has_progressed = False
+        self._channels = channels
         self._wire = wire
-        self._topology = channel.topology
+        self._topology = self.channel.topology
         self._on_recovered = on_recovered
         self._extend_requests: list[spec.BasicRequest] = []
         self._extend_calls: list[MethodCall] = []
@@ -56,9 +67,26 @@ class TopologyRecovery:
     def _declare_all(self, retry: Callable[[], None] | None) -> None:
         def bind() -> None:
             bindings = [("", method) for method in self._topology.bindings()]
-            self._send_declarations(bindings, self._on_recovered, retry)
+            self._send_declarations(bindings, self._close_extra_channels, retry)
 
         self._send_declarations(list(self._topology.declarations()), bind)
+
+    def _close_extra_channels(self) -> None:
+        """Wait for the closes, or the program's channels might exceed a limit of the broker."""
+        closes = [channel.close() for channel in self._channels[1:] if channel.error is None]
+        del self._channels[1:]
+
+        def on_closed(_: object) -> None:
+            is_usable = (
+                self._wire.failure is None and self._wire.protocol.state is ConnectionState.RUNNING
+            )
+            if is_usable and all(close.is_done and close.error is None for close in closes):
+                self._on_recovered()
+
+        for close in closes:
+            close.add_callback(on_closed)
+        if not closes:
+            self._on_recovered()
 
     def _send_declarations(
         self,
@@ -76,8 +104,12 @@ class TopologyRecovery:
             return
         remaining = len(declarations)
 
-        def on_reply(call: MethodCall, *, name: str) -> None:
+        def on_reply(call: MethodCall, *, name: str, channel: ChannelCore) -> None:
             nonlocal remaining, on_done
+            if channel.error is not None:  # That says nothing about the declaration.
+                self._wire.failure = self._wire.failure or ConnectionLost(str(channel.error))
+                return
+            self.has_progressed = True
             remaining -= 1
             if isinstance(call.error, ResourceLocked):
                 # Our old connection keeps the exclusive queue until the broker notices the
@@ -103,10 +135,11 @@ class TopologyRecovery:
 
         interval = max(DECLARATIONS_PER_EXTENSION, len(self._extend_requests))
         for index, (name, method) in enumerate(declarations):
-            if index % interval == 0:
+            if index % (interval * len(self._channels)) == 0:
                 self._extend_grace()
-            call = self.channel.call(method, DECLARATION_REPLIES)
-            call.on_done = partial(on_reply, name=name)
+            channel = self._channels[index % len(self._channels)]
+            call = channel.call(method, DECLARATION_REPLIES)
+            call.on_done = partial(on_reply, name=name, channel=channel)
 
     def _extend_grace(self) -> None:
         for request in self._extend_requests:

@@ -1,8 +1,8 @@
 """Records a connection's declarations, so that they can be repeated after a reconnect.
 
-Exchanges and queues are redeclared first, then bindings. An entry is removed when the same
-connection deletes it. A server-named queue gets a new name each time, and `current_queue_name` maps
-its original name to the current one.
+Exchanges and queues are redeclared first, then bindings. An entry is removed when it is known to be
+gone, unless a consumer may still need it. A server-named queue gets a new name each time, and
+`current_queue_name` maps its original name to the current one.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from typing import Final, TypeAlias
 
 from leveret.amqp import Method, spec
+from leveret.amqp.failover import EXCHANGE, QUEUE
 
 DECLARATION_REPLIES: Final = (
     spec.ExchangeDeclareOk,
@@ -19,7 +20,10 @@ DECLARATION_REPLIES: Final = (
     spec.QueueBindOk,
     spec.ExchangeBindOk,
 )
-_BindingKey: TypeAlias = "tuple[str, ...]"
+_Resource: TypeAlias = "tuple[str, str]"
+"""`QUEUE` or `EXCHANGE`, and the original name."""
+_BindingKey: TypeAlias = "tuple[_Resource, _Resource, str, str]"
+"""The destination, source, routing key and arguments."""
 
 
 class Topology:
@@ -30,6 +34,11 @@ class Topology:
         self._queues: dict[str, spec.QueueDeclare] = {}
         self._bindings: dict[_BindingKey, spec.QueueBind | spec.ExchangeBind] = {}
         self._current_names: dict[str, str] = {}
+        self._original_names: dict[str, str] = {}
+        self._bindings_of: dict[_Resource, dict[_BindingKey, None]] = {}
+        self._consumer_counts: dict[str, int] = {}
+        self.deleted: set[_Resource] = set()
+        """What is gone at the broker, but is kept while it has consumers or bindings here."""
 
     def __len__(self) -> int:
         return len(self._exchanges) + len(self._queues) + len(self._bindings)
@@ -42,6 +51,9 @@ class Topology:
         """Return this connection's declaration of `queue`, or None."""
         return self._queues.get(queue)
 
+    def _original_name(self, queue: str) -> str:
+        return self._original_names.get(queue, queue)
+
     def record(self, method: Method, reply: Method) -> None:
         """Update the topology after the broker has answered `method`."""
         match method:
@@ -50,9 +62,12 @@ class Topology:
             case spec.QueueDeclare(passive=False) if isinstance(reply, spec.QueueDeclareOk):
                 self._queues[reply.queue] = method
             case spec.QueueBind() | spec.ExchangeBind():
-                self._bindings[_binding_key(method)] = method
+                key = self._binding_key(method)
+                self._bindings[key] = method
+                for end in key[:2]:
+                    self._bindings_of.setdefault(end, {})[key] = None
             case spec.QueueUnbind() | spec.ExchangeUnbind():
-                self._bindings.pop(_binding_key(method), None)
+                self._drop_binding(self._binding_key(method))
             case spec.QueueDelete():
                 self.forget_queue(method.queue)
             case spec.ExchangeDelete():
@@ -60,23 +75,72 @@ class Topology:
             case _:
                 pass
 
+    def note_existence(self, method: Method) -> None:
+        """Undo `on_deleted` for what a successful method has named."""
+        if isinstance(method, spec.QueueDeclare | spec.BasicConsume):
+            self.deleted.discard((QUEUE, self._original_name(method.queue)))
+        elif isinstance(method, spec.ExchangeDeclare | spec.QueueBind):
+            self.deleted.discard((EXCHANGE, method.exchange))
+
+    def on_deleted(self, kind: str, name: str) -> None:
+        """Handle the broker's notice that a queue or an exchange is gone."""
+        if kind == QUEUE:
+            if (name := self._original_name(name)) in self._consumer_counts:
+                self.deleted.add((QUEUE, name))
+            else:
+                self.forget_queue(name)
+            return
+        declaration = self._exchanges.get(name)
+        # It may have gone with a lost queue, which its consumer restores.
+        bindings = list(self._bindings_of.get((EXCHANGE, name), ()))
+        has_consumers = any(key[0][1] in self._consumer_counts for key in bindings)
+        if has_consumers and (declaration is None or declaration.auto_delete):
+            self.deleted.add((EXCHANGE, name))
+        else:
+            self._forget_exchange(name)
+
+    def add_consumer(self, queue: str) -> str:
+        """Keep a queue until `remove_consumer` is called with the returned name."""
+        name = self._original_name(queue)
+        self._consumer_counts[name] = self._consumer_counts.get(name, 0) + 1
+        return name
+
+    def remove_consumer(self, name: str, *, is_done: bool) -> None:
+        """is_done: the program itself has ended a consumer that was running."""
+        if count := self._consumer_counts.pop(name) - 1:
+            self._consumer_counts[name] = count
+            return
+        # Any other auto-delete queue may have consumers elsewhere.
+        queue = self._queues.get(name)
+        is_private = queue is not None and queue.auto_delete and queue.exclusive
+        if (is_done and is_private) or (QUEUE, name) in self.deleted:
+            self.forget_queue(name)
+
     def forget_queue(self, queue: str) -> None:
-        """Forget a queue and its bindings."""
-        # The caller may pass either the original or the current name.
-        name = next((old for old, new in self._current_names.items() if new == queue), queue)
+        """Forget a queue and its bindings, given its original or its current name."""
+        name = self._original_name(queue)
         self._queues.pop(name, None)
-        self._current_names.pop(name, None)
-        self._drop_bindings("queue", name)
+        self._original_names.pop(self._current_names.pop(name, ""), None)
+        self._drop_bindings((QUEUE, name))
 
     def _forget_exchange(self, exchange: str) -> None:
         self._exchanges.pop(exchange, None)
-        self._drop_bindings("exchange", exchange)
-        for key in [key for key in self._bindings if key[2] == exchange]:
-            del self._bindings[key]
+        self._drop_bindings((EXCHANGE, exchange))
 
-    def _drop_bindings(self, kind: str, name: str) -> None:
-        for key in [key for key in self._bindings if key[:2] == (kind, name)]:
-            del self._bindings[key]
+    def _drop_bindings(self, resource: _Resource) -> None:
+        self.deleted.discard(resource)
+        for key in self._bindings_of.pop(resource, ()):
+            self._drop_binding(key)
+
+    def _drop_binding(self, key: _BindingKey) -> None:
+        self._bindings.pop(key, None)
+        for end in key[:2]:
+            others = self._bindings_of.get(end, {})
+            others.pop(key, None)
+            if not others:
+                self._bindings_of.pop(end, None)
+                if end[0] == EXCHANGE and end in self.deleted:
+                    self._forget_exchange(end[1])
 
     def forget(self, declaration: Method) -> None:
         """Forget an exchange, queue or binding that couldn't be redeclared."""
@@ -87,7 +151,7 @@ class Topology:
                 for name in [n for n, method in self._queues.items() if method is declaration]:
                     self.forget_queue(name)
             case spec.QueueBind() | spec.ExchangeBind():
-                self._bindings.pop(_binding_key(declaration), None)
+                self._drop_binding(self._binding_key(declaration))
             case _:
                 pass
 
@@ -103,7 +167,9 @@ class Topology:
 
     def record_rename(self, queue: str, new_name: str) -> None:
         """Record that the server-named `queue` is now called `new_name`."""
-        if queue != new_name:
+        if queue != new_name and queue in self._queues:
+            self._original_names.pop(self.current_queue_name(queue), None)
+            self._original_names[new_name] = queue
             self._current_names[queue] = new_name
 
     def bindings(self) -> Iterator[Method]:
@@ -124,16 +190,16 @@ class Topology:
         declare = self._queues.get(queue)
         if declare is None:
             return []
-        binds = [m for k, m in self._bindings.items() if k[:2] == ("queue", queue)]
-        return [declare, *binds]
+        keys = list(self._bindings_of.get((QUEUE, queue), ()))
+        sources = [self._exchanges.get(key[1][1]) for key in keys if key[1] in self.deleted]
+        return [declare, *filter(None, sources), *filter(None, map(self._bindings.get, keys))]
 
-
-def _binding_key(
-    method: spec.QueueBind | spec.ExchangeBind | spec.QueueUnbind | spec.ExchangeUnbind,
-) -> _BindingKey:
-    """Return a key that identifies the binding that `method` creates or removes."""
-    if isinstance(method, spec.QueueBind | spec.QueueUnbind):
-        ends = ("queue", method.queue, method.exchange)
-    else:
-        ends = ("exchange", method.destination, method.source)
-    return (*ends, method.routing_key, repr(sorted(method.arguments.items())))
+    def _binding_key(
+        self, method: spec.QueueBind | spec.ExchangeBind | spec.QueueUnbind | spec.ExchangeUnbind
+    ) -> _BindingKey:
+        """Return a key that identifies the binding that `method` creates or removes."""
+        if isinstance(method, spec.QueueBind | spec.QueueUnbind):
+            ends = (QUEUE, self._original_name(method.queue)), (EXCHANGE, method.exchange)
+        else:
+            ends = (EXCHANGE, method.destination), (EXCHANGE, method.source)
+        return (*ends, method.routing_key, repr(sorted(method.arguments.items())))

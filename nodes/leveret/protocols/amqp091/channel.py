@@ -48,6 +48,8 @@ from . import confirmed_acks, direct_reply_to, outcomes, queue_declare
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from leveret.catalog.model import Queue
+
 DECLARE_ATTEMPTS_MAX: Final = 3
 """The maximum number of times that queue.declare creates a queue that is deleted again at once.
 After that, it fails with 404."""
@@ -58,6 +60,9 @@ _record_of, _tag_of = attrgetter("record"), attrgetter("delivery_tag", "multiple
 class _MethodWriter(Connection, Protocol):
     def write(self, channel: int, method: Method) -> None:
         """Add a method to the output."""
+
+    def report_deletion_of(self, kind: str, name: str) -> None:
+        """Tell the client when this queue or exchange is deleted, if it has asked for that."""
 
 
 class Amqp091Channel(Channel):
@@ -276,6 +281,7 @@ class Amqp091Channel(Channel):
                 internal=method.internal,
                 arguments=method.arguments,
             )
+            self.connection.report_deletion_of(failover.EXCHANGE, method.exchange)
         self.reply_after_catalog()
         return spec.ExchangeDeclareOk()
 
@@ -287,6 +293,8 @@ class Amqp091Channel(Channel):
         unbind = isinstance(method, spec.ExchangeUnbind)
         binding = method.destination, method.source, method.routing_key, method.arguments
         await bindings.bind_exchange(self, *binding, unbind=unbind)
+        self.connection.report_deletion_of(failover.EXCHANGE, method.source)
+        self.connection.report_deletion_of(failover.EXCHANGE, method.destination)
         self.reply_after_catalog()
         return spec.ExchangeUnbindOk() if unbind else spec.ExchangeBindOk()
 
@@ -294,6 +302,8 @@ class Amqp091Channel(Channel):
         unbind = isinstance(method, spec.QueueUnbind)
         binding = method.queue, method.exchange, method.routing_key, method.arguments
         await bindings.bind_queue(self, *binding, unbind=unbind)
+        self.connection.report_deletion_of(failover.EXCHANGE, method.exchange)
+        self.connection.report_deletion_of(failover.QUEUE, method.queue)
         self.reply_after_catalog()
         return spec.QueueUnbindOk() if unbind else spec.QueueBindOk()
 
@@ -315,6 +325,8 @@ class Amqp091Channel(Channel):
         for _ in range(DECLARE_ATTEMPTS_MAX):
             queue, counts = await queue_declare.declare_and_count(self, method)
             if counts is not None:
+                if not (method.passive or method.nowait or self._is_never_restored(queue)):
+                    self.connection.report_deletion_of(failover.QUEUE, queue.name)
                 # Clients take a stream's count for an offset. And a worker that got a unique task
                 # before its sync must not reach the key before the task's caller does.
                 if not (is_stream(queue) or queue.name.startswith(KEY_QUEUE_PREFIX)):
@@ -326,6 +338,11 @@ class Amqp091Channel(Channel):
                 break
             # The queue was deleted meanwhile, usually because its node was lost. Create it again.
         raise no_queue_error(self, queue.name)
+
+    def _is_never_restored(self, queue: Queue) -> bool:
+        """Return whether the task queue has its client forget this queue at once."""
+        kind = self.services.system_queues.get(queue.uid)
+        return kind in {"history", "chord"} or queue.name.startswith(KEY_QUEUE_PREFIX)
 
     async def _claim_or_release(self, method: spec.QueueDeclare) -> Method:
         owner, wait_ms = parse_owner(method.arguments.get(OWNER)), 0

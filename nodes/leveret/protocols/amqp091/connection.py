@@ -17,11 +17,13 @@ from leveret.amqp import ServerConnection, errors, failover, spec
 from leveret.amqp.blocked import ALARM_RESERVE, NO_MAJORITY, RESERVE_LEFT, is_cut_off, text_of
 from leveret.amqp.delivery import DeliverEncoder, encode_ack, encode_return
 from leveret.amqp.events import Ack, ChannelFailed, ConnectionFailed, Event, MethodReceived, Publish
+from leveret.amqp.fields import SHORTSTR_MAX
 from leveret.amqp.frames import HEARTBEAT
 from leveret.amqp.method import Method
 from leveret.amqp.states import ConnectionState
 from leveret.broker.access import AccessError
 from leveret.broker.channels.confirms import Confirm
+from leveret.broker.clients.deletion_notices import Resource
 from leveret.broker.connections.connection import CLOSE_TIMEOUT_S, ConnectionActor
 from leveret.broker.connections.messages import CallInActor
 from leveret.broker.connections.protocol_handler import ProtocolHandler
@@ -34,6 +36,8 @@ log = logging.getLogger(__name__)
 
 PENDING_SECRETS_MAX: Final = 16
 """The number of connection.update-secret methods that may wait for their replies."""
+UNSENT_DELETIONS_MAX: Final = 10_000
+"""The number of deletion notices that may wait for the control channel to open."""
 QUICK_HEARTBEAT_PHASES: Final = 20
 """How often per interval the node wakes up to send all quick heartbeats."""
 LIFECYCLE_PATTERN: Final = re.compile(
@@ -52,6 +56,7 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
     heartbeat_frame = HEARTBEAT
     _protocol: ServerConnection
     _pending_secrets: tuple[bytes, ...] = ()
+    _unsent_deletions: set[Resource] | None = None
 
     # Failover and alarms
 
@@ -68,9 +73,39 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
             reconnections.add(session.failover_key, session.login_count, self._abort)
 
     def on_stopped(self) -> None:
-        """Forget the client's failover key, too."""
+        """Forget the client's failover key and declarations, too."""
         self.services.reconnections.remove(self.session.failover_key, self._abort)
+        self.services.deletion_notices.unsubscribe(self._on_deleted)
         super().on_stopped()
+
+    def report_deletion_of(self, kind: str, name: str) -> None:
+        """Tell the client when this queue or exchange is deleted, if it has asked for that."""
+        is_wanted = self.session.client_properties.get(failover.DELETION_NOTICES) is True
+        if is_wanted and not self._is_closed and len(name.encode(errors="replace")) < SHORTSTR_MAX:
+            resource = self.session.vhost, kind, name
+            self.services.deletion_notices.subscribe(self._on_deleted, resource)
+
+    def _on_deleted(self, resource: Resource) -> None:
+        if self._unsent_deletions is None:
+            self._unsent_deletions = set()
+            tell(self.ref, CallInActor(self._write_deletions))
+        if len(self._unsent_deletions) < UNSENT_DELETIONS_MAX:
+            self._unsent_deletions.add(resource)
+
+    def _write_deletions(self) -> None:
+        services, channel = self.services, self._channels.get(failover.CONTROL_CHANNEL)
+        if not self._is_running or channel is None or channel.is_closed:
+            return
+        if not self._protocol.has_channel(channel.number) or channel.is_close_requested:
+            return
+        deleted, self._unsent_deletions = self._unsent_deletions, None
+        if services.queue_context.is_draining or not services.catalog.model.vhost(channel.vhost):
+            return  # The client should restore what goes with its node or virtual host.
+        for resource in sorted(deleted or ()):
+            # It may have been declared again in the meantime.
+            if not services.deletion_notices.subscribe(self._on_deleted, resource):
+                _, kind, name = resource
+                self.on_cancel(channel.number, kind + name)
 
     def _update_blocked(self) -> None:
         """Let a worker use the alarm reserve, and tell even a consumer if this node is cut off."""
@@ -202,6 +237,8 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
             self._fail(with_cause(error, spec.ChannelOpen))
         else:
             self.write(channel_number, spec.ChannelOpenOk())
+            if self._unsent_deletions:
+                self._write_deletions()
 
     # Output
 

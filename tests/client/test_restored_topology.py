@@ -1,0 +1,88 @@
+"""A reconnect restores what was alive, however much that is, and nothing that was gone."""
+
+import pytest
+import trio
+
+from leveret.actors import require_task
+from leveret.client import NotFound, connect
+from leveret.protocols.amqp091 import queue_declare
+from tests.client.conftest import fake_connect
+from tests.client.fake_broker import FakeCluster
+
+pytestmark = pytest.mark.usefixtures("autojump_clock")
+
+
+async def test_only_what_was_alive_is_restored(leveret_broker):
+    expires = {"arguments": {"x-expires": 2000}}
+    queues = {
+        "left": {"auto_delete": True},
+        "left by another": {"auto_delete": True},
+        "expired": expires,
+        "deleted": {"durable": True},
+        "deleted transient": {},
+        "shared": {"auto_delete": True},
+        "used by another": expires,
+        "never consumed": {"auto_delete": True, "exclusive": True},
+    }
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        for name, options in queues.items():
+            await channel.declare_exchange(name, auto_delete=True)
+            await channel.declare_queue(name, **{"durable": False, **options})
+            await channel.bind_queue(name, name, "key")
+        async with (
+            connect(leveret_broker.url, robust=False) as another,
+            another.channel() as other,
+            other.consume("shared"),
+            other.consume("used by another"),
+        ):
+            async with channel.consume("left"), channel.consume("shared"):
+                async with other.consume("left by another"):
+                    await other.delete_queue("deleted")
+                    await other.delete_queue("deleted transient")
+            await trio.sleep(10)
+            await leveret_broker.restart()
+
+        for name in list(queues)[-3:]:
+            await channel.publish(b"", "key", exchange=name, mandatory=True)
+            assert await channel.get(name, no_ack=True) is not None
+        for name in list(queues)[:-3]:
+            for declare in channel.declare_queue, channel.declare_exchange:
+                with pytest.raises(NotFound):
+                    await declare(name, passive=True)
+        assert 9 == len(connection._core.topology)
+
+
+async def test_an_exclusive_auto_delete_queue_goes_with_its_last_consumer_on_any_broker():
+    async with fake_connect(FakeCluster()) as connection, connection.channel() as channel:
+        await channel.declare_queue("q", exclusive=True, auto_delete=True)
+        async with channel.consume("q"):
+            async with channel.consume("q"):
+                pass
+            assert 1 == len(connection._core.topology)
+        assert not any(vars(connection._core.topology).values())
+
+
+@pytest.mark.parametrize("is_interrupted", [False, True])
+async def test_a_slow_recovery_runs_in_parallel_and_may_outlast_the_timeout(
+    leveret_broker, monkeypatch, is_interrupted
+):
+    declare = queue_declare.declare_and_count
+
+    async def declare_slowly(*arguments):
+        await require_task()
+        await trio.sleep(2)
+        return await declare(*arguments)
+
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        queues = [await channel.declare_queue(exclusive=True) for _ in range(50)]
+        monkeypatch.setattr(queue_declare, "declare_and_count", declare_slowly)
+        await leveret_broker.restart()
+        if is_interrupted:
+            await trio.sleep(8)
+            await leveret_broker.restart()
+        await trio.sleep(35)
+
+        assert connection.is_connected
+        assert 1 == len(connection._core.channels)
+        for queue in queues:
+            assert 0 == await channel.purge_queue(queue.name)
