@@ -28,6 +28,7 @@ from leveret.task_protocol.outcomes import (
 from . import fallback, outcomes
 from .any_client import AnyChannel, completed
 from .decoding import Decoder, Undecodable
+from .durations import limit_or_inf
 from .errors import ClientError, NotFound
 from .outcomes import Attempt, attempt_count, is_superseded
 from .serializers import DEFAULT_SERIALIZERS
@@ -69,7 +70,7 @@ class Retry:
     attempts: int = 5
     delay_s: float = 1.0
     factor: float = 2.0
-    delay_max_s: float = 60.0
+    delay_max_s: float | None = 60.0
     jitter: float = 0.2
 
     def delay(self, failures: int, rng: Random) -> float:
@@ -79,10 +80,11 @@ class Retry:
             >>> 0.8 <= Retry(delay_s=1, jitter=0.2).delay(1, Random(1)) <= 1
             True
         """
+        delay_max_s = limit_or_inf(self.delay_max_s)
         try:
-            delay_s = min(self.delay_s * self.factor ** (failures - 1), self.delay_max_s)
+            delay_s = min(self.delay_s * self.factor ** (failures - 1), delay_max_s)
         except OverflowError:
-            delay_s = self.delay_max_s
+            delay_s = delay_max_s
         return delay_s * (1 - self.jitter * rng.random())
 
 
@@ -162,7 +164,7 @@ class BaseConsumer(Generic[C, H]):
         keep_failed: bool = True,
         serializers: Sequence[Serializer] = DEFAULT_SERIALIZERS,
         strict: bool = False,
-        drain_s: float = 30.0,
+        drain_s: float | None = 30.0,
         resumable: bool = False,
         rng: Random | None = None,
     ) -> None:
@@ -194,7 +196,7 @@ class BaseConsumer(Generic[C, H]):
         self._retry = retry or Retry()
         self._dead_letter_queue = dead_letter
         self._keeps_failed = keep_failed
-        self._drain_timeout_s = drain_s
+        self._drain_timeout_s = limit_or_inf(drain_s)
         self._is_resumable = resumable
         self._rng = rng or Random()  # noqa: S311 - for the jitter
         self._received = self._succeeded = self._failed = self._retried = self._dead_lettered = 0

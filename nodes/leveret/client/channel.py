@@ -42,6 +42,7 @@ from .core.sessions import STILL_OWN
 from .core.window import PendingPublish
 from .declarations import ChannelDeclarations
 from .deliveries import Deliveries
+from .durations import limit_or_inf
 from .errors import ClientError, Misuse, OwnershipLost, ReplyLost, TimedOut, copy_error
 from .message import Message
 from .payloads import Payload, encode_payload
@@ -410,7 +411,7 @@ class Channel(ChannelDeclarations):
         offset: str | int | datetime | None = None,
         arguments: Mapping[str, Value] | None = None,
         tag: str = "",
-        timeout_s: float = float("inf"),
+        timeout_s: float | None = float("inf"),
         owner: str = "",
         grace_s: float = 3.0,
         resumable: bool = False,
@@ -466,7 +467,7 @@ class Channel(ChannelDeclarations):
             exclusive=exclusive,
             arguments=consume_arguments(arguments, priority, offset),
             tag=tag,
-            timeout_s=timeout_s,
+            timeout_s=limit_or_inf(timeout_s),
             resumable=resumable,
         )
 

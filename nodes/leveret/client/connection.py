@@ -24,6 +24,7 @@ from .channel import Channel
 from .connection_io import ConnectionIO
 from .core.connection import ConnectionCore, State, closed_by_program_error
 from .core.outcome import Outcome
+from .durations import limit_or_inf
 from .errors import ClientError, ConnectionClosed, ConnectionLost, Misuse
 from .loops import BackgroundTask, CancelScope, current_loop
 from .message import Message
@@ -49,8 +50,8 @@ def connect(
     robust: bool = True,
     tls: ssl.SSLContext | None = None,
     name: str = "",
-    timeout_s: float = float("inf"),
-    give_up_after_s: float = float("inf"),
+    timeout_s: float | None = float("inf"),
+    give_up_after_s: float | None = float("inf"),
     rng: Random | None = None,
     dial: Callable[[Address, ssl.SSLContext | None, str | None], Awaitable[Stream]] = sockets.dial,
 ) -> Connection:
@@ -82,11 +83,11 @@ def connect(
     connection = Connection(
         parse_url(url, tls=tls, name=name),
         is_robust=robust,
-        give_up_after_s=give_up_after_s,
+        give_up_after_s=limit_or_inf(give_up_after_s),
         rng=rng or Random(),  # noqa: S311 - for back-off
         dial=dial,
     )
-    connection.timeout_s = timeout_s
+    connection.timeout_s = limit_or_inf(timeout_s)
     return connection
 
 

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from uuid import uuid4
 
 from leveret.client import NotFound
+from leveret.client.durations import limit_or_inf
 from leveret.extensions.revocations import KEYS_MAX
 from leveret.task_protocol.events import MONITOR_QUEUE_OPTIONS
 from leveret.task_protocol.revocations import STORED
@@ -86,7 +87,7 @@ class Control:
     def inspect(
         self,
         destination: WorkerNames = None,
-        timeout: float = REPLY_TIMEOUT_S,
+        timeout: float | None = REPLY_TIMEOUT_S,
         **options: Any,
     ) -> Inspect:
         """Return an inspector for querying workers: `app.control.inspect().active()`."""
@@ -101,7 +102,7 @@ class Control:
         pattern: str | None = None,
         matcher: str | None = None,
         reply: bool = False,
-        timeout: float = REPLY_TIMEOUT_S,
+        timeout: float | None = REPLY_TIMEOUT_S,
         limit: int | None = None,
         **_: object,
     ) -> list[dict[str, Any]]:
@@ -121,13 +122,16 @@ class Control:
         return list(self._send_request(request, reply=reply, timeout=timeout, limit=max_replies))
 
     def _send_request(
-        self, request: dict[str, Any], *, reply: bool, timeout: float, limit: int | None
+        self, request: dict[str, Any], *, reply: bool, timeout: float | None, limit: int | None
     ) -> Iterator[dict[str, Any]]:
         with self.app.link.channel() as channel:
             conf = self.app.conf
             requests = requests_of(conf)
             channel.declare_exchange(requests, "fanout", durable=False)
-            headers: dict[str, Any] = {"clock": 1, "expires": time.time() + timeout}
+            headers: dict[str, Any] = {
+                "clock": 1,
+                "expires": time.time() + timeout if timeout else 0,
+            }
             if not reply:
                 encoded = serialization.encode(request, conf.task_serializer)
                 channel.publish(
@@ -143,7 +147,7 @@ class Control:
             full_request = {**request, "ticket": ticket, "reply_to": reply_to}
             encoded = serialization.encode(full_request, conf.task_serializer)
             accept = accepted(conf)
-            deadline = time.monotonic() + timeout
+            deadline = time.monotonic() + limit_or_inf(timeout)
             with channel.consume(queue, no_ack=True, timeout_s=timeout) as answers:
                 channel.publish(
                     encoded.body, exchange=requests, properties=encoded.to_properties(headers)
@@ -214,7 +218,7 @@ class Control:
         return self.revoke(task_id, terminate=True, destination=destination, **options)
 
     def ping(
-        self, destination: Any = None, timeout: float = REPLY_TIMEOUT_S, **options: Any
+        self, destination: Any = None, timeout: float | None = REPLY_TIMEOUT_S, **options: Any
     ) -> list[dict[str, Any]]:
         """Ping the workers and return their replies."""
         if isinstance(destination, int | float):  # earlier versions took the timeout first

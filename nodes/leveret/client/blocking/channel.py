@@ -23,6 +23,7 @@ from leveret.client.core.consumer import DEFAULT_PREFETCH, consume_arguments
 from leveret.client.core.content import header_template
 from leveret.client.core.outcome import Outcome
 from leveret.client.core.requests import REPLY_QUEUE, reply_destination
+from leveret.client.durations import limit_or_inf
 from leveret.client.errors import ClientError, Misuse, ReplyLost, TimedOut, copy_error
 from leveret.client.payloads import Payload, encode_payload
 from leveret.client.results import Queue, declared_name
@@ -292,7 +293,7 @@ class Channel(ChannelDeclarations):
         offset: str | int | datetime | None = None,
         arguments: Mapping[str, Value] | None = None,
         tag: str = "",
-        timeout_s: float = float("inf"),
+        timeout_s: float | None = float("inf"),
         resumable: bool = False,
     ) -> Deliveries:
         """Start a consumer, and return its messages for a `for` loop.
@@ -322,7 +323,7 @@ class Channel(ChannelDeclarations):
                 tag=tag,
                 is_resumable=resumable,
             )
-            deliveries = Deliveries(self, core, timeout_s)
+            deliveries = Deliveries(self, core, limit_or_inf(timeout_s))
         try:
             with self._connection._lock, self._connection._guard:
                 self._connection._flush()

@@ -26,6 +26,7 @@ from leveret.client.address import Address, ConnectionTarget, parse_url
 from leveret.client.base_connection import CLOSE_TIMEOUT_S
 from leveret.client.core.connection import ConnectionCore, closed_by_program_error
 from leveret.client.core.outcome import Outcome
+from leveret.client.durations import limit_or_inf
 from leveret.client.errors import ClientError, ConnectionLost, TimedOut
 from leveret.client.password_file import POLL_INTERVAL_S
 from leveret.client.reconnect import ReconnectPolicy, log_connection_lost
@@ -47,8 +48,8 @@ def connect(
     robust: bool = True,
     tls: ssl.SSLContext | None = None,
     name: str = "",
-    timeout_s: float = float("inf"),
-    give_up_after_s: float = float("inf"),
+    timeout_s: float | None = float("inf"),
+    give_up_after_s: float | None = float("inf"),
     rng: Random | None = None,
 ) -> Connection:
     """Open a connection to a broker. Close it with `close`, or use `with`.
@@ -71,8 +72,8 @@ def connect(
     connection = Connection(
         parse_url(url, tls=tls, name=name),
         is_robust=robust,
-        timeout_s=timeout_s,
-        give_up_after_s=give_up_after_s,
+        timeout_s=limit_or_inf(timeout_s),
+        give_up_after_s=limit_or_inf(give_up_after_s),
         rng=rng or Random(),  # noqa: S311 - for back-off
     )
     connection._open()

@@ -271,4 +271,4 @@ def _start_thread(role: str, target: Callable[..., None], *arguments: object) ->
 
 def _join_all(threads: Iterable[threading.Thread], deadline_s: float) -> None:
     for thread in threads:
-        thread.join(max(deadline_s - time.monotonic(), 0))
+        thread.join(min(max(deadline_s - time.monotonic(), 0), threading.TIMEOUT_MAX))

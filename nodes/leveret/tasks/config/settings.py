@@ -79,6 +79,10 @@ def _parse_seconds(value: object) -> float:
     return float(value)  # type: ignore[arg-type]  # the caller reports a ValueError or TypeError
 
 
+def _parse_time_limit(value: object) -> float:
+    return _parse_seconds(value) or math.inf
+
+
 def _parse_list(value: object) -> Sequence[object]:
     if isinstance(value, list):
         return value  # programs compare it with a list, and append to it
@@ -101,11 +105,13 @@ class Setting:
 
     parser: converts the user's value. If it is None, the value is used unchanged.
     is_used: whether the setting has an effect in Leveret.
+    if_none: what the value None stands for.
     """
 
     default: object = None
     parser: Callable[[object], object] | None = None
     is_used: bool = True
+    if_none: object = None
 
 
 SETTINGS: Final[dict[str, Setting]] = {
@@ -162,7 +168,7 @@ SETTINGS: Final[dict[str, Setting]] = {
     "task_ignore_result": Setting(default=False, parser=parse_bool),
     "task_inherit_parent_priority": Setting(default=False, parser=parse_bool),
     "task_keep_failed": Setting(default=True, parser=parse_bool),
-    "task_publish_timeout": Setting(30.0, _parse_seconds),
+    "task_publish_timeout": Setting(30.0, _parse_time_limit, if_none=math.inf),
     "task_queue_max_priority": Setting(None, _parse_int),
     "task_queues": Setting(),
     "task_reject_on_worker_lost": Setting(default=False, parser=parse_bool),
@@ -175,7 +181,7 @@ SETTINGS: Final[dict[str, Setting]] = {
     "task_time_limit": Setting(None, _parse_seconds),
     "task_track_called": Setting(default=False, parser=parse_bool),
     "task_track_started": Setting(default=False, parser=parse_bool),
-    "task_unknown_timeout": Setting(300.0, _parse_seconds),
+    "task_unknown_timeout": Setting(300.0, _parse_seconds, if_none=math.inf),
     "timezone": Setting(),
     "worker_async_concurrency": Setting(None, _parse_int),
     "worker_concurrency": Setting(None, _parse_concurrency),
@@ -520,8 +526,10 @@ def convert_setting(name: str, value: object) -> object:
         ImproperlyConfigured: the value can't be converted.
     """
     setting = SETTINGS.get(name)
-    if setting is None or setting.parser is None or value is None:
+    if setting is None or setting.parser is None:
         return value
+    if value is None:
+        return setting.if_none
     try:
         return setting.parser(value)
     except (TypeError, ValueError) as error:

@@ -330,7 +330,8 @@ class BlockingTransport:
     async def _publish_and_wait(self, batch: OutgoingBatch) -> list[BaseException | None]:
         sent = self._publish(batch)
         try:
-            return [confirm.exception(self._timeout_s) for _, confirm in sent]
+            timeout_s = min(self._timeout_s, threading.TIMEOUT_MAX)
+            return [confirm.exception(timeout_s) for _, confirm in sent]
         finally:
             _cancel_unconfirmed(sent)
 

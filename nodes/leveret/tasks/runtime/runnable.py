@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import inspect
 import json
+import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
@@ -66,7 +67,7 @@ class RunnableTask(Generic[P, R, T]):
     dont_autoretry_for: tuple[type[BaseException], ...] = ()
     retry_kwargs: Mapping[str, Any] = {}
     retry_backoff: bool | float = False
-    retry_backoff_max: float = 600.0
+    retry_backoff_max: float | None = 600.0
     retry_jitter: bool = True
     throws: tuple[type[BaseException], ...] = ()
     """Expected exceptions, which are logged without a traceback."""
@@ -529,7 +530,8 @@ class RunnableTask(Generic[P, R, T]):
         """Return the delay in seconds before the next automatic retry."""
         if not self.retry_backoff:
             return self.default_retry_delay
-        factor, maximum = float(self.retry_backoff), float(self.retry_backoff_max)
+        factor = float(self.retry_backoff)
+        maximum = math.inf if self.retry_backoff_max is None else float(self.retry_backoff_max)
         if runs_as_celery():  # Celery counts whole seconds
             factor = max(factor // 1, 1.0)
         limit = max(min(factor * 2.0 ** min(retries, _DOUBLINGS_MAX), maximum), 0.0)
