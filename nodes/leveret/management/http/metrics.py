@@ -17,6 +17,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 from starlette.responses import Response
 
+from leveret.actors import paced
 from leveret.actors.fair_queue import FairQueue, Lane
 from leveret.broker.clients.counters import BODY_SIZE_BUCKETS
 from leveret.links.status import LinkStatus
@@ -29,6 +30,7 @@ from leveret.management.operations.queues.message_groups import largest_local_gr
 from leveret.management.operations.replies import LocalGroupStatus, Totals
 from leveret.management.operations.stats import DELIVERY_STATS, net_count
 from leveret.management.operations.workflows.runs import run_counts_by_state
+from leveret.task_protocol.ids import UUID_PATTERN
 
 from .routing import plain_route
 
@@ -54,6 +56,8 @@ ENDPOINT_LABELS: Final = {
 """The `rabbitmq_endpoint` label of each path, which dashboards use to tell scrapes apart."""
 QUEUE_LABELS: Final = ("vhost", "queue")
 """The label names of per-queue metrics."""
+TEMPORARY_KINDS: Final = frozenset({"chord", "control", "lock", "permits", "probe"})
+"""The kinds of system queues that `temporary=false` leaves out, besides the histories of runs."""
 DEAD_LETTER_REASONS: Final = ("rejected", "expired", "maxlen", "delivery_limit")
 DEAD_LETTER_LABELS: Final = {
     "queue_type": "rabbit_quorum_queue",
@@ -313,7 +317,7 @@ async def scrape_per_object(call: ApiCall) -> Response:
 
 @plain_route("monitoring GET /metrics/detailed")
 async def scrape_detailed(call: ApiCall) -> Response:
-    """Show only some families of metrics. Parameters: `family`, `vhost`."""
+    """Show only some families of metrics. Parameters: `family`, `vhost`, `temporary`."""
     wanted = call.request.query_params.getlist("family")
     found = [*_info_metrics(call), *await _queue_metrics(call, "rabbitmq_detailed_", wanted)]
     if "queue_group_metrics" in wanted:
@@ -570,14 +574,32 @@ async def _message_group_metrics(call: ApiCall) -> list[Metric]:
     ]
 
 
+async def _lasting_queues(call: ApiCall) -> list[int]:
+    """Return the queues whose names aren't generated for a run, a call or a process."""
+    services = call.context.services
+    return [
+        queue.uid
+        async for queue in paced(list(services.queues_without_histories.values()))
+        if services.system_queues.get(queue.uid) not in TEMPORARY_KINDS
+        # A caller's own queue for results is named by a UUID.
+        and not (queue.name.startswith("amq.gen-") or UUID_PATTERN.fullmatch(queue.name))
+    ]
+
+
 async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) -> list[Metric]:
     wanted = [QUEUE_FAMILIES[name] for name in families if name in QUEUE_FAMILIES]
     if not wanted:
         return []
     vhosts, model = call.request.query_params.getlist("vhost"), call.context.catalog.model
 
+    lasting = None
+    if call.request.query_params.get("temporary") == "false":
+        lasting = await _lasting_queues(call)
+
     def with_labels(by_uid: Mapping[int, T]) -> list[tuple[tuple[str, str], T]]:
         """Pair each value with its queue's labels, keeping only the requested virtual hosts."""
+        if lasting is not None:
+            by_uid = {uid: by_uid[uid] for uid in lasting if uid in by_uid}
         queues = ((model.queue_by_uid(uid), one) for uid, one in by_uid.items())
         return [
             ((queue.vhost, queue.name), one)
@@ -585,7 +607,8 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
             if queue is not None and (not vhosts or queue.vhost in vhosts)
         ]
 
-    reports = with_labels({report.uid: report for report in await call.invoke(count_local_queues)})
+    counted = await call.invoke(count_local_queues, uids=lasting)
+    reports = with_labels({report.uid: report for report in counted})
     found: list[Metric] = []
     gauges = {name: metric for metrics in wanted for name, metric in metrics.items()}
     for name, (description, value_of) in gauges.items():

@@ -30,5 +30,6 @@ spec:
       path: /metrics/detailed
       params:
         family: [queue_coarse_metrics, queue_consumer_count, queue_delivery_metrics, queue_metrics]
+        temporary: ["false"]
       relabelings: [{ targetLabel: job, replacement: leveret-queues }]
 {{- end }}

@@ -75,16 +75,22 @@ async def count_local_queues(
     *,
     is_rough: bool = False,
     reads_headers: bool = True,
+    uids: list[int] | None = None,
 ) -> list[QueueCountsReport]:
     """Return the counts of the queues that this node leads, optionally filtered.
 
     is_rough: estimate the counts without asking each queue's actor, which takes 0.1 ms. Consumers
         then aren't counted, and messages that are delayed or being settled count as ready.
+    uids: count exactly these queues, in place of `vhost` and `names`.
     """
     local_node, services = context.identity.node, context.services
     counted: dict[int, QueueCounts] = {}
     requests: list[tuple[int, GetCounts]] = []
-    async for queue in paced(select_queues(context.catalog.model, vhost, names)):
+    if uids is None:
+        queues = select_queues(context.catalog.model, vhost, names)
+    else:
+        queues = list(filter(None, map(context.catalog.model.queue_by_uid, uids)))
+    async for queue in paced(queues):
         group = context.replicas.groups[queue.shard] if queue.shard else None
         if not (queue.home == local_node if group is None else group.is_leader):
             continue

@@ -95,7 +95,7 @@ groups:
     rules:
       - alert: LeveretTasksWithoutWorker
         expr: >-
-          sum by (vhost, queue) (rabbitmq_detailed_queue_messages_ready{queue!~"celery.failed-calls..*"}) > 0
+          sum by (vhost, queue) (rabbitmq_detailed_queue_messages_ready{queue!~"celery.failed-calls..*|workflow[.].*/.*"}) > 0
           and sum by (vhost, queue) (rabbitmq_detailed_queue_consumers) == 0
         for: 10m
         labels: {severity: warning}
