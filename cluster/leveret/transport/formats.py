@@ -92,6 +92,7 @@ class Format:
     REPORT_SUBMITTED: Final = 10
     ORDINARY_RETRIES: Final = 10
     RUN_STATES: Final = 10
+    RUN_RETENTION: Final = 10
     SESSIONS: Final = 10
     REVOCATIONS: Final = 10
     REFUSAL_CODES: Final = 10

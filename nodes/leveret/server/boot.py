@@ -60,6 +60,8 @@ from leveret.management.operations.sampling.queue_history import QueueStatsHisto
 from leveret.management.operations.sampling.rates import NodeRateMeter, RateTracker
 from leveret.management.operations.table import OperationTable
 from leveret.management.operations.task_index import StepTaskIndex
+from leveret.management.operations.workflows.cleaner import RunCleaner
+from leveret.management.operations.workflows.expiry import is_replaceable_run
 from leveret.management.operations.workflows.run_states import RunStateReader
 from leveret.management.operations.workflows.watchdog import RunWatchdog
 from leveret.node.alarms import Alarms
@@ -484,6 +486,7 @@ async def _run_broker(
                 nursery.start_soon(context.processors.run)
                 nursery.start_soon(context.links.run)
                 nursery.start_soon(RunWatchdog(context).run)
+                nursery.start_soon(RunCleaner(context).run)
                 nursery.start_soon(report_when_confirmed, context)
                 if is_managed:
                     services.audit.flush_when_supported()
@@ -711,6 +714,7 @@ def _build_context(
         endpoints=endpoints,
     )
     services.serve_revocations = partial(serve_revocations, context)
+    services.is_replaceable_run = partial(is_replaceable_run, context)
     services.read_run_state = RunStateReader(context)
     return context
 

@@ -12,9 +12,11 @@ from typing import Final
 from leveret.amqp.system_queues import system_mark
 
 FAILED_QUEUE_PREFIX: Final = "celery.failed-calls."
+FAILED_KEEP_MS: Final = 30 * 86_400_000
+"""How long failed calls and failed runs are kept."""
 FAILED_QUEUE_ARGUMENTS: Final[dict[str, str | int]] = {
     "x-queue-type": "classic",
-    "x-message-ttl": 30 * 86_400_000,
+    "x-message-ttl": FAILED_KEEP_MS,
     "x-max-length": 1_000_000,
     "x-max-length-bytes": 1 << 30,
     **system_mark("failed"),

@@ -226,6 +226,7 @@ viewers         200 GET    /api/workflow-batches/{vhost}
 viewers         200 POST   /api/workflow-batches/{vhost}/retry
 viewers         200 POST   /api/workflow-batches/{vhost}/resume
 viewers         200 POST   /api/workflow-batches/{vhost}/cancel
+viewers         200 POST   /api/workflow-batches/{vhost}/discard
 viewers         200 GET    /api/workflows/{vhost}
 viewers         200 GET    /api/workflow-runs/{vhost}
 members         404 GET    /api/workflow-runs/{vhost}/{workflow}/{run}
@@ -312,6 +313,7 @@ BODIES: dict[str, Any] = {
     "POST /api/all-configuration": DEFINITIONS,
     "POST /api/workflow-runs/{vhost}/{workflow}/{run}/discard-signal": {"signal_id": "x"},
     "POST /api/workflow-batches/{vhost}/retry": {"state": "failure"},
+    "POST /api/workflow-batches/{vhost}/discard": {"state": "failure"},
     "POST /api/workflow-batches/{vhost}/resume": {"state": "paused"},
     "POST /api/workflow-batches/{vhost}/cancel": {"state": "paused"},
     "POST /api/tasks/{vhost}": {"task": "t", "queue": "x"},

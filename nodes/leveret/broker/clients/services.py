@@ -88,6 +88,7 @@ class BrokerServices:
         "drops",
         "events",
         "firehose",
+        "is_replaceable_run",
         "lapses",
         "last_messages",
         "links",
@@ -151,6 +152,8 @@ class BrokerServices:
         """
         self.directory = directory = ActorDirectory(self, supervisor)
         self.access = access
+        self.is_replaceable_run: Callable[[Queue], Awaitable[bool]] | None = None
+        """Asks whether a failed run has given up its ID. The node sets it, like the next one."""
         self.read_run_state: Callable[[Queue, GetRunState], Awaitable[RunState | None]] | None = (
             None
         )

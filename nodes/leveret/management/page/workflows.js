@@ -80,6 +80,7 @@ function Runs({ vhost, query }) {
           ${["", "failure"].includes(state) && html`<${BulkButton} ...${bulk} filters=${{ workflow, text, state: "failure", failed_in_step: true }} filterFields=${RETRY_FIELDS}
             label="Retry failed steps" action="retry" verb="retried" text="Each run that failed in a step does this step again, with a new idempotency key, and continues. Fix the cause first." />`}
           ${["failure", "paused"].includes(state) && html`<${BulkButton} ...${bulk} label="Resume all" action="resume" verb="resumed" text="The runs continue on the current code, without repeating a completed step. A step that has failed isn't repeated either." />`}
+          ${state === "failure" && html`<${BulkButton} ...${bulk} label="Discard all" action="discard" verb="discarded" isDangerous text="The runs are deleted. A new start with the ID of such a run repeats all its steps." />`}
           ${["running", "paused"].includes(state) && html`<${BulkButton} ...${bulk} label="Cancel all" action="cancel" verb="asked to cancel" isDangerous text="Each run gets the exception Cancelled, and can undo its steps." />`}
         </div>
         <${Loaded} response=${runs}>${(rows) => rows.length

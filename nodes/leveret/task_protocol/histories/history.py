@@ -76,6 +76,8 @@ class History:
         """The start, watch and update records whose senders are waiting for a reply, by record
         ID."""
         self.end_record: Record | None = None
+        self.is_id_free = False
+        """Whether the run has ended so long ago that a new start replaces it."""
         self.pause_record: Record | None = None
         self.recent_pauses: list[Record] = []
         """The PAUSED records that were added since the run last made progress on a step."""
@@ -122,6 +124,13 @@ class History:
     def has_record(self, id_: str) -> bool:
         """Return whether the record with this ID has been added."""
         return id_ in self._seen_ids or id_ in self._consumed_ids
+
+    def is_about_end(self, record: Record) -> bool:
+        """Return whether a record refers to the current end, and not to an earlier end or run."""
+        if self.start is None or self.end_record is None:
+            return False
+        current = self.start.id, self.epoch, self.reopen_count
+        return (record.request, record.epoch, record.after) == current
 
     def step_key(self, step_id: str) -> str:
         """Return a step's idempotency key.
@@ -270,6 +279,8 @@ class History:
             case records.ENDED if self.end_record is None and record.after == self.reopen_count:
                 self.end_record, self.may_be_listed = record, True
                 self.released_position = int(self.last_begun_position(()))
+            case records.ID_FREED if self.is_about_end(record):
+                self.is_id_free = True
             case _:
                 return False
         return True
@@ -392,6 +403,7 @@ class History:
 
     def _drop_forgotten_records(self) -> None:
         self.end_record = self.pause_record = None
+        self.is_id_free = False
         kept = set(self.events)
         if self.forced_cancel not in kept:
             self.forced_cancel = None

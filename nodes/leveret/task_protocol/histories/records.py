@@ -73,6 +73,8 @@ RESTART: Final = "restart"
 PAUSED: Final = "paused"
 RESUMED: Final = "resumed"
 ENDED: Final = "ended"
+ID_FREED: Final = "id-freed"
+"""The kind of record after which a new start replaces a failed run. A node may write it, too."""
 RELEASED: Final = "released"
 """The kind of record that a worker writes when it leaves a run, if the markers don't show the rest.
 
@@ -91,6 +93,9 @@ RECHECK: Final = "recheck"
 """The kind of wake-up that checks whether the deployed code can now continue a paused run."""
 RESUME: Final = "resume"
 EXPIRE: Final = "expire"
+LEFTOVER: Final = "leftover"
+"""The kind of wake-up that waits for the run's deletion. Then a node deletes the run's progress,
+and closes the revocation `key`, if there is one."""
 
 # These are the states of a run.
 STATE_RUNNING: Final = "RUNNING"
@@ -162,7 +167,9 @@ class Record:
     vain."""
     reply_to: str | None = None
     request: str | None = None
-    """The ID of the request, or the key of the step, that this record answers."""
+    """The ID of the request, or the key of the step, that this record answers.
+
+    In a timer or an expiry, the ID of the start, because a later run may have the same name."""
     content_type: str | None = None
     body: bytes = b""
     types: str = ""
@@ -273,6 +280,17 @@ def split_history_queue_name(queue_name: str) -> tuple[str, str]:
     """Split the name of a history queue into the workflow's name and the run's ID."""
     workflow, _, id_ = queue_name.removeprefix(QUEUE_PREFIX).partition("/")
     return workflow, id_
+
+
+def describe_missing_run(queue_name: str) -> str:
+    """Return the text of the error for a run that doesn't exist."""
+    workflow, id_ = split_history_queue_name(queue_name)
+    return f"workflow {workflow} has no run {id_}, or this run has expired"
+
+
+def progress_key(start_id: str) -> str:
+    """Return the key of a run's reports. A later run with the same ID has another."""
+    return idempotency_key(start_id, "", "progress")
 
 
 def idempotency_key(start_record_id: str, epoch: str, step_id: str) -> str:

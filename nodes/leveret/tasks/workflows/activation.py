@@ -16,6 +16,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, ClassVar, Final
 
 import trio
@@ -23,7 +24,7 @@ from outcome import Error, Outcome, Value
 
 from leveret.amqp import spec
 from leveret.client import ClientError, outcomes
-from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories import records, retention
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
@@ -40,6 +41,7 @@ from .delivered import DeliveredRecord
 from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, TimedOut, UnknownRun, pause_reason
 from .reader import RECORDS_PER_CHECKPOINT, HistoryReader
 from .replay import Replay
+from .state_reader import has_failed
 from .steps import StepExecutor
 from .writer import UNSTORABLE_ERRORS, RunWriter, publish_confirmed, to_task_meta
 
@@ -128,7 +130,7 @@ class WorkflowActivation:
         self._replay = Replay(
             self._history, workflow.app.conf, is_strict=workflow.pauses_on_changed_arguments
         )
-        self._is_timeout_sent = self._was_queried = False
+        self._is_timeout_sent = self._was_queried = self._has_told_followers = False
         self._forced_end_ms: int | None = None
         self._pause_error: BaseException | None = None
         """The error that prevents the code from continuing the run."""
@@ -225,6 +227,7 @@ class WorkflowActivation:
         self._writer.epoch = history.epoch
         if history.start is None:
             return await self._handle_missing_start()
+        self._writer.start_id = history.start.id
         if history.end_record is not None:
             return await self._handle_finished_run(history.end_record)
         if history.awaits_turn and self._is_woken_early():
@@ -493,7 +496,7 @@ class WorkflowActivation:
         """Publish reports. A run doesn't depend on them, so a failure is only logged."""
         if self._history.start is None:
             return
-        key = progress.progress_key(self._history.start.id)
+        key = records.progress_key(self._history.start.id)
         try:
             reports = [
                 report
@@ -501,6 +504,7 @@ class WorkflowActivation:
                 for report in progress.reports(self._workflow.app, key, state, info)
             ]
             if reports:
+                self._has_told_followers = True
                 await publish_confirmed(self._worker.transport, *reports)
         except (ClientError, TypeError, ValueError, RecursionError) as error:
             log.warning(
@@ -764,10 +768,10 @@ class WorkflowActivation:
             self._writer.reply_directly(first, meta)
             self._worker.leave_batch(self._history_queue)  # the caller may start its next run now
         wait_until_listed = self._start_listing(history.state)  # shares a sync with the result
-        expiry = Record(
-            records.EXPIRE, epoch=history.epoch, request=start.id, after=history.reopen_count
-        )
-        keep_ms = int(self._workflow.keep_s * 1000)
+        expiry = retention.record_for_end(records.EXPIRE, history)
+        expiry.reason = self._expiry_reason
+        expires = self._workflow.keep_s < math.inf
+        keep_ms = int(self._workflow.keep_s * 1000) if expires else 0
         expiry.due_ms = messages.now_ms() + keep_ms
         requests = list(history.pending_requests.values())
         # The expiry must not delete a history whose result was lost, unless that expires, too.
@@ -777,15 +781,31 @@ class WorkflowActivation:
         else:
             for request in requests:
                 await self._reply_with_outcome(request, meta)
-            await self._writer.wake_at(expiry, expiry.due_ms)
+            if expires:
+                await self._writer.wake_at(expiry, expiry.due_ms)
         self._worker.leave_batch(self._history_queue)
         await wait_until_listed()
         if messages.now_ms() - start.at_ms >= SHORT_RUN_MS:
             await self._tell_followers()
+        if self._may_leave_progress():
+            await publish_confirmed(self._worker.transport, self._writer.leftover_message())
         self._is_end_reported = True
 
+    def _may_leave_progress(self) -> bool:
+        """Return whether the result stream may keep reports for longer than the run exists."""
+        steps = self._history.steps.values()
+        return (
+            self._workflow.keep_s < (self._workflow.app.conf.result_expires or math.inf)
+            and self._worker.transport.connection.capabilities.run_states
+            and (self._has_told_followers or any(step.step != "function" for step in steps))
+        )
+
     def _outlives_results(self) -> bool:
-        return 0 < (self._workflow.app.conf.result_expires or 0) <= self._workflow.keep_s
+        return 0 < (self._workflow.app.conf.result_expires or 0) <= self._workflow.keep_s < math.inf
+
+    @property
+    def _expiry_reason(self) -> str:
+        return retention.UNLESS_FAILED if self._workflow._keeps_failed else retention.ALWAYS
 
     async def _reply_with_outcome(self, request: Record, meta: TaskMeta) -> None:
         if request.kind == records.SIGNAL:
@@ -796,8 +816,6 @@ class WorkflowActivation:
     async def _handle_finished_run(self, end: Record) -> list[DeliveredRecord]:
         """Answer late requests, and delete the history when it has expired."""
         handled_wakeups, history = list(self._wakeups), self._history
-        assert history.start is not None
-        current = history.epoch, history.start.id, history.reopen_count
         expiries = self._wakeups_of_kind(records.EXPIRE)
         try:
             meta = TaskMeta.from_wire(self._replay.decode_body(end))
@@ -815,6 +833,31 @@ class WorkflowActivation:
         if any(query.record.name for query in self.reader.queries):
             await self._replay_new_records()
         await self._answer_queries()
-        if any((one.epoch, one.request, one.after) == current for one in expiries):
-            await self._delete_history()
+        reasons = {
+            expiry.reason or self._expiry_reason
+            for expiry in filter(history.is_about_end, expiries)
+        }
+        if reasons and self._workflow.keep_s < math.inf:
+            await self._expire(reasons)
         return handled_wakeups
+
+    async def _expire(self, reasons: set[str]) -> None:
+        """Delete the run. If it has failed, only free its ID for now."""
+        second = retention.second_expiry(self._history)
+        may_keep = reasons == {retention.UNLESS_FAILED} and second.due_ms > messages.now_ms()
+        # Older nodes don't let a new start replace the run.
+        is_supported = self._worker.transport.connection.capabilities.run_states
+        if may_keep and is_supported and await self._has_failed():
+            await self._writer.wake_at(second, second.due_ms)
+            await self._writer.write(retention.record_for_end(records.ID_FREED, self._history))
+            return
+        await self._delete_history()
+        if retention.AFTER_FAILURE in reasons:
+            log.warning(
+                "the failed workflow run %s has expired, and was deleted", self._history_queue
+            )
+
+    async def _has_failed(self) -> bool:
+        if parent := retention.cancelling_parent(self._history):
+            return await self._worker.transport.run_operation(partial(has_failed, parent))
+        return self._history.state == records.FAILURE

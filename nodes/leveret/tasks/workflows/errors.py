@@ -7,7 +7,7 @@ from traceback import format_exception
 from typing import Final
 
 from leveret.client.typed_values import ValidationError
-from leveret.task_protocol.histories.records import split_history_queue_name
+from leveret.task_protocol.histories.records import describe_missing_run, split_history_queue_name
 from leveret.tasks.exceptions import CeleryError, UnusableValue, WorkerLostError
 
 CANCELLED_MESSAGE: Final = "the run was cancelled"
@@ -39,8 +39,7 @@ class UnknownRun(CeleryError, LookupError):
     @classmethod
     def named(cls, run: str) -> UnknownRun:
         """Create the error for a missing run, given the name of the run's history queue."""
-        workflow, id_ = split_history_queue_name(run)
-        return cls(f"workflow {workflow} has no run {id_}, or this run has expired")
+        return cls(describe_missing_run(run))
 
     @classmethod
     def without_history(cls, run: str) -> UnknownRun:

@@ -27,7 +27,7 @@ from leveret.tasks.signature import SignatureApp
 
 from . import messages
 from .errors import UnknownRun
-from .progress import CHANGED, progress_key
+from .progress import CHANGED
 from .state_reader import StoredState, check_exists, decode_end, read_state
 
 SILENCE_MIN_S: Final = 0.25
@@ -131,7 +131,7 @@ class RunStates:
             self._subscribe(self._watch.id, is_task=True)
             return self._change_status(self._status or records.STATE_RUNNING)
         self._start_id = answer.start_id
-        self._subscribe(progress_key(answer.start_id))
+        self._subscribe(records.progress_key(answer.start_id))
         return self._change_status(answer.status)
 
     def _on_error(self, error: Exception) -> None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-from leveret.task_protocol.histories import records
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import NOT_A_TASK_HEADER, TaskMeta
 from leveret.tasks import states
@@ -21,11 +20,6 @@ PROGRESS: Final = "PROGRESS"
 CHANGED: Final = "RUN-CHANGED"
 KEY_HEADER: Final = "run-progress"
 """The header of a step's task with the key under which it reports progress."""
-
-
-def progress_key(start_id: str) -> str:
-    """Return the key of a run's reports. A later run with the same ID has another."""
-    return records.idempotency_key(start_id, "", "progress")
 
 
 def progress_info(done: float, of: float | None, more: dict[str, object]) -> dict[str, object]:

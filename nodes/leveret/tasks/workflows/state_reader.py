@@ -61,6 +61,13 @@ async def read_state(
     return None
 
 
+async def has_failed(run: str, channel: OperationChannel) -> bool:
+    """Return whether a run exists and has failed. A cancelled run hasn't."""
+    with suppress(UnknownRun, AccessRefused, PreconditionFailed), _unknown_if_missing(run):
+        return (await channel.request(GetRunState(run), RunState)).state == records.FAILURE
+    return False
+
+
 async def has_worker(workflow: str, channel: OperationChannel) -> bool:
     """Return whether any worker takes the wake-ups of a workflow."""
     with suppress(NotFound, AccessRefused):

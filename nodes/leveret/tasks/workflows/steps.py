@@ -406,7 +406,8 @@ class StepExecutor:
     async def _set_timer(self, step: Step) -> None:
         record = self._make_record(records.STEP_SENT, step)
         record.due_ms = step.retry_at_ms if step.begun_record is None else step.begun_record.due_ms
-        await self._writer.wake_at(Record(records.TIMER), record.due_ms)
+        timer = Record(records.TIMER, place=step.step_id, epoch=self._writer.epoch)
+        await self._writer.wake_at(timer, record.due_ms)
         await self._writer.write(record)
 
     async def _record_closed(self, step: Step) -> None:
@@ -516,7 +517,7 @@ class StepExecutor:
         )
         assert outgoing.properties.headers is not None
         assert self._history.start is not None
-        outgoing.properties.headers[progress.KEY_HEADER] = progress.progress_key(
+        outgoing.properties.headers[progress.KEY_HEADER] = records.progress_key(
             self._history.start.id
         )
         if self._is_inherited(step):

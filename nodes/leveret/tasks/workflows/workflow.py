@@ -6,6 +6,7 @@ result.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from functools import partial
@@ -113,7 +114,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
             )
         self.fair_by, self.ordered_by = fair_by, ordered_by
         self.is_ordered_until_end = ordered_until_end
-        if keep is not None and not 0 <= keep <= WAIT_MAX_S:
+        if keep is not None and keep != math.inf and not 0 <= keep <= WAIT_MAX_S:
             raise ValueError(
                 f"the option 'keep' must be between 0 and {WAIT_MAX_S} seconds, not {keep}"
             )
@@ -131,9 +132,16 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     @property
     def keep_s(self) -> float:
-        """The number of seconds for which a run is kept after it has finished."""
-        keep = self.app.conf.result_expires if self._keep_s is None else self._keep_s
-        return min(float(keep or 0), WAIT_MAX_S)
+        """The number of seconds for which a run is kept after it has finished, or `math.inf`."""
+        if self._keep_s is not None:
+            return float(self._keep_s)
+        expires_s = self.app.conf.result_expires  # as in Celery, None and 0 mean forever
+        return min(float(expires_s), WAIT_MAX_S) if expires_s else math.inf
+
+    @property
+    def _keeps_failed(self) -> bool:
+        """Whether a failed run is kept for as long as a failed call."""
+        return self._keep_s is None and bool(self.app.conf.task_keep_failed)
 
     def delay(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
         """Start a run, and return it.

@@ -48,6 +48,7 @@ from . import messages
 from .delivered import DeliveredRecord
 from .errors import NoAnswer
 from .lock import RunLock
+from .options import WAIT_MAX_S
 
 UNSTORABLE_ERRORS: Final = (TypeError, ValueError, RecursionError, MessageTooLarge)
 """The errors that are raised when a value can't be serialized or is too large to store."""
@@ -94,6 +95,7 @@ class RunWriter:
         self.run = run
         self.lock = RunLock(transport.connection, run)
         self._transport = transport
+        self.start_id: str | None = None
         self.epoch = ""
         """The history's epoch when this worker took over the run. The records that it writes are
         valid only in that epoch."""
@@ -146,8 +148,14 @@ class RunWriter:
     async def wake_at(self, wakeup: Record, due_ms: int) -> None:
         """Publish a wake-up message that the broker delivers at `due_ms`."""
         wakeup.due_ms = due_ms
+        wakeup.request = self.start_id
         message = messages.wakeup_message(wakeup, self.run, due_ms - messages.now_ms())
         await publish_confirmed(self._transport, message)
+
+    def leftover_message(self, revoked_key: str = "") -> OutgoingMessage:
+        """Return a wake-up that makes a node clean up the streams once the run is deleted."""
+        leftover = Record(records.LEFTOVER, key=revoked_key, request=self.start_id)
+        return messages.wakeup_message(leftover, self.run, WAIT_MAX_S * 1000)
 
     async def run_operation(self, operation: Operation[None]) -> None:
         """Run a multi-step operation on the broker."""
@@ -170,6 +178,8 @@ class RunWriter:
                 outgoing.append(
                     state_message(TaskMeta(key, ABORTED), RESULT_STREAM, key, serializer)
                 )
+            if self._transport.connection.capabilities.revocations:
+                outgoing.append(self.leftover_message(key))
             await self.send(*outgoing)
             if terminate:
                 await self._terminate_task(key)

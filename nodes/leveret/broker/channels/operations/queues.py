@@ -164,7 +164,11 @@ async def declare_queue(
 
 
 async def _is_left_behind(channel: ChannelState, queue: Queue) -> bool:
-    """Return whether a reconnected client needs a new queue, because `queue` is about to go."""
+    """Return whether a reconnected client or a new run needs a new queue in place of `queue`."""
+    services = channel.services
+    if services.is_replaceable_run and services.system_queues.get(queue.uid) == "history":
+        await check_permission(channel, "queue", queue.name, "configure")
+        return await services.is_replaceable_run(queue)
     session = channel.connection.session
     if session.login_count < 2:
         return False

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.broker.queues.messages import QueueGone
 from leveret.broker.queues.replicated import commands, machine
-from leveret.broker.queues.replicated.balance import outcome_of
+from leveret.broker.queues.replicated.balance import DROP_REASONS, Reason, outcome_of
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import RetryState
 from leveret.storage import DamagedEntry
@@ -96,15 +96,16 @@ class CancelDelayed(LeaderAction[int]):
 class DiscardMessages(LeaderAction[int]):
     """Removes the given ready or delayed messages. The reply is the number removed."""
 
-    def __init__(self, sequences: Iterable[int]) -> None:
+    def __init__(self, sequences: Iterable[int], reason: Reason = "cancelled") -> None:
         super().__init__()
+        self._reason = reason
         self._sequences = sequences
 
     def execute(self, leader: QueueLeader) -> None:
         """Reply when the log has applied the removal, or fail with `LeaderBusy`."""
         chosen = select_ready_or_delayed(leader, self._sequences)
         if chosen:
-            _remove_messages(leader, chosen, self)
+            _remove_messages(leader, chosen, self, self._reason)
         else:
             self.reply(0)
 
@@ -159,7 +160,12 @@ def withdraw_messages(leader: QueueLeader, sequences: Sequence[int]) -> set[int]
     return delayed
 
 
-def _remove_messages(leader: QueueLeader, chosen: Sequence[int], action: LeaderAction[int]) -> None:
+def _remove_messages(
+    leader: QueueLeader,
+    chosen: Sequence[int],
+    action: LeaderAction[int],
+    reason: Reason = "cancelled",
+) -> None:
     if leader.is_running_action:
         action.fail(LeaderBusy())
         return
@@ -169,8 +175,8 @@ def _remove_messages(leader: QueueLeader, chosen: Sequence[int], action: LeaderA
         return
     leader.messages.withdraw(others)
     removal_trace = leader.settler.prepare_removal_trace(chosen)
-    if chosen:
-        leader.settler.report_drop(outcome_of("cancelled"), chosen[0], len(chosen))
+    if chosen and reason in DROP_REASONS:
+        leader.settler.report_drop(outcome_of(reason), chosen[0], len(chosen))
 
     def on_fenced(fencing_token: int, _: int) -> None:
         leader.submit(
@@ -178,7 +184,7 @@ def _remove_messages(leader: QueueLeader, chosen: Sequence[int], action: LeaderA
                 leader.uid,
                 fencing_token,
                 commands.to_bounds(to_ranges(chosen)),
-                leader.outcome("cancelled"),
+                leader.outcome(reason),
             ).encode(),
             on_removed,
         )

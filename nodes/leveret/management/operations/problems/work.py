@@ -13,8 +13,9 @@ from leveret.management.operations.forwarding.processors import (
     processor_info,
 )
 from leveret.management.operations.problem_state import Problem
-from leveret.management.operations.workflows.runs import run_counts_by_state
+from leveret.management.operations.workflows.runs import listed_run_state, run_counts_by_state
 from leveret.processors import PARAMETER_COMPONENT
+from leveret.task_protocol.histories import records
 from leveret.transport import Format
 
 
@@ -64,3 +65,19 @@ def run_problems(context: NodeContext, vhost: str) -> Iterator[Problem]:
                 "the cause, and then resume or retry the runs.",
                 vhost,
             )
+        if state == "failure" and _has_expiring_runs(context, vhost, workflow):
+            yield Problem(
+                "expiring_runs",
+                workflow,
+                f'Failed runs of workflow "{workflow}" will be deleted within three days.',
+                "Resume or retry the runs that you still need, and discard the others.",
+                vhost,
+                "critical",
+            )
+
+
+def _has_expiring_runs(context: NodeContext, vhost: str, workflow: str) -> bool:
+    model = context.catalog.model
+    names = context.problems.expiring_runs.get((vhost, records.wakeup_queue_name(workflow)), ())
+    runs = filter(None, (model.queue(vhost, name) for name in names))
+    return any(listed_run_state(model, run) == records.FAILURE for run in runs)

@@ -62,7 +62,7 @@ async def _serve(
             await _release(context, vhost, await store.look_up(request.keys))
             return revocations.Released()
         case revocations.Close():
-            return revocations.Closed(await _close(context, vhost, request.parents))
+            return revocations.Closed(await close_revocations(context, vhost, request.parents))
         case revocations.LookUp():
             times = await store.look_up(request.keys)
             return revocations.LookedUp([times.get(key, 0) for key in request.keys])
@@ -119,7 +119,9 @@ async def _release(context: NodeContext, vhost: str, keys: Collection[str]) -> N
                 return
 
 
-async def _close(context: NodeContext, vhost: str, parents: Mapping[str, str]) -> list[str]:
+async def close_revocations(
+    context: NodeContext, vhost: str, parents: Mapping[str, str]
+) -> list[str]:
     """Close revocations, and return the IDs of those that must stay open.
 
     A call can come again from a second message, or if its parent is redelivered. The parents are

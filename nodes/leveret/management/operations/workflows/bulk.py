@@ -1,4 +1,4 @@
-"""Retries, resumes or cancels many workflow runs."""
+"""Retries, resumes, cancels or discards many workflow runs."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import click
 import trio
 
 from leveret.actors import paced
+from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
 from leveret.management.operations.access_rules import VhostAccess, may_use_queue
 from leveret.management.operations.bulk import (
@@ -23,7 +24,7 @@ from leveret.management.operations.bulk import (
     confirm_and_apply,
     repeat_through_failover,
 )
-from leveret.management.operations.catalog_access import read_catalog_requiring
+from leveret.management.operations.catalog_access import change_catalog, read_catalog_requiring
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.number_validation import parse_quantity
 from leveret.management.operations.operation import (
@@ -72,11 +73,13 @@ async def run_batch(
     failed_in_step: bool = False,
     after_clean_up: bool = False,
     terminate: bool = False,
-    action: Literal["count", "retry", "resume", "cancel"] = "count",
+    action: Literal["count", "retry", "resume", "cancel", "discard"] = "count",
     cursor: str = "",
     limit: BatchLimit = BATCH_MAX,
 ) -> BatchResult:
     """Count a [batch](../guides/failed-tasks.md#over-http) of the runs that you may change."""
+    if action == "discard" and state != "failure":
+        raise OperationError("refused", "only failed runs can be discarded; cancel the others")
     failed_in_step |= action == "retry"
     wanted = _RunFilter(
         error.strip().lower(),
@@ -108,6 +111,8 @@ async def run_batch(
         elif action == "cancel":
             cancel = partial(cancel_run, context, vhost, name, run, terminate=terminate)
             await repeat_through_failover(cancel)
+        elif action == "discard":
+            await _discard(context, queue)
         result.changed += action != "count"
 
     deadline_s = trio.current_time() + BATCH_TIME_LIMIT_S
@@ -140,6 +145,12 @@ run_batch.variant(
     text="Retry a batch of runs from their failed steps.",
     http=f"POST {ENDPOINT}/retry",
     action="retry",
+)
+run_batch.variant(
+    "discard_runs",
+    text="Delete a batch of failed runs.",
+    http=f"POST {ENDPOINT}/discard",
+    action="discard",
 )
 
 
@@ -180,6 +191,15 @@ def _unless_run_has_changed() -> Generator[None]:
 
 async def _load(context: NodeContext, queue: Queue) -> History:
     return (await repeat_through_failover(partial(load_history, context, queue)))[0]
+
+
+async def _discard(context: NodeContext, queue: Queue) -> None:
+    if not await may_use_queue(context, queue.vhost, queue.name, "configure"):
+        raise OperationError("refused", "you may not delete the run")
+    if (await _load(context, queue)).state != records.FAILURE:  # its listing may lag behind
+        raise OperationError("refused", "the run has been retried")
+    delete = DeleteQueue(queue.vhost, queue.name, queue.uid)
+    await repeat_through_failover(partial(change_catalog, context, delete))
 
 
 async def _retry(
@@ -284,3 +304,16 @@ def cancel_runs(target: CommandTarget, rate: int, **filters: Any) -> None:  # no
     """
     selection = _select(target, **filters)
     confirm_and_apply(target, selection, "cancel", rate, "runs", "asked to cancel")
+
+
+@run_batch.command(
+    click.Option(["--state"], type=click.Choice(["failure"]), default="failure", hidden=True),
+    *BULK_OPTIONS,
+)
+def discard_runs(target: CommandTarget, rate: int, **filters: Any) -> None:  # noqa: ANN401
+    """Delete failed runs. A new start with the ID of such a run repeats all its steps.
+
+    Examples:
+      leveret ctl discard_runs shop.order --error ValueError --older-than 2h
+    """
+    confirm_and_apply(target, _select(target, **filters), "discard", rate, "runs", "discarded")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from leveret.amqp import Properties
 from leveret.amqp.delivery import encode_record, encode_route
 from leveret.broker.channels.in_process import InProcessChannel, run_channel
 from leveret.management.operations.context import NodeContext
@@ -12,9 +13,28 @@ from leveret.task_protocol.histories.records import Record
 
 
 async def publish_records(
-    context: NodeContext, vhost: str, published: Iterable[Record], queue: str, *cc: str
+    context: NodeContext,
+    vhost: str,
+    published: Iterable[Record],
+    queue: str,
+    *cc: str,
+    delay_ms: int = 0,
 ) -> None:
-    """Store records in `queue` and in the queues `cc`.
+    """Like `publish_messages`, for records."""
+    now_ms = context.services.now_ms()
+    headers = {"x-delay": delay_ms} if delay_ms else {}
+    messages = ((record.properties(now_ms, **headers), record.body) for record in published)
+    await publish_messages(context, vhost, messages, queue, *cc)
+
+
+async def publish_messages(
+    context: NodeContext,
+    vhost: str,
+    messages: Iterable[tuple[Properties, bytes]],
+    queue: str,
+    *cc: str,
+) -> None:
+    """Store messages in `queue` and in the queues `cc`.
 
     Raises:
         OperationError: the broker didn't store them.
@@ -25,10 +45,9 @@ async def publish_records(
             "the request cannot be sent, because an alarm is blocking all publishers: "
             f"{context.alarms.reason}",
         )
-    route, now_ms = encode_route("", queue), context.services.now_ms()
+    route = encode_route("", queue)
     records = [
-        encode_record(route, record.properties(now_ms).encode(len(record.body)), record.body)
-        for record in published
+        encode_record(route, properties.encode(len(body)), body) for properties, body in messages
     ]
     async with run_channel(InProcessChannel(context.services, vhost, "")) as channel:
         is_stored = await channel.store_as_node(queue, records, cc_keys=cc)

@@ -1,0 +1,107 @@
+"""Expires a run on the leader of its history, and frees the ID of a failed run for a new start."""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+import trio
+
+from leveret.actors.eager import require_task
+from leveret.amqp import errors
+from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
+from leveret.catalog.commands import DeleteQueue
+from leveret.catalog.model import Queue
+from leveret.management.operations.catalog_access import change_catalog
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.operation import operation
+from leveret.management.operations.queues.leaders import RETRY_DELAY_S, call_queue_leader
+from leveret.management.operations.revocations.store import catch_up
+from leveret.management.operations.table import OperationError
+from leveret.task_protocol.histories import records, retention
+from leveret.task_protocol.histories.history import History
+from leveret.transport import Format
+
+from .history import HistoryMessage, load_history
+from .publishing import publish_records
+from .runs import listed_run_state
+
+log = logging.getLogger(__name__)
+
+_KEPT_STATES: Final = (records.FAILURE, records.CANCELLED)
+
+
+@operation(name="node find_obsolete_wakeups")
+async def find_obsolete_wakeups(context: NodeContext, uid: int, headers: list[bytes]) -> list[bool]:
+    """Return for each of these wake-ups whether its run can never need it."""
+    _, history = await _load_current(context, uid)
+    wakeups = (HistoryMessage(0, header, b"").to_record() for header in headers)
+    return retention.find_obsolete(history, wakeups, context.services.now_ms())
+
+
+@operation(name="node expire_run")
+async def expire_run(context: NodeContext, uid: int, header: bytes) -> bool:
+    """Act on a due expiry, as a worker would. Return False if a worker has the run."""
+    queue, history = await _load_current(context, uid)
+    expiry = HistoryMessage(0, header, b"").to_record()
+    if not history.is_about_end(expiry):
+        return True
+    if context.directory.unacked_count(uid):
+        return False
+    second = retention.second_expiry(history)
+    delay_ms = second.due_ms - context.services.now_ms()
+    has_failed = _has_failed(context, queue, history)
+    if has_failed and expiry.reason == retention.UNLESS_FAILED and delay_ms > 0:
+        second.run = queue.name
+        wakeups = queue.name.partition("/")[0]
+        await publish_records(context, queue.vhost, [second], wakeups, delay_ms=delay_ms)
+        freed = retention.record_for_end(records.ID_FREED, history)
+        await publish_records(context, queue.vhost, [freed], queue.name)
+        return True
+    await change_catalog(context, DeleteQueue(queue.vhost, queue.name, uid))
+    if has_failed and expiry.reason != retention.ALWAYS:
+        log.warning("the failed workflow run %s has expired, and was deleted", queue.name)
+    return True
+
+
+def _has_failed(context: NodeContext, queue: Queue, history: History) -> bool:
+    model = context.catalog.model
+    if parent := model.queue(queue.vhost, retention.cancelling_parent(history) or ""):
+        return listed_run_state(model, parent) == records.FAILURE
+    return history.state == records.FAILURE
+
+
+async def is_replaceable_run(context: NodeContext, queue: Queue) -> bool:
+    """Return whether a run has given up its ID, so that a new start replaces it.
+
+    Raises:
+        AmqpError: 404 if its history stays without a leader.
+    """
+    model = context.catalog.model
+    if model.format < Format.RUN_RETENTION or listed_run_state(model, queue) not in _KEPT_STATES:
+        return False
+    await require_task()
+    with trio.move_on_after(REQUEST_TIMEOUT_S):
+        while context.catalog.model.queue_by_uid(queue.uid) is not None:
+            try:
+                return await call_queue_leader(context, queue, is_run_id_free)
+            except OperationError:
+                await trio.sleep(RETRY_DELAY_S)
+        return True  # another start was faster
+    raise errors.not_found(f"queue '{queue.name}' in vhost '{queue.vhost}' has no leader")
+
+
+@operation(name="node is_run_id_free")
+async def is_run_id_free(context: NodeContext, uid: int) -> bool:
+    """Return whether a run whose history this node leads has given up its ID."""
+    _, history = await _load_current(context, uid)
+    return history.is_id_free
+
+
+async def _load_current(context: NodeContext, uid: int) -> tuple[Queue, History]:
+    """Read a history with all its confirmed records, even if this node was just deposed."""
+    if (queue := context.catalog.model.queue_by_uid(uid)) is None:
+        raise OperationError("unavailable", "this node does not know the run")
+    if queue.shard:
+        await catch_up(context, queue.shard)
+    return queue, await load_history(context, queue)
