@@ -47,6 +47,7 @@ from leveret.storage.records import (
 )
 from leveret.storage.recovery import mark_complete, mark_incomplete, recover_journal
 from leveret.storage.reserve import DiskReserve, is_disk_full
+from leveret.storage.segment_index import maintain_indexes
 from leveret.storage.segments import SEGMENT_BYTES_MAX, SEGMENTS_FOLDER, ActiveSegment, segment_name
 from leveret.storage.sparse import EntryView
 from leveret.storage.sync_barrier import SyncBarrier
@@ -429,6 +430,10 @@ class Journal:
             await mark_complete(self._disk)
 
     # `reclaim` calls the following method.
+
+    async def maintain_indexes(self, is_disk_low: Callable[[], bool]) -> None:
+        """Keep the files that make the next start fast, until cancelled. See `segment_index`."""
+        await maintain_indexes(self._disk, lambda: self.sealed_segment_sizes, is_disk_low)
 
     async def drop_segments(self, segment_numbers: Sequence[int]) -> None:
         """Delete sealed segments that hold nothing that is still needed.

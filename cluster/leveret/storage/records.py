@@ -91,6 +91,9 @@ class ParsedRecord(NamedTuple):
     length: int
 
 
+_parsed_from_tuple: Final = partial(tuple.__new__, ParsedRecord)
+
+
 def encode_header(record: JournalRecord, segment: int) -> bytes:
     """Return the header that goes before `record.payload` in segment number `segment`."""
     kind, group, number, term, payload = record
@@ -115,7 +118,7 @@ def parse_record(data: memoryview, offset: int, segment: int) -> ParsedRecord | 
     seed = xxh3_64_intdigest(data[offset + 8 : start], segment)
     if xxh3_64_intdigest(data[start:end], seed) != checksum:
         return None
-    return ParsedRecord(kind, group, number, term, offset, length - HEADER_BYTES)
+    return _parsed_from_tuple((kind, group, number, term, offset, length - HEADER_BYTES))
 
 
 def parse_header(data: memoryview, offset: int) -> ParsedRecord | None:

@@ -26,6 +26,7 @@ from leveret.storage.log import WrittenState
 from leveret.storage.reader import DamagedRecord, SegmentReader, UnreadableRange
 from leveret.storage.records import ParsedRecord, RecordKind, read_segment_list
 from leveret.storage.reserve import write_using_reserve
+from leveret.storage.segment_index import IndexRow, read_index
 from leveret.storage.segments import SEGMENTS_FOLDER, list_segments, segment_name
 from leveret.storage.table import UNWRITTEN_SEGMENT, EntryLocation, EntryTable
 
@@ -280,6 +281,18 @@ class RecoveredJournal:
         ):
             self.damage_offsets[number] = reader.first_damage_offset
 
+    def replay_index(self, rows: Iterable[IndexRow], segment: int) -> None:
+        """Apply the index of a segment. No earlier segment may be damaged."""
+        for record, offsets, lengths in rows:
+            group = self.groups.get(record.group) or self._new_group(record.group)
+            group.replay(record, segment)
+            if offsets:
+                added = group.table.extend_run(offsets, lengths)
+                group.written_state.last_index = added[-1]
+                if group.fetched_entries:
+                    for index in group.fetched_entries.keys() & added:
+                        del group.fetched_entries[index]
+
     def _replay_damaged(self, record: DamagedRecord, segment: int) -> bool:
         group_id = record.header.group
         if group_id not in self.groups and (record.is_header_verified or record.header.number == 1):
@@ -311,14 +324,7 @@ async def recover_journal(disk: Disk) -> RecoveredJournal:
             disk.remove(segment_name(number))
     for number in sorted(numbers if expected is None else expected):
         if number < reader.segment_number:
-            older = SegmentReader(disk, number)
-            read = (
-                older.read_newest(JournalEnd())
-                if expected is None
-                else older.read_sealed(expected[number])
-            )
-            recovered.replay(older, read)
-            recovered.sealed_segment_sizes[number] = older.end_offset
+            _replay_older(recovered, disk, number, None if expected is None else expected[number])
             await trio.lowlevel.checkpoint()
     recovered.replay(reader, parts)
     recovered.sealed_segment_sizes[reader.segment_number] = reader.end_offset
@@ -331,6 +337,19 @@ async def recover_journal(disk: Disk) -> RecoveredJournal:
         )
     await _truncate_torn_tail(disk, reader)
     return recovered
+
+
+def _replay_older(recovered: RecoveredJournal, disk: Disk, number: int, size: int | None) -> None:
+    """Replay a segment before the newest one. Its size is None if no checkpoint is intact."""
+    # After damage, even a record that only repeats something counts, and an index lacks those.
+    if size and not recovered.damage_offsets and (rows := read_index(disk, number, size)):
+        recovered.replay_index(rows, number)
+        recovered.sealed_segment_sizes[number] = size
+        return
+    reader = SegmentReader(disk, number)
+    parts = reader.read_newest(JournalEnd()) if size is None else reader.read_sealed(size)
+    recovered.replay(reader, parts)
+    recovered.sealed_segment_sizes[number] = reader.end_offset
 
 
 async def mark_incomplete(disk: Disk) -> None:

@@ -88,6 +88,17 @@ class EntryTable:
         self.offsets.append(offset)
         self.lengths.append(length)
 
+    def extend_run(self, offsets: bytes, lengths: bytes) -> range:
+        """Add entries that follow the last row in its term and segment; return their indexes."""
+        self.offsets.frombytes(offsets)
+        self.lengths.frombytes(lengths)
+        count = len(self.offsets) - len(self.indexes)
+        added = range(self.indexes[-1] + 1, self.indexes[-1] + 1 + count)
+        self.indexes.extend(added)
+        self.terms += self.terms[-1:] * count
+        self.segments += self.segments[-1:] * count
+        return added
+
     def set_location(self, position: int, segment: int, offset: int) -> None:
         """Update the segment and offset of the row at `position`."""
         self.segments[position] = segment

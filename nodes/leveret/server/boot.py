@@ -473,6 +473,7 @@ async def _run_broker(
                     count_queues=lambda: len(context.catalog.model.queue_uids()),
                 )
             )
+            nursery.start_soon(stack.journal.maintain_indexes, lambda: context.alarms.is_disk_low)
             if await run_unless_stopped(
                 stop, partial(_join_cluster, context, stack, introductions, upgrader, nursery)
             ):
