@@ -18,6 +18,9 @@ log = logging.getLogger(__name__)
 
 SAVE_RETRY_DELAY_S = 1.0
 """The delay before a failed snapshot write is retried, for example on a full disk."""
+OCCASIONAL_INTERVAL_S = 180.0
+"""How often the group with the longest replay gets a snapshot that isn't due. Otherwise the replays
+of all groups with a large state would add up to a slow restart."""
 
 
 class GroupSnapshotStore:
@@ -85,6 +88,13 @@ class GroupSnapshotStore:
         return True
 
 
+def _avoidable_replay(group: Group) -> int:
+    applier = group.member.applier
+    return group.member.retention.avoidable_replay(
+        applier.entries_since_snapshot, applier.bytes_since_snapshot
+    )
+
+
 class Snapshotter:
     """Saves the snapshots of all groups, one at a time.
 
@@ -98,6 +108,7 @@ class Snapshotter:
 
     async def run(self, interval_s: float) -> None:
         """Save the snapshots that are due, checking every `interval_s` seconds."""
+        occasional_at_s = trio.current_time() + OCCASIONAL_INTERVAL_S
         while True:
             await sleep_aligned(interval_s)
             for group_id in sorted(self.dirty_groups):
@@ -105,6 +116,11 @@ class Snapshotter:
                     await self.save(group_id)
                 else:
                     self.dirty_groups.discard(group_id)
+            if trio.current_time() >= occasional_at_s:
+                longest = max(self._groups, key=_avoidable_replay)
+                if _avoidable_replay(longest):
+                    await self.save(longest.group_id)
+                occasional_at_s = trio.current_time() + OCCASIONAL_INTERVAL_S
 
     async def save_all(self, *, free_space: bool) -> None:
         """Save a snapshot of every group that has applied entries since its last snapshot."""

@@ -21,6 +21,8 @@ one work unit."""
 SNAPSHOT_BYTES_PER_WORK_UNIT: Final = 64
 """A snapshot counts as cheap if its size is at most this many bytes per work unit that a restart
 would otherwise replay."""
+OCCASIONAL_BYTES_PER_WORK_UNIT: Final = 4096
+"""The same limit for the snapshot that a node takes every few minutes."""
 
 
 class LogRetention:
@@ -52,6 +54,12 @@ class LogRetention:
                 and self.snapshot_size_bytes <= work_units * SNAPSHOT_BYTES_PER_WORK_UNIT
             )
         )
+
+    def avoidable_replay(self, entry_count: int, size_bytes: int) -> int:
+        """Return the work units that an occasional snapshot would save, or 0 if too few."""
+        work_units = entry_count + size_bytes // BYTES_PER_WORK_UNIT
+        needed = self.snapshot_size_bytes // OCCASIONAL_BYTES_PER_WORK_UNIT
+        return work_units if work_units >= max(needed, REPLAY_WORK_UNITS_MAX) else 0
 
     def on_snapshot_saved(self, index: int) -> bool:
         """Record that the snapshot at `index` is on disk. Return whether it is the newest."""
