@@ -41,7 +41,7 @@ SCRAPES = (
     "/metrics",
     (
         "/metrics/detailed?family=queue_coarse_metrics&family=queue_consumer_count"
-        "&family=queue_delivery_metrics&family=queue_metrics"
+        "&family=queue_delivery_metrics&family=queue_metrics&temporary=false"
     ),
 )
 """The scrape jobs of the guide to monitoring."""

@@ -13,10 +13,12 @@ from operator import attrgetter
 from typing import Any, Final, Literal, TypeVar, cast
 
 import msgspec
+from msgspec.structs import force_setattr
 
 from leveret.actors.pacing import Steps, run_at_once
 from leveret.transport import Format
 
+from .interning import interned
 from .sorted_entities import WHOLE_CLUSTER, SortedEntities
 from .wills import StoredWill, WillTable
 
@@ -711,6 +713,8 @@ class CatalogModel:
             self._sorted_exchanges.remove(exchange.vhost, exchange)
 
     def add_queue(self, queue: Queue) -> None:
+        force_setattr(queue, "vhost", self._vhosts[queue.vhost].name)
+        force_setattr(queue, "arguments", interned(queue.arguments))
         self._queues[queue.vhost][queue.name] = queue
         self._queues_by_uid[queue.uid] = queue
         if queue.name.startswith(_BUILT_IN_PREFIXES):
@@ -735,6 +739,12 @@ class CatalogModel:
             del self._queues_by_home[queue.home][queue.uid]
 
     def add_binding(self, binding: Binding) -> None:
+        # Each finished run has a binding, so share the values that they have in common.
+        force_setattr(binding, "source", interned(binding.source))
+        force_setattr(binding, "arguments", interned(binding.arguments))
+        if queue := self.queue(binding.vhost, binding.destination):
+            force_setattr(binding, "vhost", queue.vhost)
+            force_setattr(binding, "destination", queue.name)
         source = (binding.vhost, binding.source)
         destination = (binding.vhost, binding.kind, binding.destination)
         self._bindings[binding] = None

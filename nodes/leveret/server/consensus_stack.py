@@ -198,26 +198,27 @@ def build_consensus_stack(
     force_new_cluster = ForceNewCluster(disk)
     try:
         force_new_cluster.apply(membership, journal, snapshots, groups=1 + len(shards))
-        replicas = Replicas(
-            node=membership.node,
-            incarnation=membership.incarnation,
-            cluster_members=desired,
-            placement=desired.placement,
-            boot=witness.boot,
-            journal=journal,
-            snapshots=snapshots,
-            machines=[catalog_machine, *shards],
-            peers=peers,
-            wall_clock_ms=clock.now_ms,
-            knows_time=clock.is_set.is_set,
-            rng=rng,
-            config=_replicas_config(config),
-            quarantine=poison_store.save,
-            cpu_time_s=environment.cpu_time_s,
-            formats=FormatVersions(
-                environment.newest_format, partial(attrgetter("model.format"), catalog_machine)
-            ),
-        )
+        with environment.loading_state():
+            replicas = Replicas(
+                node=membership.node,
+                incarnation=membership.incarnation,
+                cluster_members=desired,
+                placement=desired.placement,
+                boot=witness.boot,
+                journal=journal,
+                snapshots=snapshots,
+                machines=[catalog_machine, *shards],
+                peers=peers,
+                wall_clock_ms=clock.now_ms,
+                knows_time=clock.is_set.is_set,
+                rng=rng,
+                config=_replicas_config(config),
+                quarantine=poison_store.save,
+                cpu_time_s=environment.cpu_time_s,
+                formats=FormatVersions(
+                    environment.newest_format, partial(attrgetter("model.format"), catalog_machine)
+                ),
+            )
     except (CorruptSnapshot, BadSnapshot, DamagedEntry) as error:
         raise DamagedFolder(error) from error
     watch_for_forks(peers, [group.member.log for group in replicas.groups])

@@ -5,8 +5,11 @@ The simulator and `leveret.testing` run the real node code with a different `Env
 
 from __future__ import annotations
 
+import gc
 import secrets
 import time
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
@@ -78,6 +81,7 @@ class Environment:
     in_thread: runs slow work outside the event loop.
     raise_descriptor_limit: tries to allow enough open files for the given number of connections,
         and returns the number that fits.
+    loading_state: entered while the node builds its state from the disk.
     tune_gc: called once, after all long-lived objects have been created.
     manage_heap: runs the collections that `tune_gc` has turned off, until cancelled.
     client_sockets, peer_sockets: socket factories for clients and for other nodes.
@@ -110,6 +114,7 @@ class Environment:
     transport_config: TransportConfig = field(default_factory=TransportConfig)
     hash_password: Callable[[bytes, bytes], PasswordHash] = hash_password
     memory: ProcessMemory = field(default_factory=UnknownMemory)
+    loading_state: Callable[[], AbstractContextManager[None]] = nullcontext
     has_control_socket: bool = False
     shut_down: Callable[[], None] | None = None
     keeps_guest: bool = False
@@ -140,6 +145,18 @@ async def _in_thread(work: Callable[[], T], *, limiter: trio.CapacityLimiter | N
     return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=limiter)
 
 
+@contextmanager
+def _freeze_new_objects() -> Iterator[None]:
+    """Run no collection while a block loads lasting state, and then freeze that state."""
+    gc.collect()
+    gc.disable()
+    try:
+        yield
+        gc.freeze()
+    finally:
+        gc.enable()
+
+
 async def _manage_heap(peers: Peers, count_things: Callable[[], Awaitable[int]]) -> None:
     await _in_thread(use_huge_pages)
     await run_collections(peers, count_things)
@@ -151,6 +168,7 @@ SYSTEM_ENVIRONMENT: Final = Environment(
     cpu_time_s=time.process_time,
     secure_random_bytes=secrets.token_bytes,
     in_thread=_in_thread,
+    loading_state=_freeze_new_objects,
     tune_gc=tune_garbage_collection,
     manage_heap=_manage_heap,
     raise_descriptor_limit=raise_descriptor_limit,

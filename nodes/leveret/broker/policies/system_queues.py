@@ -57,6 +57,7 @@ KINDS_WITH_STATE: Final = frozenset(LOSS_BY_KIND) - {"control", "probe"}
 
 BOUND_SETTINGS: Final = ("system-max-length", "system-max-length-bytes")
 """The policy settings at which a system queue refuses messages. Other queues ignore them."""
+_KINDS: Final[Mapping[str, SystemKind]] = {kind: kind for kind in LOSS_BY_KIND}
 _STREAM_KINDS: Final[Mapping[str, SystemKind]] = {
     RESULT_STREAM: "results",
     REVOCATION_STREAM: "results",
@@ -101,7 +102,7 @@ def marked_kind(name: str, arguments: Mapping[str, object]) -> SystemKind | None
         kind == "failed" and not name.startswith(FAILED_QUEUE_PREFIX)
     ):
         return None
-    return next((known for known in LOSS_BY_KIND if known == kind), None)
+    return _KINDS.get(kind) if isinstance(kind, str) else None
 
 
 def kind_by_declaration(name: str, arguments: Mapping[str, object]) -> SystemKind | None:
@@ -197,6 +198,11 @@ class SystemQueues:
         if kind is None:
             return []
         is_guess = _ENCODED_MARK not in queue.arguments
+        if kind == "history" and not is_guess:
+            timers = model.queue(queue.vhost, queue.name.partition("/")[0])
+            if timers is not None and kinds.get(timers.uid) == "timers":  # as for nearly all runs
+                kinds[queue.uid] = kind
+                return [queue]
         if (
             is_guess
             and queue.name.startswith(SCHEDULER_PREFIXES)

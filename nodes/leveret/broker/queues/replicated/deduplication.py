@@ -19,6 +19,8 @@ from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from typing import TYPE_CHECKING, Final
 
+from leveret.catalog.interning import interned
+
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
@@ -102,7 +104,7 @@ class DeduplicationTable:
         """
         numbers = self._by_publisher.get(publisher)
         if numbers is None:
-            numbers = self._by_publisher[publisher] = StoredSequenceRanges(stamp_ms)
+            numbers = self._by_publisher[interned(publisher)] = StoredSequenceRanges(stamp_ms)
         else:
             numbers.last_seen_ms = stamp_ms
             self._by_publisher.move_to_end(publisher)
@@ -127,5 +129,5 @@ class DeduplicationTable:
         """Rebuild the state from the result of `to_wire`."""
         publishers = cls()
         for publisher, stamp_ms, bounds in wire:
-            publishers._by_publisher[publisher] = StoredSequenceRanges(stamp_ms, bounds)
+            publishers._by_publisher[interned(publisher)] = StoredSequenceRanges(stamp_ms, bounds)
         return publishers

@@ -63,6 +63,8 @@ _NO_MESSAGES: Final[frozenset[int]] = frozenset()
 
 AttributeName = Literal["deadline", "due", "priority", "body"]
 
+_NO_ATTRIBUTES: Final[frozenset[AttributeName]] = frozenset()
+
 ATTRIBUTE_TYPECODES: Final[dict[AttributeName, str]] = {
     "deadline": "Q",
     "due": "Q",
@@ -309,7 +311,7 @@ class QueueState:
         """The IDs of the latest purges, oldest first, and how many messages each has removed."""
         self.labels: list[tuple[int, str]] | None = None
         """The labels of the messages (see `labels`), or None until a consumer needs them."""
-        self.attribute_names: set[AttributeName] = set()
+        self.attribute_names: AbstractSet[AttributeName] = _NO_ATTRIBUTES
         """The names of the attributes that any message has had since this replica was loaded."""
         self.body_bytes = 0
         """The total body size of the live messages that have been measured."""
@@ -687,7 +689,7 @@ class QueueState:
     def set_attribute(self, name: AttributeName, sequence: int, value: int) -> None:
         """Set an attribute of the live message `sequence`."""
         self._store_attribute(name, sequence, value)
-        self.attribute_names.add(name)
+        self.attribute_names |= {name}
 
     def _store_attribute(self, name: AttributeName, sequence: int, value: int) -> None:
         block = self._blocks[bisect_right(self._block_first_sequences, sequence) - 1]
@@ -802,7 +804,7 @@ class QueueState:
                 column = block.attributes["body"] = array(
                     ATTRIBUTE_TYPECODES["body"], (0,) * len(block.sizes)
                 )
-                self.attribute_names.add("body")
+                self.attribute_names |= block.attributes.keys()
             if not column[sequence - block.first_sequence]:
                 column[sequence - block.first_sequence] = size
                 self.body_bytes += size
@@ -1028,7 +1030,8 @@ class QueueState:
             state.size_bytes += _sum_live(block, block.sizes)
             if "body" in block.attributes:
                 state.body_bytes += _sum_live(block, block.attributes["body"])
-            state.attribute_names |= block.attributes.keys()
+            if block.attributes:
+                state.attribute_names |= block.attributes.keys()
             yield
         if extras is not None:
             returns, state.exempt_count, state.exempt_bytes, *further = cast("ExtrasWire", extras)
