@@ -14,7 +14,7 @@ from leveret.extensions.requests import Request
 from leveret.extensions.resumption import Abandon, Abandoned, DeliveryClaim
 
 from .core import owners
-from .core.named_requests import request_method
+from .core.named_requests import read_reply, request_method
 from .errors import ClientError
 
 if TYPE_CHECKING:
@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from leveret.extensions.key_watches import Watch
 
     from . import blocking
+    from .capabilities import Capabilities
     from .channel import Channel
     from .connection import Connection
     from .connection_io import ConnectionIO
@@ -50,6 +51,16 @@ def channel_core(channel: Channel) -> ChannelCore:
 def connection_of(channel: Channel) -> ConnectionIO:
     """Return the connection that a channel belongs to."""
     return channel._connection
+
+
+def capabilities_of(channel: Channel | blocking.Channel) -> Capabilities:
+    """Return what the channel's broker can do."""
+    return channel._connection.capabilities
+
+
+def payload_max(channel: Channel | blocking.Channel) -> int:
+    """Return the size limit of a frame's payload."""
+    return channel._connection._core.wire.payload_max
 
 
 def open_nowait(channel: Channel) -> None:
@@ -83,9 +94,10 @@ def suspend_on_timeout(channel: Channel, on_timeout: Callable[[], object]) -> No
     channel._core.sessions.on_timeout = on_timeout
 
 
-async def request(channel: Channel, question: Request, reply_type: type[R]) -> R:
+async def request(channel: Channel | blocking.Channel, question: Request, reply_type: type[R]) -> R:
     """Send a basic.request, and return its reply. It is repeated after a reconnect."""
-    return await channel._ask(question, reply_type)
+    reply = await channel._request(request_method(question), spec.BasicRequestOk)
+    return read_reply(reply, reply_type)
 
 
 async def abandon_session(channel: Channel, queue: str, name: str) -> None:

@@ -187,7 +187,7 @@ async def revoke_task(
     """Revoke a task. To stop a task that is already running, send `{"terminate": true}`."""
     async with direct_channel(context, vhost) as channel:
         if is_stored := context.services.supports_format(Format.REVOCATIONS):
-            revoked = await revoked_calls.serve(channel.channel, Revoke([id]))
+            revoked = await revoked_calls.serve_revocations(channel.channel, Revoke([id]))
             assert isinstance(revoked, Revoked)
         else:
             revoked = Revoked([""], is_released=True)
@@ -207,7 +207,7 @@ async def revoke_task(
         }
         await broadcast_command(channel, "revoke", arguments, timeout_s=COMMAND_EXPIRY_S)
         if not revoked.is_released:
-            await revoked_calls.serve(channel.channel, Release([id]))
+            await revoked_calls.serve_revocations(channel.channel, Release([id]))
 
 
 @operation(access=MANAGEMENT, http="POST /api/tasks/{vhost}/events")

@@ -11,7 +11,6 @@ from collections.abc import Callable, Coroutine, Mapping
 from datetime import datetime
 from typing import TypeAlias, TypeVar
 
-from leveret.amqp import spec
 from leveret.amqp.fields import Value
 from leveret.client import (
     Channel,
@@ -24,7 +23,7 @@ from leveret.client import (
 )
 from leveret.client.any_client import completed
 from leveret.client.capabilities import Capabilities
-from leveret.client.core.named_requests import R, read_reply, request_method
+from leveret.client.core.named_requests import R
 from leveret.client.core.owners import Owner
 from leveret.client.loops import current_loop
 from leveret.extensions.requests import Request
@@ -47,15 +46,14 @@ class OperationChannel:
 
     @property
     def capabilities(self) -> Capabilities:
-        return self._channel._connection.capabilities
+        return lowlevel.capabilities_of(self._channel)
 
     @property
     def payload_max(self) -> int:
-        return self._channel._connection._core.wire.payload_max
+        return lowlevel.payload_max(self._channel)
 
     async def request(self, request: Request, reply_type: type[R]) -> R:
-        reply = await self._channel._request(request_method(request), spec.BasicRequestOk)
-        return read_reply(reply, reply_type)
+        return await lowlevel.request(self._channel, request, reply_type)
 
     async def declare_queue(
         self,

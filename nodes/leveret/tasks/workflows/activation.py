@@ -805,7 +805,7 @@ class WorkflowActivation:
 
     @property
     def _expiry_reason(self) -> str:
-        return retention.UNLESS_FAILED if self._workflow._keeps_failed else retention.ALWAYS
+        return retention.UNLESS_FAILED if self._workflow._keeps_failed_runs else retention.ALWAYS
 
     async def _reply_with_outcome(self, request: Record, meta: TaskMeta) -> None:
         if request.kind == records.SIGNAL:

@@ -124,7 +124,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         self.pauses_on_changed_arguments = pause_on_changed_arguments
         self.has_sent_directly = False
         self._keep_s = keep
-        self._sent = SentRecords()
+        self._sent_records = SentRecords()
         self.__doc__ = function.__doc__
 
     def __repr__(self) -> str:
@@ -139,7 +139,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         return min(float(expires_s), WAIT_MAX_S) if expires_s else math.inf
 
     @property
-    def _keeps_failed(self) -> bool:
+    def _keeps_failed_runs(self) -> bool:
         """Whether a failed run is kept for as long as a failed call."""
         return self._keep_s is None and bool(self.app.conf.task_keep_failed)
 
@@ -375,13 +375,15 @@ class Run(Generic[T]):
 
     def _remember_watch(self, stored: StoredState | None, watch: Record) -> None:
         if stored is not None and stored.start_id:
-            self._workflow._sent.add_watch(self._history_queue, stored.start_id, watch)
+            self._workflow._sent_records.add_watch(self._history_queue, stored.start_id, watch)
 
     def _pending_answer(self, stored: StoredState | None, watch: Record) -> AsyncResult[Any] | None:
         """Return the answer to an earlier watch, because a new one costs a worker a replay."""
         if stored is None or stored.status != records.STATE_RUNNING:
             return None
-        sent = self._workflow._sent.find_watch(self._history_queue, stored.start_id, watch.due_ms)
+        sent = self._workflow._sent_records.find_watch(
+            self._history_queue, stored.start_id, watch.due_ms
+        )
         if sent is None or not self._app._receives_states_of(sent.id):
             return None
         # If it has been answered, an operator has continued the run since.
@@ -401,7 +403,8 @@ class Run(Generic[T]):
         return Updates(RunStates(self._app, self._history_queue), self._to_update, timeout, name)
 
     def _to_update(self, meta: TaskMeta) -> Update:
-        info = self._answer(self.id)._decode(meta)
+        result = self._answer(self.id)
+        info = result._decode(meta)
         return Update(meta.status, self._typed(info) if meta.status == records.SUCCESS else info)
 
     def _waiter(self, answer: AsyncResult[Any], watch: Record) -> ResultWaiter:
@@ -485,7 +488,7 @@ class Run(Generic[T]):
         """Return how long to wait for the effect of this process's latest signal or cancel."""
         if stored.status in records.ENDED_STATES or not self._app.has_results:
             return 0
-        return self._workflow._sent.take_input_wait_s(self._history_queue)
+        return self._workflow._sent_records.take_input_wait_s(self._history_queue)
 
     def cancel(self, *, force: bool = False, terminate: bool = False) -> None:
         """Raise `Cancelled` in the run, so that it can undo what it has done.
@@ -527,7 +530,7 @@ class Run(Generic[T]):
         self._app._run_operation(self._check_exists)
         self._app._send(self._batch_for_record(record))
         if record.kind in {records.SIGNAL, records.CANCEL}:
-            self._workflow._sent.add_input(self._history_queue)
+            self._workflow._sent_records.add_input(self._history_queue)
         if record.kind == records.CANCEL:
             with suppress(OperationalError):  # the cancel is stored, so a worker revokes them
                 self._app._run_operation(partial(revoke_steps, self._history_queue))
@@ -539,7 +542,7 @@ class Run(Generic[T]):
         await self._app._run_operation_async(self._check_exists)
         await self._app._send_async(self._batch_for_record(record))
         if record.kind in {records.SIGNAL, records.CANCEL}:
-            self._workflow._sent.add_input(self._history_queue)
+            self._workflow._sent_records.add_input(self._history_queue)
         if record.kind == records.CANCEL:
             with suppress(OperationalError):
                 await self._app._run_operation_async(partial(revoke_steps, self._history_queue))

@@ -22,13 +22,15 @@ async def handle_request(
     channel: ChannelState, request: revocations.Request
 ) -> Callable[[], revocations.Reply]:
     """Handle a basic.request."""
-    await require_task()
-    reply = await serve(channel, request)
+    reply = await serve_revocations(channel, request)
     return lambda: reply
 
 
-async def serve(channel: ChannelState, request: revocations.Request) -> revocations.Reply:
+async def serve_revocations(
+    channel: ChannelState, request: revocations.Request
+) -> revocations.Reply:
     """Serve a user who may read, or declare and write, the stream that announces revocations."""
+    await require_task()
     permissions = channel.connection.permissions
 
     def check() -> None:
