@@ -4,8 +4,10 @@ import pytest
 import trio
 
 from leveret.actors import require_task
+from leveret.amqp import errors
 from leveret.client import NotFound, connect
 from leveret.protocols.amqp091 import queue_declare
+from leveret.protocols.amqp091.connection import Amqp091Connection
 from tests.client.conftest import fake_connect
 from tests.client.fake_broker import FakeCluster
 
@@ -86,3 +88,36 @@ async def test_a_slow_recovery_runs_in_parallel_and_may_outlast_the_timeout(
         assert 1 == len(connection._core.channels)
         for queue in queues:
             assert 0 == await channel.purge_queue(queue.name)
+
+
+async def test_a_large_recovery_obeys_a_limit_on_channels(leveret_broker, monkeypatch):
+    open_channel = Amqp091Connection._open_channel
+
+    def open_at_most_two(self, *arguments):
+        if len(self._channels) == 2:
+            raise errors.not_allowed("too many channels")
+        return open_channel(self, *arguments)
+
+    monkeypatch.setattr(Amqp091Connection, "_open_channel", open_at_most_two)
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        queues = [await channel.declare_queue(exclusive=True) for _ in range(50)]
+        await leveret_broker.restart()
+        await trio.sleep(10)
+        assert connection.is_connected
+        for queue in queues:
+            assert 0 == await channel.purge_queue(queue.name)
+
+
+async def test_a_queue_that_was_lost_with_another_node_is_restored(leveret_cluster):
+    home, other, _ = leveret_cluster.urls
+    async with connect(home) as connection, connection.channel() as channel:
+        await channel.declare_queue("q", durable=False)
+    async with connect(other) as connection, connection.channel() as channel:
+        await channel.declare_queue("q", durable=False)
+        await leveret_cluster.restart(1)
+        await trio.sleep(10)
+        with pytest.raises(NotFound):
+            await channel.purge_queue("q")
+        await leveret_cluster.restart(2)
+        await trio.sleep(10)
+        assert 0 == await channel.purge_queue("q")
