@@ -17,12 +17,12 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from leveret.catalog.interning import interned
+import msgspec
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
 
     Span = tuple[int, int]
     """A half-open range (start, stop) of sequence numbers or positions."""
@@ -40,6 +40,9 @@ RANGES_PER_PUBLISHER_MAX: Final = 1_024
 
 Beyond it, the numbers in the lowest gap are treated as stored. Only a publisher that spreads its
 messages over several queues has more than a few ranges."""
+
+PACKED_PUBLISHERS_MAX: Final = 8
+"""A larger table is never packed, because unpacking it would take too long."""
 
 
 class StoredSequenceRanges:
@@ -84,17 +87,31 @@ class DeduplicationTable:
     Least recently seen first.
     """
 
-    __slots__ = ("_by_publisher",)
+    __slots__ = ("_by_publisher", "_packed")
 
     def __init__(self) -> None:
-        self._by_publisher: OrderedDict[str, StoredSequenceRanges] = OrderedDict()
+        self._by_publisher: OrderedDict[str, StoredSequenceRanges] | None = None
+        self._packed = b""
+        """The encoded table, while `_by_publisher` is None."""
 
     def __len__(self) -> int:
-        return len(self._by_publisher)
+        return len(self._by_publisher or self._unpack())
+
+    def pack(self) -> None:
+        """Shrink to a quarter of the memory until the next use, which may be months away."""
+        if self._by_publisher and len(self._by_publisher) <= PACKED_PUBLISHERS_MAX:
+            self._packed = msgspec.msgpack.encode(self.to_wire())
+            self._by_publisher = None
+
+    def _unpack(self) -> OrderedDict[str, StoredSequenceRanges]:
+        if self._by_publisher is None:
+            self._by_publisher = _ranges_from_wire(self.to_wire())
+            self._packed = b""
+        return self._by_publisher
 
     def has(self, publisher: str, number: int) -> bool:
         """Return whether the publisher's message with this number has been stored."""
-        numbers = self._by_publisher.get(publisher)
+        numbers = (self._by_publisher or self._unpack()).get(publisher)
         return numbers is not None and bisect_right(numbers.bounds, number) % 2 == 1
 
     def add(self, publisher: str, first: int, stop: int, stamp_ms: int) -> list[Span]:
@@ -102,32 +119,44 @@ class DeduplicationTable:
 
         This also evicts publishers that haven't been seen for a long time.
         """
-        numbers = self._by_publisher.get(publisher)
+        by_publisher = self._by_publisher or self._unpack()
+        numbers = by_publisher.get(publisher)
         if numbers is None:
-            numbers = self._by_publisher[interned(publisher)] = StoredSequenceRanges(stamp_ms)
+            numbers = by_publisher[publisher] = StoredSequenceRanges(stamp_ms)
         else:
             numbers.last_seen_ms = stamp_ms
-            self._by_publisher.move_to_end(publisher)
+            by_publisher.move_to_end(publisher)
         new = numbers.add(first, stop)
         while (
-            len(self._by_publisher) > PUBLISHERS_MAX
-            or next(iter(self._by_publisher.values())).last_seen_ms
-            < stamp_ms - PUBLISHER_IDLE_MAX_MS
+            len(by_publisher) > PUBLISHERS_MAX
+            or next(iter(by_publisher.values())).last_seen_ms < stamp_ms - PUBLISHER_IDLE_MAX_MS
         ):
-            self._by_publisher.popitem(last=False)
+            by_publisher.popitem(last=False)
         return new
 
-    def to_wire(self) -> list[object]:
+    def to_wire(self) -> list[Any]:
         """Return the state as plain values for a snapshot; equal states give equal values."""
+        if self._by_publisher is None:
+            return list(msgspec.msgpack.decode(self._packed)) if self._packed else []
         return [
             [publisher, numbers.last_seen_ms, numbers.bounds.tolist()]
             for publisher, numbers in self._by_publisher.items()
         ]
 
     @classmethod
-    def from_wire(cls, wire: Iterable[tuple[str, int, Iterable[int]]]) -> DeduplicationTable:
+    def from_wire(cls, wire: Sequence[tuple[str, int, Sequence[int]]]) -> DeduplicationTable:
         """Rebuild the state from the result of `to_wire`."""
         publishers = cls()
-        for publisher, stamp_ms, bounds in wire:
-            publishers._by_publisher[interned(publisher)] = StoredSequenceRanges(stamp_ms, bounds)
+        if len(wire) <= PACKED_PUBLISHERS_MAX:
+            publishers._packed = msgspec.msgpack.encode(wire)
+        else:
+            publishers._by_publisher = _ranges_from_wire(wire)
         return publishers
+
+
+def _ranges_from_wire(
+    wire: Iterable[tuple[str, int, Iterable[int]]],
+) -> OrderedDict[str, StoredSequenceRanges]:
+    return OrderedDict(
+        (publisher, StoredSequenceRanges(stamp_ms, bounds)) for publisher, stamp_ms, bounds in wire
+    )

@@ -571,6 +571,8 @@ class ShardMachine:
         if (owner := _renewed_owner(queue, command.number)) is None:
             return STALE
         owner.release()
+        if queue.deduplication is not None:
+            queue.deduplication.pack()
         return OK
 
     def _evict_owner(self, queue: QueueState, _: _Origin, command: commands.EvictOwner) -> object:
