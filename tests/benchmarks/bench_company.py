@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import logging
 import multiprocessing
 import os
 import subprocess
@@ -117,6 +118,7 @@ def fill_with_real_work(node: nodes.LeveretProcess, scale: float) -> None:
 
 def serve_calls(url: str, pipe) -> None:
     """Call a task on each request, like a web process."""
+    logging.disable(logging.WARNING)  # about the restart
     app.conf.broker_url = url
     while True:
         pipe.send(invoice.delay(pipe.recv()).get(600))
@@ -212,7 +214,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("folder", type=Path)
     parser.add_argument("--scale", type=float, default=1, help="of the data; 0 for an empty node")
-    parser.add_argument("--real", action="store_true", help="fill without copies; takes an hour")
+    parser.add_argument("--real", action="store_true", help="fill without copies; takes hours")
     parser.add_argument("--seconds", type=float, default=60, help="to measure the background")
     options = parser.parse_args()
     options.folder.mkdir(parents=True, exist_ok=True)

@@ -77,11 +77,12 @@ class _FailedCallAccess(QueueAccess):
 @operation(access=VhostAccess(), http="GET /api/failed-calls/{vhost}")
 async def list_failed_queues(context: NodeContext, vhost: str) -> list[FailedQueue]:
     """List the queues in which calls of tasks have failed, and which you may read."""
-    model = await read_catalog_requiring(context, vhost=vhost)
+    await read_catalog_requiring(context, vhost=vhost)
     return [
         FailedQueue(vhost, queue.name.removeprefix(FAILED_QUEUE_PREFIX))
-        async for queue in paced(list(model.queues(vhost)))
-        if context.services.system_queues.get(queue.uid) == "failed"
+        async for queue in paced(list(context.services.queues_without_histories.values()))
+        if queue.vhost == vhost
+        and context.services.system_queues.get(queue.uid) == "failed"
         and await may_use_queue(context, vhost, queue.name, "read")
     ]
 

@@ -49,10 +49,10 @@ class _StatusCollector(CriteriaMatcher):
 @operation(access=ReadableQueueAccess(), http="GET /api/periodic-tasks/{vhost}")
 async def list_periodic_tasks(context: NodeContext, vhost: VhostArgument) -> list[PeriodicTask]:
     """List the periodic tasks, with their last and next run."""
-    model = await read_catalog_requiring(context, vhost=vhost)
+    await read_catalog_requiring(context, vhost=vhost)
     rows: list[PeriodicTask] = []
-    async for queue in paced(list(model.queues(vhost))):
-        if context.services.system_queues.get(queue.uid) == "schedule":
+    async for queue in paced(list(context.services.queues_without_histories.values())):
+        if queue.vhost == vhost and context.services.system_queues.get(queue.uid) == "schedule":
             app = queue.name.removeprefix(SCHEDULE_QUEUE_PREFIX)
             rows += (
                 PeriodicTask(**msgspec.structs.asdict(one), vhost=vhost, queue=queue.name, app=app)

@@ -21,7 +21,6 @@ from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.rows import JsonObject
 from leveret.management.operations.table import OperationError
 
-from .counts import select_queues
 from .leaders import run_as_leader
 from .messages import MessageInfo, list_delayed, peek_local_queue
 
@@ -114,10 +113,11 @@ async def list_local_delayed_queues(
     soon: list[tuple[int, int]] = []
     with trio.move_on_after(SCAN_TIMEOUT_S) as scope:
         await trio.lowlevel.checkpoint()  # `paced` has none before its first time slice ends
-        async for queue in paced(select_queues(context.catalog.model, vhost, None)):
+        async for queue in paced(list(context.services.queues_without_histories.values())):
             state = context.services.queue_state(queue.uid)
             if (
                 state is None
+                or vhost not in {None, queue.vhost}
                 or context.services.system_queues.get(queue.uid) not in {None, "delayed"}
                 or not state.may_have_delays
                 or not _is_led_locally(context, queue)
