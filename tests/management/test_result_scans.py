@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import json
+from unittest.mock import Mock
 
+import pytest
 import trio
 
 from leveret.client import Properties, connect
-from leveret.management.http import result_scans, task_watches
+from leveret.management.http import result_scans, stored_results, task_watches
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
+from leveret.tasks.endpoint.result_cache import describe_run, state_message
 from tests.support.http_api import managed
 from tests.support.management.results import FOX, store
 
@@ -81,3 +84,39 @@ async def test_a_stored_result_is_found_by_id_if_its_events_are_lost(
 
     assert "The task flee failed with ValueError on w1 after 3.0 s: a fox." == stored["summary"]
     assert [1, 1, 0] == [len(one["steps"]) for one in (recorded, stored, hidden)]
+
+
+async def test_each_result_is_counted_once_for_all_visits_of_those_who_may_read_it(
+    autojump_clock, monkeypatch
+) -> None:
+    summarize = Mock(wraps=stored_results.summarize)
+    decode = Mock(wraps=result_scans.decode_result)
+    monkeypatch.setattr(result_scans, "summarize", summarize)
+    monkeypatch.setattr(result_scans, "decode_result", decode)
+    monkeypatch.setattr(result_scans, "TASKS_SHOWN_MAX", 2)
+    async with managed() as here, connect(here.cluster.url) as link, link.channel() as channel:
+        await here.api.call("PUT", "/api/users/ada", {"password": "ada", "tags": "management"})
+        rights = {"configure": "", "write": "", "read": ".*"}
+        await here.api.call("PUT", "/api/permissions/%2F/ada", rights)
+        ada = here.api.as_user("ada")
+        for number in range(20):
+            await store(channel, TaskMeta(str(number), "SUCCESS"), "eat", 0.5)
+        await here.api.get(PLACE)
+        await trio.sleep(task_watches.IDLE_TIMEOUT_S + 5)
+        assert 20 == (await ada.get(PLACE))["totals"][0]["succeeded"] == summarize.call_count
+        assert [0, 20] == [(await ada.get(PLACE, text=text))["found"] for text in ("fox", "eat")]
+        assert 2 == decode.call_count
+
+        await here.api.call("PUT", "/api/permissions/%2F/ada", {**rights, "read": "celeryev"})
+        monkeypatch.setattr(result_scans, "SCAN_TIME_S", 0)
+        assert [] == (await ada.get(PLACE))["totals"]
+
+
+@pytest.mark.parametrize(("name", "decodings"), [("farm.eat", 0), ("größe", 1), ("e" * 300, 1)])
+def test_only_an_unusual_header_is_decoded_for_the_totals(name, decodings, monkeypatch) -> None:
+    monkeypatch.setattr(stored_results, "Properties", spy := Mock(wraps=Properties))
+    run = describe_run(name, "w@farm", 0.5) | {"further": 2}
+    result = state_message(TaskMeta("7", "SUCCESS"), RESULT_STREAM, "7", "json", run_headers=run)
+
+    assert ("7", "SUCCESS", name, 0.5) == stored_results.summarize(result.properties.encode(1))
+    assert decodings == spy.decode.call_count

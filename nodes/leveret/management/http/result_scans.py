@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import math
 import re
-from collections import Counter, OrderedDict, defaultdict
+from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -18,23 +18,22 @@ from typing import Any, Final, NamedTuple, cast
 
 import trio
 
-from leveret.amqp import Properties
 from leveret.amqp.delivery import Record
-from leveret.amqp.errors import AmqpError
-from leveret.broker.stream_keys import PREFIX_ARGUMENT
+from leveret.catalog.model import Queue
+from leveret.management.operations.context import NodeContext
 from leveret.management.operations.direct_channel import DirectChannel
 from leveret.task_protocol import states
 from leveret.task_protocol.events import State, Task, Worker
-from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import (
     NOT_A_TASK_HEADER,
     RUNTIME_HEADER,
-    STATE_HEADER,
     TASK_NAME_HEADER,
     TIMESTAMP_HEADER,
     WORKER_HEADER,
     TaskMeta,
 )
+
+from .stored_results import headers_of, read_stream, summarize
 
 TASKS_SHOWN_MAX: Final = 100
 SCAN_TIME_S: Final = 1.5
@@ -66,6 +65,7 @@ _RESULT_PREFIX: Final = re.compile(
     r'\s*\{"task_id":\s*"([^"]+)",\s*"status":\s*"(\w+)"(?:,\s*"result":\s*)?'
 )
 """Matches the start of a result, as Leveret's and Celery's workers write it."""
+_SEARCHED_FIELDS: Final = re.compile(rb'"(?:name|args|kwargs)"')
 
 
 class TaskFilter(NamedTuple):
@@ -101,6 +101,30 @@ class TaskTotals:
             self.runtime_max_s = max(self.runtime_max_s, runtime_s)
 
 
+class _Result(NamedTuple):
+    """A task's final state, which is decoded only on demand."""
+
+    id: str
+    state: str
+    name: str
+    record: Record
+
+    def contains(self, text: str) -> bool:
+        if text in self.id.lower() or text in self.name.lower():
+            return True
+        body = self.record.body_start(RESULT_BYTES_MAX)
+        if self.state == states.SUCCESS and not _SEARCHED_FIELDS.search(body):
+            return False
+        task = self.decode()
+        return task is not None and TaskFilter(text=text).matches(task)
+
+    def decode(self) -> Task | None:
+        meta = _decode_record(self.record)
+        if meta is None or meta.status != self.state:
+            meta = TaskMeta(self.id, self.state)
+        return add_result(State(), meta, headers_of(self.record))
+
+
 class ResultScan:
     """Reads all stored results. It counts them by task name, or it finds those that match a filter.
 
@@ -116,6 +140,9 @@ class ResultScan:
         """The latest of these tasks, oldest first, if there is a filter."""
         self.is_complete = False
         self._wanted = wanted
+        self._has_filter = wanted != TaskFilter()
+        self._matches: deque[_Result] = deque(maxlen=TASKS_SHOWN_MAX)
+        """The matches that aren't in `latest` yet. Most are replaced before anybody sees them."""
         self._removed_count = removed_count
         self._next_offset = 0
         self._finished_ids: OrderedDict[str, bool] = OrderedDict()
@@ -127,56 +154,50 @@ class ResultScan:
         tolerance = 0 if stored_count <= RESCAN_CHEAP_MAX else stored_count // 10
         return abs(removed_count - self._removed_count) > tolerance
 
-    async def advance(self, channel: DirectChannel) -> None:
+    async def advance(self, context: NodeContext, channel: DirectChannel, stream: Queue) -> None:
         """Read further results, until the stream or the time ends."""
         with trio.move_on_after(SCAN_TIME_S):
             async with self._lock:
                 self.is_complete = False
-                arguments = {PREFIX_ARGUMENT: "", "x-stream-offset": self._next_offset}
-                await channel.consume_stream(RESULT_STREAM, arguments)
-                while (batch := await channel.next_stored_batch()) is not None:
-                    for offset, record in batch:
-                        self._add(record)
-                        self._next_offset = offset + 1
+                await read_stream(context, channel, stream, self._next_offset, self._add)
                 self.is_complete = True
+        self._decode_matches()
 
-    def _add(self, record: Record) -> None:
-        if not record.body_size:
-            return  # a reader's marker
-        try:
-            properties = Properties.decode(record.header)
-        except AmqpError:
+    def _add(self, offset: int, record: Record) -> None:
+        self._next_offset = offset + 1
+        # Markers and tombstones have no body.
+        if not record.body_size or (summary := summarize(record.header)) is None:
             return
-        id_, headers = properties.correlation_id or "", properties.headers or {}
-        if NOT_A_TASK_HEADER in headers:
-            return
-        meta, state = None, headers.get(STATE_HEADER)
+        id_, state, name, runtime_s = summary
         if not isinstance(state, str):  # from an older worker, or from Celery's rpc://
             meta = _decode_record(record)
             state = "" if meta is None else meta.status
-        is_final = state in states.READY_STATES
-        has_name = bool(headers.get(TASK_NAME_HEADER))
-        if has_name and self._finished_ids.get(id_):
+        if id_ in self._finished_ids:
+            if not (name and self._finished_ids[id_]):
+                return
             self._take_back_unnamed(id_)
-            state, is_final = states.REVOKED, True
-            meta = TaskMeta(id_, state)
-        if id_ in self._finished_ids or not (is_final or state == states.RETRY):
-            return
-        if is_final:
-            self._finished_ids[id_] = state == states.REVOKED and not has_name
+            state = states.REVOKED
+        if is_final := state in states.READY_STATES:
+            self._finished_ids[id_] = state == states.REVOKED and not name
             if len(self._finished_ids) > RECENT_IDS_MAX:
                 self._finished_ids.popitem(last=False)
-        if self._wanted == TaskFilter():
-            name = str(headers.get(TASK_NAME_HEADER) or "")[:TEXT_LENGTH_MAX]
+        elif state != states.RETRY:
+            return
+        name = name[:TEXT_LENGTH_MAX]
+        if not self._has_filter:
             if name not in self.totals and len(self.totals) >= TASK_NAMES_MAX:
                 name = ""
-            self.totals[name].add(state, headers.get(RUNTIME_HEADER))
+            self.totals[name].add(state, runtime_s)
             self.found_count += is_final
         elif is_final and self._wanted.state in {"", state}:
-            meta = meta or _decode_record(record) or TaskMeta(id_, state)
-            task = add_result(State(), meta, headers)
-            if task is not None and self._wanted.matches(task):
+            result = _Result(id_, state, name, record)
+            if result.contains(self._wanted.text):
                 self.found_count += 1
+                self._matches.append(result)
+
+    def _decode_matches(self) -> None:
+        while self._matches:
+            if (task := self._matches.popleft().decode()) is not None:
                 self.latest[task.uuid] = task
                 if len(self.latest) > TASKS_SHOWN_MAX:
                     self.latest.popitem(last=False)
@@ -184,7 +205,8 @@ class ResultScan:
     def _take_back_unnamed(self, id_: str) -> None:
         """Undo the count of a call that was revoked before it had a message, and so a name."""
         del self._finished_ids[id_]
-        if self._wanted == TaskFilter():
+        self._decode_matches()
+        if not self._has_filter:
             self.totals[""].by_state[states.REVOKED] -= 1
             if not self.totals[""].by_state.total():
                 del self.totals[""]

@@ -70,14 +70,17 @@ PEEK_BATCH_SIZE: Final = 100
 INSPECT_COMMANDS: Final = ("active", "reserved", "scheduled", "active_queues")
 INSPECT_TIMEOUT_S: Final = 0.5
 """The timeout for workers to report their current tasks when a `TaskWatch` starts."""
-SCANS_MAX: Final = 4
-"""How many filters' scans a `TaskWatch` keeps, so that going back to a filter is quick."""
+SCANS_MAX: Final = 2 * WATCHES_MAX
+"""How many scans a node keeps, so that going back to the page or to a filter is quick."""
+
+Scans = dict[tuple[int, TaskFilter], ResultScan]
+"""By the stream's uid and the filter, with the least recently used first. All users share them."""
 
 
 class TaskWatch:
     """Tracks the workers and tasks of one virtual host, on behalf of one user."""
 
-    def __init__(self) -> None:
+    def __init__(self, scans: Scans) -> None:
         self.state = State(tasks_max=TRACKED_TASKS_MAX)
         self.events_error: OperationError | None = None
         """The error that prevents reading task events, or None if they can be read."""
@@ -93,7 +96,7 @@ class TaskWatch:
         self._stream_counts: tuple[int, int] | None = None
         """How many messages the results stream has lost, and how many it has. None if it can't be
         scanned, because it is missing or the cluster has older nodes."""
-        self._scans: dict[TaskFilter, ResultScan] = {}
+        self._scans = scans
 
     def keep_alive(self) -> None:
         """Restart the idle timeout."""
@@ -169,7 +172,6 @@ class TaskWatch:
         """Read the results that have arrived in the results stream since the last call."""
         if call.context.catalog.model.queue(vhost, RESULT_STREAM) is None:
             self.results_error = self._stream_counts = None
-            self._scans.clear()
             return
         try:
             listed = await call.invoke(list_queues, vhost=vhost, names=[RESULT_STREAM])
@@ -213,21 +215,26 @@ class TaskWatch:
 
     async def scan_results(self, call: ApiCall, vhost: str, wanted: TaskFilter) -> ResultScan:
         """Continue the scan of all stored results for a filter, and return it."""
-        scan = self._scans.pop(wanted, None)
-        if self._stream_counts is None or self.results_error is not None:
-            scan = ResultScan(wanted, 0)
-            scan.is_complete = True
-            return scan
-        if scan is None or scan.is_outdated(*self._stream_counts):
-            scan = ResultScan(wanted, self._stream_counts[0])
-        self._scans[wanted] = scan
-        if len(self._scans) > SCANS_MAX:
-            del self._scans[next(iter(self._scans))]
-        try:
-            async with direct_channel(call.context, vhost, call.principal.subject) as channel:
-                await scan.advance(channel)
-        except OperationError as error:
-            self.results_error = error
+        context = call.context
+        stream = context.catalog.model.queue(vhost, RESULT_STREAM)
+        if stream is not None and (counts := self._stream_counts) and self.results_error is None:
+            try:
+                # Another user may have begun the scan, so this checks the permission to read.
+                await call.invoke(peek, vhost=vhost, queue=RESULT_STREAM, count=1, body_bytes=0)
+                scan = self._scans.pop((stream.uid, wanted), None)
+                if scan is None or scan.is_outdated(*counts):
+                    scan = ResultScan(wanted, counts[0])
+                self._scans[stream.uid, wanted] = scan
+                if len(self._scans) > SCANS_MAX:
+                    del self._scans[next(iter(self._scans))]
+                async with direct_channel(context, vhost, call.principal.subject) as channel:
+                    await scan.advance(context, channel, stream)
+            except OperationError as error:
+                self.results_error = error
+            else:
+                return scan
+        scan = ResultScan(wanted, 0)
+        scan.is_complete = True
         return scan
 
 
@@ -237,6 +244,7 @@ class TaskWatches:
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
         self._watches: dict[tuple[str, str, Rules | None], TaskWatch] = {}
+        self._scans: Scans = {}
 
     async def get_watch(self, call: ApiCall, vhost: str) -> TaskWatch:
         """Return the caller's up-to-date watch for a virtual host, starting it if necessary.
@@ -256,7 +264,7 @@ class TaskWatches:
                     f"too many Tasks pages are open (the limit is {WATCHES_MAX}). Close the pages "
                     "that you do not need, and try again later",
                 )
-            watch = self._watches[key] = TaskWatch()
+            watch = self._watches[key] = TaskWatch(self._scans)
             watch.keep_alive()
             self._nursery.start_soon(self._run, key, watch, call)
         watch.keep_alive()
@@ -272,6 +280,14 @@ class TaskWatches:
         finally:
             watch.is_ready.set()
             del self._watches[key]
+            if not self._watches:
+                self._drop_searches(call)
+
+    def _drop_searches(self, call: ApiCall) -> None:
+        """Keep only the totals of existing streams, which the next visitor needs in any case."""
+        for uid, wanted in list(self._scans):
+            if wanted != TaskFilter() or call.context.catalog.model.queue_by_uid(uid) is None:
+                del self._scans[uid, wanted]
 
 
 async def broadcast_command(
