@@ -319,7 +319,6 @@ class Beat:
         if previous is not None:
             await previous.ack()
         if marker == own_marker and not self._is_active():
-            await self._forget_removed_entries()
             self._active.set()
             self._entries_changed.set()
 
@@ -474,6 +473,7 @@ class Beat:
                     at = entry.schedule.latest(at, now) or at
                 due[entry.name] = entry, at
             self._next_ticks = due
+            await self._forget_removed_entries()
             for entry, _ in list(due.values()):
                 if has_fixed_times(entry.schedule):
                     await self._send_due_ticks(transport, entry)
@@ -486,10 +486,17 @@ class Beat:
                 await self._entries_changed.wait()
 
     async def _forget_removed_entries(self) -> None:
-        """Delete the stored send times of tasks that are no longer in the schedule."""
-        for name in self._last_sent_messages.keys() - self._entries.keys():
-            await self._last_sent_messages.pop(name).ack()
-            del self._last_sent[name]
+        """Delete the times of tasks that are no longer in the schedule, also in the broker."""
+        if not self._is_active():  # a new term is still loading the entries
+            return
+        names = self._entries.keys() | self._next_ticks.keys()
+        for times in self._last_sent, self._last_runs, self._status.last_runs_ms:
+            for name in times.keys() - names:
+                del times[name]
+        held = self._last_sent_messages
+        for message in [held.pop(name) for name in held.keys() - names]:
+            with suppress(ClientError):  # the next term gets the message again
+                await message.ack()
 
     async def _last_sent_or_start(
         self, transport: AsyncTransport, entry: PeriodicEntry, now: datetime
