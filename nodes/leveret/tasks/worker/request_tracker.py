@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import trio
 
+from leveret.task_protocol.revocations import stamp_keys
 from leveret.task_protocol.work_reports import HANGING_TASK, RunningWork, WorkReport
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.signature import as_list
@@ -20,7 +21,7 @@ from .attempt import Attempt, Phase
 from .poison_tasks import CrashCounts
 
 REVOKED_IDS_MAX: Final = 50_000
-"""How many revoked IDs are remembered. Beyond this, the oldest are dropped."""
+"""How many revoked IDs are remembered, and how many stamps. Beyond this, the oldest are dropped."""
 
 
 class RequestTracker:
@@ -31,8 +32,7 @@ class RequestTracker:
         """By task ID, oldest first. Retries, and calls with a chosen ID, can share an ID."""
         self._added: trio.Event | None = None
         self.revoked: OrderedDict[str, float] = OrderedDict()
-        self.revoked_stamps: dict[str, list[Any]] = {}
-        """The revoked values of each stamp, by the stamp's name."""
+        self._revoked_stamp_keys: OrderedDict[str, None] = OrderedDict()
         self.crash_counts = CrashCounts()
         self.received_counts: Counter[str] = Counter()
         """The number of tasks received, by name."""
@@ -104,9 +104,12 @@ class RequestTracker:
     ) -> list[str]:
         """Revoke the tasks that have any of these stamps. Return the IDs of terminated tasks."""
         wanted = {name: as_list(value) for name, value in stamps.items()}
-        for name, values in wanted.items():
-            known = self.revoked_stamps.setdefault(name, [])
-            known.extend(value for value in values if value not in known)
+        known = self._revoked_stamp_keys
+        for key in stamp_keys(wanted):
+            known[key] = None
+            known.move_to_end(key)
+        while len(known) > REVOKED_IDS_MAX:
+            known.popitem(last=False)
         matching = [one for one in self if are_revoked(one.request.stamps, wanted)]
         for attempt in matching:
             attempt.revoke(terminate=terminate, signum=signum)
@@ -115,5 +118,6 @@ class RequestTracker:
     def is_revoked(self, request: Request) -> bool:
         """Return whether a task is revoked, by its ID or by a stamp."""
         return request.id in self.revoked or (
-            bool(self.revoked_stamps) and are_revoked(request.stamps, self.revoked_stamps)
+            bool(self._revoked_stamp_keys and request.stamps)
+            and not self._revoked_stamp_keys.keys().isdisjoint(stamp_keys(request.stamps))
         )
