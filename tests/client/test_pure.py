@@ -52,6 +52,30 @@ def test_acknowledgements_settle_each_delivery_once_and_no_other(
         assert wanted == set(range(1, 31)) - open_
 
 
+@pytest.mark.parametrize("seed", range(10))
+def test_an_epoch_forgets_what_is_settled_after_a_held_delivery(seed, monkeypatch) -> None:
+    monkeypatch.setattr("leveret.client.core.settlements.OUT_OF_ORDER_MAX", 3)
+    random, life, held = Random(seed), DeliveryEpoch(7), list[int]()
+    for newest in range(1, 300):
+        held.append(newest)
+        if len(held) < random.randrange(3, 8):
+            continue
+        tags = random.sample(held[1:] if random.random() < 0.97 else held, 2)
+        if random.random() < 0.02:
+            life.mark_settled_through(tags[0])
+            tags = [tag for tag in held if tag <= tags[0]]
+        elif random.random() < 0.3:
+            for tag in tags:
+                life.mark_settled(tag)
+        else:
+            life.unsent_acks += tags
+            covered = [range(0 if multiple else tag, tag + 1) for tag, multiple in acks(life)]
+            assert sorted(tags) == [tag for tag in held for span in covered if tag in span]
+        held = [tag for tag in held if tag not in tags]
+        assert held == [tag for tag in range(1, newest + 1) if not life.is_settled(tag)]
+        assert len(life._settled_out_of_order) < 20
+
+
 def test_a_run_from_the_lowest_is_one_frame() -> None:
     life = DeliveryEpoch(7)
     life.unsent_acks.extend([2, 1, 3, 5])

@@ -22,6 +22,8 @@ _pack_ack: Final = Struct(">BHIIQBB").pack
 _ACK_SIZE: Final = 13
 _ACK_ID: Final = 60 << 16 | 80
 _FRAME_END: Final = 0xCE
+OUT_OF_ORDER_MAX: Final = 4_096
+"""Beyond this many settled tags after an unsettled one, an epoch lists the unsettled instead."""
 
 Release = Literal["marked", "unmarked"]
 """Whether a released message is marked as redelivered.
@@ -53,6 +55,7 @@ class DeliveryEpoch:
 
     __slots__ = (
         "_channel_number",
+        "_long_held",
         "_lowest_unsettled",
         "_merges_acks",
         "_settled_out_of_order",
@@ -76,10 +79,14 @@ class DeliveryEpoch:
         self._lowest_unsettled = 1
         self._settled_out_of_order: set[int] = set()
         """The tags above `_lowest_unsettled` whose settlement has been sent."""
+        self._long_held: set[int] = set()
+        """The unsettled tags that `_lowest_unsettled` has skipped."""
 
     def is_settled(self, tag: int) -> bool:
         """Return whether the delivery is already settled, for example by an ack with `multiple`."""
-        return tag < self._lowest_unsettled or tag in self._settled_out_of_order
+        if tag < self._lowest_unsettled:
+            return tag not in self._long_held
+        return tag in self._settled_out_of_order
 
     def mark_settled(self, tag: int) -> None:
         """Mark a delivery as settled without an ack, because it was no_ack or rejected."""
@@ -89,11 +96,16 @@ class DeliveryEpoch:
         if tag == self._lowest_unsettled:
             self._lowest_unsettled += 1
             self._advance_lowest_unsettled()
+        elif tag < self._lowest_unsettled:
+            self._long_held.discard(tag)
         else:
             self._settled_out_of_order.add(tag)
+            self._skip_long_held(tag)
 
     def mark_settled_through(self, tag: int) -> None:
         """Mark all deliveries up to `tag` as settled, after a frame with `multiple`."""
+        if self._long_held:
+            self._long_held = {held for held in self._long_held if held > tag}
         if tag >= self._lowest_unsettled:
             self._lowest_unsettled = tag + 1
             self._settled_out_of_order = {
@@ -112,6 +124,9 @@ class DeliveryEpoch:
         number, low = self._channel_number, self._lowest_unsettled
         if not self._merges_acks:
             out += [_pack_ack(1, number, _ACK_SIZE, _ACK_ID, tag, 0, _FRAME_END) for tag in acks]
+            return
+        if self._long_held:  # `multiple` would cover them
+            self._write_single_acks(acks, out)
             return
         ahead = self._settled_out_of_order
         last = merged = 0
@@ -136,6 +151,31 @@ class DeliveryEpoch:
             out.append(_pack_ack(1, number, _ACK_SIZE, _ACK_ID, last, merged > 1, _FRAME_END))
         self._lowest_unsettled = low
         self._advance_lowest_unsettled()
+        if ahead:
+            self._skip_long_held(acks[-1])
+
+    def _write_single_acks(self, acks: list[int], out: list[bytes]) -> None:
+        for tag in acks:
+            if tag >= self._lowest_unsettled:
+                self._settled_out_of_order.add(tag)
+            elif tag in self._long_held:
+                self._long_held.remove(tag)
+            else:
+                continue
+            out.append(_pack_ack(1, self._channel_number, _ACK_SIZE, _ACK_ID, tag, 0, _FRAME_END))
+        self._advance_lowest_unsettled()
+        self._skip_long_held(acks[-1])
+
+    def _skip_long_held(self, stop: int) -> None:
+        """Forget the settled tags below `stop`, if they are many and outnumber the unsettled."""
+        settled = self._settled_out_of_order
+        count = len(settled)
+        if count > OUT_OF_ORDER_MAX and count // 2 < stop - self._lowest_unsettled < 2 * count:
+            skipped = set(range(self._lowest_unsettled, stop))
+            self._long_held |= skipped - settled
+            self._settled_out_of_order = settled - skipped
+            self._lowest_unsettled = stop
+            self._advance_lowest_unsettled()
 
     def _advance_lowest_unsettled(self) -> None:
         ahead = self._settled_out_of_order
