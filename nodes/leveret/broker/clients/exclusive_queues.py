@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from itertools import filterfalse
 
 import trio
 
@@ -20,6 +21,7 @@ class ExclusiveQueues:
         self._catalog = catalog
         self._queues: dict[int, Queue] = {}
         self._is_closed = False
+        self._prune_at = 2
 
     def __len__(self) -> int:
         """Return the number of queues."""
@@ -30,7 +32,15 @@ class ExclusiveQueues:
         if self._is_closed:
             self._delete_queue(queue, lambda _: None)
         else:
+            if len(self._queues) >= self._prune_at:
+                self._prune()
             self._queues[queue.uid] = queue
+
+    def _prune(self) -> None:
+        """Forget the queues that the broker has deleted, such as auto-delete queues."""
+        for uid in list(filterfalse(self._catalog.model.queue_by_uid, self._queues)):
+            del self._queues[uid]
+        self._prune_at = 2 * len(self._queues) + 2
 
     def forget(self, uid: int) -> None:
         """Stop tracking a queue that the client has deleted."""
