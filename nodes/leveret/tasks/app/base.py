@@ -48,7 +48,7 @@ from leveret.tasks.events import Events
 from leveret.tasks.exceptions import NotRegistered
 from leveret.tasks.execution import eager
 from leveret.tasks.execution.builtin_tasks import BUILTIN_TASKS
-from leveret.tasks.kombu.connection import Connection
+from leveret.tasks.kombu.connection import AcquiredProducer, Connection
 from leveret.tasks.runtime.current import (
     current_app,
     current_task,
@@ -385,7 +385,7 @@ class App(Producer):
 
     def producer_or_acquire(self, producer: Any = None) -> Any:
         """Return `producer`, or a producer on the app's connection, for use in a `with` block."""
-        return producer or self.connection().Producer()
+        return producer or AcquiredProducer(self.connection().channel())
 
     @property
     def pool(self) -> SimpleNamespace:
@@ -423,7 +423,7 @@ class App(Producer):
     @property
     def producer_pool(self) -> SimpleNamespace:
         """A source of producers: `with app.producer_pool.acquire() as producer`."""
-        return SimpleNamespace(acquire=lambda *_, **__: self.connection().Producer())
+        return SimpleNamespace(acquire=lambda *_, **__: self.producer_or_acquire())
 
     @property
     def loader(self) -> SimpleNamespace:

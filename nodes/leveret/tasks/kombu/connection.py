@@ -59,6 +59,7 @@ class Connection:
         self._timeout_s = connect_timeout
         self._own_connection: blocking.Connection | None = None
         self._channel: blocking.Channel | None = None
+        self._is_ensured = False
 
     def __enter__(self) -> Self:
         return self
@@ -80,7 +81,7 @@ class Connection:
     @property
     def connected(self) -> bool:
         """Whether the connection has been opened."""
-        return self._channel is not None
+        return self._channel is not None or self._is_ensured
 
     def connect(self) -> blocking.Channel:
         """Connect if necessary, and return the underlying channel.
@@ -105,11 +106,16 @@ class Connection:
         Raises:
             OperationalError: the broker is unreachable.
         """
+        is_only_check = self._channel is None and self._open_channel is not None
         self.connect()
+        if is_only_check:  # Health checks often drop this object, which would leak its channel.
+            self.release()
+            self._is_ensured = True
         return self
 
     def release(self) -> None:
         """Close the connection."""
+        self._is_ensured = False
         channel, self._channel = self._channel, None
         owned, self._own_connection = self._own_connection, None
         if channel is not None:
@@ -343,3 +349,14 @@ class Producer:
                 reply_to=reply_to,
             ),
         )
+
+
+class AcquiredProducer(Producer):
+    """A producer from an app's pool. It has its own channel, which ends with its `with` block."""
+
+    def __exit__(self, *_: object) -> None:
+        self.release()
+
+    def release(self) -> None:
+        """Close the channel. The next message opens a new one."""
+        self.connection.release()
