@@ -326,6 +326,7 @@ class Routes:
         by_name = {queue.alias or queue.name: queue for queue in configured}
         self.queues = Queues(by_name or {self.default.name: self.default})
         self.default = self.queues.get(self.default.name, self.default)
+        self._created_names: set[str] = set()
         self._routers = [_make_router(one) for one in _as_list(conf.task_routes)]
 
     def _parse_queues(self, setting: Any) -> Iterable[Queue]:
@@ -443,7 +444,14 @@ class Routes:
                     f"queue {name!r} is not in task_queues, and task_create_missing_queues is off"
                 )
             found = self.queues[name] = self._make_missing_queue(name)
+            self._created_names.add(name)
         return found
+
+    def forget_queue(self, name: str) -> None:
+        """Forget a queue that isn't configured. Its next use creates it again."""
+        if name in self._created_names:
+            self._created_names.discard(name)
+            self.queues.pop(name, None)
 
     def _make_missing_queue(self, name: str) -> Queue:
         return _with_types(

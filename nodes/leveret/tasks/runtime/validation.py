@@ -12,8 +12,9 @@ import typing
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from types import NoneType
-from typing import Any
+from types import MethodType, NoneType
+from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from leveret.client import typed_values
 from leveret.client.restoring import restore
@@ -23,6 +24,8 @@ from leveret.client.typed_values import ValidationError
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.tagged import SERIALIZED_WITH_TYPE, untag
 from leveret.tasks.support.introspection import signature_of
+
+CACHED_CONVERTERS_MAX: Final = 1024
 
 MisfitHandler = Callable[[Any, ValidationError], object]
 
@@ -50,7 +53,7 @@ class TypeConverter:
         names = {one.kind: name for name, one in parameters.items()}
         self._var_positional = names.get(inspect.Parameter.VAR_POSITIONAL, "")
         self._var_keyword = names.get(inspect.Parameter.VAR_KEYWORD, "")
-        self._names = parameters.keys()
+        self._names = frozenset(parameters)
         self._positional = [n for n, one in parameters.items() if one.kind < one.VAR_POSITIONAL]
 
     def arguments(
@@ -122,9 +125,23 @@ class TypeConverter:
             return value  # None, a test's mock, or an object from pickle
 
 
-@functools.lru_cache(maxsize=1024)
+# The keys are weak, because a workflow's handler refers to its run's whole history.
+_function_converters: Final = WeakKeyDictionary[object, TypeConverter]()
+_method_converters: Final = WeakKeyDictionary[object, TypeConverter]()
+
+
 def _converter_for(function: Callable[..., Any]) -> TypeConverter:
-    return TypeConverter(function)
+    cache, key = _function_converters, function
+    if isinstance(function, MethodType):
+        cache, key = _method_converters, function.__func__
+    try:
+        return cache[key]
+    except TypeError:  # it has no hash, or allows no weak reference
+        return TypeConverter(function)
+    except KeyError:
+        if len(cache) >= CACHED_CONVERTERS_MAX:
+            cache.clear()
+    return cache.setdefault(key, TypeConverter(function))
 
 
 def convert_arguments(

@@ -557,6 +557,7 @@ class Worker(WorkerState):
                         transport.forget_declaration(queue)
                         await trio.sleep_until(restart_at)
                 self._consumer_scopes.pop(queue.name, None)
+                transport.forget_declaration(queue)
 
             for queue in self.queues:
                 await consuming.start(consume, queue)

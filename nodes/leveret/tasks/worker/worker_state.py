@@ -160,6 +160,7 @@ class WorkerState:
         if name in self._consumer_scopes:
             self._consumer_scopes[name].cancel()
         self.queues = [queue for queue in self.queues if queue.name != name]
+        self.app.routes.forget_queue(name)
 
     def resize(self, delta: int) -> None:
         """Change the concurrency by `delta`."""
