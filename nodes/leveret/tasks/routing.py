@@ -11,6 +11,7 @@ import fnmatch
 import importlib
 import inspect
 import re
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import wraps
@@ -22,6 +23,9 @@ from .exceptions import ImproperlyConfigured, QueueNotFound
 
 if TYPE_CHECKING:
     from .config.configuration import Configuration
+
+KNOWN_QUEUES_MAX: Final = 10_000
+"""How many queues that aren't configured an app remembers. It defines older ones again."""
 
 
 class _Entity:
@@ -326,7 +330,7 @@ class Routes:
         by_name = {queue.alias or queue.name: queue for queue in configured}
         self.queues = Queues(by_name or {self.default.name: self.default})
         self.default = self.queues.get(self.default.name, self.default)
-        self._created_names: set[str] = set()
+        self._created_names: OrderedDict[str, None] = OrderedDict()
         self._routers = [_make_router(one) for one in _as_list(conf.task_routes)]
 
     def _parse_queues(self, setting: Any) -> Iterable[Queue]:
@@ -444,13 +448,15 @@ class Routes:
                     f"queue {name!r} is not in task_queues, and task_create_missing_queues is off"
                 )
             found = self.queues[name] = self._make_missing_queue(name)
-            self._created_names.add(name)
+            self._created_names[name] = None
+            if len(self._created_names) > KNOWN_QUEUES_MAX:
+                self.queues.pop(self._created_names.popitem(last=False)[0], None)
         return found
 
     def forget_queue(self, name: str) -> None:
         """Forget a queue that isn't configured. Its next use creates it again."""
         if name in self._created_names:
-            self._created_names.discard(name)
+            self._created_names.pop(name, None)
             self.queues.pop(name, None)
 
     def _make_missing_queue(self, name: str) -> Queue:

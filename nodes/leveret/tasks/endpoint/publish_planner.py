@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.client import ClientError, PreconditionFailed, PublishRefused, TimedOut, Unroutable
 from leveret.tasks.exceptions import OperationalError
+from leveret.tasks.routing import KNOWN_QUEUES_MAX
 
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Iterator, Sequence
@@ -76,13 +77,18 @@ class PublishPlanner:
             else:
                 assert destination.exchange is not None
                 yield partial(declare_exchange, exchange=destination.exchange)
-                self._declared.add(target)
+                self._remember(target)
 
     def queue_declarations(self, queue: Queue) -> Iterator[Operation[object]]:
         """Yield the declaration of one queue, unless this connection has already made it."""
         if ("queue", queue.name) not in self._declared:
             yield partial(declare_queue, queue=queue)
-            self._declared.add(("queue", queue.name))
+            self._remember(("queue", queue.name))
+
+    def _remember(self, target: tuple[str, str]) -> None:
+        if len(self._declared) >= KNOWN_QUEUES_MAX:  # most of them may be gone by now
+            self._declared.clear()
+        self._declared.add(target)
 
     async def send(
         self,
