@@ -82,7 +82,7 @@ async def _snapshot(site: Site) -> None:
         await reclaim(node.journal)
 
 
-async def _trim_logs(site: Site) -> None:
+async def trim_logs(site: Site) -> None:
     for _ in range(2):  # A log is kept back to the snapshot before the last one.
         await site.channel.declare_queue("filler", durable=True)
         await site.channel.publish(b"x", "filler")
@@ -109,7 +109,7 @@ EVENTS: dict[str, Callable[[Kind, range], Awaitable[object]]] = {
     "create": lambda kind, numbers: kind.create(numbers),
     "use": lambda kind, numbers: kind.use(numbers),
     "list": lambda kind, _: kind.site.http("GET", kind.list_path, page="1", page_size="5"),
-    "snapshot": lambda kind, _: _trim_logs(kind.site),
+    "snapshot": lambda kind, _: trim_logs(kind.site),
     "catch-up": lambda kind, _: kind.site.nodes.cluster.start(FOLLOWER),
     "restart": lambda kind, _: kind.site.nodes.cluster.restart(FOLLOWER),
     "policy": lambda kind, _: _set_policy(kind.site),
@@ -172,7 +172,7 @@ def age_faults(name: str, scale: int = 1, node_count: int = 1) -> Iterator[str]:
                     await trio.sleep(1)
                 clock.jump(WAVE_S)
                 await trio.sleep(12)
-                await _trim_logs(site)
+                await trim_logs(site)
                 if wave % 2:
                     sizes.append(memory_by_owner(kind))
                     sizes[-1].update(_disk_words(site))

@@ -7,14 +7,15 @@ import sys
 from array import array
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from logging import Logger
-from types import CodeType, FrameType, ModuleType
+from types import CodeType, CoroutineType, FrameType, ModuleType
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
 import trio
+from trio._core._run import Deadlines
 from trio.testing import MockClock
 
 from leveret.testing.node import NodeUnderTest
@@ -197,3 +198,54 @@ def memory_by_owner(*roots: object) -> Words:
         words[owner] += len(parts)
         waiting += [(part, owner) for part in parts]
     return words
+
+
+def object_counts(root: object) -> Words:
+    """Count the objects that each attribute holds, and the items of its largest container.
+
+    It covers the root, the running tasks and our modules. Unlike words, these numbers hardly
+    change with one more object, such as a spare channel.
+    """
+    counts = Words()
+    seen = {id(getattr(module, "__dict__", None)) for module in list(sys.modules.values())}
+    waiting = deque([(root, ""), (trio.lowlevel.current_root_task(), "")])
+    for path, module in list(sys.modules.items()):
+        if path.startswith("leveret."):
+            waiting += [(value, f"{path}:{name}") for name, value in vars(module).items()]
+    while waiting:
+        thing, owner = waiting.popleft()
+        kind = type(thing)
+        if id(thing) in seen or issubclass(kind, type | ModuleType | CodeType | Logger | Words):
+            continue
+        seen.add(id(thing))
+        module = str(kind.__module__)
+        is_bounded = (
+            module == "functools" and hasattr(kind, "cache_info") and thing.cache_info().maxsize
+        )
+        if (
+            is_bounded
+            or module in {"typing", "leveret.testing.disk", "leveret.testing.drops"}
+            or kind is Deadlines
+        ):
+            continue
+        if module.startswith(("leveret.", "trio")):
+            counts[f"{kind.__qualname__} objects in {owner}"] += 1
+            owner = f"{module}:{kind.__qualname__}"
+            waiting += [(value, f"{owner}.{name}") for name, value in _attributes(thing)]
+        elif kind is CoroutineType:
+            owner = thing.__qualname__
+        if issubclass(kind, dict | list | set | deque | array):
+            counts[f"items in {owner}"] = max(counts[f"items in {owner}"], len(thing))
+        waiting += [(part, owner) for part in gc.get_referents(thing)]
+    return counts
+
+
+def _attributes(thing: object) -> Iterator[tuple[str, object]]:
+    kind = type(thing)
+    for name in (
+        "__dict__",
+        *(name for base in kind.__mro__ for name in vars(base).get("__slots__", ())),
+    ):
+        with suppress(AttributeError):
+            value = object.__getattribute__(thing, name)
+            yield from list(value.items()) if name == "__dict__" else [(name, value)]

@@ -1,0 +1,97 @@
+"""The tasks and workflows that the scenarios call."""
+
+from contextlib import suppress
+
+import trio
+
+from leveret.tasks import App
+from leveret.tasks.workflows import current_step
+
+DAY_S = 86_400
+YEAR_S = 365 * DAY_S
+
+
+async def echo(value=None):
+    return value
+
+
+async def fail(*_):
+    raise ValueError("a fox")
+
+
+async def report():
+    current_step().heartbeat()
+    current_step().progress(1, 2)
+
+
+def make_app(url: str) -> App:
+    app = App("farm", broker=url, backend="leveret://", set_as_current=False)
+    _add_tasks(app)
+    _add_workflows(app)
+    return app
+
+
+def _add_tasks(app: App) -> None:
+    app.task(name="echo")(echo)
+    app.task(name="fail")(fail)
+    app.task(name="unique", unique=True)(echo)
+    app.task(name="ordered", ordered_by="value")(echo)
+    app.task(name="limited", at_most=1)(echo)
+    app.task(name="late", acks_late=True)(echo)
+
+    @app.task(name="busy", bind=True)
+    def busy(task):
+        task.progress(1, 2)
+        task.update_state(state="CHEWING")
+        task.send_event("task-chewing")
+        if not task.request.retries:
+            raise task.retry(countdown=0)
+        return task.replace(app.signature("echo", (1,)))
+
+    @app.task(name="extend", bind=True)
+    def extend(task):
+        task.add_to_chord(app.signature("echo", (1,)))
+
+    @app.task(name="hang", bind=True)
+    async def hang(task):
+        task.update_state(state="HANGING")
+        await trio.sleep_forever()
+
+
+def _add_workflows(app: App) -> None:
+    @app.workflow(name="short")
+    async def short(flow):
+        return 1
+
+    @app.workflow(name="broken", keep=DAY_S)
+    async def broken(flow):
+        await flow.call(fail)
+
+    @app.workflow(name="waiting", timeout=YEAR_S)
+    async def waiting(flow):
+        flow.query(flow.handlers_finished)
+        flow.on_signal(echo)
+        await flow.answer(await flow.wait_for("go", timeout=YEAR_S))
+
+    @waiting.signal_from("signals")
+    def go(message):
+        return message.body.decode(), True
+
+    @app.workflow(name="reporting")
+    async def reporting(flow):
+        flow.progress(0, 2)
+        await flow.call(report)
+
+    @app.workflow(name="steps")
+    async def steps(flow, *, is_restarted=False):
+        if is_restarted:
+            return
+        flow.version("second")
+        await flow.gather(flow.call(app.tasks["echo"]), flow.call(short), flow.call_asyncio(echo))
+        await flow.first(flow.sleep(YEAR_S), flow.shield(flow.call(echo)))
+        await flow.wait_until(lambda: False, timeout=0.001)
+        async with flow.lock(), flow.open_nursery() as nursery:
+            nursery.start_soon(flow.signal, await flow.start(waiting), "go")
+        with suppress(ValueError):
+            await flow.with_options(retries=1, backoff=0.001, timeout=YEAR_S).call(fail)
+        await flow.restart(is_restarted=True)

@@ -1,0 +1,67 @@
+"""The operations of workflows. `farm.py` has those inside a run."""
+
+import pytest
+
+from leveret.tasks import WorkflowRuns
+from leveret.tasks.workflows import Cancelled
+from tests.size.aging.installation import API_URL, repeats
+
+
+@repeats(
+    Workflow="delay",
+    Flow="""call call_asyncio start first gather shield sleep wait_until lock open_nursery signal
+    restart version with_options""",
+    Nursery="start_soon",
+)
+def steps(site):
+    site.app.workflows["steps"].delay().result()
+
+
+@repeats(
+    Workflow="start run",
+    Run="result signal update query status cancel",
+    Flow="wait_for answer on_signal query handlers_finished",
+)
+def runs(site):
+    waiting, name = site.app.workflows["waiting"], site.new_name()
+    run = waiting.start(name)
+    assert run.query("handlers_finished")
+    assert "RUNNING" == run.status()
+    assert 1 == run.update("go", 1)
+    waiting.run(name).result()
+    run.signal("late")
+    run.cancel()
+
+
+@repeats(
+    Workflow="send start_async signal_from",
+    Run="signal_async update_async query_async status_async cancel_async",
+)
+async def async_runs(site):
+    waiting = site.async_app.workflows["waiting"]
+    run = await waiting.start_async(site.new_name())
+    await run.signal_async("unread")
+    assert 1 == await run.update_async("echo", 1)
+    assert await run.query_async("handlers_finished")
+    assert "RUNNING" == await run.status_async()
+    await site.channel.publish(run.id.encode(), "signals")
+    await run
+    run = await waiting.send()
+    await run.cancel_async()
+    with pytest.raises(Cancelled):
+        await run
+
+
+@repeats(Run="follow", Flow="progress", StepContext="heartbeat progress", workflows="current_step")
+def followed_runs(site):
+    assert "SUCCESS" == list(site.app.workflows["reporting"].delay().follow())[-1].state
+
+
+@repeats(WorkflowRuns="retry resume cancel")
+def failed_runs(site):
+    name = f"{site.new_name()}-broken"
+    with pytest.raises(ValueError, match="a fox"):
+        site.app.workflows["broken"].start(name).result()
+    WorkflowRuns(API_URL, "failure", text=name).resume()
+    WorkflowRuns(API_URL, "failure", text=name).retry()
+    WorkflowRuns(API_URL, "running", text=name).cancel()
