@@ -62,6 +62,20 @@ async def test_a_quiet_client_goes_first() -> None:
     assert order[order.index("asked") + 1] == "answered"
 
 
+async def test_a_pause_during_a_small_read_does_not_bury_the_next_one() -> None:
+    order: list[str] = []
+    queue = current_fair_queue()
+    quiet = Account()
+    for _ in range(100):
+        keep_busy(order, "busy", Account(), 0.0001, Lane.SMALL_INPUT)
+
+    queue.correct(quiet, Lane.SMALL_INPUT, 0.075)
+    queue.add(0.075, lambda: order.append("quiet"), quiet, Lane.SMALL_INPUT)
+    await wait_all_tasks_blocked()
+
+    assert order.index("quiet") <= 200
+
+
 async def test_endless_cheap_newcomers_bury_no_request() -> None:
     order: list[str] = []
     queue = current_fair_queue()

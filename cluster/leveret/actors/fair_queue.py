@@ -41,6 +41,10 @@ RESUMED_BETWEEN_CLOCK_READS: Final = 32
 COST_MIN_S: Final = 2e-5
 HEAD_START_S: Final = 0.002
 """How much a client that has been quiet may use before it is level with the busy ones."""
+SMALL_INPUT_S: Final = 1e-4
+SMALL_INPUT_S_PER_BYTE: Final = 1e-7
+"""Within their lane, small reads are charged by their number and size. A measured time may include
+a sync or a pause of the process, which would cost a quiet client a hundred rounds."""
 COST_PENALTY_FACTOR: Final = 200
 """Within one share, work is ranked by its arrival time plus its cost times this factor, so cheap
 work can overtake expensive work for a limited time."""
@@ -85,6 +89,7 @@ class _Work(NamedTuple):
     rank: float
     number: int
     cost_s: float
+    leaf_cost_s: float
     added_s: float
     account: Account | None
     lane: Lane
@@ -232,13 +237,17 @@ class FairQueue:
         lane: Lane = Lane.BULK,
         *,
         since_s: float | None = None,
+        size_bytes: int = 0,
     ) -> float:
         """Call `resume`, which must not raise, when its time has come. Return the cost to charge.
 
         since_s: counts as the time of arrival.
+        size_bytes: the size of a read.
         """
         now_s = trio.current_time()
-        cost_s = min(max(cost_s, COST_MIN_S), 2 * SLICE_S)
+        leaf_cost_s = cost_s = min(max(cost_s, COST_MIN_S), 2 * SLICE_S)
+        if lane is Lane.SMALL_INPUT:
+            leaf_cost_s = SMALL_INPUT_S + size_bytes * SMALL_INPUT_S_PER_BYTE
         leaf = self._own
         if account is not None:
             leaf = account.share(self, lane)
@@ -246,9 +255,10 @@ class FairQueue:
             self.waiting_counts[lane] += 1
         if not leaf.work:
             # A client's first estimate is far too high, and must not cost it several rounds.
-            self._activate(leaf, min(cost_s, SLICE_S / 4))
+            self._activate(leaf, min(leaf_cost_s, SLICE_S / 4))
         rank = (now_s if since_s is None else since_s) + COST_PENALTY_FACTOR * cost_s
-        heappush(leaf.work, _Work(rank, next(self._numbers), cost_s, now_s, account, lane, resume))
+        work = _Work(rank, next(self._numbers), cost_s, leaf_cost_s, now_s, account, lane, resume)
+        heappush(leaf.work, work)
         return cost_s
 
     def _activate(self, share: Share, cost_s: float) -> None:
@@ -265,6 +275,8 @@ class FairQueue:
         share = self._own
         if account is not None:
             share = account.share(self, lane)
+            if lane is Lane.SMALL_INPUT and share.parent is not None:
+                share = share.parent
             account.add_use(extra_s, trio.current_time())
         extra_s = min(extra_s, SLICE_S)  # The system may have paused the process meanwhile.
         while share.parent is not None:
@@ -276,7 +288,7 @@ class FairQueue:
         while share.children:
             share = share.children[0][2]
         work = heappop(share.work)
-        cost_s = work.cost_s
+        cost_s = work.leaf_cost_s
         while (parent := share.parent) is not None:
             siblings = parent.children
             # The clock lags behind busy children, so that quiet ones go first. But it never
@@ -290,6 +302,7 @@ class FairQueue:
             else:
                 heappop(siblings)
             share = parent
+            cost_s = work.cost_s
         return work
 
     async def run(self) -> None:
@@ -312,7 +325,7 @@ class FairQueue:
         self.spent_s = planned_s = 0.0
         self._step_count = resumed_count = 0
         while self._root.children and planned_s < SLICE_S:
-            _, _, cost_s, added_s, account, lane, resume = self._take()
+            _, _, cost_s, _, added_s, account, lane, resume = self._take()
             planned_s += cost_s
             if account is not None:
                 self.waiting_counts[lane] -= 1

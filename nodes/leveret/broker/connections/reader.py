@@ -346,7 +346,9 @@ class SocketReader:
         return _SMALL_INPUT if self._paced_bytes < SMALL_READ_BYTES else Lane.BULK
 
     def _defer(self, resume: Callable[[], object]) -> None:
-        self._charged_s = self._queue.add(self._expected_s, resume, self._flow.account, self._lane)
+        self._charged_s = self._queue.add(
+            self._expected_s, resume, self._flow.account, self._lane, size_bytes=self._paced_bytes
+        )
 
     def _on_admitted(self, data: bytes) -> None:
         try:
