@@ -118,6 +118,39 @@ def test_no_login_fails_while_it_waits_for_the_node() -> None:
     run_simulated_cluster(1, main, nodes=1)
 
 
+@pytest.mark.parametrize("is_frozen", [False, True])
+def test_a_queue_does_not_expire_while_its_node_has_a_request_for_it(*, is_frozen: bool) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        world.client_heartbeat_s = 0
+        await start(world)
+        user, *others = [await connected(world, NODE) for _ in range(60)]
+        declare = spec.QueueDeclare(queue="brief", durable=True, arguments={"x-expires": 1000})
+        await user.call(declare, spec.QueueDeclareOk)
+        assert await is_confirmed(user, "brief", b"job", 5)
+
+        with input_takes_time(world.time, 2e-6):
+            if is_frozen:
+                process = world.pause(NODE)
+                assert process is not None
+                await trio.sleep(3)
+                process.resume()
+                await trio.sleep(0.2)
+            else:
+                bulk = [("nowhere", bytes(30_000), Properties())]
+                async with trio.open_nursery() as nursery:
+                    for client in others:
+                        nursery.start_soon(client.publish_together, bulk)
+                await trio.sleep(0.2)
+                await user.publish_together(bulk)
+                assert isinstance(await user.next_event(within_s=20), Ack)
+            assert 1 == (await user.call(declare, spec.QueueDeclareOk, within_s=20)).message_count
+
+        await trio.sleep(15)
+        assert 0 == (await user.call(declare, spec.QueueDeclareOk)).message_count
+
+    run_simulated_cluster(1, main, nodes=1)
+
+
 def test_a_consumer_does_not_time_out_while_its_node_has_the_acknowledgement() -> None:
     async def main(world: SimulatedCluster) -> None:
         world.client_heartbeat_s = 0

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from leveret.actors.fair_queue import ALLOWANCE_CHECK_MS, Lane, current_fair_queue
 from leveret.broker.queues.features import DELAY_QUEUE_EXPIRES_MS
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.admission import Intake
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 
 DELETE_RETRY_DELAY_MS: Final = 1_000
 """The delay before the leader retries a deletion."""
+FROZEN_MS: Final = 500
+"""A timer that is this late shows that the node has stood still."""
 GRACE_PERIOD_MS: Final = round(1000 * AUTO_DELETE_GRACE_S)
 
 
@@ -103,6 +106,7 @@ class AutoDeleter:
         if self._features.is_delay_queue:
             self._check_delay_queue(now_ms)
             return
+        planned_ms = self.deadline_ms
         self.deadline_ms, end_of_wait = math.inf, self._context.clock_corrections.end_of_wait
         if self._dispatcher.subscribed_count:
             self._grace_started_ms = None
@@ -115,7 +119,13 @@ class AutoDeleter:
             self.deadline_ms = min(
                 self.deadline_ms, end_of_wait(self.last_used_ms, expires_ms, now_ms)
             )
-        if self.deadline_ms <= now_ms:
+        if now_ms < self.deadline_ms:
+            return
+        # A client may have asked for the queue in time, and wait for its node to read that.
+        was_frozen = 0 < planned_ms <= min(self.deadline_ms, now_ms - FROZEN_MS)
+        if was_frozen or now_ms < self.deadline_ms + current_fair_queue().allowance_ms(*Lane):
+            self.deadline_ms = now_ms + ALLOWANCE_CHECK_MS
+        else:
             self.deadline_ms = now_ms + DELETE_RETRY_DELAY_MS
             self._rule_check.run(
                 partial(self._delete_if_unchanged, self._features, self.last_used_ms)
