@@ -19,6 +19,8 @@ from leveret.transport.tls_socket import TLS_RECORD_BYTES, TlsSocket
 
 LINGER_S: Final = 2.0
 """How long a closing connection waits for the client to read the last bytes."""
+LINGER_PAUSE_S: Final = 0.5
+"""The pause between large reads from a closed client, while other clients wait for their turn."""
 
 DISCONNECT_ERRORS: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
 """The exceptions that a stream raises when the peer has disconnected."""
@@ -89,8 +91,9 @@ class TcpStream(PlainSocket):
         try:
             with trio.move_on_after(LINGER_S), suppress(OSError):  # The peer may be gone already.
                 self.socket.shutdown(socket.SHUT_WR)
-                while await self.socket.recv(65_536):
-                    pass
+                while size_bytes := len(await self.socket.recv(65_536)):
+                    if size_bytes >= TLS_RECORD_BYTES and any(current_fair_queue().waiting_counts):
+                        await trio.sleep(LINGER_PAUSE_S)
         finally:
             self.socket.close()
 
