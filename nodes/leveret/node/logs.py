@@ -25,6 +25,7 @@ _STANDARD_FIELDS = frozenset(
     | {"message", "asctime", "taskName"}
 )
 _FORMATTER = logging.Formatter()
+_PLAIN_WORDS = re.compile(r"[\w .:/()>-]+", re.ASCII)
 _RESET = "\x1b[0m"
 _DIM = "\x1b[2m"
 _COLORS = {
@@ -144,7 +145,10 @@ def format_traceback(record: logging.LogRecord) -> str:
 
 def _format_value(value: object) -> str:
     """Format a value for a key=value pair, quoting it as JSON unless it is a single word."""
-    text = escape_invalid_utf8(str(value))
+    text = str(value)
+    if _PLAIN_WORDS.fullmatch(text):  # Most values need no escapes, and each login logs several.
+        return f'"{text}"' if " " in text else text
+    text = escape_invalid_utf8(text)
     quoted = escape_invisible_json(json.dumps(text, ensure_ascii=False))
     is_word = quoted == f'"{text}"' and not re.search(r"[\s'=]", text)
     return text if text and is_word else quoted
