@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import os
+import time
 import zlib
 from collections.abc import AsyncIterator
 from contextlib import suppress
@@ -64,6 +65,18 @@ async def test_the_connection_of_a_user_stays(port: int, monkeypatch: pytest.Mon
             while not answer.endswith(b"}"):
                 answer += await stream.receive_some()
             assert answer.startswith(b"HTTP/1.1 200")
+
+
+async def test_a_frozen_node_still_answers_the_request_that_waited(
+    port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(connection._ConnectionConfig, "keep_alive_timeout", 2)
+    async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
+        await trio.sleep(0.1)
+        time.sleep(2)  # noqa: ASYNC251 - the node shares this event loop
+        await stream.send_all(b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+
+        assert (await read_all(stream)).startswith(b"HTTP/1.1 200")
 
 
 async def test_a_login_is_small(port: int) -> None:

@@ -6,7 +6,7 @@ import trio
 
 from leveret.broker.connections.accept_loop import accept_connections
 from leveret.broker.connections.connection_limiter import ConnectionLimiter
-from leveret.broker.connections.pending_logins import PendingLogin
+from leveret.broker.connections.pending_logins import PendingLogin, PortLogins
 
 
 async def test_a_login_that_waits_for_the_node_is_not_evicted() -> None:
@@ -34,3 +34,14 @@ async def test_a_login_that_waits_for_the_node_is_not_evicted() -> None:
         await client.aclose()
 
     assert not any(evictions)
+
+
+async def test_a_hanging_password_server_does_not_pause_the_port(autojump_clock: object) -> None:
+    port = PortLogins()
+    login = PendingLogin(port, "127.0.0.1")
+
+    with login.asking_server():
+        await trio.sleep(5)
+        assert port.backlog == 0
+
+    assert login.waited_s == 5

@@ -36,11 +36,11 @@ async def test_a_header(header, expected):
         await theirs.send(header + b"rest")
         theirs.shutdown(trio.socket.SHUT_WR)
 
-        assert expected == await read_proxy_header(ours, PROXY, LOCAL)
+        assert expected == await read_proxy_header(ours, PROXY, LOCAL, trio.fail_after)
         assert expected is None or b"rest" == await ours.recv(100)
 
 
 async def test_a_silent_proxy_is_dropped(autojump_clock):
     ours, theirs = trio.socket.socketpair()
     with ours, theirs:
-        assert await read_proxy_header(ours, PROXY, LOCAL) is None
+        assert await read_proxy_header(ours, PROXY, LOCAL, trio.fail_after) is None

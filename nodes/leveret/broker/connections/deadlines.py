@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -10,9 +11,10 @@ import trio
 from leveret.actors.timers import SLOT_S
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-
     from leveret.actors import Account, Timer, TimerWheel
+
+FailAfter = Callable[[float], AbstractContextManager[object]]
+"""`fail_after_listening` for one client."""
 
 CHECK_COUNT: Final = 4
 """A limit runs out in this many parts. A node that was frozen has used up only one of them."""

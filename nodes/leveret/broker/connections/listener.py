@@ -297,7 +297,9 @@ class Listener:
             if is_trusted(address[0], proxies):
                 proxied = None
                 with self.connection_limiter.unauthenticated_slot():
-                    proxied = await read_proxy_header(client, *ends)
+                    proxied = await read_proxy_header(
+                        client, *ends, partial(fail_after_listening, self._services.timers, pending)
+                    )
                 if proxied is None:
                     return
                 ends = proxied
@@ -359,12 +361,14 @@ class Listener:
         is_tls: bool,
         certificate: bytes | None,
         on_login: Callable[[], None],
+        pending: PendingLogin | None = None,
     ) -> None:
         """Serve a client that another server of this node accepted, until it disconnects.
 
         is_loopback: the client is on this machine, so loopback-only users may log in.
         certificate: the client's verified certificate, in DER form.
         on_login: called after a successful login.
+        pending: the login at that server's port, if new clients should wait for it there.
         """
 
         async def connect(_: str) -> tuple[ClientStream, Callable[[], str] | None]:
@@ -373,7 +377,7 @@ class Listener:
             return stream, partial(user_from_certificate, certificate, self._config.login_from)
 
         peer_info = PeerInfo(handler, peer, local, is_tls)
-        pending = PendingLogin(self._stream_logins, peer[0])
+        pending = pending or PendingLogin(self._stream_logins, peer[0])
         login = await self._admit(connect, peer_info, pending, is_loopback=is_loopback)
         if login is not None:
             on_login()

@@ -237,8 +237,11 @@ class LoginBase(Generic[C]):
         """
         started_s = trio.current_time()
         self.mechanism = mechanism
+        checking = self._pending.checking_password
+        if any(link.authenticator or link.authorizer for link in self._access.chain):
+            checking = self._pending.asking_server
         try:
-            with self._pending.checking_password():
+            with checking():
                 user = await self._await_if_allowed(mechanism, lookup)
         except LoginRefused as error:
             log.warning(

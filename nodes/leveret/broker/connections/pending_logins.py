@@ -69,6 +69,15 @@ class PendingLogin(Account):
         await self._may_start.wait()
 
     @contextmanager
+    def asking_server(self) -> Iterator[None]:
+        """Stop the client's deadlines. The port keeps accepting, because the server may hang."""
+        super().begin_wait(trio.current_time())
+        try:
+            yield
+        finally:
+            super().end_wait(trio.current_time())
+
+    @contextmanager
     def checking_password(self) -> Iterator[None]:
         """Count the block as a wait for the node, and an error in it as a refusal."""
         port = self._port

@@ -11,6 +11,8 @@ from typing import Final
 
 import trio
 
+from .deadlines import FailAfter
+
 log = logging.getLogger(__name__)
 
 Networks = Sequence[IPv4Network | IPv6Network]
@@ -41,14 +43,17 @@ def is_loopback_address(host: str) -> bool:
 
 
 async def read_proxy_header(
-    client: trio.socket.SocketType, proxy: tuple[str, int], local: tuple[str, int]
+    client: trio.socket.SocketType,
+    proxy: tuple[str, int],
+    local: tuple[str, int],
+    fail_after: FailAfter,
 ) -> Ends | None:
     """Read the header, and nothing after it. Return None if the connection must be closed.
 
     proxy, local: the socket's own ends. They count if the header names none, as in a health check.
     """
     try:
-        with trio.fail_after(HEADER_TIMEOUT_S):
+        with fail_after(HEADER_TIMEOUT_S):
             prefix = await _receive_exactly(client, len(V1_PREFIX))
             if prefix == V1_PREFIX:
                 ends = _parse_v1(await _receive_line(client))

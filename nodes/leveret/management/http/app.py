@@ -117,7 +117,7 @@ def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nur
                 "/api/events", event_stream.events_endpoint(watched, logins), methods=["GET"]
             ),
             *paths,
-            *_websocket_routes(context, "management"),
+            *_websocket_routes(context, "management", has_own_port=False),
             routing.Mount("/", StaticFiles(directory=PAGE_FOLDER, html=True)),
         ],
         redirect_slashes=False,
@@ -129,14 +129,16 @@ def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nur
 
 def make_websocket_app(context: NodeContext, section: str) -> ASGIApp:
     """Return the ASGI application for the WebSocket ports of a section of the settings."""
-    routes = _websocket_routes(context, section)
+    routes = _websocket_routes(context, section, has_own_port=True)
     return _with_error_handling(routing.Router(routes, redirect_slashes=False))
 
 
-def _websocket_routes(context: NodeContext, section: str) -> list[routing.BaseRoute]:
+def _websocket_routes(
+    context: NodeContext, section: str, *, has_own_port: bool
+) -> list[routing.BaseRoute]:
     if not (protocols := context.config.websocket_protocols(section)):
         return []
-    endpoint = websockets.websocket_endpoint(context, protocols)
+    endpoint = websockets.websocket_endpoint(context, protocols, has_own_port=has_own_port)
     # Client libraries differ in their default path, such as `/mqtt` or `/`.
     path = websockets.WEBSOCKET_PATH if section == "management" else "/{path:path}"
     return [routing.WebSocketRoute(path, endpoint)]

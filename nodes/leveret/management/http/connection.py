@@ -7,9 +7,11 @@ which stay strict until a user has logged in on it.
 from __future__ import annotations
 
 import logging
+import math
 import ssl
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
+from functools import partial
 from http import HTTPStatus
 from typing import Any, Final, cast
 
@@ -26,7 +28,9 @@ from hypercorn.typing import AppWrapper, ConnectionState
 from starlette.requests import HTTPConnection
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from leveret.actors import TimerWheel
 from leveret.broker.connections.connection_limiter import ConnectionLimiter
+from leveret.broker.connections.deadlines import FailAfter, fail_after_listening
 from leveret.broker.connections.pending_logins import PendingLogin
 from leveret.broker.connections.proxy_protocol import Ends, Networks, is_trusted, read_proxy_header
 
@@ -53,9 +57,16 @@ class HttpConnection:
     """One HTTP connection. It also acts as Hypercorn's application for that connection."""
 
     def __init__(
-        self, app: ASGIApp, limiter: ConnectionLimiter, tls: Callable[[], ssl.SSLContext] | None
+        self,
+        app: ASGIApp,
+        limiter: ConnectionLimiter,
+        tls: Callable[[], ssl.SSLContext] | None,
+        timers: TimerWheel,
+        login: PendingLogin,
     ) -> None:
         """Wrap `app`. `tls` returns the SSL context, or is None for plain HTTP."""
+        self.login = login
+        self.fail_after: FailAfter = partial(fail_after_listening, timers, login)
         self._app = app
         self._limiter = limiter
         self._get_ssl_context = tls
@@ -75,7 +86,6 @@ class HttpConnection:
         self,
         client: trio.socket.SocketType,
         address: tuple[str, int],
-        login: PendingLogin,
         proxies: Networks,
     ) -> None:
         """Wait for the client's turn, then serve it until it disconnects.
@@ -84,10 +94,10 @@ class HttpConnection:
         """
         try:
             with self._exit_stack, self._limiter.unauthenticated_slot() as self._cancel_scope:
-                await login.wait_for_start()
+                await self.login.wait_for_start()
                 if is_trusted(address[0], proxies):
                     self._proxied_ends = await read_proxy_header(
-                        client, address[:2], client.getsockname()[:2]
+                        client, address[:2], client.getsockname()[:2], self.fail_after
                     )
                     if self._proxied_ends is None:
                         return
@@ -96,6 +106,11 @@ class HttpConnection:
                     stream = self._tls_stream = trio.SSLStream(
                         stream, self._get_ssl_context(), server_side=True, https_compatible=True
                     )
+                    try:
+                        with self.fail_after(FIRST_REQUEST_TIMEOUT_S):
+                            await self._tls_stream.do_handshake()
+                    except (trio.BrokenResourceError, trio.TooSlowError):
+                        return
                 self._limit_read_size(stream)
                 server = _HypercornServer(
                     cast("AppWrapper", self),
@@ -194,6 +209,12 @@ def http_connection_of(connection: HTTPConnection) -> HttpConnection | None:
     return found
 
 
+def fail_after_of(connection: HTTPConnection) -> FailAfter:
+    """Return the function that limits the waits for a request's client."""
+    found = http_connection_of(connection)
+    return trio.fail_after if found is None else found.fail_after
+
+
 class _LimitedWebsocketBuffer(WebsocketBuffer):
     """Buffers an incoming WebSocket message, and closes the connection if it is too large."""
 
@@ -219,7 +240,7 @@ class _ConnectionConfig(Config):
     """Hypercorn's settings for one connection."""
 
     include_server_header = False
-    ssl_handshake_timeout = FIRST_REQUEST_TIMEOUT_S
+    ssl_handshake_timeout = math.inf  # `HttpConnection` does the handshake.
     keep_alive_timeout = FIRST_REQUEST_TIMEOUT_S
     errorlog = log
     is_unauthenticated = True
@@ -277,6 +298,14 @@ class _HypercornServer(TCPServer):
                 with suppress(h11.LocalProtocolError):
                     await self.protocol.protocol._send_error_response(400)  # noqa: SLF001
             cast("HttpConnection", self.app).abort()
+
+    async def _idle_timeout(self) -> None:
+        # Hypercorn's own timer would also count the time in which the node stood still.
+        fail_after = cast("HttpConnection", self.app).fail_after
+        with suppress(trio.TooSlowError), fail_after(self.config.keep_alive_timeout):
+            await trio.sleep_forever()
+        with trio.CancelScope(shield=True):
+            await self._initiate_server_close()
 
     async def protocol_send(self, event: Event) -> None:
         """Send data, unless another task is already closing the connection."""

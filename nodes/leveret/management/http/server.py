@@ -12,7 +12,6 @@ import trio
 from starlette.types import ASGIApp
 
 from leveret.broker.connections.accept_loop import accept_connections
-from leveret.broker.connections.connection_limiter import ConnectionLimiter
 from leveret.broker.connections.proxy_protocol import Networks
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.table import OperationTable
@@ -42,7 +41,6 @@ async def serve_ports(
     context: NodeContext, operations: OperationTable, ports: ManagementSockets
 ) -> None:
     """Serve management ports that are already bound, until cancelled."""
-    limiter = context.listener.connection_limiter
     proxies, metrics_proxies = map(context.config.proxy.trusted_at, ("management", "metrics"))
     async with trio.open_nursery() as nursery:
 
@@ -50,11 +48,11 @@ async def serve_ports(
             app: ASGIApp, kind: str, plain: Sequence[socket.socket], tls: Sequence[socket.socket]
         ) -> None:
             for one in plain:
-                nursery.start_soon(_accept_connections, app, one, limiter, None, proxies)
+                nursery.start_soon(_accept_connections, app, one, context, None, proxies)
             for one in tls:
                 assert context.certificates is not None, "TLS ports have certificates"
                 get_context = partial(context.certificates.context, kind)
-                nursery.start_soon(_accept_connections, app, one, limiter, get_context, proxies)
+                nursery.start_soon(_accept_connections, app, one, context, get_context, proxies)
 
         if ports.urls:
             start(make_app(context, operations, nursery), "https", ports.plain, ports.tls)
@@ -65,7 +63,7 @@ async def serve_ports(
                 _accept_connections,
                 make_metrics_app(context, operations),
                 one,
-                limiter,
+                context,
                 None,
                 metrics_proxies,
             )
@@ -74,17 +72,22 @@ async def serve_ports(
 async def _accept_connections(
     app: ASGIApp,
     listener: socket.socket,
-    limiter: ConnectionLimiter,
+    context: NodeContext,
     get_ssl_context: Callable[[], ssl.SSLContext] | None,
     proxies: Networks,
 ) -> None:
     """Accept and serve connections on a socket, until cancelled."""
     listener.setblocking(False)
+    limiter = context.listener.connection_limiter
+    timers = context.services.timers
     async with trio.open_nursery() as nursery:
         await accept_connections(
             trio.socket.from_stdlib_socket(listener),
             limiter,
             lambda client, address, login: nursery.start_soon(
-                HttpConnection(app, limiter, get_ssl_context).run, client, address, login, proxies
+                HttpConnection(app, limiter, get_ssl_context, timers, login).run,
+                client,
+                address,
+                proxies,
             ),
         )

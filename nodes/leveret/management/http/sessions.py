@@ -41,7 +41,7 @@ from leveret.management.operations.table import OperationError, Principal
 from leveret.node.definitions.policies import ENDED_SESSION
 from leveret.transport.listener import is_loopback
 
-from .connection import http_connection_of
+from .connection import fail_after_of, http_connection_of
 from .responses import json_response
 from .sealed_cookies import CookieTooLarge, SealedCookie
 
@@ -388,15 +388,15 @@ def login_endpoint(authenticator: Authenticator) -> Callable[[Request], Awaitabl
 
 async def read_login_body(request: Request, kind: type[T], form: str) -> T:
     """Return the JSON body of a request that needs no login. `form` describes a valid body."""
-    body = None
-    with trio.move_on_after(LOGIN_TIMEOUT_S):
-        body = await read_body(request, LOGIN_BYTES_MAX)
-    if body is None:
+    try:
+        with fail_after_of(request)(LOGIN_TIMEOUT_S):
+            body = await read_body(request, LOGIN_BYTES_MAX)
+    except trio.TooSlowError:
         raise HttpError(
             408,
             "timeout",
             f"the body of the login request did not arrive within {LOGIN_TIMEOUT_S:g} s",
-        )
+        ) from None
     try:
         return msgspec.json.decode(body, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

@@ -17,7 +17,7 @@ from leveret.broker.connections.sockets import LINGER_S
 from leveret.management.operations.context import NodeContext
 from leveret.protocols.stomp.codec import split_frames
 
-from .connection import http_connection_of
+from .connection import fail_after_of, http_connection_of
 from .sessions import is_local_request
 
 log = logging.getLogger(__name__)
@@ -103,9 +103,12 @@ class StompWebSocketStream(WebSocketStream):
 
 
 def websocket_endpoint(
-    context: NodeContext, protocols: Collection[str]
+    context: NodeContext, protocols: Collection[str], *, has_own_port: bool
 ) -> Callable[[WebSocket], Awaitable[None]]:
-    """Return the WebSocket handler, which serves the one of `protocols` that a client requests."""
+    """Return the WebSocket handler, which serves the one of `protocols` that a client requests.
+
+    has_own_port: no health check uses the port, so it may pause while many logins wait.
+    """
 
     async def serve(websocket: WebSocket) -> None:
         scope, http_connection = websocket.scope, http_connection_of(websocket)
@@ -136,9 +139,10 @@ def websocket_endpoint(
             is_stomp = "mqtt" not in protocols
             if len(protocols) > 1:
                 # Detect the protocol from the start of the first message.
-                with trio.move_on_after(context.config.amqp.handshake_timeout_s):
-                    first = await websocket.receive()
-                if first is None:
+                try:
+                    with fail_after_of(websocket)(context.config.amqp.handshake_timeout_s):
+                        first = await websocket.receive()
+                except trio.TooSlowError:
                     await websocket.close()
                     return
                 is_stomp = not (first.get("bytes") or b"").startswith(MQTT_CONNECT)
@@ -156,6 +160,7 @@ def websocket_endpoint(
                 is_loopback=is_local_request(websocket),
                 is_tls=is_tls,
                 certificate=certificate,
+                pending=http_connection.login if http_connection and has_own_port else None,
                 on_login=(lambda: None)
                 if http_connection is None
                 else http_connection.raise_message_limit,
