@@ -22,14 +22,6 @@ CLIENT_ID: Final = "failover_id"
 LOGIN_COUNT: Final = "failover_logins"
 """The client property that counts the client's logins. A later login replaces an earlier one."""
 
-DELETION_NOTICES: Final = "deletion_notices"
-"""The client property that asks for a basic.cancel on `CONTROL_CHANNEL` when something that the
-client has declared or bound is deleted. The tag is `QUEUE` or `EXCHANGE`, and then the name."""
-QUEUE: Final = "q"
-EXCHANGE: Final = "e"
-CONTROL_CHANNEL: Final = 1
-"""The channel number that the client reserves for redeclaring its topology after a reconnect."""
-
 STREAM_STARTS: Final = "stream_starts"
 """The client property that asks for a `StreamStart` after the tag in basic.consume-ok."""
 STREAM_ID_ARGUMENT: Final = "x-leveret-stream-id"

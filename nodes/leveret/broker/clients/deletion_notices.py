@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, TypeAlias
 
-from leveret.amqp.failover import EXCHANGE, QUEUE
 from leveret.catalog.commands import Deleted
 from leveret.catalog.model import Exchange, Queue
+from leveret.extensions.deletion_notices import EXCHANGE, QUEUE
 
 if TYPE_CHECKING:
     from leveret.catalog import Catalog

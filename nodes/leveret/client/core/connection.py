@@ -24,7 +24,6 @@ from leveret.amqp.events import (
     Event,
     MethodReceived,
 )
-from leveret.amqp.failover import CONTROL_CHANNEL
 from leveret.amqp.fields import Table, Value
 from leveret.amqp.frames import HEARTBEAT
 from leveret.amqp.states import ConnectionState
@@ -40,6 +39,7 @@ from leveret.client.errors import (
     connection_error,
     copy_error,
 )
+from leveret.extensions.deletion_notices import CONTROL_CHANNEL, DELETION_NOTICES
 
 from .channel import CHANNEL_CLOSE, ChannelCore
 from .heartbeats import Heartbeats
@@ -524,7 +524,7 @@ class ConnectionCore:
             failover.CLIENT_ID: self.failover_id,
             failover.LOGIN_COUNT: self.login_count,
             failover.STREAM_STARTS: self.wire.is_robust,
-            failover.DELETION_NOTICES: self.wire.is_robust,
+            DELETION_NOTICES: self.wire.is_robust,
             ALARM_RESERVE: login.uses_alarm_reserve,
         }
         try:

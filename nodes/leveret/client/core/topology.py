@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from typing import Final, TypeAlias
 
 from leveret.amqp import Method, spec
-from leveret.amqp.failover import EXCHANGE, QUEUE
+from leveret.extensions.deletion_notices import EXCHANGE, QUEUE
 
 DECLARATION_REPLIES: Final = (
     spec.ExchangeDeclareOk,

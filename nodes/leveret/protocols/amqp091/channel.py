@@ -36,6 +36,7 @@ from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
 from leveret.broker.queues.messages import SessionWanted
 from leveret.broker.stream_arguments import is_stream
+from leveret.extensions.deletion_notices import EXCHANGE, QUEUE
 from leveret.extensions.requests import encode as encode_reply
 from leveret.extensions.resumption import OFFER_ARGUMENT, SESSION_ARGUMENT
 from leveret.task_protocol.failures import DEAD_LETTER_QUERY
@@ -281,7 +282,7 @@ class Amqp091Channel(Channel):
                 internal=method.internal,
                 arguments=method.arguments,
             )
-            self.connection.report_deletion_of(failover.EXCHANGE, method.exchange)
+            self.connection.report_deletion_of(EXCHANGE, method.exchange)
         self.reply_after_catalog()
         return spec.ExchangeDeclareOk()
 
@@ -293,8 +294,8 @@ class Amqp091Channel(Channel):
         unbind = isinstance(method, spec.ExchangeUnbind)
         binding = method.destination, method.source, method.routing_key, method.arguments
         await bindings.bind_exchange(self, *binding, unbind=unbind)
-        self.connection.report_deletion_of(failover.EXCHANGE, method.source)
-        self.connection.report_deletion_of(failover.EXCHANGE, method.destination)
+        self.connection.report_deletion_of(EXCHANGE, method.source)
+        self.connection.report_deletion_of(EXCHANGE, method.destination)
         self.reply_after_catalog()
         return spec.ExchangeUnbindOk() if unbind else spec.ExchangeBindOk()
 
@@ -302,8 +303,8 @@ class Amqp091Channel(Channel):
         unbind = isinstance(method, spec.QueueUnbind)
         binding = method.queue, method.exchange, method.routing_key, method.arguments
         await bindings.bind_queue(self, *binding, unbind=unbind)
-        self.connection.report_deletion_of(failover.EXCHANGE, method.exchange)
-        self.connection.report_deletion_of(failover.QUEUE, method.queue)
+        self.connection.report_deletion_of(EXCHANGE, method.exchange)
+        self.connection.report_deletion_of(QUEUE, method.queue)
         self.reply_after_catalog()
         return spec.QueueUnbindOk() if unbind else spec.QueueBindOk()
 
@@ -326,7 +327,7 @@ class Amqp091Channel(Channel):
             queue, counts = await queue_declare.declare_and_count(self, method)
             if counts is not None:
                 if not (method.passive or method.nowait or self._is_never_restored(queue)):
-                    self.connection.report_deletion_of(failover.QUEUE, queue.name)
+                    self.connection.report_deletion_of(QUEUE, queue.name)
                 # Clients take a stream's count for an offset. And a worker that got a unique task
                 # before its sync must not reach the key before the task's caller does.
                 if not (is_stream(queue) or queue.name.startswith(KEY_QUEUE_PREFIX)):

@@ -28,6 +28,7 @@ from leveret.broker.connections.connection import CLOSE_TIMEOUT_S, ConnectionAct
 from leveret.broker.connections.messages import CallInActor
 from leveret.broker.connections.protocol_handler import ProtocolHandler
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
+from leveret.extensions.deletion_notices import CONTROL_CHANNEL, DELETION_NOTICES
 
 from .channel import Amqp091Channel, with_cause
 from .handshake import Handshake
@@ -80,7 +81,7 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
 
     def report_deletion_of(self, kind: str, name: str) -> None:
         """Tell the client when this queue or exchange is deleted, if it has asked for that."""
-        is_wanted = self.session.client_properties.get(failover.DELETION_NOTICES) is True
+        is_wanted = self.session.client_properties.get(DELETION_NOTICES) is True
         if is_wanted and not self._is_closed and len(name.encode(errors="replace")) < SHORTSTR_MAX:
             resource = self.session.vhost, kind, name
             self.services.deletion_notices.subscribe(self._on_deleted, resource)
@@ -93,7 +94,7 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
             self._unsent_deletions.add(resource)
 
     def _write_deletions(self) -> None:
-        services, channel = self.services, self._channels.get(failover.CONTROL_CHANNEL)
+        services, channel = self.services, self._channels.get(CONTROL_CHANNEL)
         if not self._is_running or channel is None or channel.is_closed:
             return
         if not self._protocol.has_channel(channel.number) or channel.is_close_requested:
