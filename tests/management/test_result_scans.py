@@ -10,6 +10,7 @@ import trio
 
 from leveret.client import Properties, connect
 from leveret.management.http import result_scans, stored_results, task_watches
+from leveret.storage import DamagedEntry
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.endpoint.result_cache import describe_run, state_message
@@ -120,3 +121,15 @@ def test_only_an_unusual_header_is_decoded_for_the_totals(name, decodings, monke
 
     assert ("7", "SUCCESS", name, 0.5) == stored_results.summarize(result.properties.encode(1))
     assert decodings == spy.decode.call_count
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_each_node_counts_all_results(is_damaged, autojump_clock, monkeypatch) -> None:
+    if is_damaged:
+        monkeypatch.setattr(stored_results, "Record", Mock(side_effect=DamagedEntry(1, 1)))
+    async with managed(3) as here, connect(here.cluster.url) as link, link.channel() as channel:
+        await trio.sleep(2)  # The cluster agrees on its format.
+        for number in range(3):
+            await store(channel, TaskMeta(str(number), "SUCCESS"), "eat", 0.5)
+        for api in here.nodes.values():
+            assert 3 == (await api.get(PLACE))["totals"][0]["succeeded"]

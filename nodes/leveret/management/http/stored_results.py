@@ -14,6 +14,7 @@ from leveret.amqp import Properties
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError
 from leveret.broker.stream_keys import PREFIX_ARGUMENT
+from leveret.storage import DamagedEntry
 from leveret.task_protocol.results import (
     NOT_A_TASK_HEADER,
     RUNTIME_HEADER,
@@ -102,16 +103,21 @@ async def _read_replica(
     """Read without the cost of deliveries, and return the next offset."""
     logs = context.services.logs
     async for _ in paced(repeat(None)):
-        state = logs.state(stream)
+        state = logs.state(stream) if stream.shard else None
         if state is None or not (step := list(islice(state.live_from(offset + 1), STEP_RESULTS))):
             break
         deadline = Deadline(SLICE_S)
-        read_index, entry = -1, memoryview(b"")
+        read_index = -1
         for sequence, (index, start, size) in step:
-            if index != read_index:
-                if read_index >= 0 and deadline.has_passed():
-                    break
-                read_index, entry = index, logs.log_for(stream).read(index)
-            take(sequence - 1, Record(entry[start : start + size]))
+            try:
+                if index != read_index:
+                    if read_index >= 0 and deadline.has_passed():
+                        break
+                    entry = logs.shards[stream.shard].read(index, skip_cache=True)
+                    read_index = index
+                record = Record(entry[start : start + size])
+            except DamagedEntry:  # The consumer reads from the leader, or waits for the repair.
+                return offset
+            take(sequence - 1, record)
             offset = sequence
     return offset
