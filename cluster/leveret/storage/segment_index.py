@@ -146,7 +146,7 @@ def read_index(disk: Disk, number: int, size: int) -> list[IndexRow] | None:
         with closing(disk.open_for_read(segment_name(number))) as file:
             for start in range(0, size, _READ_BYTES):
                 checksum.update(file.read(start, min(_READ_BYTES, size - start)))
-    except FileNotFoundError:
+    except OSError:
         return None
     checksum.update(stored[_CHECKSUM_BYTES:])
     if checksum.digest() != bytes(stored[:_CHECKSUM_BYTES]):
