@@ -12,7 +12,7 @@ from tests.support.message_costs import Load, costs_of_a_message
 
 ALONE = Load(100)
 BATCHES = Load(1_000, window=100)
-STEADY = Load(200, window=1_000, rate=1_000)
+STEADY = Load(600, window=1_000, rate=1_000)  # With 200, chance moves the count by 3 %.
 TRACED = Properties(
     delivery_mode=2, message_id="m", reply_to="answers", headers={"tenant": "a", "attempt": 1}
 )
