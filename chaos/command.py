@@ -37,6 +37,7 @@ from chaos.report.progress_display import ProgressDisplay
 from chaos.runner import HISTORY_FILE, ChaosRun, RunPlan, check_run
 from chaos.simulation.mutations import MUTATIONS
 from chaos.workspace import workspace
+from leveret.node.machine.memory import available_cpus
 
 FAST_REPLACE: Final = {"consensus.replace_after_s=10s": "so that a spare node replaces a lost host"}
 """The setting for runs that lose hosts permanently, and have more nodes than a queue has replicas.
@@ -152,6 +153,7 @@ def run(
             is_soak=preset.is_soak,
             hosts=hosts,
             is_written=preset.is_written,
+            load_share=1.0 if rate else min(available_cpus() / preset.cores, 1.0),
             is_exhaustive=preset.is_exhaustive,
             has_tls=tls,
             settings=settings,

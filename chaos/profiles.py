@@ -20,6 +20,7 @@ class Profile:
     is_soak: add MQTT sensors and open management pages.
     is_written: inject only one fault at a time, because queues confirm before they sync.
     is_exhaustive: begin with each kind of fault once.
+    cores: how many the full load needs. With fewer, the clients send less.
     settings: the nodes' settings that differ from the defaults, with the reasons.
     """
 
@@ -31,6 +32,7 @@ class Profile:
     is_soak: bool = False
     is_written: bool = False
     is_exhaustive: bool = False
+    cores: int = 1
     settings: Mapping[str, str] = field(default_factory=dict)
 
 
@@ -54,7 +56,8 @@ PROFILES: Final = {
     "short": Profile(
         30.0, 40.0, ("kill", "stop", "restart", "wipe"), BUSY_LIMITS, settings=SMALL_STORAGE
     ),
-    "all": Profile(1800.0, 60.0, tuple(FAULT_KINDS), LENIENT_LIMITS, is_exhaustive=True),
+    # Each disk is a process too, and a restarting node needs a free core.
+    "all": Profile(1800.0, 60.0, tuple(FAULT_KINDS), LENIENT_LIMITS, is_exhaustive=True, cores=5),
     "power": Profile(
         60.0, 60.0, (*DISK_FAULTS, "kill", "stop"), LENIENT_LIMITS, settings=SMALL_STORAGE
     ),

@@ -85,6 +85,7 @@ class RunPlan:
     hosts: how many hosts the nodes share; None for one each.
     is_exhaustive: begin with each kind of fault once.
     has_tls: the clients use TLS.
+    load_share: the factor for all clients' rates, on a small machine.
     settings: the nodes' settings that differ from the defaults, with the reasons.
     left_out: the faults that were asked for but aren't possible on this machine, with the reasons.
     """
@@ -104,6 +105,7 @@ class RunPlan:
     is_written: bool = False
     is_exhaustive: bool = False
     has_tls: bool = False
+    load_share: float = 1.0
     settings: Mapping[str, str] = field(default_factory=dict)
     left_out: Mapping[str, str] = field(default_factory=dict)
 
@@ -144,7 +146,9 @@ class ChaosRun:
         """
         plan = self.plan
         with HistoryRecorder(self.folder / HISTORY_FILE) as history:
-            self.clients = ClientContext(cluster, history, f"run-{plan.seed}", plan.seed)
+            self.clients = ClientContext(
+                cluster, history, f"run-{plan.seed}", plan.seed, load_share=plan.load_share
+            )
             self.nemesis = Nemesis(
                 self.clients, report=self.report, recovery_timeout_s=plan.limits.recovery_s
             )
@@ -223,9 +227,9 @@ class ChaosRun:
 
     def _start_publishers(self, nursery: trio.Nursery) -> None:
         clients, plan, start = self.clients, self.plan, nursery.start_soon
-        pace = PublishPace(plan.rate)
+        pace = PublishPace(plan.rate * plan.load_share)
         backlog_pace = PublishPace(
-            min(plan.rate * BACKLOG_RATE_SHARE, BACKLOG_MESSAGES_MAX / plan.seconds)
+            min(pace.rate * BACKLOG_RATE_SHARE, BACKLOG_MESSAGES_MAX / plan.seconds)
         )
         start(leveret_clients.publish_forever, clients, "p0", ROUTES, pace)
         start(pika_clients.publish_forever, clients, "p1", ROUTES, pace)
@@ -236,7 +240,7 @@ class ChaosRun:
                 clients,
                 f"s{node_index}",
                 ALL_ROUTES,
-                PER_NODE_PACE,
+                PER_NODE_PACE._replace(rate=PER_NODE_PACE.rate * plan.load_share),
                 node_index,
             )
         if plan.is_soak:

@@ -82,6 +82,7 @@ def save_run(
         "soak": plan.is_soak,
         "written": plan.is_written,
         "tls": plan.has_tls,
+        "load_share": plan.load_share,
         "settings": plan.settings,
         "left_out": plan.left_out,
         "limits": asdict(plan.limits),
@@ -146,6 +147,7 @@ def load_run(folder: Path) -> tuple[RunPlan, list[str], list[Event]]:
             is_written=saved.get("written", False),
             hosts=saved.get("hosts"),
             has_tls=saved.get("tls", False),
+            load_share=saved.get("load_share", 1.0),
             settings=saved.get("settings", {}),
             left_out=saved.get("left_out", {}),
         )

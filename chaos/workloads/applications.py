@@ -72,6 +72,7 @@ class Applications:
 
     def __init__(self, clients: ClientContext) -> None:
         self._clients = clients
+        self._share = clients.load_share / clients.node_count
         self._call_numbers = count()
         self._start_times: dict[int, float] = {}
         """When each call first began to run, by the call's number."""
@@ -156,7 +157,7 @@ class Applications:
         ):
             session.is_ready.set()
             for number in count(1):
-                await trio.sleep(rng.expovariate(MESSAGES_PER_S / clients.node_count))
+                await trio.sleep(rng.expovariate(MESSAGES_PER_S * self._share))
                 if session.is_over.is_set():
                     break
                 id_ = MessageId(session.name, session.number, number)
@@ -219,7 +220,7 @@ class Applications:
                 finally:
                     clients.history.add(Waited(began, clients.now(), session.name))
                 nursery.start_soon(self._await_result, result, number, worker)
-                await trio.sleep(rng.expovariate(CALLS_PER_S / clients.node_count))
+                await trio.sleep(rng.expovariate(CALLS_PER_S * self._share))
 
     async def _await_result(self, result: Awaitable[int], number: int, worker: str) -> None:
         clients, value = self._clients, None

@@ -84,6 +84,7 @@ class ClientContext:
     history: HistoryRecorder
     run_id: str
     seed: int
+    load_share: float = 1.0
     is_publishing: bool = True
     is_consuming: bool = True
     is_draining: bool = False

@@ -43,7 +43,7 @@ async def run_queue_operations_forever(clients: ClientContext, name: str) -> Non
                             exists = await _run_random_operation(
                                 clients, channel, name, rng, target
                             )
-                            await trio.sleep(rng.expovariate(OPERATIONS_PER_S))
+                            await trio.sleep(rng.expovariate(OPERATIONS_PER_S * clients.load_share))
                             if not exists:
                                 break
         except (ClientError, trio.TooSlowError) as error:
