@@ -238,6 +238,8 @@ def _execute_plan_in(
         f"from these faults: {', '.join(supported)}.",
         flush=True,
     )
+    if plan.load_share < 1:
+        print(f"With so few cores, the clients send {plan.load_share:.0%} of the full load.")
     # Lost connections are expected, so send the client libraries' logs to a file.
     logging.basicConfig(
         filename=work_dir / "clients.log",
