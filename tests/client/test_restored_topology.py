@@ -1,11 +1,12 @@
-"""A reconnect restores what was alive, however much that is, and nothing that was gone."""
+"""A reconnect restores what was alive, however much that is, and what the program still needs."""
 
 import pytest
 import trio
 
 from leveret.actors import require_task
 from leveret.amqp import errors
-from leveret.client import NotFound, connect
+from leveret.client import NotFound, Unroutable, connect
+from leveret.client.core import deletions
 from leveret.protocols.amqp091 import queue_declare
 from leveret.protocols.amqp091.connection import Amqp091Connection
 from tests.client.conftest import fake_connect
@@ -14,7 +15,7 @@ from tests.client.fake_broker import FakeCluster
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 
-async def test_only_what_was_alive_is_restored(leveret_broker):
+async def test_only_what_was_alive_or_permanent_is_restored(leveret_broker):
     expires = {"arguments": {"x-expires": 2000}}
     queues = {
         "left": {"auto_delete": True},
@@ -28,7 +29,7 @@ async def test_only_what_was_alive_is_restored(leveret_broker):
     }
     async with connect(leveret_broker.url) as connection, connection.channel() as channel:
         for name, options in queues.items():
-            await channel.declare_exchange(name, auto_delete=True)
+            await channel.declare_exchange(name, auto_delete="deleted" not in name)
             await channel.declare_queue(name, **{"durable": False, **options})
             await channel.bind_queue(name, name, "key")
         async with (
@@ -44,14 +45,54 @@ async def test_only_what_was_alive_is_restored(leveret_broker):
             await trio.sleep(10)
             await leveret_broker.restart()
 
-        for name in list(queues)[-3:]:
+        for name in list(queues)[3:]:
             await channel.publish(b"", "key", exchange=name, mandatory=True)
             assert await channel.get(name, no_ack=True) is not None
-        for name in list(queues)[:-3]:
+        for name in list(queues)[:3]:
             for declare in channel.declare_queue, channel.declare_exchange:
                 with pytest.raises(NotFound):
                     await declare(name, passive=True)
-        assert 9 == len(connection._core.topology)
+        assert 15 == len(connection._core.topology)
+
+
+@pytest.mark.parametrize("exchange", ["", "events"])
+async def test_a_producer_restores_a_temporary_queue_that_it_still_uses(leveret_broker, exchange):
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        await channel.declare_exchange("events", "topic")
+        await channel.declare_queue("q", arguments={"x-expires": 5000})
+        await channel.bind_queue("q", "events", "#")
+        await trio.sleep(10)
+        with pytest.raises(Unroutable):
+            await channel.publish(b"", "q", exchange=exchange, mandatory=True)
+        await leveret_broker.restart()
+        await channel.publish(b"", "q", exchange=exchange, mandatory=True)
+
+
+async def test_a_binding_returns_after_somebody_has_replaced_its_exchange(leveret_broker):
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        await channel.declare_exchange("events")
+        await channel.declare_queue("q")
+        await channel.bind_queue("q", "events", "key")
+        async with connect(leveret_broker.url) as another, another.channel() as other:
+            await other.delete_exchange("events")
+            await other.declare_exchange("events")
+        await leveret_broker.restart()
+        await channel.publish(b"", "key", exchange="events", mandatory=True)
+
+
+async def test_the_deleted_queues_of_many_jobs_stay_deleted(leveret_broker, monkeypatch):
+    monkeypatch.setattr(deletions, "DELETIONS_MAX", 3)
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        async with connect(leveret_broker.url) as another, another.channel() as other:
+            for name in "abcdef":
+                await channel.declare_queue(name)
+                await other.delete_queue(name)
+                with pytest.raises(Unroutable):
+                    await channel.publish(b"", "a", mandatory=True)
+        assert 3 == len(connection._core.topology)
+        await leveret_broker.restart()
+        await channel.publish(b"", "a", mandatory=True)
+        assert 1 == len(connection._core.topology)
 
 
 async def test_an_exclusive_auto_delete_queue_goes_with_its_last_consumer_on_any_broker():

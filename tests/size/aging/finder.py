@@ -32,6 +32,7 @@ SMALL_CAPS = (
     | dict.fromkeys(
         (
             "_TEMPLATE_CACHE_MAX",
+            "deletions.DELETIONS_MAX",
             "drops.SUBJECTS_MAX",
             "KNOWN_QUEUES_MAX",
             "KNOWN_RUNS_MAX",

@@ -397,6 +397,8 @@ class ChannelCore:
             )
             if self.settlements.is_channel_open:
                 self._wire.write(self.number, pending.declaration)
+        if self.topology.recent_deletions.unused_routes:
+            self.topology.recent_deletions.on_publish(exchange, routing_key)
         self.published_count += 1
         if self.confirms:
             # This is `is_channel_open`, inlined because it runs for every message.
@@ -593,7 +595,7 @@ class ChannelCore:
         if isinstance(method, spec.BasicGetEmpty):
             value = None
         elif self._wire.is_robust:
-            if self.topology.deleted:
+            if self.topology.deleted or self.topology.recent_deletions.entries:
                 self.topology.note_existence(call.method)
             if not self.is_for_recovery:
                 self.topology.record(call.method, method)

@@ -58,6 +58,7 @@ class TopologyRecovery:
 
         extend_requests: sent again and again in between, if there is much to declare.
         """
+        self._topology.forget_unneeded()
         if len(self._topology) > DECLARATIONS_PER_EXTENSION:
             self._extend_requests = extend_requests
         # An object may disappear between its declaration and its binding, such as an auto-delete

@@ -1,7 +1,7 @@
 """Records a connection's declarations, so that they can be repeated after a reconnect.
 
 Exchanges and queues are redeclared first, then bindings. An entry is removed when it is known to be
-gone, unless a consumer may still need it. A server-named queue gets a new name each time, and
+gone, unless the program may still need it. A server-named queue gets a new name each time, and
 `current_queue_name` maps its original name to the current one.
 """
 
@@ -14,15 +14,15 @@ from typing import Final, TypeAlias
 from leveret.amqp import Method, spec
 from leveret.extensions.deletion_notices import EXCHANGE, QUEUE
 
+from .deletions import RecentDeletions, Resource, Route
+
 DECLARATION_REPLIES: Final = (
     spec.ExchangeDeclareOk,
     spec.QueueDeclareOk,
     spec.QueueBindOk,
     spec.ExchangeBindOk,
 )
-_Resource: TypeAlias = "tuple[str, str]"
-"""`QUEUE` or `EXCHANGE`, and the original name."""
-_BindingKey: TypeAlias = "tuple[_Resource, _Resource, str, str]"
+_BindingKey: TypeAlias = "tuple[Resource, Resource, str, str]"
 """The destination, source, routing key and arguments."""
 
 
@@ -35,10 +35,12 @@ class Topology:
         self._bindings: dict[_BindingKey, spec.QueueBind | spec.ExchangeBind] = {}
         self._current_names: dict[str, str] = {}
         self._original_names: dict[str, str] = {}
-        self._bindings_of: dict[_Resource, dict[_BindingKey, None]] = {}
+        self._bindings_of: dict[Resource, dict[_BindingKey, None]] = {}
         self._consumer_counts: dict[str, int] = {}
-        self.deleted: set[_Resource] = set()
+        self.deleted: set[Resource] = set()
         """What is gone at the broker, but is kept while it has consumers or bindings here."""
+        self.recent_deletions = RecentDeletions()
+        self._consumed_queues: set[str] = set()
 
     def __len__(self) -> int:
         return len(self._exchanges) + len(self._queues) + len(self._bindings)
@@ -78,9 +80,13 @@ class Topology:
     def note_existence(self, method: Method) -> None:
         """Undo `on_deleted` for what a successful method has named."""
         if isinstance(method, spec.QueueDeclare | spec.BasicConsume):
-            self.deleted.discard((QUEUE, self._original_name(method.queue)))
+            resource = QUEUE, self._original_name(method.queue)
         elif isinstance(method, spec.ExchangeDeclare | spec.QueueBind):
-            self.deleted.discard((EXCHANGE, method.exchange))
+            resource = EXCHANGE, method.exchange
+        else:
+            return
+        self.deleted.discard(resource)
+        self.recent_deletions.discard(resource)
 
     def on_deleted(self, kind: str, name: str) -> None:
         """Handle the broker's notice that a queue or an exchange is gone."""
@@ -88,7 +94,7 @@ class Topology:
             if (name := self._original_name(name)) in self._consumer_counts:
                 self.deleted.add((QUEUE, name))
             else:
-                self.forget_queue(name)
+                self._on_queue_gone(name)
             return
         declaration = self._exchanges.get(name)
         # It may have gone with a lost queue, which its consumer restores.
@@ -97,12 +103,65 @@ class Topology:
         if has_consumers and (declaration is None or declaration.auto_delete):
             self.deleted.add((EXCHANGE, name))
         else:
+            self._on_exchange_gone(name)
+
+    def _on_queue_gone(self, name: str) -> None:
+        queue = self._queues.get(name)
+        keys = self._bindings_of.get((QUEUE, name), ())
+        if queue is None:
+            is_temporary = False
+            is_done = not keys
+        else:
+            is_temporary = queue.auto_delete or "x-expires" in queue.arguments
+            is_private = queue.exclusive or not queue.queue
+            is_done = is_private or (is_temporary and name in self._consumed_queues)
+        if is_done:
+            self.forget_queue(name)
+        else:
+            routes = {("", name), *map(self._route_of, keys)}
+            self._add_deletion((QUEUE, name), routes, is_permanent=not is_temporary)
+
+    def _on_exchange_gone(self, name: str) -> None:
+        exchange = self._exchanges.get(name)
+        if exchange is None and (EXCHANGE, name) not in self._bindings_of:
             self._forget_exchange(name)
+        else:
+            is_permanent = exchange is None or not exchange.auto_delete
+            self._add_deletion((EXCHANGE, name), {(name, None)}, is_permanent=is_permanent)
+
+    def _route_of(self, binding: _BindingKey) -> Route:
+        """Return the publishes that may match a binding."""
+        _, (_, source), key, _ = binding
+        exchange = self._exchanges.get(source)
+        ignores_keys = exchange is not None and exchange.type not in {"direct", "topic"}
+        if ignores_keys or not key or "*" in key or "#" in key:
+            return source, None
+        return source, key
+
+    def _add_deletion(self, resource: Resource, routes: set[Route], *, is_permanent: bool) -> None:
+        self.deleted.discard(resource)
+        self._forget_all(self.recent_deletions.add(resource, routes, is_permanent=is_permanent))
+
+    def forget_unneeded(self) -> None:
+        """Forget the deleted queues and exchanges that a reconnect must not restore."""
+        self._forget_all(self.recent_deletions.unneeded())
+
+    def _forget_all(self, resources: list[Resource]) -> None:
+        for kind, name in resources:
+            if kind == QUEUE:
+                self.forget_queue(name)
+            else:
+                self._forget_exchange(name)
 
     def add_consumer(self, queue: str) -> str:
         """Keep a queue until `remove_consumer` is called with the returned name."""
         name = self._original_name(queue)
         self._consumer_counts[name] = self._consumer_counts.get(name, 0) + 1
+        if name in self._queues:
+            self._consumed_queues.add(name)
+        if (QUEUE, name) in self.recent_deletions.entries:
+            self.recent_deletions.discard((QUEUE, name))
+            self.deleted.add((QUEUE, name))
         return name
 
     def remove_consumer(self, name: str, *, is_done: bool) -> None:
@@ -114,12 +173,13 @@ class Topology:
         queue = self._queues.get(name)
         is_private = queue is not None and queue.auto_delete and queue.exclusive
         if (is_done and is_private) or (QUEUE, name) in self.deleted:
-            self.forget_queue(name)
+            self._on_queue_gone(name)
 
     def forget_queue(self, queue: str) -> None:
         """Forget a queue and its bindings, given its original or its current name."""
         name = self._original_name(queue)
         self._queues.pop(name, None)
+        self._consumed_queues.discard(name)
         self._original_names.pop(self._current_names.pop(name, ""), None)
         self._drop_bindings((QUEUE, name))
 
@@ -127,8 +187,9 @@ class Topology:
         self._exchanges.pop(exchange, None)
         self._drop_bindings((EXCHANGE, exchange))
 
-    def _drop_bindings(self, resource: _Resource) -> None:
+    def _drop_bindings(self, resource: Resource) -> None:
         self.deleted.discard(resource)
+        self.recent_deletions.discard(resource)
         for key in self._bindings_of.pop(resource, ()):
             self._drop_binding(key)
 
@@ -140,7 +201,7 @@ class Topology:
             if not others:
                 self._bindings_of.pop(end, None)
                 if end[0] == EXCHANGE and end in self.deleted:
-                    self._forget_exchange(end[1])
+                    self._on_exchange_gone(end[1])
 
     def forget(self, declaration: Method) -> None:
         """Forget an exchange, queue or binding that couldn't be redeclared."""
@@ -191,7 +252,8 @@ class Topology:
         if declare is None:
             return []
         keys = list(self._bindings_of.get((QUEUE, queue), ()))
-        sources = [self._exchanges.get(key[1][1]) for key in keys if key[1] in self.deleted]
+        gone = self.deleted.union(self.recent_deletions.entries)
+        sources = [self._exchanges.get(key[1][1]) for key in keys if key[1] in gone]
         return [declare, *filter(None, sources), *filter(None, map(self._bindings.get, keys))]
 
     def _binding_key(

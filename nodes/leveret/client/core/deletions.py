@@ -1,0 +1,75 @@
+"""Decides which deleted queues and exchanges a reconnect still restores.
+
+A program declares its permanent ones once, and relies on them even after somebody else has deleted
+or replaced them. It relies on a temporary one only if it goes on publishing to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+DELETIONS_MAX: Final = 100
+
+Resource: TypeAlias = "tuple[str, str]"
+"""`QUEUE` or `EXCHANGE`, and the original name."""
+Route: TypeAlias = "tuple[str, str | None]"
+"""An exchange and a routing key, or None for any key."""
+
+
+@dataclass(slots=True)
+class _Deletion:
+    routes: Collection[Route]
+    is_permanent: bool
+    is_used: bool = False
+
+
+class RecentDeletions:
+    """The deleted queues and exchanges whose declarations a connection still has."""
+
+    def __init__(self) -> None:
+        self.entries: dict[Resource, _Deletion] = {}
+        self.unused_routes: dict[Route, set[Resource]] = {}
+        self._are_all_temporary = False
+        """Whether so many permanent ones have gone that the program must have one for each job."""
+
+    def __len__(self) -> int:
+        return len(self.entries)
+
+    def add(self, resource: Resource, routes: set[Route], *, is_permanent: bool) -> list[Resource]:
+        """Note a deletion. Return what the caller must forget to make room."""
+        self.discard(resource)
+        self.entries[resource] = _Deletion(routes, is_permanent)
+        for route in routes:
+            self.unused_routes.setdefault(route, set()).add(resource)
+        if len(self.entries) <= DELETIONS_MAX:
+            return []
+        evicted, deletion = min(
+            self.entries.items(), key=lambda item: (item[1].is_used, item[1].is_permanent)
+        )
+        self._are_all_temporary |= deletion.is_permanent
+        return [evicted]
+
+    def discard(self, resource: Resource) -> None:
+        """Drop what exists again, or is forgotten."""
+        if (deletion := self.entries.pop(resource, None)) is None:
+            return
+        for route in deletion.routes:
+            others = self.unused_routes.pop(route, set()) - {resource}
+            if others:
+                self.unused_routes[route] = others
+
+    def on_publish(self, exchange: str, routing_key: str) -> None:
+        """Note that the program still needs what this message would have reached."""
+        for route in (exchange, routing_key), (exchange, None):
+            for resource in self.unused_routes.pop(route, ()):
+                self.entries[resource].is_used = True
+
+    def unneeded(self) -> list[Resource]:
+        """Return what a reconnect must not restore."""
+        return [
+            resource
+            for resource, deletion in self.entries.items()
+            if not deletion.is_used and (self._are_all_temporary or not deletion.is_permanent)
+        ]
