@@ -9,7 +9,7 @@ from urllib.parse import quote
 import pytest
 import trio
 
-from leveret.management.operations.workflows import leftovers, wakeup_index
+from leveret.management.operations.workflows import expiry, leftovers, wakeup_index
 from leveret.task_protocol.histories import retention
 from leveret.tasks import App, chord
 from leveret.tasks.workflows import UnknownRun
@@ -169,6 +169,55 @@ async def test_a_restarted_node_expires_the_runs_of_older_workers_but_never_earl
         assert {"bad"} == set(await states(here.api))
         await trio.sleep(35)
         assert ({}, 0) == (await states(here.api), await stored(here.api))
+
+
+@pytest.mark.parametrize("loss", ["purge", "purge and restart", "deletion", "older worker"])
+async def test_runs_expire_on_time_after_their_wakeups_were_lost(monkeypatch, loss):
+    app, order = make_order(result_expires=40)
+    async with managed() as here, AsyncExitStack() as workers:
+        with monkeypatch.context() as patch:
+            if loss == "older worker":
+                patch.setattr(WorkflowActivation, "_expiry_reason", "")
+            async with worker(app, here.cluster.url):
+                await order.start_async("bad", 0)
+                await order.start_async("good")
+                await trio.sleep(10)
+        if loss == "deletion":
+            await delete(here.api, "workflow.order")
+        else:
+            await here.api.call("DELETE", "/api/queues/%2F/workflow.order/contents")
+        if loss == "purge and restart":
+            await here.cluster.restart(1)
+        elif loss != "purge":
+            await workers.enter_async_context(worker(app, here.cluster.url))
+        for seconds, runs in (25, {"bad", "good"}), (15, {"bad"}), (60, set()):
+            await trio.sleep(seconds)
+            assert runs == set(await states(here.api))
+
+
+@pytest.mark.parametrize(
+    ("stalled", "is_resumed"), [("_load_current", True), ("change_catalog", False)]
+)
+async def test_a_stalled_expiry_never_undoes_a_confirmed_resume(monkeypatch, stalled, is_resumed):
+    step = getattr(expiry, stalled)
+    has_stalled = trio.Event()
+
+    async def stall(*arguments):
+        loaded = await step(*arguments) if is_resumed else None
+        has_stalled.set()
+        await trio.sleep(3)
+        return loaded or await step(*arguments)
+
+    monkeypatch.setattr(expiry, stalled, stall)
+    app, order = make_order(keep=5)
+    async with managed() as here:
+        async with worker(app, here.cluster.url):
+            await order.start_async("7", 0)
+            await trio.sleep(2)
+        await has_stalled.wait()
+        answer = await here.api.call("POST", f"{RUNS}/order/7/resume")
+        await trio.sleep(15)
+        assert is_resumed == (answer.status < 300) == ("7" in await states(here.api))
 
 
 async def test_a_deleted_run_leaves_the_timers_of_a_newer_run_with_its_id():

@@ -78,6 +78,7 @@ class History:
         self.end_record: Record | None = None
         self.is_id_free = False
         """Whether the run has ended so long ago that a new start replaces it."""
+        self.is_expired = False
         self.pause_record: Record | None = None
         self.recent_pauses: list[Record] = []
         """The PAUSED records that were added since the run last made progress on a step."""
@@ -169,6 +170,8 @@ class History:
             self._seen_ids[record.id] = None
             if is_known:
                 return False
+        if self.is_expired and record.kind in records.CONTINUING_KINDS:
+            return False
         if record.reply_to and record.kind != records.QUERY:
             self.pending_requests[record.id] = record
         if record.kind in _STEP_KINDS:
@@ -281,6 +284,8 @@ class History:
                 self.released_position = int(self.last_begun_position(()))
             case records.ID_FREED if self.is_about_end(record):
                 self.is_id_free = True
+            case records.EXPIRED if self.is_about_end(record):
+                self.is_expired = True
             case _:
                 return False
         return True

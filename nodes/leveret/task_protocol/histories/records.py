@@ -38,6 +38,7 @@ RETRY: Final = "retry"
 REOPEN: Final = "reopen"
 """The kind of record that continues a failed run, and keeps its completed steps and their keys.
 If the run's parent sends it, `request` is the ID of the parent's cancel, which it undoes."""
+CONTINUING_KINDS: Final = (RETRY, REOPEN)
 NOT_CALLED: Final = "not called"
 """The `reason` in the outcome of a function that doesn't take the arguments that it was given."""
 ATTEMPT_FAILED: Final = "tried"
@@ -73,8 +74,11 @@ RESTART: Final = "restart"
 PAUSED: Final = "paused"
 RESUMED: Final = "resumed"
 ENDED: Final = "ended"
+"""Since 1.3, it has the `reason` and `due_ms` of the run's expiry. 0 means that there is none."""
 ID_FREED: Final = "id-freed"
 """The kind of record after which a new start replaces a failed run. A node may write it, too."""
+EXPIRED: Final = "expired"
+"""The kind of record after which nobody can continue a run, because a node is deleting it."""
 RELEASED: Final = "released"
 """The kind of record that a worker writes when it leaves a run, if the markers don't show the rest.
 
@@ -93,6 +97,8 @@ RECHECK: Final = "recheck"
 """The kind of wake-up that checks whether the deployed code can now continue a paused run."""
 RESUME: Final = "resume"
 EXPIRE: Final = "expire"
+RENEW_EXPIRY: Final = "renew-expiry"
+"""The kind of wake-up that asks a worker to replace a lost expiry."""
 LEFTOVER: Final = "leftover"
 """The kind of wake-up that waits for the run's deletion. Then a node deletes the run's progress,
 and closes the revocation `key`, if there is one."""

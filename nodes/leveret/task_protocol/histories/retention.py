@@ -29,13 +29,18 @@ def record_for_end(kind: str, history: History) -> Record:
     return Record(kind, epoch=history.epoch, request=history.start.id, after=history.reopen_count)
 
 
+def create_expiry(history: History, reason: str, due_ms: int) -> Record:
+    """Return an expiry for the run's current end."""
+    expiry = record_for_end(records.EXPIRE, history)
+    expiry.reason = reason
+    expiry.due_ms = due_ms
+    return expiry
+
+
 def second_expiry(history: History) -> Record:
     """Return the expiry that deletes a failed run."""
     assert history.end_record is not None
-    expiry = record_for_end(records.EXPIRE, history)
-    expiry.reason = AFTER_FAILURE
-    expiry.due_ms = history.end_record.at_ms + FAILED_KEEP_MS
-    return expiry
+    return create_expiry(history, AFTER_FAILURE, history.end_record.at_ms + FAILED_KEEP_MS)
 
 
 def cancelling_parent(history: History) -> str | None:

@@ -751,6 +751,9 @@ class WorkflowActivation:
     def _end_record(self, meta: TaskMeta, *, is_cancelled: bool = False) -> Record:
         end = Record(records.ENDED, name=meta.status, after=self._history.reopen_count)
         end.step = records.CANCEL if is_cancelled else ""
+        end.reason = self._expiry_reason
+        if (keep_s := self._workflow.keep_s) < math.inf:
+            end.due_ms = messages.now_ms() + int(keep_s * 1000)
         serializer = self._workflow.app.conf.result_serializer
         return messages.set_record_value(end, meta.to_wire(), serializer)
 
@@ -768,11 +771,9 @@ class WorkflowActivation:
             self._writer.reply_directly(first, meta)
             self._worker.leave_batch(self._history_queue)  # the caller may start its next run now
         wait_until_listed = self._start_listing(history.state)  # shares a sync with the result
-        expiry = retention.record_for_end(records.EXPIRE, history)
-        expiry.reason = self._expiry_reason
         expires = self._workflow.keep_s < math.inf
         keep_ms = int(self._workflow.keep_s * 1000) if expires else 0
-        expiry.due_ms = messages.now_ms() + keep_ms
+        expiry = retention.create_expiry(history, self._expiry_reason, messages.now_ms() + keep_ms)
         requests = list(history.pending_requests.values())
         # The expiry must not delete a history whose result was lost, unless that expires, too.
         if requests == [start] and start.reply_to == RESULT_STREAM and self._outlives_results():
@@ -837,8 +838,14 @@ class WorkflowActivation:
             expiry.reason or self._expiry_reason
             for expiry in filter(history.is_about_end, expiries)
         }
-        if reasons and self._workflow.keep_s < math.inf:
+        if (keep_s := self._workflow.keep_s) == math.inf:
+            return handled_wakeups
+        if reasons:
             await self._expire(reasons)
+        elif self._wakeups_of_kind(records.RENEW_EXPIRY):
+            due_ms = end.at_ms + int(keep_s * 1000)
+            renewed = retention.create_expiry(history, self._expiry_reason, due_ms)
+            await self._writer.wake_at(renewed, due_ms)
         return handled_wakeups
 
     async def _expire(self, reasons: set[str]) -> None:

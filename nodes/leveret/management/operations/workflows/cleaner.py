@@ -26,6 +26,7 @@ from leveret.transport import Format
 
 from .history import read_local_record
 from .leftovers import Leftovers
+from .lost_expiries import LostExpiries
 from .runs import listed_run_state
 from .wakeup_index import STEP_MESSAGES, WakeupIndex
 
@@ -136,6 +137,7 @@ class _WorkflowCleaner:
         """The failed runs that will soon be deleted."""
         self._context = context
         self._queue = queue
+        self._lost_expiries = LostExpiries(context, queue)
         self._to_check: dict[str, None] = {}
         self._to_recheck: dict[str, None] = {}
         self._rechecked_s = trio.current_time()
@@ -153,6 +155,8 @@ class _WorkflowCleaner:
             queue_log = self._context.services.logs.log_for(self._queue)
             self.index = WakeupIndex(self.index.state, queue_log)
         await self._read_new_wakeups()
+        with trio.move_on_after(BATCH_TIMEOUT_S), suppress(OperationError, AmqpError):
+            await self._lost_expiries.renew_some(self.index)
         async for sequence in paced(self.index.take_due()):
             if location := self.index.state.locate(sequence):
                 self._to_check[read_local_record(self._context, self._queue, location).run] = None

@@ -7,6 +7,7 @@ run's history, where the node reads it.
 from __future__ import annotations
 
 import json
+from contextlib import suppress
 from typing import Annotated, Any, Final
 
 import msgspec
@@ -339,3 +340,12 @@ async def send_to_run(context: NodeContext, queue: Queue, *sent: Record) -> None
         record.id, record.run = context.random_bytes(16).hex(), queue.name
     wakeups = records.wakeup_queue_name(records.split_history_queue_name(queue.name)[0])
     await publish_records(context, queue.vhost, sent, queue.name, wakeups)
+    is_continued = any(record.kind in records.CONTINUING_KINDS for record in sent)
+    if is_continued and await _has_expired(context, queue):
+        raise OperationError("not_found", records.describe_missing_run(queue.name))
+
+
+async def _has_expired(context: NodeContext, queue: Queue) -> bool:
+    with suppress(OperationError):  # The request is stored, so nobody should repeat it.
+        return (await load_history(context, queue)).is_expired
+    return context.catalog.model.queue_by_uid(queue.uid) is None

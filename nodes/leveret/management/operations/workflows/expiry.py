@@ -52,16 +52,39 @@ async def expire_run(context: NodeContext, uid: int, header: bytes) -> bool:
     delay_ms = second.due_ms - context.services.now_ms()
     has_failed = _has_failed(context, queue, history)
     if has_failed and expiry.reason == retention.UNLESS_FAILED and delay_ms > 0:
-        second.run = queue.name
-        wakeups = queue.name.partition("/")[0]
-        await publish_records(context, queue.vhost, [second], wakeups, delay_ms=delay_ms)
+        await _send_wakeup(context, queue, second)
         freed = retention.record_for_end(records.ID_FREED, history)
         await publish_records(context, queue.vhost, [freed], queue.name)
         return True
+    if history.state != records.SUCCESS and not history.is_expired:
+        # The history decides between a resume and this deletion, however long this node stalls.
+        expired = retention.record_for_end(records.EXPIRED, history)
+        await publish_records(context, queue.vhost, [expired], queue.name)
+        if not (await _load_current(context, uid))[1].is_expired:
+            return True
     await change_catalog(context, DeleteQueue(queue.vhost, queue.name, uid))
     if has_failed and expiry.reason != retention.ALWAYS:
         log.warning("the failed workflow run %s has expired, and was deleted", queue.name)
     return True
+
+
+@operation(name="node renew_expiry")
+async def renew_expiry(context: NodeContext, uid: int) -> None:
+    """Replace the lost expiry of a run whose history this node leads."""
+    queue, history = await _load_current(context, uid)
+    if history.start is None or (end := history.end_record) is None:
+        return
+    if not end.reason:  # Only a worker knows how long to keep it.
+        await _send_wakeup(context, queue, records.Record(records.RENEW_EXPIRY))
+    elif end.due_ms:
+        await _send_wakeup(context, queue, retention.create_expiry(history, end.reason, end.due_ms))
+
+
+async def _send_wakeup(context: NodeContext, queue: Queue, wakeup: records.Record) -> None:
+    wakeup.run = queue.name
+    wakeups = queue.name.partition("/")[0]
+    delay_ms = max(wakeup.due_ms - context.services.now_ms(), 0)
+    await publish_records(context, queue.vhost, [wakeup], wakeups, delay_ms=delay_ms)
 
 
 def _has_failed(context: NodeContext, queue: Queue, history: History) -> bool:
