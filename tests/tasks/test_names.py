@@ -207,7 +207,7 @@ def test_after_install_as_celery_an_import_of_celery_gives_leveret():
         from celery.schedules import crontab
         from kombu.common import Broadcast
         print(celery is leveret.tasks, celery.__spec__.name, celery.utils.log.__name__)
-        print(Retry.__module__, crontab.__module__, kombu.Queue is leveret.tasks.Queue)
+        print(Retry.__module__, crontab.__module__, kombu.Queue.__module__)
         try:
             import celery.no_such_module
         except ModuleNotFoundError as error:
@@ -215,7 +215,7 @@ def test_after_install_as_celery_an_import_of_celery_gives_leveret():
     """)
 
     assert ["True", "leveret.tasks", "leveret.tasks.utils.log"] == told[:3]
-    assert ["leveret.tasks.exceptions", "leveret.tasks.schedules", "True"] == told[3:6]
+    assert ["leveret.tasks.exceptions", "leveret.tasks.schedules", "kombu.entity"] == told[3:6]
     assert ["celery.no_such_module"] == told[6:]
 
 

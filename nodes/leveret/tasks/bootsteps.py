@@ -129,6 +129,10 @@ class Delivery:
         """Whether the message has been acknowledged or rejected."""
         return self._message.is_settled
 
+    def decode(self) -> Any:
+        """Return the decoded body."""
+        return self.payload
+
     def ack(self) -> None:
         """Acknowledge the message."""
         trio.from_thread.run(self._message.ack)

@@ -17,6 +17,8 @@ from leveret.client.durations import limit_or_inf
 from leveret.extensions.revocations import KEYS_MAX
 from leveret.task_protocol.events import MONITOR_QUEUE_OPTIONS
 from leveret.task_protocol.revocations import STORED
+from leveret.tasks.endpoint.given_connections import channel_for, require_own_broker
+from leveret.tasks.support.unused_keywords import check_unused
 
 from .endpoint import revocations
 from .endpoint.unique_keys import KEY_HEADER, release_key
@@ -104,12 +106,15 @@ class Control:
         reply: bool = False,
         timeout: float | None = REPLY_TIMEOUT_S,
         limit: int | None = None,
-        **_: object,
+        connection: object = None,
+        channel: object = None,
+        **unused: object,
     ) -> list[dict[str, Any]]:
         """Send a command to the workers. If `reply` is true, return one reply per worker.
 
         limit: stop waiting after this many replies.
         """
+        check_unused("Control.broadcast", unused)
         names = [destination] if isinstance(destination, str) else destination
         request = {
             "method": command,
@@ -119,12 +124,22 @@ class Control:
             "matcher": matcher,
         }
         max_replies = limit or (len(names) if names else None)
-        return list(self._send_request(request, reply=reply, timeout=timeout, limit=max_replies))
+        return list(
+            self._send_request(
+                request, connection or channel, reply=reply, timeout=timeout, limit=max_replies
+            )
+        )
 
     def _send_request(
-        self, request: dict[str, Any], *, reply: bool, timeout: float | None, limit: int | None
+        self,
+        request: dict[str, Any],
+        connection: object,
+        *,
+        reply: bool,
+        timeout: float | None,
+        limit: int | None,
     ) -> Iterator[dict[str, Any]]:
-        with self.app.link.channel() as channel:
+        with channel_for(self.app, {"connection": connection}) as channel:
             conf = self.app.conf
             requests = requests_of(conf)
             channel.declare_exchange(requests, "fanout", durable=False)
@@ -171,6 +186,7 @@ class Control:
 
         If `terminate` is true, tasks that are already running are stopped too.
         """
+        require_own_broker(self.app, options)
         ids = [task_id] if isinstance(task_id, str) else list(task_id)
         unreleased: list[str] = []
         arguments: dict[str, Any] = {"task_id": ids, "terminate": terminate, "signal": signal}
@@ -198,6 +214,7 @@ class Control:
         Raises:
             ImproperlyConfigured: the stamps are malformed.
         """
+        require_own_broker(self.app, options)
         stamps = stamps_of(headers)
         revocation = self.app.link.run_operation(partial(revocations.revoke, stamps=stamps))
         arguments = {"headers": stamps, "terminate": terminate, STORED: revocation.is_stored}
@@ -322,7 +339,9 @@ class Control:
         """Drop all tasks that wait in the app's selected queues; return how many there were."""
         count, keys = 0, dict[str, str]()
         has_unique_tasks = any(task.unique for task in self.app.tasks.values())
-        with self.app.link.channel() as channel:
+        if has_unique_tasks:
+            require_own_broker(self.app, {"connection": connection})
+        with channel_for(self.app, {"connection": connection}) as channel:
             for queue in self.app.routes.consumed_queues():
                 # Skip broadcast queues. Each worker has its own copy, which is deleted when the
                 # worker stops.

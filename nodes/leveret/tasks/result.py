@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import EXTENDED_FIELDS, TaskMeta
+from leveret.tasks.support.unused_keywords import check_unused
 
 from . import endpoint, states
 from .endpoint.async_bridge import await_future
@@ -192,7 +193,7 @@ class AsyncResult(ResultBase, Generic[T]):
         callback: Callable[[str, Any], None] | None = None,
         on_message: Callable[[dict[str, Any]], object] | None = None,
         on_interval: Callable[[], object] | None = None,
-        **_: object,
+        **unused: object,
     ) -> T:
         """Wait for the task, and return its value. Return None at once if it ignores its result.
 
@@ -208,6 +209,8 @@ class AsyncResult(ResultBase, Generic[T]):
             BackendGetMetaError: the result was forgotten, and the broker doesn't store results.
             RuntimeError: you called this inside a task.
         """
+        if unused:
+            check_unused("AsyncResult.get", unused, "no_ack", "follow_parents")
         if self.ignored:
             return cast("T", None)
         check_join_allowed(is_forbidden=disable_sync_subtasks)
@@ -368,9 +371,10 @@ class AsyncResult(ResultBase, Generic[T]):
         self.app.control.revoke_by_stamped_headers(headers, terminate=terminate, **options)
 
     def then(
-        self, callback: Callable[[AsyncResult[T]], object], *_: object, **__: object
+        self, callback: Callable[[AsyncResult[T]], object], *_: object, **unused: object
     ) -> AsyncResult[T]:
         """Call `callback` with this result when the task has finished, in a background thread."""
+        check_unused("AsyncResult.then", unused, "weak")
 
         def call(done: Future[TaskMeta]) -> None:
             if done.exception() is not None:
@@ -397,11 +401,14 @@ class AsyncResult(ResultBase, Generic[T]):
         """Return the IDs of this task and of the earlier tasks in its chain."""
         return [self.id, *(self.parent.as_list() if self.parent is not None else ())]
 
-    def iterdeps(self, *_: object, **__: object) -> Iterator[tuple[AnyResult | None, AnyResult]]:
+    def iterdeps(
+        self, *_: object, **unused: object
+    ) -> Iterator[tuple[AnyResult | None, AnyResult]]:
         """Yield this result and its descendants, each with its parent.
 
         Celery's option `intermediate` is accepted, but running tasks are always included.
         """
+        check_unused("AsyncResult.iterdeps", unused, "intermediate")
         stack: list[tuple[AnyResult | None, AnyResult]] = [(None, self)]
         while stack:
             parent, node = stack.pop(0)
@@ -501,7 +508,7 @@ class ResultSet(ResultBase, Generic[T]):
         callback: Callable[[str, Any], None] | None = None,
         on_message: Callable[[dict[str, Any]], object] | None = None,
         on_interval: Callable[[], object] | None = None,
-        **_: object,
+        **unused: object,
     ) -> list[T]:
         """Wait for all tasks, and return their values in the order of the calls.
 
@@ -509,6 +516,8 @@ class ResultSet(ResultBase, Generic[T]):
             TimeoutError: they didn't all finish within `timeout` seconds.
             Exception: the exception of the first task that failed.
         """
+        if unused:
+            check_unused("ResultSet.get", unused, "no_ack", "follow_parents")
         check_join_allowed(is_forbidden=disable_sync_subtasks)
         deadline = None if timeout is None else time.monotonic() + timeout
         values = []
@@ -550,9 +559,10 @@ class ResultSet(ResultBase, Generic[T]):
             yield cast("T", result.get(timeout, propagate=propagate))
 
     def iter_native(
-        self, timeout: float | None = None, *_: object, **__: object
+        self, timeout: float | None = None, *_: object, **unused: object
     ) -> Iterator[tuple[str, Any]]:
         """Yield (ID, stored state) for each task. For a nested group, yield its results."""
+        check_unused("ResultSet.iter_native", unused, "interval", "no_ack")
         for result in self.results:
             result.get(timeout, propagate=False)
             if isinstance(result, GroupResult):
@@ -618,8 +628,11 @@ class GroupResult(ResultSet[T]):
         """The results of the group's members."""
         return self.results
 
-    def iterdeps(self, *_: object, **__: object) -> Iterator[tuple[AnyResult | None, AnyResult]]:
+    def iterdeps(
+        self, *_: object, **unused: object
+    ) -> Iterator[tuple[AnyResult | None, AnyResult]]:
         """Yield this result, then its members and their descendants."""
+        check_unused("GroupResult.iterdeps", unused, "intermediate")
         yield None, self
         for result in self.results:
             for parent, node in result.iterdeps():
@@ -690,9 +703,18 @@ class EagerResult(AsyncResult[T]):
         self,
         timeout: float | None = None,
         propagate: bool = True,  # noqa: FBT001, FBT002 - as in Celery
-        **_: object,
+        **unused: object,
     ) -> T:
         """Return the task's value, or raise its exception."""
+        if unused:
+            check_unused(
+                "EagerResult.get",
+                unused,
+                "interval",
+                "disable_sync_subtasks",
+                "no_ack",
+                "follow_parents",
+            )
         return cast("T", self.maybe_throw(propagate))
 
     wait = get  # type: ignore[assignment]  # likewise

@@ -13,10 +13,13 @@ import inspect
 import re
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, fields, replace
 from functools import wraps
-from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
 from uuid import uuid4
+
+from leveret.tasks.support.introspection import is_from_kombu
+from leveret.tasks.support.unused_keywords import check_unused, warn_of_unknown
 
 from .config.settings import runs_as_celery
 from .exceptions import ImproperlyConfigured, QueueNotFound
@@ -32,9 +35,13 @@ class _Entity:
     """Base class for queues and exchanges, which can be bound to a kombu-style channel."""
 
     channel: Any = None
+    is_bound = can_cache_declaration = False
+    """These make kombu call `bind` before it declares."""
 
     def bind(self, channel: Any) -> Self:
         """Return a copy that is bound to the given channel or connection."""
+        if is_from_kombu(channel):
+            return cast("Self", _convert(self, importlib.import_module("kombu")).bind(channel))
         bound = copy.copy(self)
         bound.channel = channel
         return bound
@@ -49,24 +56,30 @@ class _Entity:
             )
         return getattr(resolved, "default_channel", resolved)
 
-    def declare(self, *_: object, channel: Any = None, **__: object) -> None:
+    def declare(self, *_: object, channel: Any = None, **unused: object) -> None:
         """Declare this queue or exchange in the broker.
 
         A queue's exchanges and bindings are declared with it.
         """
-        self._resolve_channel(channel).declare(self)
+        check_unused("declare", unused, "nowait")
+        if is_from_kombu(resolved := self._resolve_channel(channel)):
+            self.bind(resolved).declare()
+        else:
+            resolved.declare(self)
 
 
 EntityT = TypeVar("EntityT", bound=_Entity)
 
 
 def _with_kombu_keywords(entity_class: type[EntityT]) -> type[EntityT]:
-    """Let a dataclass take `channel`, and ignore unknown keywords, as kombu's classes do."""
+    """Let a dataclass take `channel`, and unknown keywords, as kombu's classes do."""
     initialize = entity_class.__init__
     known = frozenset(inspect.signature(initialize).parameters)
 
     @wraps(initialize)
     def lenient(self: EntityT, *args: Any, channel: Any = None, **options: Any) -> None:
+        unused = {name: options[name] for name in options.keys() - known if options[name]}
+        warn_of_unknown(entity_class.__name__, unused)
         initialize(self, *args, **{name: options[name] for name in options.keys() & known})
         self.channel = channel
 
@@ -98,9 +111,9 @@ class Exchange(_Entity):
     def __hash__(self) -> int:
         return hash(self.name)
 
-    def delete(self, *_: object, **__: object) -> None:
+    def delete(self, *_: object, **options: object) -> None:
         """Delete the exchange."""
-        self._resolve_channel().exchange_delete(self.name)
+        self._resolve_channel().exchange_delete(self.name, **options)
 
 
 _ARGUMENT_BY_ATTRIBUTE: Final = {
@@ -169,9 +182,6 @@ class Queue(_Entity):
     fallback: Queue | None = field(default=None, repr=False, compare=False)
     """What to declare instead if the queue or its exchange already exists with another type."""
 
-    attrs: ClassVar[tuple[tuple[str, None], ...]] = ()
-    """Empty. The installed `kombu.common` extends it when it is imported."""
-
     @classmethod
     def from_dict(cls, queue: str, **options: Any) -> Self:
         """Create a queue from an entry of `task_queues` in its dictionary form."""
@@ -192,7 +202,9 @@ class Queue(_Entity):
         )
         key = given.get("binding_key") or given.get("routing_key", "")
         given |= {"name": queue, "exchange": exchange, "routing_key": key, **flags("queue")}
-        return cls(**given)
+        used = [f"{entity}_{name}" for entity in ("exchange", "queue") for name in flags(entity)]
+        used += ["exchange_type", "exchange_arguments", "binding_key"]
+        return cls(**{name: value for name, value in given.items() if name not in used})
 
     def __post_init__(self) -> None:
         given: object = self.exchange
@@ -227,14 +239,19 @@ class Queue(_Entity):
             arguments=self.arguments,
         )
 
-    def get(self, no_ack: bool | None = None, **_: object) -> Any:  # noqa: FBT001 - as in kombu
+    def get(self, no_ack: bool | None = None, *, accept: Any = None, **unused: object) -> Any:  # noqa: FBT001 - as in kombu
         """Return the next message, or None if the queue is empty."""
-        return self._resolve_channel().basic_get(
+        check_unused("Queue.get", unused)
+        message = self._resolve_channel().basic_get(
             self.name, self.no_ack if no_ack is None else no_ack
         )
+        if message is not None and accept is not None:
+            message.accept = accept
+        return message
 
-    def purge(self, *_: object, **__: object) -> int:
+    def purge(self, *_: object, **unused: object) -> int:
         """Delete the waiting messages, and return how many there were."""
+        check_unused("Queue.purge", unused, "nowait")
         return int(self._resolve_channel().queue_purge(self.name))
 
     def delete(self, *_: object, **options: bool) -> int:
@@ -255,6 +272,27 @@ class Broadcast(Queue):
             queue = f"{queue or 'bcast'}.{uuid4()}"
         given = {"exchange": Exchange(name, type="fanout"), "auto_delete": True, "alias": name}
         super().__init__(name=queue, **{**given, **options})
+
+
+def _convert(entity: Any, library: Any) -> Any:
+    """Rebuild a queue, an exchange or a binding with the classes of `library`."""
+    kind: Any = binding
+    if hasattr(entity, "durable"):
+        kind = Queue if hasattr(entity, "bindings") else Exchange
+    values = {part.name: getattr(entity, part.name, None) for part in fields(kind)}
+    values = {name: value for name, value in values.items() if value is not None}
+    if "exchange" in values:
+        values["exchange"] = _convert(values["exchange"], library)
+    if "bindings" in values:
+        values["bindings"] = [_convert(part, library) for part in values["bindings"]]
+    return getattr(library, kind.__name__)(**values)
+
+
+def from_kombu(entity: EntityT) -> EntityT:
+    """Return a queue or an exchange as Leveret's object, if it is kombu's."""
+    if isinstance(cast("object", entity), _Entity):
+        return entity
+    return cast("EntityT", _convert(entity, importlib.import_module(__name__)))
 
 
 @dataclass(frozen=True)

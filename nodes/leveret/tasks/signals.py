@@ -21,6 +21,9 @@ from functools import partial
 from types import CoroutineType
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
+from leveret.tasks.support.keyword_aliases import keyword_aliases
+from leveret.tasks.support.unused_keywords import warn_of_unknown
+
 from .support import hooks
 from .support.introspection import signature_of
 
@@ -64,7 +67,8 @@ class Signal:
         []
     """
 
-    def __init__(self, name: str = "", *, may_exit: bool = False, **_: object) -> None:
+    def __init__(self, name: str = "", *, may_exit: bool = False, **unused: object) -> None:
+        warn_of_unknown("Signal", unused, "providing_args", "use_caching")
         self.name = name
         self._original = self
         self._may_exit = may_exit
@@ -88,7 +92,7 @@ class Signal:
         *,
         weak: bool = True,
         dispatch_uid: Hashable = None,
-        **_: object,
+        **unused: object,
     ) -> Any:
         """Connect a handler. This also works as a decorator, with or without options.
 
@@ -96,6 +100,7 @@ class Signal:
         weak: keep only a weak reference. A nested function needs `weak=False`.
         dispatch_uid: an ID that prevents duplicates if the handler's module is imported twice.
         """
+        warn_of_unknown("Signal.connect", unused)
         if handler is None:
             return partial(self.connect, sender=sender, weak=weak, dispatch_uid=dispatch_uid)
         handler_ref: Callable[[], Handler | None]
@@ -117,15 +122,17 @@ class Signal:
             self.receivers = tuple(alive)
         return handler
 
+    @keyword_aliases(receiver="handler")
     def disconnect(
         self,
         handler: Handler | None = None,
         sender: object = None,
         *,
         dispatch_uid: Hashable = None,
-        **_: object,
+        **unused: object,
     ) -> bool:
         """Disconnect a handler, and return whether it was connected."""
+        warn_of_unknown("Signal.disconnect", unused, "weak")
         uid = _identity_key(handler) if dispatch_uid is None else dispatch_uid
         wanted = (uid, None if sender is None else _identity_key(sender))
         with self._lock:

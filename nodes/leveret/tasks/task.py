@@ -227,7 +227,6 @@ class Task(RunnableTask[P, R, T]):
         `serializer`, `compression` and `headers`. If you override this method, calls through
         signatures, chains and groups use your version too.
         """
-        del producer  # Celery's option; the app's own connection is used
         args, kwargs = tuple(args or ()), dict(kwargs or {})
         given = {"task_id": task_id, "link": link, "link_error": link_error, "shadow": shadow}
         options |= {name: value for name, value in given.items() if value is not None}
@@ -235,6 +234,8 @@ class Task(RunnableTask[P, R, T]):
         if self.app.conf.task_always_eager:
             args, kwargs = round_trip_arguments(self.app, self, args, kwargs, options)
             return cast("AsyncResult[T]", self.apply(args, kwargs, **options))
+        if producer is not None:
+            options["producer"] = producer
         if self.app.has_own_send_task:
             if runs_as_celery():
                 check_time_limits(self.time_limit, self.soft_time_limit)

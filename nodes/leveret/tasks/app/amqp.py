@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
 
 from leveret.tasks.calls.message_builder import build_message
-from leveret.tasks.kombu.connection import Connection, Producer
+from leveret.tasks.kombu import Connection, Consumer, Producer
 from leveret.tasks.protocol import message
 from leveret.tasks.routing import Queue, Queues
 from leveret.tasks.signature import Signature
+
+from .connections import kombu_module
 
 if TYPE_CHECKING:
     from leveret.tasks.signature import SignatureApp
@@ -34,15 +36,24 @@ class AMQP:
 
     Connection = Connection
     Producer = Producer
+    Consumer = Consumer
 
     def __init__(self, app: SignatureApp) -> None:
         self.app = app
+        for kind in (Connection, Producer, Consumer):
+            if getattr(self, kind.__name__) is kind:  # a subclass may have its own
+                setattr(self, kind.__name__, getattr(kombu_module(), kind.__name__))
         self.task_protocols = {1: self.as_task_v1, 2: self.as_task_v2}
 
     @property
     def queues(self) -> Queues:
         """The queues by name."""
         return self.app.routes.queues
+
+    @property
+    def producer_pool(self) -> Any:
+        """The app's pool of producers."""
+        return cast("Any", self.app).producer_pool
 
     @property
     def default_queue(self) -> Queue:

@@ -48,7 +48,6 @@ from leveret.tasks.events import Events
 from leveret.tasks.exceptions import NotRegistered
 from leveret.tasks.execution import eager
 from leveret.tasks.execution.builtin_tasks import BUILTIN_TASKS
-from leveret.tasks.kombu.connection import AcquiredProducer, Connection
 from leveret.tasks.runtime.current import (
     current_app,
     current_task,
@@ -62,6 +61,7 @@ from leveret.tasks.signature import Signature, register_stamper
 from leveret.tasks.stamps import stamp
 from leveret.tasks.support import discovery
 from leveret.tasks.support.keyword_aliases import keyword_aliases
+from leveret.tasks.support.unused_keywords import check_unused
 from leveret.tasks.support.version import version
 from leveret.tasks.task import (
     BoundTaskDecorator,
@@ -76,6 +76,7 @@ from leveret.tasks.workflows import Flow, Workflow
 from leveret.tasks.workflows.options import Duration
 
 from .amqp import AMQP
+from .connections import Connections
 from .log import Logging
 
 P = ParamSpec("P")
@@ -193,6 +194,7 @@ class App(Producer):
         self._lifespan = Lifespan(conf)
         self.workflows: dict[str, Workflow[..., Any]] = {}
         _apps.add(self)
+        self._connections = Connections(self)
         self.control = Control(self)
         self.timetable = DynamicSchedule(self)
         self.events = Events(self)
@@ -266,6 +268,7 @@ class App(Producer):
     def close(self) -> None:
         """Close the connection to the broker. After eager calls, run the shutdown hooks first."""
         eager.stop_lifespan(self._lifespan)
+        self._connections.close()
         super().close()
 
     def _send_after_configure(self) -> None:
@@ -336,11 +339,12 @@ class App(Producer):
                 self._annotated_task_names.add(name)
                 self._apply_annotations(_shared_tasks[name])
 
-    def finalize(self, **_options: object) -> None:
+    def finalize(self, **unused: object) -> None:
         """Finish configuring the app and send `on_after_finalize`.
 
         A worker calls this after it has imported the task modules.
         """
+        check_unused("App.finalize", unused, "auto")
         was_finalized, self.finalized = self.finalized, True
         pending = {name for name, one in _shared_tasks.items() if type(one).__base__ is PendingTask}
         _ = self.Task  # imports it, and calls `on_bound` of the pending tasks
@@ -362,35 +366,34 @@ class App(Producer):
             f"{platform.platform()}\n{self.conf.humanize()}"
         )
 
-    def connection(self, url: str | None = None, **options: Any) -> Connection:
-        """Return the app's connection, or a new connection to `url`.
+    def connection(self, url: str | None = None, **options: Any) -> Any:
+        """Return a connection to the app's broker or to `url`. Under Celery's name, it is kombu's.
 
         Examples:
             >>> def is_up(app: App) -> bool:
             ...     with app.connection() as connection:
             ...         return connection.ensure_connection(max_retries=3).connected
         """
-        if url is not None:
-            return Connection(url, **options)
-        return Connection(self.broker_urls(), opened=self.link.channel)
+        return self._connections.create(url, **options)
 
     connection_for_read = connection_for_write = broker_connection = connection
 
-    def connection_or_acquire(self, connection: Connection | None = None, **_: object) -> Any:
+    def connection_or_acquire(self, connection: Any = None, **unused: object) -> Any:
         """Return a context manager for `connection`, or for the app's connection if none is given.
 
         A given connection stays open after the `with` block.
         """
-        return self.connection() if connection is None else nullcontext(connection)
+        check_unused("App.connection_or_acquire", unused, "pool")
+        return self.pool.acquire(block=True) if connection is None else nullcontext(connection)
 
     def producer_or_acquire(self, producer: Any = None) -> Any:
         """Return `producer`, or a producer on the app's connection, for use in a `with` block."""
-        return producer or AcquiredProducer(self.connection().channel())
+        return self.producer_pool.acquire(block=True) if producer is None else nullcontext(producer)
 
     @property
-    def pool(self) -> SimpleNamespace:
+    def pool(self) -> Any:
         """A source of connections: `with app.pool.acquire() as connection`."""
-        return SimpleNamespace(acquire=lambda *_, **__: self.connection())
+        return self._connections.producer_pool.connections
 
     @cached_property
     def broker_backend(self) -> Backend:
@@ -421,9 +424,9 @@ class App(Producer):
         return logging_class(self)
 
     @property
-    def producer_pool(self) -> SimpleNamespace:
+    def producer_pool(self) -> Any:
         """A source of producers: `with app.producer_pool.acquire() as producer`."""
-        return SimpleNamespace(acquire=lambda *_, **__: self.producer_or_acquire())
+        return self._connections.producer_pool
 
     @property
     def loader(self) -> SimpleNamespace:

@@ -9,6 +9,7 @@ from typing import Any, Final
 
 from leveret.tasks import signals
 from leveret.tasks.runtime.current import current_call
+from leveret.tasks.support.unused_keywords import check_unused
 from leveret.tasks.utils.log import ColorFormatter, LoggingProxy, get_logger, mlevel, task_logger
 
 __all__ = ["Logging", "TaskFormatter"]
@@ -55,8 +56,9 @@ class Logging:
     def __init__(self, app: Any) -> None:
         self.app = app
 
-    def get_default_logger(self, name: str = "celery", **_: object) -> logging.Logger:
+    def get_default_logger(self, name: str = "celery", **unused: object) -> logging.Logger:
         """Return the logger with the given name."""
+        check_unused("Logging.get_default_logger", unused)
         return get_logger(name)
 
     def setup(
@@ -67,12 +69,13 @@ class Logging:
         return self.setup_logging_subsystem(loglevel, logfile, **options)
 
     def setup_logging_subsystem(
-        self, loglevel: int | str | None = None, logfile: str | None = None, **_: object
+        self, loglevel: int | str | None = None, logfile: str | None = None, **unused: object
     ) -> bool:
         """Set the levels of the root and task loggers, and add a handler where there is none.
 
         If the `setup_logging` signal has a handler, call only that handler, and return True.
         """
+        check_unused("Logging.setup_logging_subsystem", unused, "colorize")
         conf, root = self.app.conf, logging.getLogger()
         level = mlevel(loglevel) or logging.WARNING
         log_format = conf.worker_log_format or DEFAULT_LOG_FORMAT

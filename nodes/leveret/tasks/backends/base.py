@@ -7,7 +7,7 @@ is called directly, but workers don't write to it.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
 
@@ -22,6 +22,7 @@ from leveret.tasks.protocol.stored_errors import exception_from_dict
 from leveret.tasks.result import result_from_tuple
 from leveret.tasks.runtime.current import current_task
 from leveret.tasks.signature import Signature, signature
+from leveret.tasks.support.unused_keywords import check_unused
 from leveret.tasks.utils.encoding import bytes_to_str
 
 if TYPE_CHECKING:
@@ -52,13 +53,16 @@ class Backend:
         url: str | None = None,
         serializer: str | None = None,
         expires: float | timedelta | None = None,
-        **_: object,
+        *,
+        accept: Iterable[str] | None = None,
+        **unused: object,
     ) -> None:
+        check_unused("Backend", unused, "max_cached_results")
         self.app = app
         self.url = url
         self.serializer = serializer or app.conf.result_serializer
         self.accept = serialization.content_types(
-            app.conf.result_accept_content or app.conf.accept_content
+            accept or app.conf.result_accept_content or app.conf.accept_content
         )
         self.expires = self.prepare_expires(expires)
 
@@ -126,8 +130,9 @@ class Backend:
         return result
 
     def _store_result(
-        self, task_id: str, result: Any, state: str, traceback: Any = None, **_: Any
+        self, task_id: str, result: Any, state: str, traceback: Any = None, **unused: Any
     ) -> Any:
+        check_unused("Backend._store_result", unused, "request")
         self.app.keep_result(task_id, result, state, traceback)
         return result
 
@@ -135,18 +140,20 @@ class Backend:
         """Store the state STARTED."""
         return self.store_result(task_id, meta, states.STARTED)
 
-    def mark_as_done(self, task_id: str, result: Any, request: Any = None, **_: Any) -> None:
+    def mark_as_done(self, task_id: str, result: Any, request: Any = None, **unused: Any) -> None:
         """Store a task's value. If `request` belongs to a chord, the chord gets the value, too."""
+        check_unused("Backend.mark_as_done", unused)
         self.store_result(task_id, result, states.SUCCESS, request=request)
         if getattr(request, "chord", None):
             self.on_chord_part_return(request, states.SUCCESS, result)
 
-    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **unused: Any) -> None:
         """Report a header task's outcome to its chord.
 
         A value is sent to a worker, which adds it to the chord's results. A failure marks the
         chord's body as failed.
         """
+        check_unused("Backend.on_chord_part_return", unused)
         if state != states.SUCCESS:
             error = ChordError(f"Dependency {request.id} raised {result!r}")
             for task in leaf_tasks(signature(request.chord, app=self.app)):
@@ -164,29 +171,33 @@ class Backend:
         self.mark_as_failure(callback.id, exc)
 
     def mark_as_failure(
-        self, task_id: str, exc: Any, traceback: Any = None, request: Any = None, **_: Any
+        self, task_id: str, exc: Any, traceback: Any = None, request: Any = None, **unused: Any
     ) -> None:
         """Store why a task failed. If `request` belongs to a chord, the chord fails, too."""
+        check_unused("Backend.mark_as_failure", unused)
         self.store_result(task_id, exc, states.FAILURE, traceback=traceback, request=request)
         if getattr(request, "chord", None):
             self.on_chord_part_return(request, states.FAILURE, exc)
 
     def mark_as_retry(
-        self, task_id: str, exc: Any, traceback: Any = None, request: Any = None, **_: Any
+        self, task_id: str, exc: Any, traceback: Any = None, request: Any = None, **unused: Any
     ) -> Any:
         """Store the state RETRY."""
+        check_unused("Backend.mark_as_retry", unused)
         return self.store_result(task_id, exc, states.RETRY, traceback=traceback, request=request)
 
     def mark_as_revoked(
-        self, task_id: str, reason: str = "", request: Any = None, **_: Any
+        self, task_id: str, reason: str = "", request: Any = None, **unused: Any
     ) -> None:
         """Store the state REVOKED."""
+        check_unused("Backend.mark_as_revoked", unused)
         self.store_result(task_id, TaskRevokedError(reason), states.REVOKED, request=request)
 
     # Reading
 
-    def get_task_meta(self, task_id: str, **_: object) -> dict[str, Any]:
+    def get_task_meta(self, task_id: str, **unused: object) -> dict[str, Any]:
         """Return a task's status, result, traceback, children and date_done."""
+        check_unused("Backend.get_task_meta", unused, "cache")
         return self._get_task_meta_for(task_id)
 
     def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
@@ -228,8 +239,9 @@ class Backend:
         self.app.keep_result(group_id, None if result is None else result.as_tuple(), SAVED)
         return result
 
-    def restore_group(self, group_id: str, **_: object) -> Any:
+    def restore_group(self, group_id: str, **unused: object) -> Any:
         """Return the result of a saved group, or None."""
+        check_unused("Backend.restore_group", unused, "cache")
         return (self._restore_group(group_id) or {}).get("result")
 
     def _restore_group(self, group_id: str) -> dict[str, Any] | None:

@@ -22,9 +22,11 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NamedTuple, Self
 
 from leveret.tasks import signals
 from leveret.tasks.config.configuration import import_by_name
+from leveret.tasks.endpoint.given_connections import require_own_broker
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.runtime.current import app_or_default
 from leveret.tasks.schedules import maybe_schedule
+from leveret.tasks.support.unused_keywords import check_unused
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -185,8 +187,9 @@ class Scheduler:
         Producer: object = None,  # noqa: N803 - Celery's name
         lazy: bool = False,  # noqa: FBT001, FBT002 - as in Celery
         sync_every_tasks: int | None = None,
-        **_: object,
+        **unused: object,
     ) -> None:
+        check_unused("Scheduler", unused, "schedule_filename")
         self.app = app
         self.data: Any = {} if schedule is None else schedule
         self.max_interval = max_interval or app.conf.beat_max_loop_interval or self.max_interval
@@ -322,14 +325,15 @@ class Scheduler:
         entry: ScheduleEntry,
         producer: object = None,
         advance: bool = True,  # noqa: FBT001, FBT002 - as in Celery
-        **_: object,
+        **unused: object,
     ) -> Any:
         """Send an entry's task, and return its result.
 
         Raises:
             SchedulingError: it couldn't be sent.
         """
-        del producer  # there is one connection, the app's
+        check_unused("Scheduler.apply_async", unused)
+        require_own_broker(self.app, {"producer": producer})
         entry = self.reserve(entry) if advance else entry
         task = self.app.tasks.get(str(entry.task))
         try:

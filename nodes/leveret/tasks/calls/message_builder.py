@@ -22,6 +22,7 @@ from leveret.tasks.protocol.message import Request
 from leveret.tasks.routing import Exchange, Queue, Routes
 from leveret.tasks.signals import Signal, after_task_publish, before_task_publish
 from leveret.tasks.signature import Signature, SignatureApp, as_list
+from leveret.tasks.support.unused_keywords import warn_once
 from leveret.tasks.utils.time import utcoffset
 
 from .message_groups import group_headers
@@ -52,6 +53,10 @@ _COPIED_OPTIONS: Final = frozenset(
     }
 )
 """The options that are copied to the request attribute of the same name."""
+_UNSUPPORTED_OPTIONS: Final = frozenset(
+    {"confirm_timeout", "declare", "expiration", "immediate", "result_cls", "timeout"}
+)
+"""Celery's options that have no effect. Unknown names may be meant for a router."""
 _SETTING_BY_OPTION: Final = {
     "priority": "task_default_priority",
     "serializer": "task_serializer",
@@ -147,7 +152,10 @@ def _merge_options(app: SignatureApp, call: Signature, task: Any, routes: Routes
             elif value is not None and options.get(name) is None:
                 options[name] = value
     route_name = (routes.as_celery and options.get("route_name")) or call.task
-    options = routes.options(route_name, args, kwargs, options, task=task)
+    if "router" in options and (router := options.pop("router")):
+        options = router.route(options, route_name, args, kwargs, task)
+    else:
+        options = routes.options(route_name, args, kwargs, options, task=task)
     if task is not None and not options.get("shadow"):
         options["shadow"] = task.shadow_name(args, kwargs, options)
     if "parent_priority" in options and options.get("priority") is None:
@@ -174,6 +182,9 @@ def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: d
     request.errbacks = as_list(options.get("link_error")) or None
     request.headers = dict(options.get("headers") or {})
     request.stamps = {name: options.get(name) for name in options.get("stamped_headers") or ()}
+    for name in _UNSUPPORTED_OPTIONS.intersection(options):
+        if options[name]:
+            warn_once("apply_async", name)
     for name in _COPIED_OPTIONS & options.keys():
         setattr(request, name, options[name])
 

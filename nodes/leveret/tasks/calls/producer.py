@@ -19,6 +19,12 @@ from leveret.tasks.config.configuration import Configuration, import_by_name
 from leveret.tasks.control import Control
 from leveret.tasks.endpoint.async_bridge import run_cooperatively
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.given_connections import (
+    CONNECTION_OPTIONS,
+    other_urls,
+    require_own_broker,
+    transport_to,
+)
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.exceptions import TaskRevokedError
@@ -65,6 +71,10 @@ def _record_child_result(result: AnyResult, options: Mapping[str, Any]) -> None:
     call = current_call.get()
     if call is not None and call[0].trail and options.get("add_to_parent", True):
         call[1].children.append(result.as_tuple())
+
+
+def _without_connection(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in options.items() if name not in CONNECTION_OPTIONS}
 
 
 def _add_call_times(batch: OutgoingBatch, *, is_in_outbox: bool) -> None:
@@ -180,6 +190,11 @@ class Producer(SignatureApp):
         options: Mapping[str, Any],
     ) -> Resumable[tuple[Any, OutgoingBatch, UniqueKey | None]]:
         """Return a call's result, its messages, and the unique key to acquire before sending."""
+        if not task.options.keys().isdisjoint(CONNECTION_OPTIONS):
+            require_own_broker(self, task.options)
+        if not options.keys().isdisjoint(CONNECTION_OPTIONS):
+            require_own_broker(self, options)
+            options = _without_connection(options)
         outer_batch, key = capturing_batch.get(), None
         batch = OutgoingBatch() if outer_batch is None else outer_batch
         if not task.is_through:  # otherwise the signature is already a private copy
@@ -244,6 +259,8 @@ class Producer(SignatureApp):
         if (guard := send_guard.get()) is not None:
             send = partial(self.call_coming, tasks, body, args, kwargs, options)
             return self._call_once(guard, body, send)
+        require_own_broker(self, options)
+        options = _without_connection(options)
         options, parent = validate_options(reject_misspelled(options)), _parent_request()
         reply_to = None if options.get("ignore_result") else self.reply_to()
         inherited = {} if parent is None else self._inherited_options(parent, options)
@@ -298,6 +315,8 @@ class Producer(SignatureApp):
             return self._call_once(guard, task, partial(self.call, task, args, kwargs, **options))
         if _is_plain_call(task) and not (options or args or kwargs):
             result, batch, key = self._build_simple_batch(task)
+        elif not options.keys().isdisjoint(CONNECTION_OPTIONS) and other_urls(self, options):
+            return self._call_elsewhere(task, args, kwargs, options)
         else:
             result, batch, key = run_to_end(self._build_batch(task, args, kwargs, options))
         if capturing_batch.get() is not None:
@@ -305,6 +324,25 @@ class Producer(SignatureApp):
         if key is not None and not self._withheld():  # or else its worker takes the key
             return unique.send_unique(self, batch, key, result)
         self._send(batch)
+        return result
+
+    def _call_elsewhere(
+        self,
+        task: Signature,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any] | None,
+        options: Mapping[str, Any],
+    ) -> Any:
+        """Send a call to where the connection in `options` leads."""
+        if capturing_batch.get() is not None or self._withheld() or unique.may_have_key(self, task):
+            require_own_broker(self, options)
+        work = self._build_batch(task, args, kwargs, _without_connection(options))
+        result, batch, _ = run_to_end(work)
+        add_sent_events(self, batch)
+        notify_published = after_publish_notifier(batch)
+        with transport_to(self, other_urls(self, options)) as transport:
+            transport.send(batch)
+        notify_published()
         return result
 
     def _call_once(self, guard: SendGuard, task: Signature, send: Callable[[], Any]) -> Any:

@@ -1,6 +1,6 @@
 """Makes `import celery` return this package, as pymysql does for MySQLdb.
 
-Modules and names that Leveret doesn't replace come from the installed Celery and kombu.
+Modules and names that Leveret doesn't replace come from the installed Celery.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from importlib.util import find_spec
 from types import ModuleType
 from typing import Any, Final
 
+from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.config.settings import use_celery_defaults
 from leveret.tasks.execution.runner import ExceptionInfo
 
@@ -43,7 +44,6 @@ _SUBSTITUTES: Final = frozenset(
         "celery.utils.serialization",
         "celery.utils.text",
         "celery.utils.time",
-        "kombu.utils.encoding",
     }
 )
 """Modules of which we have a partial copy. It is used only if the original isn't installed."""
@@ -156,14 +156,14 @@ def _own_spec(name: str) -> ModuleSpec | None:
 
 
 def install_as_celery(*, kombu: bool = True) -> None:
-    """Make `import celery` and `import kombu` return Leveret's modules.
+    """Make `import celery` return Leveret's modules.
 
-    Whatever Leveret doesn't replace comes from the installed Celery and kombu, and all settings get
-    Celery's defaults.
+    Whatever Leveret doesn't replace comes from the installed Celery, and all settings get Celery's
+    defaults. Call it before the program imports Celery, for example at the top of `manage.py`.
 
-    Call it before the program imports either, for example at the top of `manage.py`. Pass
-    `kombu=False` if the program needs the real kombu. Leveret then accepts kombu's queues and
-    exchanges, but doesn't use its serializers and exceptions.
+    An installed kombu stays the real one, and shares its serializers and exceptions with Leveret.
+    Its connections read Leveret's URLs and wait for confirms. If it isn't installed, `import kombu`
+    returns `leveret.tasks.kombu`. Pass `kombu=False` to turn off these defaults and this alias.
 
     Examples:
         >>> def begin() -> type:  # this affects the whole process
@@ -171,15 +171,23 @@ def install_as_celery(*, kombu: bool = True) -> None:
         ...     from celery import Celery
         ...     return Celery  # leveret.tasks.Celery
     """
-    names = frozenset({"celery", "kombu"} if kombu else {"celery"})
+    has_kombu = installed_spec("kombu") is not None
+    _install_finder(frozenset({"celery", "kombu"} if kombu and not has_kombu else {"celery"}))
+    os.environ[AS_CELERY_ENV_VARIABLE] = "celery,kombu" if kombu else "celery"
+    if has_kombu:
+        import_by_name("leveret.tasks.real_kombu.sharing:share")()
+        if kombu:
+            import_by_name("leveret.tasks.real_kombu.connections:use_leveret_defaults")()
+
+
+def _install_finder(names: frozenset[str]) -> None:
     if any(isinstance(one, _AliasFinder) and one.names == names for one in sys.meta_path):
         return
     sys.meta_path[:] = [one for one in sys.meta_path if not isinstance(one, _AliasFinder)]
     use_celery_defaults()
     _alias_billiard()
     sys.meta_path.insert(0, _AliasFinder(names))
-    os.environ[AS_CELERY_ENV_VARIABLE] = ",".join(sorted(names))
-    imported_names = [name for name in sys.modules if name.partition(".")[0] in {"celery", "kombu"}]
+    imported_names = [name for name in sys.modules if name.partition(".")[0] in names]
     imported = {name: sys.modules.pop(name) for name in imported_names}
     if originals := {
         name: module

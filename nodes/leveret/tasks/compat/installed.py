@@ -1,7 +1,7 @@
-"""Finds modules and names in the Celery and kombu that are installed next to Leveret.
+"""Finds modules and names in the Celery that is installed next to Leveret.
 
 After `install_as_celery()`, these supply whatever Leveret doesn't replace. Their own imports of
-`celery` and `kombu` get Leveret's modules, so they work with Leveret's apps, tasks and exceptions.
+`celery` get Leveret's modules, so they work with Leveret's apps, tasks and exceptions.
 """
 
 from __future__ import annotations
@@ -15,17 +15,6 @@ from importlib.util import module_from_spec
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final
-
-_KOMBU_EXPORTS: Final = {
-    "BrokerConnection": "kombu.connection",
-    "connections": "kombu.pools",
-    "disable_insecure_serializers": "kombu.serialization",
-    "enable_insecure_serializers": "kombu.serialization",
-    "eventloop": "kombu.common",
-    "parse_url": "kombu.utils.url",
-    "producers": "kombu.pools",
-}
-"""The module behind each name that the top level of kombu exports and ours doesn't."""
 
 _originals: Final[dict[str, ModuleType]] = {}
 """The installed versions of modules that Leveret replaces. They aren't in `sys.modules`."""
@@ -53,8 +42,6 @@ def installed_attribute(module: ModuleType, alias: str, name: str) -> Any:
     if name == "__path__" and (spec := installed_spec(alias)) and spec.submodule_search_locations:
         return []  # ours is a single file, but the installed package has submodules
     if name.isidentifier() and not name.startswith("__"):
-        if alias == "kombu" and name in _KOMBU_EXPORTS and installed_spec(alias):
-            return getattr(importlib.import_module(_KOMBU_EXPORTS[name]), name)
         if installed_spec(f"{alias}.{name}"):
             return importlib.import_module(f"{alias}.{name}")
         # The top-level modules can't be loaded, because they put themselves into `sys.modules`.

@@ -5,10 +5,12 @@ from __future__ import annotations
 import re
 import ssl
 from collections.abc import Iterable, Mapping
-from typing import Final
-from urllib.parse import urlencode
+from typing import Any, Final
+from urllib.parse import quote, unquote, urlencode
 
+from leveret.client.address import split_url
 from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.support.unused_keywords import warn_once
 
 DEFAULT_BROKER_URL: Final = "amqp://guest:guest@localhost:5672//"
 _SCHEMES: Final = {"amqp": "amqp", "pyamqp": "amqp", "amqps": "amqps", "librabbitmq": "amqp"}
@@ -25,6 +27,9 @@ _CELERY_BACKEND_SCHEMES: Final = frozenset(
 )
 """The URL schemes of Celery's external result stores, which a project's `result_backend` may
 use."""
+
+LOGIN_KEYWORDS: Final = ("userid", "password", "virtual_host", "port", "ssl", "login_method")
+"""The keywords of kombu's `Connection` that become parts of a URL."""
 
 DJANGO_DB: Final = "django-db"
 
@@ -49,11 +54,65 @@ def broker_urls(setting: object) -> list[str]:
         >>> broker_urls("pyamqp://ann:pw@a//;b:5673")
         ['amqp://ann:pw@a/%2F', 'amqp://b:5673/%2F']
     """
+    return [_normalize_url(url) for url in split_urls(setting)]
+
+
+def split_urls(setting: object) -> list[str]:
+    """Return the URLs in a list or in a string, as they were written."""
     parts: Iterable[object] = (
         setting if isinstance(setting, list | tuple) else [setting or DEFAULT_BROKER_URL]
     )
     urls = [one.strip() for part in parts for one in str(part).split(";") if one.strip()]
-    return [_normalize_url(url) for url in urls or [DEFAULT_BROKER_URL]]
+    return urls or [DEFAULT_BROKER_URL]
+
+
+def is_amqp_url(url: str) -> bool:
+    """Return whether a URL, or a bare host name, is for an AMQP broker."""
+    return "://" not in url or url.partition("://")[0].lower() in _SCHEMES
+
+
+def urls_with_login(
+    setting: object, login: Mapping[str, Any], *, url_wins: bool = False
+) -> list[str]:
+    """Return normalized broker URLs that include kombu's `LOGIN_KEYWORDS`.
+
+    url_wins: keep the parts that a URL already has, as kombu's `Connection` does.
+
+    Examples:
+        >>> urls_with_login("a,b", {"virtual_host": "staging", "userid": "ann", "ssl": True})
+        ['amqps://ann@a,b/staging']
+    """
+    if not any(login.values()):
+        return broker_urls(setting)
+    if not isinstance(login.get("ssl"), int | Mapping | None):
+        raise ImproperlyConfigured("ssl must be True, or a dictionary as in broker_use_ssl")
+
+    def choose(name: str, written: str) -> str:
+        value = login.get(name) or ""
+        given = quote(str(value() if callable(value) else value), safe="")
+        if url_wins and written and given and unquote(written) != unquote(given):
+            warn_once("Connection", name, "the URL has another value")
+            return written
+        return given or written
+
+    def with_port(address: str) -> str:
+        host = re.sub(r":\d*$", "", address)
+        return f"{host}:{choose('port', address[len(host) + 1 :])}".removesuffix(":")
+
+    def with_login(url: str) -> str:
+        parts = split_url(url if "://" in url else f"amqp://{url}")
+        credentials, _, hosts = parts.netloc.rpartition("@")
+        user, _, password = credentials.partition(":")
+        credentials = f"{choose('userid', user)}:{choose('password', password)}".removesuffix(":")
+        authority = f"{credentials}@{','.join(map(with_port, hosts.split(',')))}".removeprefix("@")
+        path = choose("virtual_host", parts.path[1:])
+        return _normalize_url(f"{parts.scheme}://{authority}/{path}?{parts.query}")
+
+    added = {"auth_mechanism": method.lower()} if (method := login.get("login_method")) else {}
+    if added.get("auth_mechanism") in {"plain", "amqplain"}:
+        added = {}  # both send the password, which is the default
+    urls = map(with_login, split_urls(setting or "localhost"))
+    return [add_url_parameters(url, login.get("ssl"), **added) for url in urls]
 
 
 def _normalize_url(url: str) -> str:

@@ -33,7 +33,11 @@ from leveret.task_protocol.events import (
     monitor_queue_name,
     parse_events,
 )
+from leveret.tasks.endpoint.given_connections import channel_for
+from leveret.tasks.protocol import serialization
 from leveret.tasks.runtime.current import app_or_default
+from leveret.tasks.support.introspection import is_from_kombu
+from leveret.tasks.support.unused_keywords import check_unused
 from leveret.tasks.utils.nodenames import anon_nodename
 from leveret.tasks.utils.time import utcoffset
 
@@ -66,30 +70,47 @@ class Receiver:
         *,
         exchange: str = EXCHANGE,
         app: Any = None,
-        **_: object,
+        **unused: object,
     ) -> None:
+        check_unused("Receiver", unused, "node_id", "accept")  # it reads nothing but JSON
         self._exchange = exchange if app is None else app.conf.event_exchange
-        self._channel = connection
+        self._connection = connection
+        self._app = app
         self._routing_key = routing_key
         self.handlers = dict(handlers or {})
         self.should_stop = False
         """Set this to make `capture` return after the next event."""
 
-    def capture(self, limit: int | None = None, timeout: float | None = None, **_: object) -> None:
+    def capture(
+        self, limit: int | None = None, timeout: float | None = None, **unused: object
+    ) -> None:
         """Handle events forever, or until `limit` events have arrived.
 
         Raises:
             TimeoutError: no event arrived for `timeout` seconds.
         """
+        check_unused("Receiver.capture", unused, "wakeup")
         for _event in self.itercapture(limit, timeout):
             if self.should_stop:
                 return
 
     def itercapture(
-        self, limit: int | None = None, timeout: float | None = None, **_: object
+        self, limit: int | None = None, timeout: float | None = None, **unused: object
     ) -> Iterator[dict[str, Any]]:
         """Handle events as `capture` does, and yield each event after its handler has run."""
-        channel, count = self._channel, 0
+        check_unused("Receiver.itercapture", unused, "wakeup")
+        if is_from_kombu(self._connection):
+            with channel_for(
+                app_or_default(self._app), {"connection": self._connection}
+            ) as channel:
+                yield from self._receive(channel, limit, timeout)
+        else:
+            yield from self._receive(self._connection, limit, timeout)
+
+    def _receive(
+        self, channel: Channel, limit: int | None, timeout: float | None
+    ) -> Iterator[dict[str, Any]]:
+        count = 0
         channel.declare_exchange(self._exchange, "topic")
         queue = channel.declare_queue(monitor_queue_name(), **MONITOR_QUEUE_OPTIONS)
         channel.bind_queue(queue, self._exchange, self._routing_key)
@@ -130,13 +151,15 @@ class EventDispatcher:
         hostname: str | None = None,
         *,
         enabled: bool = True,
+        channel: object = None,
         app: Any = None,
-        **_: object,
+        **unused: object,
     ) -> None:
+        check_unused("EventDispatcher", unused, "buffer_while_offline")
         self.app = app_or_default(app)
         self.hostname = hostname or anon_nodename()
         self.enabled = enabled
-        self._connection = connection
+        self._connection = connection or channel
 
     def __enter__(self) -> Self:
         return self
@@ -151,9 +174,13 @@ class EventDispatcher:
         sender = {"hostname": self.hostname, "utcoffset": utcoffset(), "pid": os.getpid()}
         event = Event(type, **{**sender, "clock": 0, **fields})
         exchange = self.app.conf.event_exchange
-        with self.app.connection_or_acquire(self._connection) as connection:
-            connection.declare_exchange(exchange, "topic")
-            connection.Producer(exchange).publish(event, type.replace("-", "."))
+        encoded = serialization.encode(event, "json")
+        with channel_for(self.app, {"connection": self._connection}) as channel:
+            channel.declare_exchange(exchange, "topic")
+            key = type.replace("-", ".")
+            channel.publish(
+                encoded.body, key, exchange=exchange, properties=encoded.to_properties({})
+            )
 
 
 class Events:

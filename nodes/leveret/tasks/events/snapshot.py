@@ -13,6 +13,7 @@ import threading
 from typing import TYPE_CHECKING, Any, Self
 
 from leveret.tasks.signals import Signal
+from leveret.tasks.support.unused_keywords import check_unused
 
 if TYPE_CHECKING:
     from leveret.task_protocol.events import State
@@ -42,7 +43,7 @@ class Polaroid:
         timer: object = None,
         app: App | None = None,
     ) -> None:
-        del maxrate, timer  # Celery's
+        check_unused("Polaroid", {"maxrate": maxrate, "timer": timer}, "timer")
         self.state, self.freq, self.app = state, freq, app
         self.cleanup_freq = cleanup_freq
         self._stopped = threading.Event()
@@ -91,8 +92,9 @@ class Polaroid:
         self.cancel()
 
 
-def evcam(camera: type[Polaroid], *, freq: float = 1.0, app: App, **_: object) -> None:
+def evcam(camera: type[Polaroid], *, freq: float = 1.0, app: App, **unused: object) -> None:
     """Run a camera until Ctrl-C."""
+    check_unused("evcam", unused)
     state = app.events.State()
     with (
         app.connection() as connection,

@@ -1,7 +1,7 @@
 """The parts of kombu that Celery projects import, at the same paths.
 
-After `install_as_celery()`, `import kombu` returns this package. To use a broker directly, prefer
-`leveret.client`. The real kombu works with a Leveret broker too.
+It is for programs that run without kombu, and gets no new features. To use a broker directly,
+prefer `leveret.client` or the real kombu.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import contextmanager
+from importlib import import_module
 from types import SimpleNamespace, TracebackType
 from typing import Any, Final, NamedTuple, Self
 from urllib.parse import unquote, urlsplit
@@ -16,10 +17,12 @@ from leveret.client import ChannelClosed, ClientError, Properties, blocking
 from leveret.client.address import without_password
 from leveret.tasks.endpoint.blocking_transport import declare_bound_queue as declare_in
 from leveret.tasks.endpoint.blocking_transport import declare_exchange
-from leveret.tasks.endpoint.urls import broker_urls
+from leveret.tasks.endpoint.urls import LOGIN_KEYWORDS, is_amqp_url, urls_with_login
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol import serialization
-from leveret.tasks.routing import Exchange, Queue
+from leveret.tasks.routing import Exchange, Queue, from_kombu
+from leveret.tasks.support.introspection import is_from_kombu
+from leveret.tasks.support.unused_keywords import check_unused, warn_of_unknown
 
 from .exceptions import ChannelError
 
@@ -52,9 +55,14 @@ class Connection:
         *,
         opened: Callable[[], blocking.Channel] | None = None,
         connect_timeout: float = 5.0,
-        **_: object,
+        **options: Any,
     ) -> None:
-        self._urls = broker_urls(hostname)
+        login = {name: options.pop(name, None) for name in LOGIN_KEYWORDS}
+        if is_amqp_url(f"{options.get('transport')}://") and options.pop("transport") == "amqps":
+            login["ssl"] = login["ssl"] or True
+        options |= options.pop("transport_options", None) or {}
+        check_unused("Connection", options, "confirm_publish", "heartbeat", "insist")
+        self._urls = urls_with_login(hostname, login, url_wins=True)
         self._open_channel = opened
         self._timeout_s = connect_timeout
         self._own_connection: blocking.Connection | None = None
@@ -100,12 +108,20 @@ class Connection:
                 raise OperationalError(str(error)) from error
         return self._channel
 
-    def ensure_connection(self, *_: object, **__: object) -> Self:
+    def ensure_connection(self, *_: object, **unused: object) -> Self:
         """Connect if necessary, and return this connection.
 
         Raises:
             OperationalError: the broker is unreachable.
         """
+        check_unused(
+            "Connection.ensure_connection",
+            unused,
+            "max_retries",
+            "interval_start",
+            "interval_step",
+            "interval_max",
+        )
         is_only_check = self._channel is None and self._open_channel is not None
         self.connect()
         if is_only_check:  # Health checks often drop this object, which would leak its channel.
@@ -125,9 +141,11 @@ class Connection:
 
     close = release
 
-    def clone(self, **_: object) -> Connection:
+    def clone(self, **options: Any) -> Connection:
         """Return a new connection to the same broker."""
-        return Connection(self._urls, connect_timeout=self._timeout_s)
+        login = {name: options.pop(name, None) for name in LOGIN_KEYWORDS}
+        urls = urls_with_login(options.pop("hostname", self._urls), login)
+        return Connection(urls, **{"connect_timeout": self._timeout_s, **options})
 
     def as_uri(self, include_password: bool = False) -> str:  # noqa: FBT001, FBT002 - as in kombu
         """Return the broker's URL, with the password masked by default."""
@@ -178,6 +196,7 @@ class Channel:
 
     def declare(self, entity: Queue | Exchange) -> None:
         """Create an exchange, or a queue with its exchanges and bindings."""
+        entity = from_kombu(entity)
         with self._client_channel() as channel:
             if not isinstance(entity, Exchange):
                 declare_in(channel, entity)
@@ -191,14 +210,18 @@ class Channel:
         **options: Any,
     ) -> queue_declare_ok_t:
         """Declare a queue, and return its name and counts. With `passive`, don't create it."""
-        given = _pick_options(options, "durable", "exclusive", "auto_delete", "arguments")
+        given = _pick_options(
+            "queue_declare", options, "durable", "exclusive", "auto_delete", "arguments"
+        )
         with self._client_channel() as channel:
             found = channel.declare_queue(queue, passive=passive, **given)
         return queue_declare_ok_t(found.name, found.message_count, found.consumer_count)
 
     def exchange_declare(self, exchange: str, type: str = "direct", **options: Any) -> None:  # noqa: A002 - as in py-amqp
         """Create an exchange. With `passive`, only check that it exists."""
-        given = _pick_options(options, "passive", "durable", "auto_delete", "arguments")
+        given = _pick_options(
+            "exchange_declare", options, "passive", "durable", "auto_delete", "arguments"
+        )
         with self._client_channel() as channel:
             channel.declare_exchange(exchange, type, **given)
 
@@ -207,7 +230,9 @@ class Channel:
     ) -> None:
         """Bind a queue to an exchange."""
         with self._client_channel() as channel:
-            channel.bind_queue(queue, exchange, routing_key, **_pick_options(options, "arguments"))
+            channel.bind_queue(
+                queue, exchange, routing_key, **_pick_options("queue_bind", options, "arguments")
+            )
 
     def basic_get(self, queue: str, no_ack: bool = False) -> Message | None:  # noqa: FBT001, FBT002
         """Return the next message of a queue, or None if the queue is empty."""
@@ -215,26 +240,32 @@ class Channel:
             found = channel.get(queue, no_ack=no_ack)
         return None if found is None else Message(found)
 
-    def queue_purge(self, queue: str, **_: object) -> int:
+    def queue_purge(self, queue: str, **unused: object) -> int:
         """Delete the waiting messages, and return how many there were."""
+        check_unused("Channel.queue_purge", unused, "nowait")
         with self._client_channel() as channel:
             return channel.purge_queue(queue)
 
     def queue_delete(self, queue: str, **options: Any) -> int:
         """Delete a queue, and return how many messages were in it."""
         with self._client_channel() as channel:
-            return channel.delete_queue(queue, **_pick_options(options, "if_unused", "if_empty"))
+            return channel.delete_queue(
+                queue, **_pick_options("queue_delete", options, "if_unused", "if_empty")
+            )
 
-    def exchange_delete(self, exchange: str, **_: object) -> None:
+    def exchange_delete(self, exchange: str, **options: Any) -> None:
         """Delete an exchange."""
         with self._client_channel() as channel:
-            channel.delete_exchange(exchange)
+            channel.delete_exchange(
+                exchange, **_pick_options("exchange_delete", options, "if_unused")
+            )
 
     def close(self) -> None:
         """Do nothing, because the channel is closed with its connection."""
 
 
-def _pick_options(options: dict[str, Any], *names: str) -> dict[str, Any]:
+def _pick_options(method: str, options: dict[str, Any], *names: str) -> dict[str, Any]:
+    check_unused(method, options, "nowait", *names)
     return {name: options[name] for name in names if name in options}
 
 
@@ -243,6 +274,7 @@ class Message:
 
     def __init__(self, found: blocking.Message) -> None:
         self._message = found
+        self.accept: Iterable[str] = ("json", "msgpack")
         self.body = found.body
         self.headers = dict(found.headers)
         self.content_type = found.properties.content_type
@@ -257,9 +289,9 @@ class Message:
         """Return the deserialized body.
 
         Raises:
-            ContentDisallowed: it is neither JSON nor MessagePack.
+            ContentDisallowed: its type isn't in `accept`.
         """
-        accept = serialization.content_types(["json", "msgpack"])
+        accept = serialization.content_types(self.accept)
         return serialization.decode(self.content_type, self.body, accept)
 
     payload = property(decode)
@@ -287,14 +319,27 @@ class Producer:
         ...     producer.publish({"hares": 3}, exchange="news", routing_key="news", declare=[queue])
     """
 
+    def __new__(cls, channel: Any = None, *args: Any, **options: Any) -> Any:
+        """Return kombu's producer for kombu's channel, which an app may have given out."""
+        if is_from_kombu(channel):
+            producer = import_module("kombu").Producer(None, *args, **options)
+            producer.serializer = producer.serializer or "json"
+            producer.auto_declare = False
+            if isinstance(producer.exchange, str):
+                producer.exchange = Exchange(producer.exchange)
+            producer.revive(channel)
+            return producer
+        return super().__new__(cls)
+
     def __init__(
         self,
         channel: Any,
         exchange: Exchange | str = "",
         routing_key: str = "",
         serializer: str = "json",
-        **_: object,
+        **unused: object,
     ) -> None:
+        check_unused("Producer", unused)
         self.connection: Connection = getattr(channel, "connection", None) or channel
         self._exchange, self._routing_key, self._serializer = exchange, routing_key, serializer
 
@@ -319,12 +364,14 @@ class Producer:
         correlation_id: str | None = None,
         reply_to: str | None = None,
         content_type: str | None = None,
-        **_: object,
+        user_id: str | None = None,
+        **unused: object,
     ) -> None:
         """Send a message, and wait until the broker has it.
 
         declare: queues and exchanges to declare first. expiration: in seconds.
         """
+        warn_of_unknown("Producer.publish", unused, "retry", "retry_policy", "delivery_mode")
         for entity in declare or ():
             self.connection.channel().declare(entity)
         if content_type and isinstance(body, str | bytes):
@@ -347,6 +394,7 @@ class Producer:
                 expiration=None if expiration is None else str(int(expiration * 1000)),
                 correlation_id=correlation_id,
                 reply_to=reply_to,
+                user_id=user_id,
             ),
         )
 

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from leveret.tasks.protocol import serialization
+from leveret.tasks.support.unused_keywords import check_unused
 
 __all__ = ["dumps", "loads", "prepare_accept_content", "register", "registry", "unregister"]
 
@@ -59,13 +60,14 @@ def loads(
     content_type: str,
     content_encoding: str = "utf-8",
     accept: Iterable[str] | None = None,
-    **_: object,
+    **unused: object,
 ) -> Any:
     """Deserialize `data`.
 
     Raises:
         ContentDisallowed: its type isn't in `accept`, which defaults to JSON only.
     """
+    check_unused("loads", unused, "force")
     body = data.encode(content_encoding) if isinstance(data, str) else data
     return serialization.decode(content_type, body, serialization.content_types(accept or ["json"]))
 

@@ -393,7 +393,7 @@ def encode(
         TypeError, ValueError, ImproperlyConfigured: an argument can't be serialized.
     """
     content = body_of(request)
-    content_type, encoding, body = encoded = serialization.encode(content, serializer)
+    content_type, encoding, body = encoded = serialization.encode(content, serializer, is_call=True)
     headers: dict[str, Any] = {
         **request.headers,
         **serialization.type_headers(content, encoded),

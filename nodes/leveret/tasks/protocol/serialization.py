@@ -240,6 +240,10 @@ def _raw_encode(value: object) -> bytes:
 
 _SERIALIZERS: Final[dict[str, Serializer]] = {}
 _SERIALIZERS_BY_CONTENT_TYPE: Final[dict[str, Serializer]] = {}
+register_hooks: Final[list[Callable[[Serializer], None]]] = []
+"""Functions that are told of each new serializer."""
+encode_error: type[TypeError] = TypeError
+"""The error for an unsupported argument of a call. Under Celery's name, it is kombu's too."""
 
 
 def register(serializer: Serializer) -> None:
@@ -256,6 +260,8 @@ def register(serializer: Serializer) -> None:
         serializer = replace(serializer, needs_tags=True)
     _SERIALIZERS[serializer.name] = serializer
     _SERIALIZERS_BY_CONTENT_TYPE[serializer.content_type] = serializer
+    for hook in register_hooks:
+        hook(serializer)
 
 
 for _known in (
@@ -307,15 +313,20 @@ def get_serializer(name: str) -> Serializer:
     return serializer
 
 
-def encode(value: object, name: str) -> EncodedBody:
-    """Serialize `value` with the named serializer.
+def encode(value: object, name: str, *, is_call: bool = False) -> EncodedBody:
+    """Serialize `value` with the named serializer. is_call: it holds a call's arguments.
 
     Raises:
         TypeError, ValueError: the value can't be serialized. ImproperlyConfigured: there is no such
             serializer.
     """
     chosen = get_serializer(name)
-    return EncodedBody(chosen.content_type, chosen.content_encoding, chosen.encode(value))
+    try:
+        return EncodedBody(chosen.content_type, chosen.content_encoding, chosen.encode(value))
+    except TypeError as error:
+        if not is_call or isinstance(error, encode_error):
+            raise
+        raise encode_error(*error.args) from error
 
 
 def type_headers(value: object, encoded: EncodedBody) -> dict[str, str]:

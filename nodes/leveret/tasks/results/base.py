@@ -7,6 +7,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 from leveret.tasks.exceptions import TimeoutError  # noqa: A004 - Celery's name
+from leveret.tasks.support.unused_keywords import check_unused
 from leveret.tasks.utils.graph import DependencyGraph
 
 if TYPE_CHECKING:
@@ -62,8 +63,9 @@ class ResultBase:
         """Yield this result and its descendants, each with its parent."""
         raise NotImplementedError
 
-    def build_graph(self, *_: object, **__: object) -> DependencyGraph:
+    def build_graph(self, *_: object, **unused: object) -> DependencyGraph:
         """Return the graph of this result and its descendants."""
+        check_unused("ResultBase.build_graph", unused, "intermediate")
         graph = DependencyGraph()
         for parent, node in self.iterdeps():
             graph.add_arc(node)
@@ -93,6 +95,10 @@ def control_options(
     connection: object, signal: str | None, timeout: float | None, *, wait: bool
 ) -> dict[str, Any]:
     """Convert the arguments of Celery's `revoke` to options for `Control.broadcast`."""
-    del connection  # the app's own connection is used
-    control = {"signal": signal, "timeout": timeout, "reply": wait or None}
+    control = {
+        "connection": connection,
+        "signal": signal,
+        "timeout": timeout,
+        "reply": wait or None,
+    }
     return {name: value for name, value in control.items() if value is not None}

@@ -36,6 +36,7 @@ from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import CustomEvent, parse_time_option
 from leveret.tasks.protocol.tagged import untag
 from leveret.tasks.support.introspection import signature_of
+from leveret.tasks.support.unused_keywords import warn_of_unknown
 
 from .async_library import choose_library
 from .validation import MisfitHandler, TypeConverter
@@ -544,9 +545,11 @@ class RunnableTask(Generic[P, R, T]):
         task_id: str | None = None,
         state: str | None = None,
         meta: Any = None,
-        **_: object,
+        **unused: object,
     ) -> None:
         """Report the task's state to the caller: `update_state(state="PROGRESS", meta={…})`."""
+        if unused:
+            warn_of_unknown("update_state", unused)
         request = self.request
         if request.called_directly or task_id not in {None, request.id}:
             return

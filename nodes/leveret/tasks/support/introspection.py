@@ -17,3 +17,8 @@ def signature_of(function: Callable[..., object]) -> inspect.Signature:
 
         return inspect.signature(function, annotation_format=Format.FORWARDREF)
     return inspect.signature(function)
+
+
+def is_from_kombu(value: object) -> bool:
+    """Return whether `value` is an object of the real kombu or of py-amqp."""
+    return any(base.__module__.startswith(("kombu.", "amqp.")) for base in type(value).__mro__)

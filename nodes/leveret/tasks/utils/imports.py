@@ -12,6 +12,7 @@ from typing import Any
 
 from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.runtime.current import app_or_default
+from leveret.tasks.support.unused_keywords import check_unused
 
 
 def qualname(value: Any) -> str:
@@ -20,12 +21,13 @@ def qualname(value: Any) -> str:
     return f"{found.__module__}.{found.__qualname__}"
 
 
-def symbol_by_name(name: Any, aliases: Mapping[str, str] | None = None, **_: object) -> Any:
+def symbol_by_name(name: Any, aliases: Mapping[str, str] | None = None, **unused: object) -> Any:
     """Import `package.module:name` or `package.module.name`. Return non-strings unchanged.
 
     Raises:
         ImportError: the module or attribute doesn't exist.
     """
+    check_unused("symbol_by_name", unused, "imp")
     return import_by_name((aliases or {}).get(name, name)) if isinstance(name, str) else name
 
 
@@ -48,8 +50,9 @@ def cwd_in_path() -> Generator[None]:
             sys.path.remove(cwd)
 
 
-def import_from_cwd(module: str, **_: object) -> ModuleType:
+def import_from_cwd(module: str, **unused: object) -> ModuleType:
     """Import a module, which may be in the current folder."""
+    check_unused("import_from_cwd", unused, "imp")
     with cwd_in_path():
         return importlib.import_module(module)
 

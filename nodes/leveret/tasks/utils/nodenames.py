@@ -34,4 +34,4 @@ def default_nodename(hostname: str | None) -> str:
 
 def worker_direct(hostname: str | Queue) -> Queue:
     """Return a worker's dedicated queue, which it consumes if the setting `worker_direct` is on."""
-    return hostname if isinstance(hostname, Queue) else Queue(f"{hostname}.dq2", DIRECT, hostname)
+    return Queue(f"{hostname}.dq2", DIRECT, hostname) if isinstance(hostname, str) else hostname

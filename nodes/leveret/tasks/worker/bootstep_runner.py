@@ -5,25 +5,27 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
 from leveret.client import ChannelClosed
-from leveret.tasks.bootsteps import Blueprint, ConsumerStep, Delivery
+from leveret.tasks.bootsteps import Blueprint, Consumer, ConsumerStep, Delivery
 from leveret.tasks.compat.moved_tasks import warn_of_moved_tasks
 from leveret.tasks.compat.worker_internals import check_worker_internals
 from leveret.tasks.endpoint.async_transport import declare_bound_queue
 from leveret.tasks.endpoint.failed_messages import give_up
 from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError
 from leveret.tasks.protocol import serialization
+from leveret.tasks.routing import from_kombu
+from leveret.tasks.support.unused_keywords import check_unused
 
 from .pools import thread_pool
 
 if TYPE_CHECKING:
     from leveret.client import Channel
     from leveret.tasks.app import App
-    from leveret.tasks.bootsteps import Consumer, Step
+    from leveret.tasks.bootsteps import Step
     from leveret.tasks.routing import Queue
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -52,7 +54,7 @@ class BootstepRunner:
         started = {step for blueprint in self._blueprints for step in blueprint.types}
         self._start({*self._app.steps["worker"], *self._app.steps["consumer"]} - started)
         return [
-            consumer
+            _own_consumer(consumer)
             for blueprint in self._blueprints
             for step in blueprint.order
             if isinstance(step, ConsumerStep)
@@ -67,6 +69,19 @@ class BootstepRunner:
     def _start(self, steps: set[type[Step]]) -> None:
         self._blueprints.append(blueprint := Blueprint(steps))
         blueprint.apply(self._worker, **self._options).start(self._worker)
+
+
+def _own_consumer(given: Any) -> Consumer:
+    """Convert a consumer and its queues, which may be kombu's, to what our client can serve."""
+    check_unused("Consumer", {"on_decode_error": getattr(given, "on_decode_error", None)})
+    callbacks = getattr(given, "callbacks", ())
+    if on_message := getattr(given, "on_message", None):
+        callbacks = [lambda _, message: on_message(message)]
+    if getattr(given, "no_ack", False):
+        callbacks = [*callbacks, lambda _, message: message.acknowledged or message.ack()]
+    queues = [from_kombu(queue) for queue in given.queues]
+    prefetch = Consumer.prefetch_count if given.prefetch_count is None else given.prefetch_count
+    return Consumer(None, queues, callbacks, given.accept, prefetch)
 
 
 async def run_consumer(app: App, consumer: Consumer, channel: Channel) -> None:

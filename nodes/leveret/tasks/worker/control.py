@@ -28,6 +28,7 @@ from leveret.tasks.control import accepted, requests_of, stamps_of
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
 from leveret.tasks.routing import Exchange
+from leveret.tasks.support.unused_keywords import warn_of_unknown
 
 from .mailbox import Command
 
@@ -80,13 +81,24 @@ class Panel:
 
     @classmethod
     def register(
-        cls, function: Any = None, /, *, name: str = "", alias: str = "", **_: object
+        cls, function: Any = None, /, *, name: str = "", alias: str = "", **unused: object
     ) -> Any:
         """Register a function as a remote-control command.
 
         The function gets `state`, which has `app`, `hostname` and `consumer` (the worker), and the
         request's arguments as keywords. It runs in the worker's event loop.
         """
+        warn_of_unknown(
+            "Panel.register",
+            unused,
+            "type",
+            "visible",
+            "default_timeout",
+            "help",
+            "signature",
+            "args",
+            "variadic",
+        )
         if function is None:
             return partial(cls.register, name=name, alias=alias)
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 import trio
 
 from leveret.tasks.runtime.current import app_or_default
+from leveret.tasks.support.unused_keywords import check_unused
 from leveret.tasks.utils.nodenames import anon_nodename
 
 from .worker import Worker
@@ -23,16 +24,18 @@ SUPPORTED_OPTIONS: Final = (
     "hostname",
     "heartbeats",
 )
+_HARMLESS_OPTIONS: Final = ("without_gossip", "without_heartbeat", "without_mingle", "quiet")
 
 
 class WorkController:
     """Runs a worker in the thread that calls `start`. Tasks run in threads, not in processes.
 
-    Celery's options that are not in `SUPPORTED_OPTIONS` are accepted and have no effect.
+    Celery's options that are not in `SUPPORTED_OPTIONS` have no effect.
     """
 
     def __init__(self, app: Any = None, **options: Any) -> None:
         self.app = app_or_default(app)
+        check_unused("WorkController", options, *SUPPORTED_OPTIONS, *_HARMLESS_OPTIONS)
         self.options = options
         self.ready: Future[Worker] = Future()
         """A future that resolves to the worker once it consumes tasks, or to the error if it

@@ -1,0 +1,128 @@
+"""Gives kombu's connections what Leveret's have: its URLs, its TLS checks, and confirms."""
+
+from __future__ import annotations
+
+import inspect
+import threading
+from collections.abc import Mapping
+from functools import cache, wraps
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import parse_qsl, urlencode
+
+import kombu
+from kombu.serialization import registry
+from kombu.transport import pyamqp
+
+from leveret.client.address import Address, parse_url, split_url
+from leveret.tasks.endpoint.given_connections import TLS_URL_OPTION
+from leveret.tasks.endpoint.urls import is_amqp_url, split_urls
+
+_SIGNATURE: Final = inspect.signature(kombu.Connection.__init__)
+
+
+def connection_to(urls: list[str], options: Mapping[str, Any]) -> Any:
+    """Return a kombu connection for an app's URLs."""
+    # Nothing would send the heartbeats that the app's settings ask for.
+    return kombu.Connection(**_translate({**options, "hostname": urls}, dropped="heartbeat"))
+
+
+def _translate(arguments: dict[str, Any], dropped: str = "") -> dict[str, Any]:
+    """Return the arguments of a connection with confirms, and with URLs that kombu can read."""
+    urls = split_urls(arguments.get("hostname") or "localhost")
+    if not all(map(is_amqp_url, [*urls, f"{arguments.get('transport') or 'amqp'}://"])):
+        return arguments
+    options = {"confirm_publish": True, **(arguments.get("transport_options") or {})}
+    arguments = {**arguments, "transport_options": options}
+    if not urls or not all("://" in url for url in urls):
+        return arguments
+    plain_urls: list[str] = []
+    all_hosts: list[str] = []
+    for parts in map(split_url, urls):
+        login, at, hosts = parts.netloc.rpartition("@")
+        kept = [pair for pair in parse_qsl(parts.query) if _is_kombus(pair[0])]
+        query = urlencode([pair for pair in kept if pair[0] != dropped])
+        for host in hosts.split(","):
+            all_hosts.append(host)
+            url = f"{parts.scheme}://{login}{at}{host}{parts.path}?{query}"
+            plain_urls.append(url.removesuffix("?"))
+    for name, value in _keywords_for(urls[0], all_hosts).items():
+        if isinstance(arguments.get(name), bool | None):
+            arguments[name] = value
+    return {**arguments, "hostname": ";".join(plain_urls)}
+
+
+def _is_kombus(parameter: str) -> bool:
+    # In our URLs, `password` unlocks the key file.
+    return parameter.startswith("ssl_") or parameter in _SIGNATURE.parameters.keys() - {"password"}
+
+
+def _keywords_for(url: str, hosts: list[str]) -> dict[str, object]:
+    """Return kombu's keywords for the parameters that only our URLs have."""
+    parts = split_url(url)
+    own = {name: value for name, value in parse_qsl(parts.query) if not _is_kombus(name)}
+    scheme = parts.scheme if parts.scheme == "amqps" else "amqp"
+    own_url = f"{scheme}://{','.join(hosts)}/?{urlencode(own)}"
+    keywords: dict[str, object] = {}
+    if scheme == "amqps":
+        _accept_tls_urls()
+        keywords["ssl"] = {TLS_URL_OPTION: own_url}
+    if own:
+        target = parse_url(own_url)
+        if "connection_timeout" in own:
+            keywords["connect_timeout"] = target.connect_timeout_s
+        if target.login.mechanisms[0] != "PLAIN":
+            keywords["login_method"] = target.login.mechanisms[0]
+        if target.password_file:
+            keywords["password"] = Path(target.password_file).read_text("utf-8").strip()
+    return keywords
+
+
+@cache
+def _accept_tls_urls() -> None:
+    """Let py-amqp use our client's TLS context. By itself, it doesn't check the host's name."""
+    transport_class = pyamqp.amqp.transport.SSLTransport
+    wrap_in_pyamqp = transport_class._wrap_socket
+
+    def wrap_socket(transport: Any, sock: Any, **options: Any) -> Any:
+        if TLS_URL_OPTION not in options:
+            return wrap_in_pyamqp(transport, sock, **options)
+        target = parse_url(options[TLS_URL_OPTION])
+        assert target.tls is not None, "the scheme is amqps"
+        host = transport.host
+        if host == "127.0.0.1" and "localhost" in dict(target.addresses):
+            host = "localhost"  # kombu has replaced the name
+        name = Address(host, transport.port).tls_server_name(target.server_hostname)
+        return target.tls.wrap_socket(sock, server_hostname=name, do_handshake_on_connect=False)
+
+    transport_class._wrap_socket = wrap_socket
+
+
+@cache
+def use_leveret_defaults() -> None:
+    """Make the connections that a program creates itself behave like an app's."""
+    initialize = kombu.Connection.__init__
+    publish = kombu.Producer.publish
+    revive = kombu.Producer.revive
+    names = list(_SIGNATURE.parameters)[1:]
+
+    @wraps(initialize)
+    def initialize_translated(self: Any, *args: Any, **options: Any) -> None:
+        initialize(self, **_translate(dict(zip(names, args, strict=False), **options)))
+
+    @wraps(publish)
+    def publish_in_turn(self: Any, *args: Any, **options: Any) -> Any:
+        # Threads that share a connection would read each other's confirms.
+        with vars(self.connection or self).setdefault("_publish_lock", threading.RLock()):
+            return publish(self, *args, **options)
+
+    @wraps(revive)
+    def revive_with_exchange(self: Any, channel: Any) -> None:
+        if isinstance(self.exchange, str):  # `leveret.tasks.kombu` also takes a name
+            self.exchange = kombu.Exchange(self.exchange, no_declare=True)
+        revive(self, channel)
+
+    kombu.Producer.revive = revive_with_exchange
+    kombu.Connection.__init__ = initialize_translated
+    kombu.Producer.publish = publish_in_turn
+    registry.enable("msgpack")

@@ -1,0 +1,101 @@
+"""Under Celery's name, kombu is the installed one, and works with our calls and workers."""
+
+import subprocess
+import sys
+from textwrap import dedent
+
+APP = """
+        import kombu, kombu.exceptions, leveret.tasks, pytest
+        leveret.tasks.install_as_celery()
+        from celery import Celery
+        app = Celery(broker="memory://", backend="rpc://")
+"""
+
+
+def run(program):
+    command = [sys.executable, "-c", dedent(APP + program)]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=120)
+    assert (0, "") == (done.returncode, done.stderr), done.stderr
+
+
+def test_an_app_gives_out_kombus_objects_which_keep_our_urls_and_confirms():
+    run("""
+        import socket
+        from amqp.exceptions import MessageNacked
+        from celery.exceptions import OperationalError
+
+        own = app.connection()
+        assert "kombu.connection" == type(own).__module__
+        assert "staging" == app.connection(virtual_host="staging").virtual_host
+        closed = socket.socket()
+        closed.bind(("127.0.0.1", 0))
+        nowhere = f"amqp://127.0.0.1:{closed.getsockname()[1]}"
+        limit = {"x-max-length": 1, "x-overflow": "reject-publish"}
+        barn = leveret.tasks.Exchange("barn")
+        hay = leveret.tasks.Queue("hay", barn, "hay", queue_arguments=limit)
+        assert "barn" == kombu.Queue("oats", barn).exchange.name
+        with app.producer_pool.acquire() as producer:
+            producer.publish({1}, "hay", exchange=barn, declare=[hay], retry=True)
+        for connection in own, kombu.Connection(f"{nowhere},{own.host}/?name=hare"):
+            with pytest.raises(MessageNacked):
+                for _ in range(5):
+                    connection.Producer(exchange="barn").publish(2, "hay")
+
+        with app.pool.acquire() as first:
+            assert first.connected
+            first.connection.sock.shutdown(socket.SHUT_RDWR)
+        with app.pool.acquire() as second:
+            assert [1] == hay(second).get(no_ack=True).payload
+            app.events.Dispatcher(second).send("hay-eaten")
+            with pytest.raises(TimeoutError):
+                app.events.Receiver(second).capture(timeout=0.01)
+
+        with pytest.raises(OperationalError):
+            kombu.Connection(nowhere).ensure_connection(max_retries=0)
+        with pytest.raises(kombu.exceptions.OperationalError):
+            Celery(broker=nowhere, task_publish_timeout=0.1).send_task("sow")
+
+        from leveret.testing.blocking import broker
+        with broker() as other, kombu.Connection(other.url) as elsewhere:
+            app.send_task("sow", producer=elsewhere.Producer())
+            assert 0 == app.control.purge(own)
+            assert 1 == app.control.purge(elsewhere)
+        app.close()
+    """)
+
+
+def test_our_worker_takes_kombus_queues_consumers_and_serializers():
+    run("""
+        import queue
+        from fractions import Fraction
+        from celery.bootsteps import ConsumerStep
+        from celery.contrib.testing.worker import start_worker
+        from kombu.serialization import register
+        from kombu.utils import json
+
+        json.register_type(Fraction, "fraction", str, Fraction)
+        register("mirror", lambda v: json.dumps(v)[::-1], lambda s: json.loads(s[::-1]), "a/mirror")
+        barn = kombu.Exchange("barn", "topic")
+        hay = kombu.Queue("hay", barn, "hay")
+        orders = kombu.Queue("orders", [kombu.binding(barn, "orders")])
+        app.conf.update(accept_content=["json", "mirror"], task_queues=[hay])
+        received = queue.Queue()
+
+        class Orders(ConsumerStep):
+            def get_consumers(self, channel):
+                return [kombu.Consumer(channel, orders, on_message=received.put, no_ack=True)]
+
+        @app.task(serializer="mirror", queue=hay)
+        def double(number):
+            return 2 * number
+
+        app.steps["consumer"].add(Orders)
+        with start_worker(app, perform_ping_check=False), app.producer_or_acquire() as producer:
+            result = double.apply_async([Fraction(1, 3)], producer=producer)
+            assert Fraction(2, 3) == result.get(60)
+            producer.publish(7, "orders", exchange=barn, declare=[orders], serializer="mirror")
+            assert 7 == received.get(timeout=60).payload
+        with pytest.raises(kombu.exceptions.EncodeError) as caught:
+            double.delay(object())
+        assert isinstance(caught.value, TypeError)
+    """)
