@@ -18,6 +18,7 @@ from leveret.amqp import ClientConnection, Method, Properties, spec
 from leveret.amqp.events import MethodReceived
 from leveret.client import AuthenticationRefused, connect
 from leveret.client.blocking import connect as connect_blocking
+from leveret.tasks.real_kombu.connections import connection_to
 from tests.support import nodes
 
 REFUSED = (
@@ -209,3 +210,16 @@ async def test_a_password_serves_beside_a_certificate(certified: Callable[..., C
     with trio.fail_after(30):
         async with connect(url) as connection:
             assert connection.is_connected
+
+
+def test_an_apps_kombu_connection_shows_its_certificate_and_checks_the_hosts_name(
+    certified: Callable[..., Certified],
+) -> None:
+    node = certified()
+    url = node.url(node.ann)
+
+    with connection_to([url], {}).clone() as connection:
+        assert "EXTERNAL" == connection.login_method
+        assert connection.connect().connected
+    with pytest.raises(Exception, match="mismatch"):
+        connection_to([url.replace("localhost", "127.0.0.1")], {}).ensure_connection(max_retries=0)

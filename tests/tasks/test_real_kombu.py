@@ -51,7 +51,10 @@ def test_an_app_gives_out_kombus_objects_which_keep_our_urls_and_confirms():
                 app.events.Receiver(second).capture(timeout=0.01)
 
         with pytest.raises(OperationalError):
-            kombu.Connection(nowhere).ensure_connection(max_retries=0)
+            kombu.Connection(nowhere, connect_timeout=0.001).ensure_connection()
+        with pytest.raises(OperationalError) as caught:
+            kombu.Connection([nowhere, nowhere]).connect()
+        assert isinstance(caught.value, ConnectionRefusedError)
         with pytest.raises(kombu.exceptions.OperationalError):
             Celery(broker=nowhere, task_publish_timeout=0.1).send_task("sow")
 

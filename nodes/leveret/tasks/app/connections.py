@@ -12,7 +12,7 @@ from typing import Any
 
 from leveret.tasks.calls import Producer
 from leveret.tasks.calls.memory_broker import is_memory_url
-from leveret.tasks.compat.installed import installed_spec
+from leveret.tasks.compat.installed import has_real_kombu
 from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.config.settings import runs_as_celery
 from leveret.tasks.endpoint.urls import LOGIN_KEYWORDS, is_amqp_url, split_urls, urls_with_login
@@ -22,7 +22,7 @@ from leveret.tasks.support.unused_keywords import check_unused
 
 def uses_real_kombu() -> bool:
     """Return whether apps give out the objects of the installed kombu."""
-    return runs_as_celery() and installed_spec("kombu") is not None
+    return runs_as_celery() and has_real_kombu()
 
 
 def kombu_module() -> Any:

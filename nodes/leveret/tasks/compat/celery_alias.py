@@ -21,7 +21,7 @@ from leveret.tasks.config.settings import use_celery_defaults
 from leveret.tasks.execution.runner import ExceptionInfo
 
 from .early_imports import take_over
-from .installed import installed_attribute, installed_spec
+from .installed import has_real_kombu, installed_attribute, installed_spec
 from .worker_internals import WORKER_MODULES, missing_internal
 
 AS_CELERY_ENV_VARIABLE: Final = "LEVERET_AS_CELERY"
@@ -171,7 +171,7 @@ def install_as_celery(*, kombu: bool = True) -> None:
         ...     from celery import Celery
         ...     return Celery  # leveret.tasks.Celery
     """
-    has_kombu = installed_spec("kombu") is not None
+    has_kombu = has_real_kombu()
     _install_finder(frozenset({"celery", "kombu"} if kombu and not has_kombu else {"celery"}))
     os.environ[AS_CELERY_ENV_VARIABLE] = "celery,kombu" if kombu else "celery"
     if has_kombu:

@@ -33,6 +33,14 @@ def installed_spec(name: str) -> ModuleSpec | None:
     return PathFinder.find_spec(name, [str(folder.joinpath(*parts[:-1]))]) if parts else spec
 
 
+def has_real_kombu() -> bool:
+    """Return whether `import kombu` works, and doesn't return our substitute."""
+    try:
+        return importlib.import_module("kombu.connection").__name__ == "kombu.connection"
+    except ImportError:
+        return False
+
+
 def installed_attribute(module: ModuleType, alias: str, name: str) -> Any:
     """Return a name that our `module` lacks, from the installed module `alias`.
 

@@ -17,6 +17,7 @@ from kombu.transport import pyamqp
 from leveret.client.address import Address, parse_url, split_url
 from leveret.tasks.endpoint.given_connections import TLS_URL_OPTION
 from leveret.tasks.endpoint.urls import is_amqp_url, split_urls
+from leveret.tasks.exceptions import OperationalError
 
 _SIGNATURE: Final = inspect.signature(kombu.Connection.__init__)
 
@@ -126,3 +127,33 @@ def use_leveret_defaults() -> None:
     kombu.Connection.__init__ = initialize_translated
     kombu.Producer.publish = publish_in_turn
     registry.enable("msgpack")
+    _report_unreachable_brokers()
+
+
+def _report_unreachable_brokers() -> None:
+    """Make each way to connect try all nodes, and then raise `OperationalError`."""
+    ensure = kombu.Connection._ensure_connection
+
+    @wraps(ensure)
+    def ensure_or_raise(self: Any, *args: Any, **options: Any) -> Any:
+        if not is_amqp_url(f"{self.transport_cls}://"):
+            return ensure(self, *args, **options)
+        if not args and not options:  # kombu would try forever, so a health check would hang
+            options = {"timeout": self.connect_timeout}
+        elif options.get("max_retries") == 1:
+            options["max_retries"] = max(1, len(self.alt) - 1)
+        try:
+            return ensure(self, *args, **options)
+        except OperationalError:
+            raise
+        except OSError as error:
+            raise _also_operational(type(error))(*error.args) from error
+
+    kombu.Connection._ensure_connection = ensure_or_raise
+
+
+@cache
+def _also_operational(kind: type) -> Any:
+    """Return a subclass of `kind` that is stored and pickled as `kind`."""
+    members = {"__module__": kind.__module__, "__reduce__": lambda error: (kind, error.args)}
+    return type(kind.__name__, (kind, OperationalError), members)
