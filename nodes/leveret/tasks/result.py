@@ -712,6 +712,7 @@ class EagerResult(AsyncResult[T]):
                 unused,
                 "interval",
                 "disable_sync_subtasks",
+                "on_interval",
                 "no_ack",
                 "follow_parents",
             )
