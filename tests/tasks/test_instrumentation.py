@@ -15,7 +15,7 @@ seen = []
 def patch(module):
     seen.append(module.__name__)
     module.is_patched = True
-for name in ("celery", "celery.app.task", "celery.app.defaults", "kombu"):
+for name in ("celery", "celery.app.task", "celery.app.defaults", "kombu.common"):
     wrapt.register_post_import_hook(patch, name)
 """
 
@@ -27,13 +27,13 @@ def run(program, before):
 @pytest.mark.parametrize("before", [HOOKS, INSTALL + HOOKS], ids=["before ours", "after ours"])
 def test_other_import_hooks_can_patch_the_modules_under_celerys_names(before):
     program = """
-        import celery.app.defaults, kombu, leveret.tasks
+        import celery.app.defaults, kombu.common, leveret.tasks
         assert celery is leveret.tasks and celery.__spec__.name == "leveret.tasks"
-        assert celery.is_patched and celery.app.task.is_patched and kombu.is_patched
+        assert celery.is_patched and celery.app.task.is_patched and kombu.common.is_patched
         print(*sorted(seen))
     """
 
-    assert "celery celery.app.defaults celery.app.task kombu" == run(program, before)
+    assert "celery celery.app.defaults celery.app.task kombu.common" == run(program, before)
 
 
 def test_signals_of_a_celery_that_was_imported_earlier_reach_their_handlers():
