@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from leveret.cli.main import cli
 from leveret.cli.tasks.app import translate_task_errors
-from leveret.tasks import App
+from leveret.tasks import App, current_app
 
 FARM = """
 from leveret.tasks import App
@@ -108,6 +108,50 @@ def test_status_fails_with_a_hint_if_no_worker_runs(farm):
 
     assert 69 == found.exit_code
     assert "no worker answered: check that one is running" in found.output
+
+
+def test_a_probe_needs_only_a_broker_and_fails_without_a_worker(farm, leveret_blocking_broker):
+    found = run("-b", leveret_blocking_broker.url, "inspect", "ping", "--json", "-t", 0.1)
+    current_app.close()
+
+    assert (69, "{}\n") == (found.exit_code, found.stdout)
+
+
+LAUNCHER = """
+import click
+from leveret.tasks import signals
+from leveret.tasks.bin.celery import celery
+from farm import app
+
+app.set_current()
+app.user_options["preload"].add(click.Option(["--zone"]))
+signals.user_preload_options.connect(lambda options, **_: print(options), weak=False)
+del celery.commands["shell"]
+
+@celery.command()
+@click.pass_obj
+def unlock(launch):
+    print("same app:", launch.app is app)
+
+for words in ["--help"], ["unlock"], ["report", "--zone", "north"]:
+    celery(words, standalone_mode=False)
+"""
+
+
+def test_a_launcher_adds_and_removes_commands_and_options(farm):
+    printed = subprocess.check_output([sys.executable, "-c", LAUNCHER], text=True)
+
+    assert (True, False) == ("  unlock" in printed, "  shell" in printed)
+    assert "same app: True\n{'zone': 'north'}\n" in printed
+
+
+@pytest.mark.parametrize(
+    ("option", "ignored"), [("read_timeout", []), ("region", ["broker_transport_options"])]
+)
+def test_the_transport_options_that_the_guide_asks_for_cause_no_warning(option, ignored):
+    options = {"confirm_publish": True, option: 3}
+
+    assert ignored == App(broker_transport_options=options).conf.ignored_settings()
 
 
 @pytest.mark.parametrize(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+from collections import UserDict
+from typing import Any
 
 import click
 
@@ -63,25 +65,40 @@ EXAMPLES = """\
   leveret config show               every setting, and where its value comes from"""
 
 
+ROOT_OPTIONS_KEY = "leveret.root_options"
+"""The click context key for the options before the subcommand. The root context may be that of a
+project's launcher."""
+
+
+class _LazyCommands(UserDict[str, Any]):
+    """Commands by name, which a launcher may change. Reading an import path imports its command."""
+
+    def __getitem__(self, name: str) -> click.Command:
+        found = self.data[name]
+        if isinstance(found, str):
+            module, _, attribute = found.partition(":")
+            try:
+                found = getattr(importlib.import_module(module), attribute)
+            except ModuleNotFoundError as error:
+                if error.name is None:
+                    raise
+                raise BadConfiguration(_missing_module_message(name, error.name)) from error
+        assert isinstance(found, click.Command)
+        return found
+
+
+_IMPORT_PATHS = {name: path for group in COMMANDS.values() for name, (path, _) in group.items()}
+
+
 class LazyCommandGroup(click.Group):
     """A click group that lists its commands by section, and imports them on demand."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [name for group in COMMANDS.values() for name in group]
-
-    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        for group in COMMANDS.values():
-            if cmd_name in group:
-                module, _, name = group[cmd_name][0].partition(":")
-                try:
-                    found = getattr(importlib.import_module(module), name)
-                except ModuleNotFoundError as error:
-                    if error.name is None:
-                        raise
-                    raise BadConfiguration(_missing_module_message(cmd_name, error.name)) from error
-                assert isinstance(found, click.Command)
-                return found
-        return super().get_command(ctx, cmd_name)
+        return [
+            name
+            for name in self.commands
+            if name in _IMPORT_PATHS or not self.commands[name].hidden
+        ]
 
     def invoke(self, ctx: click.Context) -> object:
         try:
@@ -94,9 +111,20 @@ class LazyCommandGroup(click.Group):
             ) from None
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        for title, group in COMMANDS.items():
-            with formatter.section(title):
-                formatter.write_dl([(name, about) for name, (_, about) in group.items()])
+        names = self.list_commands(ctx)
+        sections = {
+            title: [(name, about) for name, (_, about) in group.items() if name in names]
+            for title, group in COMMANDS.items()
+        }
+        sections["Added by the project"] = [
+            (name, self.commands[name].get_short_help_str())
+            for name in names
+            if name not in _IMPORT_PATHS
+        ]
+        for title, rows in sections.items():
+            if rows:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
         formatter.write(f"\nExamples:\n{EXAMPLES}\n")
 
 
@@ -131,10 +159,17 @@ def _missing_module_message(command: str, module: str) -> str:
 
 @click.group(
     cls=LazyCommandGroup,
+    commands=_LazyCommands(_IMPORT_PATHS),
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
 )
 @click.version_option(version(), "--version", "-V", prog_name="leveret")
-@click.option("-A", "--app", metavar="MODULE", help="The app, for commands that run tasks.")
+@click.option(
+    "-A",
+    "--app",
+    type=click.UNPROCESSED,
+    metavar="MODULE",
+    help="The app, for commands that run tasks.",
+)
 @click.option("-b", "--broker", metavar="URL", help="The broker of the app.")
 @click.option("--workdir", metavar="DIR", help="Change to this folder first.")
 @click.option("--config", metavar="MODULE", help="The module with the settings of the app.")
@@ -156,6 +191,8 @@ def cli(
 
     `leveret COMMAND --help` describes a command.
     """
+    context = click.get_current_context()
+    context.meta[ROOT_OPTIONS_KEY] = context.params
     if workdir:
         os.chdir(workdir)
     # The app reads these variables when it is created.
@@ -169,17 +206,17 @@ def cli(
 @click.pass_context
 def help_command(context: click.Context, words: tuple[str, ...]) -> None:
     """Describe a command, like --help after it."""
-    root = context.find_root()
-    root.command.main(args=[*words, "--help"], prog_name=root.info_name)
+    group = context.parent or context
+    group.command.main(args=[*words, "--help"], prog_name=group.command_path)
 
 
-def main() -> None:
+def main(command: click.Command = cli) -> None:
     """Run the command line; never returns."""
     # Flush each line, even if the output goes to a file or a pipe.
     for stream in (sys.stdout, sys.stderr):
         if hasattr(stream, "reconfigure"):
             stream.reconfigure(line_buffering=True)
-    cli(prog_name="leveret")
+    command(prog_name="leveret")
 
 
 if __name__ == "__main__":

@@ -290,6 +290,9 @@ worker_process_shutdown: Final = Signal("worker_process_shutdown")
 """Sent in a pool process before it exits. Arguments: pid, exitcode."""
 heartbeat_sent: Final = Signal("heartbeat_sent")
 """Sent after the worker has sent a heartbeat event."""
+user_preload_options: Final = Signal("user_preload_options")
+"""Sent when a command has read the options in `user_options["preload"]`. Arguments: app,
+options."""
 import_modules: Final = Signal("import_modules")
 """Sent when a worker imports the task modules. sender: the app."""
 

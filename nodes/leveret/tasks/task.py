@@ -116,6 +116,8 @@ class Task(RunnableTask[P, R, T]):
     """
 
     _app: App | None = None
+    _decorated = False
+    """Whether the class was made for one function. Packages read this name of Celery's."""
     has_default_class = False
     """Whether the task was defined without the `base` option, so that it inherits from
     `app.Task`."""
@@ -144,7 +146,8 @@ class Task(RunnableTask[P, R, T]):
     def add_around(cls, attr: str, around: Callable[[Any], Any]) -> None:
         """Decorate the method `attr` with `around`."""
         task = cls.app.tasks.find(cls.name)
-        owner = task if type(task) is cls and attr in vars(task) else cls
+        is_own = type(task) is cls and (attr in vars(task) or (attr == "run" and cls._decorated))
+        owner = task if is_own else cls
         setattr(owner, attr, around(getattr(owner, attr)))
 
     @property
@@ -165,11 +168,20 @@ class Task(RunnableTask[P, R, T]):
         current = getattr(self.apply_async, "__func__", None)
         return current is not _ORIGINAL_APPLY_ASYNC or self.app.has_own_send_task
 
+    def _has_own_option(self, name: str) -> bool:
+        """Return whether an option was set for this task, and not inherited."""
+        return name in vars(self) or (self._decorated and name in vars(type(self)))
+
     def set_option(self, name: str, value: object) -> None:
         """Set a task option as an attribute.
 
         A function that replaces a method, such as `on_failure`, is bound to the task.
         """
+        if self._decorated:  # class methods read and change options, too
+            setattr(type(self), name, value)
+            if not callable(value):
+                vars(self).pop(name, None)
+                return
         method = getattr(Task, name, None)
         if inspect.isfunction(value) and inspect.isfunction(method):
             parameters, method_parameters = (
@@ -477,18 +489,23 @@ class BoundTaskDecorator(Protocol):
     def __call__(self, function: Callable[Concatenate[Any, P], T], /) -> Task[P, T, T]: ...
 
 
-def make_task_class(
-    function: Callable[..., Any], base: type[Task[..., Any, Any]], options: Mapping[str, Any]
+def _make_task_class(
+    name: str, base: type[Task[..., Any, Any]], attributes: dict[str, Any]
 ) -> type[Task[..., Any, Any]]:
     """Create a subclass of `base` for one task function.
 
     Each task needs its own class, because programs name loggers after the class and store state on
     it.
     """
-    attributes = {name: value for name, value in options.items() if not callable(value)}
-    attributes |= {"__module__": function.__module__, "__doc__": function.__doc__, "_app": None}
     metaclass: Callable[..., type[Task[..., Any, Any]]] = type(base)
-    return metaclass(function.__name__, (base,), attributes)
+    return metaclass(name, (base,), attributes)
+
+
+def rebase_task(task: Task[..., Any, Any], base: type[Task[..., Any, Any]]) -> None:
+    """Give the task of a function another base class."""
+    attributes = {**vars(type(task)), "_app": task._app}
+    task.__class__ = _make_task_class(type(task).__name__, base, attributes)
+    task.__init__()  # type: ignore[misc]  # initialize it as an instance of the new class
 
 
 def task_from_function(
@@ -503,16 +520,27 @@ def task_from_function(
         function = with_pydantic_validation(function, options, current_task)
     base: type[Task[..., Any, Any]] = options.pop("base")
     warn_about_options(options["name"], options, base)
-    task_class = make_task_class(function, base, {n: v for n, v in options.items() if n != "bind"})
+    is_bound = options.pop("bind", False)
+    run = function if is_bound else staticmethod(function)
+    attributes = {
+        "run": run,
+        "_app": None,
+        "_decorated": True,
+        "__doc__": function.__doc__,
+        "__module__": function.__module__,
+        "__wrapped__": run,
+    }
+    task_class = _make_task_class(function.__name__, base, attributes | options)
     task = task_class.__new__(task_class)
-    task.name = options.pop("name")
-    task.run = MethodType(function, task) if options.pop("bind", False) else function
+    if is_bound and not inspect.isfunction(function):  # only functions become methods
+        task.run = MethodType(function, task)
     task.__doc__ = function.__doc__
     task.__module__ = function.__module__
     task.__name__ = task.__qualname__ = function.__name__
-    task.__wrapped__ = function
+    task.__wrapped__ = task.run if runs_as_celery() else function
     for option, value in options.items():
-        task.set_option(option, value)
+        if callable(value):
+            task.set_option(option, value)
     task.__init__()  # type: ignore[misc]  # last, so that a custom constructor sees all attributes
     return task
 

@@ -68,6 +68,11 @@ def generate(rng):
         case["settings"].pop("task_create_missing_queues", None)
     if "threads" in {case["options"].get("-P"), case["settings"].get("worker_pool")}:
         case["options"].pop("--autoscale", None)  # Celery refuses it
+    case["discovery"] = rng.choice([None, "lazy", "forced", "forced in a handler"])
+    case["launcher"] = rng.choice([None, "plain", "nested"])
+    case["options"] |= some({"--zone": ["north"]}, 0.3)  # the project's own option
+    if case["launcher"] == "nested":  # the outer command decides which variables Celery reads
+        case["environment"] = {}
     return case
 
 

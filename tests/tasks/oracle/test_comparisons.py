@@ -14,6 +14,8 @@ SEEDS = {
     "retries": (50, 5000),
     "stored_states": (12, 500),
     "command_lines": (20, 300),
+    "probes": (100, 500),
+    "task_classes": (30, 300),
     "schedules": (120, 3000),
 }
 """For each module with a `COMPARISON`: the number of cases in `make test`, and in `make soak`."""

@@ -14,6 +14,15 @@ from logging.handlers import BufferingHandler
 from pathlib import Path
 from types import ModuleType
 
+import click
+
+SIGNALS = (
+    "user_preload_options",
+    "import_modules",
+    "celeryd_init",
+    "worker_init",
+    "celeryd_after_setup",
+)
 LOGGERS = ("", "celery", "celery.task", "shop")
 OUTPUT = os.dup(1)
 
@@ -31,9 +40,30 @@ class Project(ModuleType):
         Path("jobs.py").write_text("import proj; proj.act('task module')")
         for name in ("celeryd_init", "celeryd_after_setup"):
             getattr(signals, name).connect(lambda signal, **_: self.act(signal.name), weak=False)
+        self.order = []
+        for signal in (self.app.on_after_finalize, *(getattr(signals, name) for name in SIGNALS)):
+            signal.connect(self.note_signal, weak=False)
+        self.app.user_options["preload"].add(click.Option(["--zone"], default="south"))
+        sys.modules["proj"] = self
+        self.set_up_discovery(case["discovery"])
         self.act("app module")
 
+    def note_signal(self, signal, options=None, **_):
+        self.order.append([signal.name.removeprefix("app."), options and options["zone"]])
+
+    def set_up_discovery(self, how):
+        def discover(**_):
+            self.app.autodiscover_tasks(["plugin"], force=how != "lazy")
+
+        Path("plugin").mkdir()
+        Path("plugin/tasks.py").write_text("import proj; proj.act('plugin')")
+        if how == "forced in a handler":
+            self.signals.import_modules.connect(discover, weak=False)
+        elif how:
+            discover()
+
     def act(self, moment):
+        self.order.append(moment)
         for when, verb, name in self.case["actions"]:
             if when != moment:
                 continue
@@ -48,6 +78,7 @@ class Project(ModuleType):
         logger.addHandler(self.handlers.setdefault(key, BufferingHandler(1000)))
 
     def on_logging_signal(self, signal, logger=logging.root, **details):
+        self.note_signal(signal)
         count = sum(not isinstance(one, logging.NullHandler) for one in logger.handlers)
         self.seen[signal.name] = [details["format"], details["loglevel"], count]
         self.add_handler(signal.name, logger)
@@ -67,6 +98,7 @@ class Project(ModuleType):
         logs = {key: [one for one in found if "probe " in one] for key, found in lines.items()}
         logs = {key: found for key, found in logs.items() if found}
         printed = sorted(key for key, found in lines.items() if "printed line" in str(found))
+        selected["order"] = self.order
         finish({**selected, "logs": logs, "printed to": printed, "logging signals": self.seen})
 
 
@@ -124,6 +156,16 @@ def our_command():
     return main
 
 
+def launch(words, *, is_nested):
+    """Run the command line as a project's launcher does, without `-A`."""
+    from celery.bin.celery import celery
+
+    celery.commands.pop("shell", None)
+    if is_nested:
+        click.Group(commands=[celery])(["celery", *words])
+    celery(words, auto_envvar_prefix="CELERY")
+
+
 def run_case(main, case, folder):
     try:
         os.chdir(folder)
@@ -131,9 +173,11 @@ def run_case(main, case, folder):
         os.environ.update(case["environment"], C_FORCE_ROOT="1")
         for fd in (1, 2):
             os.dup2(os.open("terminal.log", os.O_WRONLY | os.O_APPEND | os.O_CREAT), fd)
-        sys.modules["proj"] = Project(case)
+        Project(case)
         words = [word for pair in case["options"].items() for word in pair if word is not None]
         sys.argv[1:] = ["-A", "proj", "worker", *words]
+        if case["launcher"]:
+            launch(["worker", *words], is_nested=case["launcher"] == "nested")
         main()
     finally:
         finish({"refused": True})

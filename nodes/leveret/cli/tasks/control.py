@@ -12,10 +12,20 @@ import click
 
 from leveret.cli.exits import BadConfiguration, OperationFailed
 from leveret.cli.output import echo_escaped
-from leveret.cli.tasks.app import app_option, load_app, split_names, translate_task_errors, with_app
+from leveret.cli.tasks.app import (
+    AppCommand,
+    app_option,
+    load_app,
+    send_preload_options,
+    split_names,
+    translate_task_errors,
+    with_app,
+)
 from leveret.node.plurals import Count
 from leveret.tasks import App
-from leveret.tasks.worker.control import COMMANDS
+from leveret.tasks.config.settings import runs_as_celery
+from leveret.tasks.control import flatten_reply
+from leveret.tasks.worker.control import COMMANDS, CUSTOM_COMMANDS
 
 T = TypeVar("T")
 
@@ -89,18 +99,27 @@ def _broadcast_options(command: Callable[..., None]) -> Callable[..., None]:
 list_option = click.option("--list", "lists", is_flag=True, help="List the commands.")
 
 
-def _broadcast(
-    command_name: str,
-    arguments: tuple[str, ...],
-    *,
-    app_name: str | None,
-    broker: str | None,
-    destination: str | None,
-    timeout: float,
-    as_json: bool,
-) -> None:
-    """Send a remote-control command to the workers, and print their replies."""
-    app = load_app(app_name, broker)
+def _custom_arguments(command_name: str, words: tuple[str, ...]) -> dict[str, Any]:
+    """Return the keyword arguments for a command that the project has registered."""
+    args, variadic = CUSTOM_COMMANDS[command_name]
+    usage = " ".join([command_name, *(name.upper() for name, _ in args)])
+    given: dict[str, Any] = {}
+    if variadic:
+        given[variadic] = words[len(args) :]
+    elif len(words) > len(args):
+        raise BadConfiguration(f"too many arguments; the usage is: {usage}")
+    for (name, convert), word in zip(args, words, strict=False):
+        try:
+            given[name] = (convert or str)(word)
+        except (TypeError, ValueError) as error:
+            raise BadConfiguration(f"the argument {name.upper()} is invalid: {error}") from None
+    return given
+
+
+def _parse_arguments(command_name: str, arguments: tuple[str, ...]) -> dict[str, Any]:
+    """Return the keyword arguments for a remote-control command."""
+    if command_name in CUSTOM_COMMANDS and command_name not in COMMAND_ARGUMENTS:
+        return _custom_arguments(command_name, arguments)
     similar = difflib.get_close_matches(command_name, COMMANDS, 1, TYPO_SIMILARITY)
     if similar and command_name not in COMMANDS:
         raise BadConfiguration(
@@ -126,6 +145,24 @@ def _broadcast(
                     f"the argument {name.upper()} must be a number, not {given[name]!r}. The usage "
                     f"is: {usage}"
                 ) from None
+    return given
+
+
+def _broadcast(
+    command_name: str,
+    arguments: tuple[str, ...],
+    *,
+    app_name: str | None,
+    broker: str | None,
+    destination: str | None,
+    timeout: float,
+    as_json: bool,
+    is_brief: bool = False,
+) -> None:
+    """Send a remote-control command to the workers, and print their replies."""
+    app = load_app(app_name, broker, needs_tasks=False)
+    send_preload_options(app)
+    given = _parse_arguments(command_name, arguments)
     with translate_task_errors():
         if command_name == "revoke_by_stamped_headers":
             replies = app.control.revoke_by_stamped_headers(
@@ -154,10 +191,13 @@ def _broadcast(
                 reply=command_name != "shutdown",
                 timeout=timeout,
             )
-    if command_name != "shutdown":
-        _print_replies(
-            {name: value for one in replies for name, value in one.items()}, as_json=as_json
-        )
+    if command_name == "shutdown":
+        return
+    by_worker = flatten_reply(replies)
+    _print_replies(by_worker, as_json=as_json, is_brief=is_brief)
+    unknown = {"error": f"no such command: {command_name!r}"}
+    if all(reply == unknown for reply in by_worker.values()):
+        raise BadConfiguration(f"no worker has the command {command_name!r}; see --list")
 
 
 def _split_signal(arguments: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
@@ -175,15 +215,17 @@ def _split_signal(arguments: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
     return name, arguments[1:]
 
 
-def _print_replies(replies: dict[str, Any], *, as_json: bool) -> None:
+def _print_replies(replies: dict[str, Any], *, as_json: bool, is_brief: bool) -> None:
+    """Print the replies. Scripts read these lines, so what Celery's probes seek is only added."""
     if as_json:
         click.echo(json.dumps(replies, indent=2, default=str))
-        return
     if not replies:
         raise NoWorkers(
             "no worker answered: check that one is running on the same broker, or wait longer"
             " with -t"
         )
+    if as_json:
+        return
     for name, value in sorted(replies.items()):
         text = value.get("ok", value.get("error")) if isinstance(value, dict) else None
         if text is None:
@@ -195,6 +237,11 @@ def _print_replies(replies: dict[str, Any], *, as_json: bool) -> None:
             echo_escaped(f"->  {name}:\n{text or '    - empty -'}")
         else:
             echo_escaped(f"->  {name}: {'OK' if text == 'pong' else text}")
+        if text == "pong" and not is_brief:
+            click.echo("        pong")
+        elif text != "pong" and runs_as_celery():
+            has_failed = isinstance(value, dict) and "error" in value and "ok" not in value
+            click.echo("        ERROR" if has_failed else "        OK")
     click.echo(f"\n{Count(len(replies), 'nodes')} online.")
 
 
@@ -207,7 +254,7 @@ def _command_listing(command_names: list[str]) -> str:
     return "\n".join(rows)
 
 
-@click.command()
+@click.command(cls=AppCommand)
 @app_option
 @click.argument("verb", metavar="COMMAND", required=False)
 @click.argument("words", metavar="…", nargs=-1)
@@ -223,7 +270,7 @@ def inspect(
     """Ask workers about their state. Without a command, list the commands."""
     if verb is None or lists:
         click.echo(_command_listing(sorted(INSPECT_COMMANDS)))
-    elif verb in COMMANDS and verb not in INSPECT_COMMANDS:
+    elif verb in COMMANDS and verb not in {*INSPECT_COMMANDS, *CUSTOM_COMMANDS}:
         raise BadConfiguration(
             f"{verb!r} is a control command, not an inspect command; use `leveret control {verb}`"
         )
@@ -231,7 +278,7 @@ def inspect(
         _broadcast(verb, words, **options)
 
 
-@click.command("control")
+@click.command("control", cls=AppCommand)
 @app_option
 @click.argument("verb", metavar="COMMAND", required=False)
 @click.argument("words", metavar="…", nargs=-1)
@@ -251,12 +298,12 @@ def control_command(
         _broadcast(verb, words, **options)
 
 
-@click.command("status")
+@click.command("status", cls=AppCommand)
 @app_option
 @_broadcast_options
 def status_command(**options: Any) -> None:  # noqa: ANN401
     """Show which workers are online."""
-    _broadcast("ping", (), **options)
+    _broadcast("ping", (), is_brief=True, **options)
 
 
 def _parse_json_option(text: str | None, expected_type: type[T], option: str) -> T:
@@ -272,7 +319,7 @@ def _parse_json_option(text: str | None, expected_type: type[T], option: str) ->
     return value
 
 
-@click.command()
+@click.command(cls=AppCommand)
 @with_app
 @click.argument("name")
 @click.option(
@@ -333,7 +380,7 @@ def call(
             click.echo(json.dumps(value, default=str))
 
 
-@click.command()
+@click.command(cls=AppCommand)
 @with_app
 @click.argument("task_id")
 @click.option("-t", "--task", hidden=True)
@@ -366,7 +413,7 @@ def result(
             echo_escaped(found.traceback)
 
 
-@click.command()
+@click.command(cls=AppCommand)
 @with_app
 @click.option("-f", "--force", is_flag=True, help="Do not ask for confirmation.")
 @click.option("-Q", "--queues", metavar="A,B", help="Only these queues.")
@@ -393,7 +440,7 @@ def purge(
     )
 
 
-@click.command()
+@click.command(cls=AppCommand)
 @with_app
 def report(app: App) -> None:
     """Print versions and settings for a bug report, without secrets."""

@@ -17,7 +17,7 @@ from typing import Final, TypeVar
 import click
 
 from leveret.cli.exits import BadConfiguration, DataUnusable, OperationFailed
-from leveret.cli.tasks.app import expand_worker_path
+from leveret.cli.tasks.app import expand_worker_path, program_app
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -147,9 +147,14 @@ def _detach(python: str, pid_path: Path | None, log_path: Path | None) -> None:
         OperationFailed: the new process exited during start-up.
     """
     arguments = [one for one in sys.argv[1:] if one not in {"-D", "--detach"}]
+    program = ["-m", "leveret.cli.main"]
+    first = 1 - len(sys.argv)
+    was_typed = arguments != sys.argv[1:] == sys.orig_argv[first:]
+    if was_typed and program_app(click.get_current_context().params.get("app_name")):
+        program = sys.orig_argv[1:first]  # only the project's launcher can set up its app
     with (log_path or Path(os.devnull)).open("ab") as output:
         started = subprocess.Popen(  # noqa: S603 - the user's own command
-            [python, "-m", "leveret.cli.main", *arguments],
+            [python, *program, *arguments],
             stdin=subprocess.DEVNULL,
             stdout=output,
             stderr=output,

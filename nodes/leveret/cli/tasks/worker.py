@@ -18,9 +18,13 @@ from leveret.cli.autoreload import run_with_reload
 from leveret.cli.exits import BadConfiguration
 from leveret.cli.output import echo_escaped
 from leveret.cli.tasks.app import (
+    USER_OPTIONS_KEY,
+    Launch,
     app_option,
     load_app,
+    program_app,
     root_option,
+    send_preload_options,
     split_names,
     translate_project_errors,
     translate_task_errors,
@@ -56,15 +60,6 @@ UNKNOWN_OPTION_KEY = "leveret.unknown_option"
 The app may define the option in its `user_options`."""
 
 
-class _CeleryCommand(click.Command):
-    """A command that, with `--as-celery`, also reads variables such as `CELERY_WORKER_QUEUES`."""
-
-    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        if "--as-celery" in args or os.environ.get(AS_CELERY_ENV_VARIABLE):  # no app is loaded yet
-            ctx.auto_envvar_prefix = f"CELERY_{self.name}".upper()
-        return super().parse_args(ctx, args)
-
-
 class _Concurrency(click.IntRange):
     """A number of tasks, or Celery's `auto` for the number of processors."""
 
@@ -73,10 +68,15 @@ class _Concurrency(click.IntRange):
         return available_cpus() if is_auto else super().convert(value, param, ctx)
 
 
-class _WorkerCommand(_CeleryCommand):
-    """A click command that tolerates unknown options, because the app may define them later."""
+class _DaemonCommand(click.Command):
+    """A click command that tolerates unknown options, because the app may define them later.
+
+    With `--as-celery`, it also reads variables such as `CELERY_WORKER_QUEUES`.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        if "--as-celery" in args or os.environ.get(AS_CELERY_ENV_VARIABLE):  # no app is loaded yet
+            ctx.auto_envvar_prefix = f"CELERY_{self.name}".upper()
         try:
             return super().parse_args(ctx, list(args))
         except click.NoSuchOption as error:
@@ -95,14 +95,24 @@ def _load_app_and_user_options(
         app = load_app(app_name, broker)
     except BadConfiguration as error:
         raise unknown or error from None
-    own = [*app.user_options["worker"], *app.user_options["preload"]]
+    name = str(context.command.name)
+    own = [*app.user_options[name], *app.user_options["preload"]]
     if unknown is not None and not own:
         raise unknown
-    command = click.Command("worker", params=own, add_help_option=False)
-    return app, command.make_context("worker", context.args, parent=context.parent).params
+    if unknown is not None or name == "worker":
+        command = click.Command(name, params=own, add_help_option=False)
+        parsed = command.make_context(name, context.args, parent=context.parent)
+        context.meta[USER_OPTIONS_KEY] = parsed.params
+    send_preload_options(app)
+    return app, context.meta.get(USER_OPTIONS_KEY, {})
 
 
-@click.command(cls=_WorkerCommand)
+def _is_project_imported(app_name: str | None) -> bool:
+    launch = click.get_current_context().find_object(Launch)
+    return launch is not None and bool(launch.given_app or program_app(app_name))
+
+
+@click.command(cls=_DaemonCommand)
 @app_option
 @click.option(
     "-l",
@@ -253,7 +263,7 @@ def worker(
         return
     child = fork_supervised()
     # Patching a project that is already imported would break its TLS connections.
-    if pool == GEVENT and click.get_current_context().find_object(App) is None:
+    if pool == GEVENT and not _is_project_imported(app_name):
         greenlets.patch_all()
     app, own_options = _load_app_and_user_options(app_name, broker)
     # Child processes import the app again, so pass the broker through the environment.
@@ -271,28 +281,30 @@ def worker(
                 options |= {name: split_names(options[name]) or None for name in LIST_OPTIONS}
             starting = SimpleNamespace(app=app, hostname=name)  # the worker needs final settings
             signals.celeryd_init.send(name, instance=starting, conf=app.conf, options=options)
+            _apply_options(app, settings)  # again, because they beat what the handlers have set
+            choice = choose_pool(app, pool)
+            app.routes.queues.select(split_names(queues))
+            app.routes.queues.deselect(split_names(exclude_queues))
+            instance = Worker(
+                app,
+                concurrency=1 if choice.name == SOLO else concurrency,
+                autoscale=_parse_autoscale(autoscale),
+                hostname=name,
+                beat=beat,
+                events=task_events or None,
+                heartbeats=heartbeat_interval or not without_heartbeat,
+                pool=choice.pool,
+                celery_pool=choice.celery_pool,
+                cpu_count=available_cpus() if choice.celery_pool else None,
+                app_name=import_path_of(app, app_name or root_option("app")),
+                pid=pid,
+                record=None if child is None else child.crash_journal,
+                lost=None if child is None else child.crash_report,
+            )
+            instance.options = own_options
+            if runs_as_celery():
+                instance._send_init_signal()  # noqa: SLF001 - Celery sends it before logging starts
         has_own_logging = signals.setup_logging.has_listeners()
-        _apply_options(app, settings)  # again, because they beat what the handlers have set
-        choice = choose_pool(app, pool)
-        app.routes.queues.select(split_names(queues))
-        app.routes.queues.deselect(split_names(exclude_queues))
-        instance = Worker(
-            app,
-            concurrency=1 if choice.name == SOLO else concurrency,
-            autoscale=_parse_autoscale(autoscale),
-            hostname=name,
-            beat=beat,
-            events=task_events or None,
-            heartbeats=heartbeat_interval or not without_heartbeat,
-            pool=choice.pool,
-            celery_pool=choice.celery_pool,
-            cpu_count=available_cpus() if choice.celery_pool else None,
-            app_name=import_path_of(app, app_name or root_option("app")),
-            pid=pid,
-            record=None if child is None else child.crash_journal,
-            lost=None if child is None else child.crash_report,
-        )
-        instance.options = own_options
         signals.celeryd_after_setup.send(name, instance=instance, conf=app.conf)
         instance.queues = app.routes.consumed_queues(instance.queues)
         if purge:
@@ -307,7 +319,7 @@ def worker(
     log.info("worker %s has stopped", name)
 
 
-@click.command("beat", cls=_CeleryCommand)
+@click.command("beat", cls=_DaemonCommand)
 @app_option
 @click.option(
     "-l",
@@ -339,7 +351,7 @@ def beat_command(
     another one takes over if it fails.
     """
     pid_path, log_path = start_daemon("beat")
-    app = load_app(app_name, broker)
+    app, _ = _load_app_and_user_options(app_name, broker)
     _apply_options(app, settings)
     with pid_file(pid_path, os.getpid()), translate_task_errors():
         with setting_up_logging(loglevel, log_path, app), translate_project_errors():

@@ -68,7 +68,7 @@ from leveret.tasks.task import (
     PendingTask,
     Task,
     TaskDecorator,
-    make_task_class,
+    rebase_task,
     task_from_function,
 )
 from leveret.tasks.utils.imports import symbol_by_name
@@ -165,6 +165,7 @@ class App(Producer):
     log_cls = "leveret.tasks.app.log:Logging"
     finalized = False
     _is_annotation_pending = False
+    _is_importing = False
     tasks: TaskRegistry
 
     def __init__(
@@ -201,7 +202,7 @@ class App(Producer):
         self.namespace = namespace
         self.cleanups: list[Callable[[], object]] = []
         """Functions that remove expired results from stores other than the broker."""
-        self._module_finders: list[Callable[[], Iterable[str]]] = []
+        self._discoveries: list[discovery.Discovery] = []
         self.steps: dict[str, set[type[Step]]] = {"worker": set(), "consumer": set()}
         """The custom bootstep classes that workers start, under the keys "worker" and
         "consumer"."""
@@ -324,10 +325,7 @@ class App(Producer):
         for task in tasks:
             if task.has_default_class and type(task).__base__ is not base:
                 was_pending = type(task).__base__ is PendingTask
-                options = {n: v for n, v in vars(type(task)).items() if not n.startswith("_")}
-                task.__class__ = make_task_class(task.__wrapped__, base, options)
-                type(task)._app = task._app
-                task.__init__()  # type: ignore[misc]  # initialize it as an instance of the new class
+                rebase_task(task, base)
                 if was_pending:
                     task.on_bound(self)
 
@@ -432,7 +430,9 @@ class App(Producer):
     def loader(self) -> SimpleNamespace:
         """A stand-in for Celery's loader, with the methods that import task modules."""
         return SimpleNamespace(
-            import_default_modules=self.import_modules, import_task_module=importlib.import_module
+            import_default_modules=self.import_modules,
+            import_task_module=importlib.import_module,
+            init_worker=self.import_modules,
         )
 
     # Configuration
@@ -508,9 +508,15 @@ class App(Producer):
 
         In a Django project, `packages` defaults to the installed apps.
         """
-        self._module_finders.append(partial(discovery.task_module_names, packages, related_name))
+        search = discovery.Discovery(packages, related_name)
+        if force and (self._is_importing or runs_as_celery()):
+            search.run()
+            return
+        self._discoveries.append(search)
         if force:
             self.import_modules()
+        elif runs_as_celery():  # handlers that are connected later expect the tasks
+            signals.import_modules.connect(search.run, sender=self)
 
     def import_modules(self) -> None:
         """Import the modules of `include` and `imports`, and the discovered ones.
@@ -518,21 +524,36 @@ class App(Producer):
         Raises:
             ImportError: a module of `include` or `imports` is missing.
         """
+        if self._is_importing:  # a handler or one of the modules has called us
+            return
+        self._is_importing = True
+        try:
+            self._import_modules()
+            self.finalize()
+        finally:
+            self._is_importing = False
+
+    def _import_modules(self) -> None:
         if discovery.has_django():
             discovery.set_up_django()
             import_by_name("leveret.tasks.django.worker:prepare")(self)
-        signals.import_modules.send(self)
-        extra_modules = [
-            one.strip()
-            for one in os.environ.get(INCLUDE_ENV_VARIABLE, "").split(",")
-            if one.strip()
-        ]
-        for name in (*self.conf.include, *self.conf.imports, *extra_modules):
+        if runs_as_celery():
+            self.on_configure.send(self)
+            self._send_after_configure()
+        responses = signals.import_modules.send(self)
+        names = [*self.conf.include, *self.conf.imports]
+        if runs_as_celery():
+            names = [*self.conf.imports, *self.conf.include]
+            for _, response in responses:
+                if isinstance(response, Exception):  # or the worker would lack tasks
+                    raise response
+        names += os.environ.get(INCLUDE_ENV_VARIABLE, "").replace(",", " ").split()
+        for name in names:
             importlib.import_module(name)
-        for discovered in self._module_finders:
-            for name in discovered():
-                discovery.import_if_exists(name)
-        self.finalize()
+        called = [handler for handler, _ in responses]
+        for search in self._discoveries:
+            if search.run not in called:
+                search.run()
 
     @property
     def timezone(self) -> tzinfo:
@@ -674,7 +695,7 @@ class App(Producer):
         if existing is not None:
             return existing
         task._app = self
-        if not self.strict_typing and "typing" not in vars(task):
+        if not self.strict_typing and not task._has_own_option("typing"):
             task.typing = False
         if "task_annotations" in self.conf._set:
             self._apply_annotations(task)

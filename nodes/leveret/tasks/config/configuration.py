@@ -299,6 +299,7 @@ class Configuration(MutableMapping[str, Any]):
             if not setting.is_used
             and self.is_set(name)
             and self[name] not in (setting.default, CELERY_DEFAULTS.get(name))
+            and not _is_built_in(name, self[name])
         ]
 
     def table(self, *, with_defaults: bool = False, censored: bool = True) -> dict[str, object]:
@@ -320,6 +321,16 @@ class Configuration(MutableMapping[str, Any]):
         """Return the settings as lines of `name: value`, with secrets masked by default."""
         table = self.table(with_defaults=with_defaults, censored=censored)
         return "\n".join(f"{name}: {value!r}" for name, value in table.items())
+
+
+def _is_built_in(name: str, value: object) -> bool:
+    """Return whether a setting only asks for confirms and failover, which our client always has."""
+    return (
+        name == "broker_transport_options"
+        and isinstance(value, Mapping)
+        and value.keys() <= {"confirm_publish", "read_timeout", "write_timeout"}
+        and bool(value.get("confirm_publish", True))
+    )
 
 
 def _mask_secrets(name: str, value: object) -> object:

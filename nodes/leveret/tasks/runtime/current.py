@@ -25,6 +25,7 @@ __all__ = [
     "current_task",
     "disable_trace",
     "enable_trace",
+    "has_current",
     "is_current",
     "pop_current_task",
     "push_current_task",
@@ -77,6 +78,11 @@ class CurrentProxy:
 def set_current(app: Endpoint) -> None:
     """Make an app the current one."""
     _apps[:] = [app]
+
+
+def has_current() -> bool:
+    """Return whether the program has created an app, or has used the default app."""
+    return bool(_apps or _fallback_apps)
 
 
 def is_current(app: Endpoint) -> bool:

@@ -24,22 +24,31 @@ def set_up_django() -> list[str]:
     import django  # noqa: PLC0415 - only in its projects
     from django.apps import apps  # noqa: PLC0415 - likewise
 
-    if not apps.ready:
+    if not apps.apps_ready:  # `ready` is still false inside an app's `ready()`
         django.setup()
     return [config.name for config in apps.get_app_configs()]
 
 
-def task_module_names(
-    packages: Iterable[str] | Callable[[], Iterable[str]], related_name: str | None
-) -> list[str]:
-    """Return the name of the submodule `related_name` in each package. It may not exist.
+class Discovery:
+    """Imports the submodule `related_name` of each package that has one.
 
     packages: in a Django project, the default is the installed apps.
     """
-    package_names = packages() if callable(packages) else packages
-    if not package_names and has_django():
-        package_names = set_up_django()
-    return [f"{one}.{related_name}" if related_name else one for one in package_names]
+
+    def __init__(
+        self, packages: Iterable[str] | Callable[[], Iterable[str]], related_name: str | None
+    ) -> None:
+        self._packages = packages
+        self._suffix = f".{related_name}" if related_name else ""
+
+    def run(self, sender: object = None, signal: object = None) -> None:
+        """Import the modules. This also works as a signal handler."""
+        del sender, signal
+        packages = self._packages() if callable(self._packages) else self._packages
+        if not packages and has_django():
+            packages = set_up_django()
+        for package in packages or ():
+            import_if_exists(package + self._suffix)
 
 
 def import_if_exists(name: str) -> None:
@@ -51,7 +60,7 @@ def import_if_exists(name: str) -> None:
     try:
         importlib.import_module(name)
     except ModuleNotFoundError as error:
-        if error.name is None or not name.startswith(error.name):
+        if error.name is None or not f"{name}.".startswith(f"{error.name}."):
             raise
 
 

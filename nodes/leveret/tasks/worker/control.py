@@ -13,11 +13,12 @@ import resource
 import signal
 import sys
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from urllib.parse import unquote, urlsplit
 
 import trio
 
@@ -65,6 +66,20 @@ def remote_command(function: CommandHandler) -> CommandHandler:
     return function
 
 
+class CommandUsage(NamedTuple):
+    """How the command line passes its words to a program's own command.
+
+    args: the name of each positional argument, and the function that converts it, or None.
+    variadic: the name of the argument that takes the remaining words.
+    """
+
+    args: Sequence[tuple[str, Callable[[str], object] | None]]
+    variadic: str | None
+
+
+CUSTOM_COMMANDS: Final[dict[str, CommandUsage]] = {}
+
+
 class Panel:
     """The registry of remote-control commands, to which programs can add, as in Celery.
 
@@ -81,7 +96,15 @@ class Panel:
 
     @classmethod
     def register(
-        cls, function: Any = None, /, *, name: str = "", alias: str = "", **unused: object
+        cls,
+        function: Any = None,
+        /,
+        *,
+        name: str = "",
+        alias: str = "",
+        args: Any = None,
+        variadic: str | None = None,
+        **unused: object,
     ) -> Any:
         """Register a function as a remote-control command.
 
@@ -96,19 +119,17 @@ class Panel:
             "default_timeout",
             "help",
             "signature",
-            "args",
-            "variadic",
         )
         if function is None:
-            return partial(cls.register, name=name, alias=alias)
+            return partial(cls.register, name=name, alias=alias, args=args, variadic=variadic)
 
         def run(worker: WorkerState, arguments: dict[str, Any]) -> object:
             state = SimpleNamespace(app=worker.app, hostname=worker.hostname, consumer=worker)
             return function(state, **arguments)
 
-        cls.data[name or function.__name__] = run
-        if alias:
-            cls.data[alias] = run
+        for key in filter(None, (name or function.__name__, alias)):
+            cls.data[key] = run
+            CUSTOM_COMMANDS[key] = CommandUsage(args or (), variadic)
         return function
 
 
@@ -291,6 +312,7 @@ def _describe_exchange(exchange: Exchange) -> dict[str, Any]:
 def stats(worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """Show statistics and resource usage."""
     used = resource.getrusage(resource.RUSAGE_SELF)
+    settings = worker.app.conf
     return {
         "total": dict(worker.registry.received_counts),
         "pid": worker.pid,
@@ -300,10 +322,26 @@ def stats(worker: WorkerState, _arguments: dict[str, Any]) -> object:
             "implementation": "leveret.tasks",
             "max-concurrency": worker.concurrency,
             "processes": worker.task_pids,
+            "max-tasks-per-child": settings.worker_max_tasks_per_child or "N/A",
+            "timeouts": [settings.task_soft_time_limit or 0, settings.task_time_limit or 0],
         },
-        "broker": {"transport": "amqp"},
+        "broker": _describe_broker(worker.app.broker_urls(settings.broker_read_url)[0]),
         "prefetch_count": worker.prefetch_count,
-        "rusage": {"utime": used.ru_utime, "stime": used.ru_stime, "maxrss": used.ru_maxrss},
+        "rusage": {name[3:]: getattr(used, name) for name in dir(used) if name.startswith("ru_")},
+    }
+
+
+def _describe_broker(url: str) -> dict[str, object]:
+    """Return the parts of a URL under kombu's names, without the password."""
+    parts = urlsplit(url)
+    has_tls = parts.scheme == "amqps"
+    return {
+        "transport": "amqp",
+        "hostname": parts.hostname,
+        "port": parts.port or (5671 if has_tls else 5672),
+        "userid": unquote(parts.username or "guest"),
+        "virtual_host": unquote(parts.path[1:]),
+        "ssl": has_tls,
     }
 
 
@@ -461,7 +499,7 @@ def disable_events(worker: WorkerState, _arguments: dict[str, Any]) -> object:
 @remote_command
 def heartbeat(_worker: WorkerState, _arguments: dict[str, Any]) -> object:
     """Send a heartbeat."""
-    return NO_REPLY  # the next one comes within seconds
+    return None  # the next one comes within seconds
 
 
 @remote_command

@@ -8,6 +8,7 @@ from typing import Any, Final
 
 import trio
 
+from leveret.tasks.config.settings import runs_as_celery
 from leveret.tasks.runtime.current import app_or_default
 from leveret.tasks.support.unused_keywords import check_unused
 from leveret.tasks.utils.nodenames import anon_nodename
@@ -45,6 +46,9 @@ class WorkController:
     def start(self) -> None:
         """Run the worker until `stop` is called."""
         try:
+            if runs_as_celery():
+                self.app.set_current()
+                self.app.import_modules()
             trio.run(self._run)
         except BaseException as error:
             if not self.ready.done():

@@ -202,6 +202,7 @@ class Worker(WorkerState):
         """The keyword arguments for the bootsteps."""
         self.timer = Timer()
         self._steps: BootstepRunner | None = None
+        self._has_sent_init = False
         self.has_own_loop = False
         """Whether the worker's trio loop runs nothing else of the program."""
         self._collector = GarbageCollectorTuner()
@@ -231,8 +232,13 @@ class Worker(WorkerState):
         finally:
             steps.stop()
 
+    def _send_init_signal(self) -> None:
+        if not self._has_sent_init:
+            self._has_sent_init = True
+            signals.worker_init.send(self)
+
     def _initialize(self) -> BootstepRunner:
-        signals.worker_init.send(self)
+        self._send_init_signal()
         self._steps = BootstepRunner(self.app, self, self.options)
         return self._steps
 
