@@ -12,15 +12,17 @@ from leveret.broker.channels.notifications import send_to_queue
 from leveret.broker.queues.protocol import ChangeWatch
 from leveret.extensions.key_watches import WATCH_ARGUMENT, Watch, Watching
 
+from .names import check_permission
+
 if TYPE_CHECKING:
     from leveret.broker.channels.state import ChannelState
 
 
 async def handle_request(channel: ChannelState, request: Watch) -> type[Watching]:
-    """Pass a request to the stream. basic.consume has checked the permission and the format.
+    """Pass a request to the stream. basic.consume has checked the format.
 
     Raises:
-        AmqpError: 406, the consumer isn't a watch.
+        AmqpError: 403 without permission to read, 406 if the consumer isn't a watch.
     """
     entry = channel.consumers.get(request.consumer_tag)
     if entry is None:  # The broker may have cancelled it a moment ago.
@@ -29,6 +31,9 @@ async def handle_request(channel: ChannelState, request: Watch) -> type[Watching
         raise errors.precondition_failed(
             f"consumer '{request.consumer_tag}' was started without '{WATCH_ARGUMENT}'"
         )
+    # A watch may stay for days, and each new key is a new read.
+    if request.add and (stream := channel.services.catalog.model.queue_by_uid(entry.uid)):
+        await check_permission(channel, "queue", stream.name, "read")
     change = ChangeWatch(entry.consumer.number, request.number, request.add, request.remove)
     send_to_queue(channel.connection, entry.uid, change)
     return Watching

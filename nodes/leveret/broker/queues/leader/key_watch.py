@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 class _WatchedKey:
     __slots__ = ("hash", "is_removed", "key", "offset")
 
-    def __init__(self, key: bytes, offset: int) -> None:
+    def __init__(self, key: bytes, key_hash: int, offset: int) -> None:
         self.key = key
-        self.hash = hash_key(key)
+        self.hash = key_hash
         self.offset = offset
         """The next offset to deliver, or -N until the key's last N messages are found."""
         self.is_removed = False
@@ -89,9 +89,9 @@ class KeyWatch:
         self._request = request.number
         hashes = set(map(self._remove, request.remove))
         for key, offset in request.add:
-            hashes.add(self._remove(key))
+            hashes.add(key_hash := self._remove(key))
             if self._key_count < WATCHED_KEYS_MAX:
-                watched = _WatchedKey(key, offset)
+                watched = _WatchedKey(key, key_hash, offset)
                 self.hashes.setdefault(watched.hash, {})[key] = watched
                 self._changed[watched] = None
                 self._key_count += 1

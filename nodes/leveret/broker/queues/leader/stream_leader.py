@@ -561,7 +561,9 @@ class StreamLeader(Leader):
                     reader.held_messages[delivery.sequence] = 0
                     reader.unwritten_count += 1
                     reader.unwritten_bytes += delivery.location.size
-                if not search.has_work or reader.available_credit() <= 0:
+                    if reader.available_credit() <= 0:
+                        break
+                if not search.has_work:
                     break
                 if count == STEP_MESSAGES_MAX or is_time_slice_used_up():
                     self._defer_reader(reader, size_bytes)
