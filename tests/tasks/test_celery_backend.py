@@ -11,11 +11,13 @@ from unittest.mock import patch
 
 import pytest
 
-from leveret.amqp import spec
+from leveret.amqp import errors, spec
 from leveret.broker.publishing.alarm_reserve import RESERVE_BYTES
+from leveret.broker.queues.leader.key_watch import KeyWatch
 from leveret.client.address import parse_url
-from leveret.client.blocking import Channel, connect
+from leveret.client.blocking import Channel, Message, connect
 from leveret.task_protocol import clock
+from leveret.task_protocol.results import state_properties
 from leveret.tasks.calls.chord_queue import ChordQueue
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from leveret.testing.blocking import broker
@@ -57,10 +59,28 @@ def bodies(monkeypatch):
 
 @pytest.fixture
 def reads(backend):
-    """The consumers that were started since the stream exists."""
+    """The reads that were started since the stream exists."""
     backend.get_state("none")
-    with patch.object(Channel, "consume", autospec=True, side_effect=Channel.consume) as consume:
-        yield consume.call_args_list
+    with patch.object(backend, "_watch", wraps=backend._watch) as watch:
+        yield watch.call_args_list
+
+
+@pytest.fixture(params=[True, False], ids=["watches", "older node"])
+def any_node(request, monkeypatch):
+    if not request.param:
+        monkeypatch.setattr(BlockingTransport, "has_watches", False)
+
+
+@pytest.fixture
+def sent(backend):
+    """The counts of the requests, consumers and acknowledgements that the node has got."""
+    backend.get_state("none")
+    with (
+        patch.object(KeyWatch, "change", autospec=True, side_effect=KeyWatch.change) as requests,
+        patch.object(Channel, "consume", autospec=True, side_effect=Channel.consume) as consumers,
+        patch.object(Message, "ack", autospec=True, side_effect=Message.ack) as acks,
+    ):
+        yield lambda: (requests.call_count, consumers.call_count, acks.call_count)
 
 
 def start_chord(backend, size: int | None) -> None:
@@ -82,6 +102,7 @@ def part(index: int, id_: str = "") -> Context:
     return Context(id=id_ or f"part-{index}", group="group", group_index=index, chord=body)
 
 
+@pytest.mark.usefixtures("any_node")
 def test_the_latest_state_wins_unless_a_success_is_stored(backend):
     backend.mark_as_failure("again", KeyError("fox"))
     backend.mark_as_done("again", 1)
@@ -112,6 +133,7 @@ def test_a_reused_id_gets_its_new_result_unless_a_success_is_stored(
     assert expected == backend.get_result("task") == backend.wait_for("task", 60)["result"]
 
 
+@pytest.mark.usefixtures("any_node")
 def test_a_hook_does_not_hide_the_success_at_the_end_of_a_long_history(backend):
     for depth in range(12):
         backend.store_result("task", depth, "DIGGING")
@@ -121,6 +143,7 @@ def test_a_hook_does_not_hide_the_success_at_the_end_of_a_long_history(backend):
     assert "SUCCESS" == backend.get_state("task")
 
 
+@pytest.mark.usefixtures("any_node")
 def test_a_waiting_caller_gets_each_state_as_it_is_stored(backend):
     seen = []
 
@@ -154,16 +177,95 @@ def test_waiting_for_a_chain_does_not_poll_its_earlier_tasks(backend, reads, mon
     assert [1] * 5 == read_counts[:5]
 
 
-def test_waiting_for_a_result_uses_one_consumer_and_cancels_it(backend, reads, monkeypatch):
+def test_a_result_takes_one_request_and_no_consumer_of_its_own(backend, sent):
+    for number in range(50):
+        finish(backend, f"task-{number}")
+        assert 1 == backend.app.AsyncResult(f"task-{number}").get(60)
+
+    assert (50, 0, 1) == sent()
+
+
+def test_a_poll_of_a_pending_task_takes_one_request(backend, sent):
+    assert ["PENDING"] * 5 == [backend.get_state("task") for _ in range(5)]
+    assert (5, 0, 0) == sent()
+
+    finish(backend, "task")
+
+    assert "SUCCESS" == backend.get_state("task")
+
+
+def test_a_withdrawn_permission_applies_to_the_next_read(backend, monkeypatch):
+    async def refuse(*_: object) -> None:
+        raise errors.access_refused("read access to queue 'celery.results' refused")
+
+    backend.mark_as_done("task", 1)
+    for module in ("consumers", "key_watches"):
+        monkeypatch.setattr(f"leveret.broker.channels.operations.{module}.check_permission", refuse)
+
+    with pytest.raises(celery_backend.OperationalError, match="read access"):
+        backend.get_state("task")
+
+
+def test_a_read_may_exceed_both_the_prefetch_and_one_request(backend, sent):
+    ids = [f"task-{number}" for number in range(1100)]
+    with backend._transport.channel() as channel:
+        for id_ in ids:
+            properties = state_properties(id_, "SUCCESS", "application/json", "utf-8", {})
+            body = backend.encode({"task_id": id_, "status": "SUCCESS", "result": 1}).encode()
+            confirm = channel.publish_soon(body, "celery.results", properties=properties)
+        confirm.result(60)
+
+    assert set(ids) == dict(backend.get_many(ids, 60)).keys()
+    assert (0, 11) == sent()[1:]
+
+
+def test_each_poll_sees_the_state_that_was_just_stored(backend):
+    def poll(id_: str) -> list[int]:
+        seen = []
+        for depth in range(12):
+            backend.store_result(id_, depth, "DIGGING")
+            seen.append(backend.get_result(id_))
+        return seen
+
+    with ThreadPoolExecutor(3) as threads:
+        assert [list(range(12))] * 3 == list(threads.map(poll, "abc"))
+
+
+def test_waits_and_reads_go_on_after_a_lost_connection(backend, monkeypatch):
+    monkeypatch.setattr(celery_backend, "INTERVAL_S", 0.001)
+    backend.get_state("none")
+    connection = backend._transport._connection
+
+    def on_interval() -> None:
+        if not connection.recoveries:
+            connection._transport.abort()
+            finish(backend, "task")
+
+    assert 1 == backend.wait_for("task", 60, on_interval=on_interval)["result"]
+    connection._transport.abort()
+    assert "SUCCESS" == backend.get_state("task")
+
+
+def test_a_read_creates_the_stream_again_if_it_was_deleted(backend, url):
+    backend.mark_as_done("task", 1)
+    with connect(url) as connection, connection.channel() as channel:
+        channel.delete_queue("celery.results")
+
+    assert "PENDING" == backend.get_state("task")
+
+
+def test_without_watches_a_wait_cancels_its_consumer(backend, monkeypatch):
+    monkeypatch.setattr(BlockingTransport, "has_watches", False)
     monkeypatch.setattr(celery_backend, "INTERVAL_S", 0.001)
 
     meta = backend.wait_for("task", 60, on_interval=lambda: finish(backend, "task"))
 
     with backend._transport._borrow_channel() as channel:
         stream = channel.declare_queue("celery.results", passive=True)
-    assert (1, 1, 0) == (meta["result"], len(reads), stream.consumer_count)
+    assert (1, 0) == (meta["result"], stream.consumer_count)
 
 
+@pytest.mark.usefixtures("any_node")
 def test_a_group_with_more_tasks_than_one_lookup_takes_is_joined(backend, monkeypatch):
     monkeypatch.setattr("leveret.tasks.endpoint.result_store.KEYS_PER_CONSUMER_MAX", 2)
     results = backend.app.GroupResult("group", [backend.app.AsyncResult(id_) for id_ in "abcde"])
@@ -315,6 +417,7 @@ def test_another_kind_of_broker_is_refused(backend, monkeypatch):
         backend.get_state("task")
 
 
+@pytest.mark.usefixtures("any_node")
 def test_a_waiting_caller_outlasts_the_deletion_of_the_stream(backend, url, reads, monkeypatch):
     monkeypatch.setattr(celery_backend, "INTERVAL_S", 0.001)
     with connect(url) as connection, connection.channel() as channel:

@@ -19,6 +19,7 @@ from .errors import ClientError
 
 if TYPE_CHECKING:
     from collections.abc import Callable
+    from contextlib import AbstractContextManager
 
     from leveret.extensions.key_watches import Watch
 
@@ -143,6 +144,11 @@ def change_blocking_watch(deliveries: blocking.Deliveries, next_request: NextReq
     with connection._lock, connection._guard:
         _change_watch(deliveries._channel._core, deliveries._core, next_request)
         connection._flush()
+
+
+def lock_of(deliveries: blocking.Deliveries) -> AbstractContextManager[object]:
+    """Return the lock that is held during a consumer's callbacks. A fork replaces it."""
+    return deliveries._connection._lock
 
 
 def next_within(deliveries: blocking.Deliveries, timeout_s: float) -> blocking.Message | None:

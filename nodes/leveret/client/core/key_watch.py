@@ -54,6 +54,12 @@ class WatchedKeys:
         if self._offsets.pop(key, None) is not None:
             self._to_remove[key] = None
 
+    def try_confirm_again(self) -> bool:
+        """Ask for a new end marker for all keys, unless an older one is still under way."""
+        if not self._awaits_marker:
+            self._to_add |= dict.fromkeys(self._offsets)
+        return not self._awaits_marker
+
     def next_request(self, consumer_tag: str, payload_max: int) -> Watch | None:
         """Return the request to send now, if there is one."""
         if self._awaits_marker:

@@ -11,7 +11,7 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any, Final, TypeVar
@@ -27,6 +27,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from leveret.client import NotFound, Unroutable
 from leveret.client.core.message import BaseMessage
+from leveret.extensions.key_watches import WATCHED_KEYS_MAX
 from leveret.task_protocol.names import CHORD_STREAM, RESULT_STREAM
 from leveret.task_protocol.results import STATE_HEADER, TIMESTAMP_HEADER, state_properties
 from leveret.tasks import exceptions
@@ -55,6 +56,7 @@ from leveret.tasks.endpoint.result_store import (
     read_stored,
     start_index,
 )
+from leveret.tasks.endpoint.reusable_watch import start_watch
 from leveret.tasks.endpoint.urls import add_url_parameters, broker_urls
 
 log = logging.getLogger("leveret.tasks.backend")
@@ -244,8 +246,24 @@ class LeveretBackend(KeyValueStoreBackend):
     # Reading
 
     def _read(self, ids: Sequence[str], *, in_full: bool = False) -> StoredMessages:
-        read = read_stored if in_full else read_recent
-        return self._run(partial(read, keys=ids, has_index=self._transport.has_stream_index))
+        with _celery_errors(), self._watch(ids, in_full=in_full) as (stored, _):
+            return stored
+
+    def _watch(
+        self, ids: Sequence[str], *, in_full: bool
+    ) -> AbstractContextManager[tuple[StoredMessages, Callable[[float], BaseMessage | None]]]:
+        """Read the tasks' stored states, and receive their later ones during the block."""
+        transport = self._transport
+        if transport.has_watches and len(ids) <= WATCHED_KEYS_MAX:
+            start = partial(self._with_stream, start_watch, RESULT_STREAM)
+            return transport.watch_keys(ids, start, in_full=in_full)
+        read = partial(
+            read_stored if in_full else read_recent,
+            keys=ids,
+            has_index=transport.has_stream_index,
+            cancels=False,
+        )
+        return transport.watch(partial(self._with_stream, read, RESULT_STREAM))
 
     def _loads(self, message: BaseMessage | Part) -> Any:
         properties = message.properties
@@ -315,19 +333,12 @@ class LeveretBackend(KeyValueStoreBackend):
             TimeoutError: Celery's, when `timeout` seconds have passed.
         """
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        wanted, transport = set(ids), self._transport
+        wanted = set(ids)
         while True:
-            read = partial(
-                read_stored if with_history else read_recent,
-                keys=ids,
-                has_index=transport.has_stream_index,
-                cancels=False,
-            )
-            operation = partial(self._with_stream, read, RESULT_STREAM)
             # If the stream is deleted, start again. If the broker is unreachable, that read fails.
             with (
                 _celery_errors(),
-                transport.watch(operation) as (stored, receive),
+                self._watch(ids, in_full=with_history) as (stored, receive),
                 suppress(exceptions.OperationalError),
             ):
                 for id_, current in self._current_metas(stored).items():

@@ -23,6 +23,8 @@ from leveret.client import (
     ClientError,
     ConnectionClosed,
     ConnectionLost,
+    ConsumerCancelled,
+    NotFound,
     TimedOut,
     lowlevel,
 )
@@ -65,6 +67,7 @@ from .result_store import (
     read_stored,
 )
 from .result_watcher import LINGER_S, ResultWatcher
+from .reusable_watch import ReusableWatch
 
 log = logging.getLogger("leveret.tasks.link")
 
@@ -106,6 +109,8 @@ class BlockingTransport:
         self._connection: Connection | None = None
         self._channel: Channel | None = None
         self._idle_channels: list[Channel] = []
+        self._idle_watches: dict[bool, list[ReusableWatch]] = {False: [], True: []}
+        """By their `in_full`."""
         self._planner = PublishPlanner()
         self._timed_out_outage: int | None = None
         """Identifies the outage during which a call last timed out: the connection's number of
@@ -524,6 +529,63 @@ class BlockingTransport:
             while (message := receive(inf)) is not None:
                 if message.properties.correlation_id in wanted:
                     take(message)
+
+    @contextmanager
+    def watch_keys(
+        self, keys: Sequence[str], start: Operation[Deliveries], *, in_full: bool
+    ) -> Generator[tuple[StoredMessages, Callable[[float], BaseMessage | None]]]:
+        """Like `watch`, but with a consumer that stays for later calls. It needs `has_watches`.
+
+        start: runs `start_watch`, if no consumer is idle.
+        """
+
+        def receive(timeout_s: float) -> BaseMessage | None:
+            try:
+                return watch.receive(timeout_s)
+            except ClientError as error:
+                raise _results_error(error) from error
+
+        read = partial(self._read_with_watch, keys, start, in_full=in_full)
+        try:
+            watch, stored = self._retry_until_quorum(read)
+        except ClientError as error:
+            raise self._to_operational_error(error) from error
+        idle = self._idle_watches[in_full]
+        try:
+            yield stored, receive
+        finally:
+            watch.release()
+            if watch.has_ended or len(idle) >= IDLE_CHANNELS_MAX:
+                watch.close()
+            else:
+                idle.append(watch)
+
+    def _read_with_watch(
+        self, keys: Sequence[str], start: Operation[Deliveries], *, in_full: bool
+    ) -> tuple[ReusableWatch, StoredMessages]:
+        self._check_connection()
+        self._ensure_channel()  # A forked child drops its parent's watches here.
+        while True:
+            with ExitStack() as on_failure:
+                try:
+                    watch = self._idle_watches[in_full].pop()
+                except IndexError:
+                    watch = None
+                if watch is None:
+                    channel = self.channel()
+                    on_failure.callback(channel.close)
+                    deliveries = run_blocking(start(OperationChannel(channel)))
+                    watch = ReusableWatch(channel, deliveries, in_full=in_full)
+                else:
+                    on_failure.callback(watch.close)
+                    if watch.has_ended:
+                        continue
+                try:
+                    stored = watch.read(keys, self._timeout_s)
+                except (ConsumerCancelled, NotFound):  # The stream was deleted.
+                    continue
+                on_failure.pop_all()
+                return watch, stored
 
     @contextmanager
     def watch(
