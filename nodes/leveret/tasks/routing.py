@@ -15,7 +15,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from functools import wraps
-from typing import TYPE_CHECKING, Any, Final, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, Final, Self, TypeVar, cast
 from uuid import uuid4
 
 from leveret.tasks.support.introspection import is_from_kombu
@@ -181,6 +181,9 @@ class Queue(_Entity):
     """Accepted for compatibility with kombu. Workers ignore it and always declare their queues."""
     fallback: Queue | None = field(default=None, repr=False, compare=False)
     """What to declare instead if the queue or its exchange already exists with another type."""
+
+    attrs: ClassVar[tuple[tuple[str, None], ...]] = ()
+    """Empty. Subclasses that were written for kombu extend it."""
 
     @classmethod
     def from_dict(cls, queue: str, **options: Any) -> Self:
