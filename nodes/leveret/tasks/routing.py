@@ -282,8 +282,8 @@ def _convert(entity: Any, library: Any) -> Any:
     kind: Any = binding
     if hasattr(entity, "durable"):
         kind = Queue if hasattr(entity, "bindings") else Exchange
-    values = {part.name: getattr(entity, part.name, None) for part in fields(kind)}
-    values = {name: value for name, value in values.items() if value is not None}
+    given = {part.name: getattr(entity, part.name, None) for part in fields(kind)}
+    values = {name: value for name, value in given.items() if value is not None}
     if "exchange" in values:
         values["exchange"] = _convert(values["exchange"], library)
     if "bindings" in values:

@@ -9,7 +9,8 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors import paced
-from leveret.actors.pacing import SLICE_S, Deadline
+from leveret.actors.fair_queue import SLICE_S
+from leveret.actors.pacing import Deadline
 from leveret.amqp import Properties
 from leveret.amqp.delivery import Record
 from leveret.amqp.errors import AmqpError

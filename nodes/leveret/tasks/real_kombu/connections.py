@@ -147,7 +147,8 @@ def _report_unreachable_brokers() -> None:
         except OperationalError:
             raise
         except OSError as error:
-            raise _also_operational(type(error))(*error.args) from error
+            kind: type = type(error)
+            raise _also_operational(kind)(*error.args) from error
 
     kombu.Connection._ensure_connection = ensure_or_raise
 
