@@ -221,5 +221,7 @@ def test_an_apps_kombu_connection_shows_its_certificate_and_checks_the_hosts_nam
     with connection_to([url], {}).clone() as connection:
         assert "EXTERNAL" == connection.login_method
         assert connection.connect().connected
-    with pytest.raises(Exception, match="mismatch"):
-        connection_to([url.replace("localhost", "127.0.0.1")], {}).ensure_connection(max_retries=0)
+    for options in {}, {"ssl": {"cert_reqs": ssl.CERT_REQUIRED}}:
+        misnamed = connection_to([url.replace("localhost", "127.0.0.1")], options)
+        with pytest.raises(Exception, match="mismatch"):
+            misnamed.ensure_connection(max_retries=0)

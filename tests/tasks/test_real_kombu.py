@@ -27,6 +27,8 @@ def test_an_app_gives_out_kombus_objects_which_keep_our_urls_and_confirms():
         own = app.connection()
         assert "kombu.connection" == type(own).__module__
         assert "staging" == app.connection(virtual_host="staging").virtual_host
+        secure = Celery(broker_use_ssl=True, set_as_current=False)
+        assert secure.connection("amqp://barn").ssl
         closed = socket.socket()
         closed.bind(("127.0.0.1", 0))
         nowhere = f"amqp://127.0.0.1:{closed.getsockname()[1]}"
@@ -101,4 +103,54 @@ def test_our_worker_takes_kombus_queues_consumers_and_serializers():
         with pytest.raises(kombu.exceptions.EncodeError) as caught:
             double.delay(object())
         assert isinstance(caught.value, TypeError)
+    """)
+
+
+def test_programs_for_our_subset_of_kombu_keep_working():
+    run("""
+        with app.connection() as connection:
+            channel = connection.channel()
+            for name, options in ("hay", {}), ("oats", {"auto_delete": True}):
+                channel.queue_declare(name, **options)
+                connection.declare_queue(name, **options)
+                channel.exchange_declare(name, **options)
+                connection.declare_exchange(name, "direct", **options)
+            channel.declare(kombu.Queue("hay", kombu.Exchange("hay"), "dry"))
+            connection.Producer("hay", "dry").publish([1])
+            channel.basic_get("hay").requeue()
+            message = channel.basic_get("hay")
+            assert [1] == message.payload
+            message.ack()
+        with app.pool.acquire() as connection:
+            connection.publish(b"2", "hay")
+            assert b"2" == connection.get("hay").body
+        with app.connection(transport_options={"durable_by_default": False}) as connection:
+            assert 1 == connection.purge_queue("hay")
+            connection.channel().exchange_declare("brief", "direct")
+            connection.declare_exchange("brief", "direct", durable=False, auto_delete=True)
+        with app.connection() as connection:
+            connection.channel().exchange_declare("brief", "direct")
+    """)
+
+
+def test_only_a_failed_discovery_stops_the_start(tmp_path):
+    (tmp_path / "jobs.py").write_text("import celery; celery.shared_task(name='sow')(lambda: 1)")
+    run(f"""
+        import logging, sys
+        from celery import signals
+        from celery.contrib.testing.worker import start_worker
+
+        logging.disable()
+        sys.path.append({str(tmp_path)!r})
+        signals.import_modules.connect(lambda **_: 1 / 0, weak=False)
+        app.conf.include = ["jobs"]
+        app.autodiscover_tasks([], force=True)
+        assert "jobs" not in sys.modules
+        assert 1 == app.tasks["sow"]()
+
+        app.autodiscover_tasks(lambda: [][0])
+        with pytest.raises(IndexError):
+            app.import_modules()
+        with start_worker(app, perform_ping_check=False):
+            assert 1 == app.send_task("sow").get(60)
     """)

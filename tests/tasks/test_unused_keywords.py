@@ -3,6 +3,7 @@
 import ast
 from fnmatch import fnmatch
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -94,3 +95,38 @@ def test_a_connection_obeys_its_login(app):
 def test_a_call_that_cannot_follow_its_connection_is_refused(app):
     with pytest.raises(ImproperlyConfigured, match="another broker"):
         app.control.revoke("1", connection=app.connection(virtual_host="staging"))
+
+
+@pytest.mark.parametrize(
+    ("url", "expected"),
+    [
+        (None, "amqp://ann:p%2Fw@barn:1/staging"),
+        ("amqp://shed", "amqp://ann:p%2Fw@shed:1/staging"),
+        ("amqp://bob:pw@shed:2//", "amqp://bob:pw@shed:2/%2F"),
+    ],
+)
+def test_settings_add_what_the_url_lacks(app, url, expected):
+    login = {"host": "barn", "port": 1, "user": "ann", "password": "p/w", "vhost": "staging"}
+    app.conf.update({f"broker_{name}": value for name, value in login.items()}, broker_url=url)
+
+    assert [expected] == app.broker_urls() == [app.connection(url).as_uri(include_password=True)]
+
+
+def test_an_app_uses_the_given_log_class_and_warns_of_other_classes(caplog):
+    warn_once.cache_clear()
+
+    app = leveret.tasks.App(log="weakref:ref", loader="farm:Loader", set_as_current=False)
+
+    assert app is app.log()
+    [message] = caplog.messages
+    assert "'loader'" in message
+
+
+def test_a_call_obeys_its_router(leveret_blocking_broker):
+    app = leveret.tasks.App(broker=leveret_blocking_broker.url, set_as_current=False)
+    router = SimpleNamespace(route=lambda options, name, *_: {**options, "queue": f"for-{name}"})
+
+    with app, app.connection() as connection:
+        app.send_task("sow", router=router)
+
+        assert 1 == connection.declare_queue("for-sow", passive=True).message_count

@@ -22,6 +22,7 @@ from leveret.tasks import App
 from leveret.tasks.endpoint.background import background_nursery
 from leveret.tasks.endpoint.endpoint import Endpoint
 from leveret.tasks.endpoint.shared_loop import use_running_loop
+from leveret.tasks.endpoint.urls import LOGIN_SETTINGS
 from leveret.tasks.worker import Worker
 
 from .brokers import broker
@@ -111,6 +112,8 @@ class WorkerFactory:
             self._apps.append(app)
             Endpoint.close(app)  # it may be connected to its own broker
             self._cleanup.callback(Endpoint.close, app)
+            for name in LOGIN_SETTINGS.values():  # they are meant for its own broker
+                self._cleanup.enter_context(app.conf.overridden(name, None))
             # A test may read results after the block, or send calls for its next worker.
             self._cleanup.enter_context(app.conf.overridden("broker_write_url", self._url))
         with app.conf.overridden("broker_url", self._url):
@@ -194,6 +197,7 @@ async def _run_worker(
         return epoch + timedelta(seconds=loop_clock.current_time())
 
     app.conf.broker_url = url
+    app.conf.update({name: None for name in LOGIN_SETTINGS.values() if app.conf[name]})
     if app.conf.broker_write_url:  # it takes precedence
         app.conf.broker_write_url = url
     test_worker = Worker(app, **{"concurrency": 4, "heartbeats": False, **options})  # type: ignore[arg-type]  # as Worker says

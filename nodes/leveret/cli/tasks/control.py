@@ -196,7 +196,8 @@ def _broadcast(
     by_worker = flatten_reply(replies)
     _print_replies(by_worker, as_json=as_json, is_brief=is_brief)
     unknown = {"error": f"no such command: {command_name!r}"}
-    if all(reply == unknown for reply in by_worker.values()):
+    celery_refuses = runs_as_celery() and command_name not in COMMANDS
+    if celery_refuses and all(reply == unknown for reply in by_worker.values()):
         raise BadConfiguration(f"no worker has the command {command_name!r}; see --list")
 
 

@@ -459,7 +459,7 @@ def _worker_banner(instance: Worker, *, pool: str, beat: bool) -> str:
     table = app.conf.table(with_defaults=True)
     names = [name for name in app.tasks.names() if not name.startswith("celery.")]
     names += [f"{name} (workflow)" for name in sorted(app.workflows)]
-    broker = table["broker_url"] or "amqp://localhost//"
+    broker = table["broker_url"] or table["broker_host"] or "amqp://localhost//"
     results = "kept in the broker" if results_enabled(app.conf.result_backend) else "not kept"
     rows = [
         ("app", app.main or "default"),

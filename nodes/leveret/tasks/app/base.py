@@ -61,7 +61,7 @@ from leveret.tasks.signature import Signature, register_stamper
 from leveret.tasks.stamps import stamp
 from leveret.tasks.support import discovery
 from leveret.tasks.support.keyword_aliases import keyword_aliases
-from leveret.tasks.support.unused_keywords import check_unused
+from leveret.tasks.support.unused_keywords import check_unused, warn_of_unknown
 from leveret.tasks.support.version import version
 from leveret.tasks.task import (
     BoundTaskDecorator,
@@ -96,6 +96,9 @@ URL_ENV_VARIABLES: Final = {
 INCLUDE_ENV_VARIABLE: Final = "LEVERET_INCLUDE"
 """The environment variable with the extra modules given to `leveret worker -I`."""
 
+_UNSUPPORTED_ARGUMENTS: Final = ("amqp", "control", "events", "fixups", "loader", "tasks")
+"""The arguments with which a project replaces parts of Celery's app."""
+
 _shared_tasks: dict[str, Task[..., Any, Any]] = {}
 _apps: WeakSet[App] = WeakSet()
 _task_definitions: dict[str, tuple[Callable[..., Any], Mapping[str, Any]]] = {}
@@ -106,6 +109,8 @@ class TaskRegistry(dict[str, Task[..., Any, Any]]):
     """An app's tasks by name, including the built-in and shared tasks."""
 
     NotRegistered = NotRegistered
+    _pending_import: Callable[[], None] | None = None
+    """Imports the app's other modules after a forced discovery, once a task is missing."""
 
     @cached_property
     def former_names(self) -> dict[str, str]:
@@ -113,6 +118,8 @@ class TaskRegistry(dict[str, Task[..., Any, Any]]):
         return {}
 
     def __missing__(self, name: str) -> Task[..., Any, Any]:
+        if (import_modules := self._pending_import) is not None:
+            import_modules()
         if (task := self.find(name)) is None:
             raise NotRegistered(name)
         return task
@@ -185,6 +192,8 @@ class App(Producer):
         conf = Configuration(lambda: self.on_configure.send(self), self._send_after_configure)
         super().__init__(main, conf)
         self.task_cls = task_cls or self.task_cls
+        self.log_cls = settings.get("log") or self.log_cls
+        warn_of_unknown("Celery", {name: settings.get(name) for name in _UNSUPPORTED_ARGUMENTS})
         self.strict_typing = strict_typing
         method = getattr(self, "on_configure", None)  # a subclass may define it
         self.on_configure: Once = Once("on_configure")
@@ -511,6 +520,8 @@ class App(Producer):
         search = discovery.Discovery(packages, related_name)
         if force and (self._is_importing or runs_as_celery()):
             search.run()
+            if not self._is_importing:  # `include` may need the module that is calling us
+                self.tasks._pending_import = self.import_modules
             return
         self._discoveries.append(search)
         if force:
@@ -527,6 +538,7 @@ class App(Producer):
         if self._is_importing:  # a handler or one of the modules has called us
             return
         self._is_importing = True
+        self.tasks._pending_import = None
         try:
             self._import_modules()
             self.finalize()
@@ -545,8 +557,8 @@ class App(Producer):
         if runs_as_celery():
             names = [*self.conf.imports, *self.conf.include]
             for _, response in responses:
-                if isinstance(response, Exception):  # or the worker would lack tasks
-                    raise response
+                if isinstance(response, Exception) and discovery.has_raised(response):
+                    raise response  # or the worker would lack tasks
         names += os.environ.get(INCLUDE_ENV_VARIABLE, "").replace(",", " ").split()
         for name in names:
             importlib.import_module(name)

@@ -15,7 +15,13 @@ from leveret.tasks.calls.memory_broker import is_memory_url
 from leveret.tasks.compat.installed import has_real_kombu
 from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.config.settings import runs_as_celery
-from leveret.tasks.endpoint.urls import LOGIN_KEYWORDS, is_amqp_url, split_urls, urls_with_login
+from leveret.tasks.endpoint.urls import (
+    LOGIN_KEYWORDS,
+    configured_urls,
+    is_amqp_url,
+    split_urls,
+    urls_with_login,
+)
 from leveret.tasks.kombu.connection import AcquiredProducer, Connection
 from leveret.tasks.support.unused_keywords import check_unused
 
@@ -56,8 +62,11 @@ class Connections:
         if url and not is_memory_url(url):
             if not all(map(is_amqp_url, split_urls(url))):
                 return kombu_module().Connection(url, **options)
-            if options.get("ssl") is None and url == app.conf.broker_url:
-                options["ssl"] = app.conf.broker_use_ssl
+            own = app.conf.broker_url, app.conf.broker_read_url, app.conf.broker_write_url
+            if url in own or runs_as_celery():
+                url = configured_urls(app.conf, url)
+                if options.get("ssl") is None:
+                    options["ssl"] = app.conf.broker_use_ssl
         else:
             url = app.broker_urls(url or app.conf.broker_write_url)
         login = {name: options.pop(name, None) for name in LOGIN_KEYWORDS}

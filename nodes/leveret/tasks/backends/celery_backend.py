@@ -57,7 +57,7 @@ from leveret.tasks.endpoint.result_store import (
     start_index,
 )
 from leveret.tasks.endpoint.reusable_watch import start_watch
-from leveret.tasks.endpoint.urls import add_url_parameters, broker_urls
+from leveret.tasks.endpoint.urls import add_url_parameters, broker_urls, configured_urls
 
 log = logging.getLogger("leveret.tasks.backend")
 
@@ -146,7 +146,7 @@ class LeveretBackend(KeyValueStoreBackend):
         if (self.url or "").partition("://")[2].strip("/ "):
             urls, tls = broker_urls(self.url.replace("leveret://", "amqp://")), None
         else:
-            urls, tls = broker_urls(conf.broker_write_url or conf.broker_url), conf.broker_use_ssl
+            urls, tls = configured_urls(conf, conf.broker_write_url), conf.broker_use_ssl
         # Celery's worker stores results through this connection, and must go on during an alarm.
         parameters = {"fallback_heartbeat": FALLBACK_HEARTBEAT_S, "alarm_reserve": 1}
         return tuple(add_url_parameters(url, tls, **parameters) for url in urls)

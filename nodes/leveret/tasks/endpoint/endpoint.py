@@ -38,7 +38,7 @@ from .result_queue import DELETE_HEADER, ResultQueue, choose_result_queue
 from .result_store import LongHistory, delete_result, finished_attempt_of, start_index, watch_states
 from .result_watcher import L, ResultWatcher
 from .state_listeners import RECENT_STATES, AwaitedTask, FollowedTask
-from .urls import add_url_parameters, broker_urls, is_shared_with_celery, results_enabled
+from .urls import add_url_parameters, configured_urls, is_shared_with_celery, results_enabled
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterable
@@ -138,7 +138,7 @@ class Endpoint:
             given["connection_timeout"] = max(int(conf.broker_connection_timeout * 1000), 1)
         if self.runs_tasks:
             given["alarm_reserve"] = 1
-        urls = broker_urls(preferred or conf.broker_url)
+        urls = configured_urls(conf, preferred)
         return [add_url_parameters(url, conf.broker_use_ssl, **given) for url in urls]
 
     @property

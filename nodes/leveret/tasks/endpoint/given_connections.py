@@ -27,13 +27,13 @@ _UNUSED_CONTEXT: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 """Keeps a comparison of URLs from loading the trusted certificates."""
 
 
-def _urls_of(given: Any) -> list[str]:
+def urls_of(given: Any) -> list[str]:
     """Return the URLs behind a connection, a channel or a producer. Other objects have none."""
     if not is_from_kombu(given):
         owner = getattr(given, "__dict__", {}).get("connection", given)
         return list(getattr(owner, "__dict__", {}).get("_urls", ()))
     if not hasattr(given, "transport_cls"):
-        return _urls_of(getattr(given.connection, "client", given.connection))
+        return urls_of(getattr(given.connection, "client", given.connection))
     if given.transport_cls == "memory":
         return []
     scheme = given.transport_cls if isinstance(given.transport_cls, str) else "amqp"
@@ -59,7 +59,7 @@ def _logins(urls: list[str]) -> set[tuple[object, ...]]:
 def other_urls(app: Endpoint, options: Mapping[str, object]) -> list[str]:
     """Return the URLs of the connection in `options`, unless the app's own can take its place."""
     for name in CONNECTION_OPTIONS:
-        if name in options and (urls := _urls_of(options[name])):
+        if name in options and (urls := urls_of(options[name])):
             own = _logins(app.broker_urls(app.conf.broker_write_url))
             return [] if own & _logins(urls) else urls
     return []

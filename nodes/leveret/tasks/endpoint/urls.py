@@ -30,6 +30,13 @@ use."""
 
 LOGIN_KEYWORDS: Final = ("userid", "password", "virtual_host", "port", "ssl", "login_method")
 """The keywords of kombu's `Connection` that become parts of a URL."""
+LOGIN_SETTINGS: Final = {
+    "userid": "broker_user",
+    "password": "broker_password",
+    "virtual_host": "broker_vhost",
+    "port": "broker_port",
+    "login_method": "broker_login_method",
+}
 
 DJANGO_DB: Final = "django-db"
 
@@ -55,6 +62,13 @@ def broker_urls(setting: object) -> list[str]:
         ['amqp://ann:pw@a/%2F', 'amqp://b:5673/%2F']
     """
     return [_normalize_url(url) for url in split_urls(setting)]
+
+
+def configured_urls(conf: Any, preferred: object = None) -> list[str]:
+    """Return an app's URLs. As in Celery, settings such as `broker_vhost` add what a URL lacks."""
+    setting = preferred or conf.broker_url or conf.get("broker_host")
+    login = {keyword: conf.get(name) for keyword, name in LOGIN_SETTINGS.items()}
+    return urls_with_login(setting, login, url_wins=True)
 
 
 def split_urls(setting: object) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 import threading
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import cache, wraps
 from pathlib import Path
 from typing import Any, Final
@@ -16,8 +17,10 @@ from kombu.transport import pyamqp
 
 from leveret.client.address import Address, parse_url, split_url
 from leveret.tasks.endpoint.given_connections import TLS_URL_OPTION
-from leveret.tasks.endpoint.urls import is_amqp_url, split_urls
-from leveret.tasks.exceptions import OperationalError
+from leveret.tasks.endpoint.urls import add_url_parameters, is_amqp_url, split_urls
+from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
+
+from .legacy import DURABLE_OPTION
 
 _SIGNATURE: Final = inspect.signature(kombu.Connection.__init__)
 
@@ -33,7 +36,8 @@ def _translate(arguments: dict[str, Any], dropped: str = "") -> dict[str, Any]:
     urls = split_urls(arguments.get("hostname") or "localhost")
     if not all(map(is_amqp_url, [*urls, f"{arguments.get('transport') or 'amqp'}://"])):
         return arguments
-    options = {"confirm_publish": True, **(arguments.get("transport_options") or {})}
+    defaults = {"confirm_publish": True, DURABLE_OPTION: True}
+    options = {**defaults, **(arguments.get("transport_options") or {})}
     arguments = {**arguments, "transport_options": options}
     if not urls or not all("://" in url for url in urls):
         return arguments
@@ -47,6 +51,11 @@ def _translate(arguments: dict[str, Any], dropped: str = "") -> dict[str, Any]:
             all_hosts.append(host)
             url = f"{parts.scheme}://{login}{at}{host}{parts.path}?{query}"
             plain_urls.append(url.removesuffix("?"))
+    tls = arguments.get("ssl")
+    if urls[0].startswith("amqps:") and isinstance(tls, Mapping):
+        with suppress(ImproperlyConfigured):  # py-amqp gets the options that only it knows
+            urls[0] = add_url_parameters(urls[0], tls)
+            arguments["ssl"] = True
     for name, value in _keywords_for(urls[0], all_hosts).items():
         if isinstance(arguments.get(name), bool | None):
             arguments[name] = value
@@ -104,7 +113,6 @@ def use_leveret_defaults() -> None:
     """Make the connections that a program creates itself behave like an app's."""
     initialize = kombu.Connection.__init__
     publish = kombu.Producer.publish
-    revive = kombu.Producer.revive
     names = list(_SIGNATURE.parameters)[1:]
 
     @wraps(initialize)
@@ -117,13 +125,6 @@ def use_leveret_defaults() -> None:
         with vars(self.connection or self).setdefault("_publish_lock", threading.RLock()):
             return publish(self, *args, **options)
 
-    @wraps(revive)
-    def revive_with_exchange(self: Any, channel: Any) -> None:
-        if isinstance(self.exchange, str):  # `leveret.tasks.kombu` also takes a name
-            self.exchange = kombu.Exchange(self.exchange, no_declare=True)
-        revive(self, channel)
-
-    kombu.Producer.revive = revive_with_exchange
     kombu.Connection.__init__ = initialize_translated
     kombu.Producer.publish = publish_in_turn
     registry.enable("msgpack")

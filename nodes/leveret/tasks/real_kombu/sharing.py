@@ -16,6 +16,8 @@ from leveret.tasks.kombu import serialization as own_registry
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.tagged import SERIALIZED_WITH_TYPE
 
+from .legacy import extend_kombu
+
 _BUILT_IN: Final = frozenset({"json", "msgpack", "pickle", "yaml", "text", "raw"})
 """The serializers of which each library keeps its own version."""
 
@@ -30,6 +32,7 @@ def share() -> None:
     _share_exceptions()
     _share_serializers()
     _share_json_types()
+    extend_kombu()
     routing.Exchange.__bases__ += (kombu.Exchange,)  # kombu's `Queue` drops any other exchange
 
 

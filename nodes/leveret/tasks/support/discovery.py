@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+import traceback
 from collections.abc import Callable, Iterable
 from importlib.util import find_spec
 from pathlib import Path
@@ -49,6 +50,12 @@ class Discovery:
             packages = set_up_django()
         for package in packages or ():
             import_if_exists(package + self._suffix)
+
+
+def has_raised(error: Exception) -> bool:
+    """Return whether an error comes from a discovery, perhaps through a signal's handler."""
+    frames = traceback.walk_tb(error.__traceback__)
+    return any(frame.f_code is Discovery.run.__code__ for frame, _ in frames)
 
 
 def import_if_exists(name: str) -> None:

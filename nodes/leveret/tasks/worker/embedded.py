@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, Final
@@ -14,6 +15,8 @@ from leveret.tasks.support.unused_keywords import check_unused
 from leveret.tasks.utils.nodenames import anon_nodename
 
 from .worker import Worker
+
+log = logging.getLogger("leveret.tasks")
 
 SUPPORTED_OPTIONS: Final = (
     "queues",
@@ -47,13 +50,19 @@ class WorkController:
         """Run the worker until `stop` is called."""
         try:
             if runs_as_celery():
-                self.app.set_current()
-                self.app.import_modules()
+                self._import_modules()
             trio.run(self._run)
         except BaseException as error:
             if not self.ready.done():
                 self.ready.set_exception(error)
             raise
+
+    def _import_modules(self) -> None:
+        self.app.set_current()
+        try:
+            self.app.import_modules()
+        except Exception:  # a test may have imported the few modules that it needs
+            log.exception("could not import the app's modules, so the worker may lack tasks")
 
     async def _run(self) -> None:
         self._trio_token = trio.lowlevel.current_trio_token()
