@@ -221,7 +221,10 @@ def test_an_apps_kombu_connection_shows_its_certificate_and_checks_the_hosts_nam
     with connection_to([url], {}).clone() as connection:
         assert "EXTERNAL" == connection.login_method
         assert connection.connect().connected
-    for options in {}, {"ssl": {"cert_reqs": ssl.CERT_REQUIRED}}:
+    only_pyamqp = {"ssl": {"ciphers": "HIGH", "ca_certs": node._ca, "certfile": node.ann}}
+    with connection_to([url], only_pyamqp).clone() as connection:
+        assert connection.connect().connected
+    for options in {}, {"ssl": {"cert_reqs": ssl.CERT_REQUIRED}}, only_pyamqp:
         misnamed = connection_to([url.replace("localhost", "127.0.0.1")], options)
         with pytest.raises(Exception, match="mismatch"):
             misnamed.ensure_connection(max_retries=0)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import inspect
 import threading
 from collections.abc import Mapping
-from contextlib import suppress
 from functools import cache, wraps
 from pathlib import Path
+from ssl import CERT_NONE
 from typing import Any, Final
 from urllib.parse import parse_qsl, urlencode
 
@@ -15,13 +15,15 @@ import kombu
 from kombu.serialization import registry
 from kombu.transport import pyamqp
 
-from leveret.client.address import Address, parse_url, split_url
+from leveret.client.address import Address, ConnectionTarget, parse_url, split_url
 from leveret.tasks.endpoint.given_connections import TLS_URL_OPTION
 from leveret.tasks.endpoint.urls import add_url_parameters, is_amqp_url, split_urls
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
 
 from .legacy import DURABLE_OPTION
 
+_HOSTS_OPTION: Final = "leveret_hosts"
+"""An entry in kombu's `ssl`: a URL with the names that py-amqp's own TLS context must check."""
 _SIGNATURE: Final = inspect.signature(kombu.Connection.__init__)
 
 
@@ -53,9 +55,12 @@ def _translate(arguments: dict[str, Any], dropped: str = "") -> dict[str, Any]:
             plain_urls.append(url.removesuffix("?"))
     tls = arguments.get("ssl")
     if urls[0].startswith("amqps:") and isinstance(tls, Mapping):
-        with suppress(ImproperlyConfigured):  # py-amqp gets the options that only it knows
+        try:
             urls[0] = add_url_parameters(urls[0], tls)
             arguments["ssl"] = True
+        except ImproperlyConfigured:  # py-amqp gets the options that only it knows
+            if not {TLS_URL_OPTION, "context"} & tls.keys() and tls.get("cert_reqs") != CERT_NONE:
+                arguments["ssl"] = {_HOSTS_OPTION: f"amqp://{','.join(all_hosts)}", **tls}
     for name, value in _keywords_for(urls[0], all_hosts).items():
         if isinstance(arguments.get(name), bool | None):
             arguments[name] = value
@@ -95,17 +100,23 @@ def _accept_tls_urls() -> None:
     wrap_in_pyamqp = transport_class._wrap_socket
 
     def wrap_socket(transport: Any, sock: Any, **options: Any) -> Any:
+        if (hosts := options.pop(_HOSTS_OPTION, None)) and not options.get("server_hostname"):
+            options["server_hostname"] = _server_name(transport, parse_url(hosts))
         if TLS_URL_OPTION not in options:
             return wrap_in_pyamqp(transport, sock, **options)
         target = parse_url(options[TLS_URL_OPTION])
         assert target.tls is not None, "the scheme is amqps"
-        host = transport.host
-        if host == "127.0.0.1" and "localhost" in dict(target.addresses):
-            host = "localhost"  # kombu has replaced the name
-        name = Address(host, transport.port).tls_server_name(target.server_hostname)
+        name = _server_name(transport, target)
         return target.tls.wrap_socket(sock, server_hostname=name, do_handshake_on_connect=False)
 
     transport_class._wrap_socket = wrap_socket
+
+
+def _server_name(transport: Any, target: ConnectionTarget) -> str | None:
+    host = transport.host
+    if host == "127.0.0.1" and "localhost" in dict(target.addresses):
+        host = "localhost"  # kombu has replaced the name
+    return Address(host, transport.port).tls_server_name(target.server_hostname)
 
 
 @cache
