@@ -30,6 +30,7 @@ async def idle(groups: int) -> Counter[str]:
     async with world(NODES, groups=groups, placed=placed, is_founded=True) as it:
         members = [it[node].replicas.groups[n] for n, nodes in placed.items() for node in nodes]
         await until(lambda: all(group.leader and group.is_quiesced for group in members))
+        await trio.sleep(2)  # Each group that was active is checked for a snapshot once.
         transmit = it.net.transmit
 
         def counted(source: NodeId, target: NodeId, channel: str, payload: object) -> bool:
