@@ -173,7 +173,9 @@ class BaseConnection:
                 deadline_s, now + (REPEATED_PARTITION_GRACE_S if was_recent else PARTITION_GRACE_S)
             )
         if core.pop_recovery_progress():
-            self._handshake_deadline_s = now_s() + self._target.connect_timeout_s
+            # A whole timeout would keep the client longer at a node that soon stops answering.
+            extended_s = now_s() + self._target.connect_timeout_s / 2
+            self._handshake_deadline_s = max(self._handshake_deadline_s, extended_s)
         return float("inf") if core.was_ready else self._handshake_deadline_s
 
     def _deadline_error(self, now_s: float) -> ConnectionLost:
