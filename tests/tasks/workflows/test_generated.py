@@ -16,10 +16,6 @@ MISTAKES = {
         26,
         SourceEdit(f"{HERE}.replay:Replay.version", "begun_position(lost)", "begun_position(())"),
     ),
-    "lost cancel": (
-        67,
-        SourceEdit(f"{HERE}.nursery:Nursery.__aexit__", "if is_cancelled and", "if False and"),
-    ),
     "order of events": (
         13,
         SourceEdit(f"{HERE}.scheduler:BranchScheduler.add_signal_handler", "if 0 <", "if 9 <"),
@@ -42,6 +38,7 @@ MISTAKES = {
 """For each invariant, a mistake that breaks it, and the seed at which the search begins."""
 
 
+LOST_CANCEL = SourceEdit(f"{HERE}.nursery:Nursery.__aexit__", "if is_cancelled and", "if False and")
 MISSING_FENCE = SourceEdit(
     "leveret.broker.queues.replicated.machine:_renewed_owner",
     " and queue.owners.of_queue.renew(number)",
@@ -96,6 +93,20 @@ def test_the_generator_finds_a_planted_mistake(invariant):
     seeds = range(first, first + 200, len(THEMES))
     with source_edits_applied([edit]):
         assert any(found.startswith(invariant) for seed in seeds for _, found in failures(seed))
+
+
+def test_a_cancel_that_a_failed_branch_hides_is_found():
+    """Few generated programs have this shape, and few of their moments show the mistake."""
+    slow = Node("shield", 7, (Node("call", 3), Node("call", 13)))
+    nursery = Node("nursery", 2, (slow, Node("fail", 4)))
+    program = Node("tolerate", 1, (nursery,)), Node("call", 9)
+    undisturbed = play(Case(program))
+    after_failure = list(undisturbed.points).index("in call13 1")
+    cancelled = Case(program, disturbances=((after_failure, "cancel"),))
+
+    assert [] == play(cancelled).problems(undisturbed)
+    with source_edits_applied([LOST_CANCEL]):
+        assert "lost cancel: call9 began after it" in play(cancelled).problems(undisturbed)
 
 
 def test_generated_workflows_keep_all_invariants_when_workers_come_back():
