@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from copy import copy
 from functools import cache
 from random import Random
 from types import NoneType, UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
 
 import msgspec
+
+from leveret.broker.queues.replicated.deduplication import DeduplicationTable
 
 SCALARS = {
     int: (1, 1, 2, 3),
@@ -63,6 +66,9 @@ def contents(value: Any, unstored: Collection[str]) -> object:
         return [contents(item, unstored) for item in value] or None
     if type(value).__eq__ is not object.__eq__:
         return value
+    if isinstance(value, DeduplicationTable):
+        value = copy(value)
+        value._unpack()
     names = getattr(value, "__slots__", None) or vars(value)
     return {
         name: contents(getattr(value, name), unstored) for name in names if name not in unstored

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+from array import array
+
 from leveret.actors.pacing import run_at_once
 from leveret.broker.queues.replicated import commands
+from leveret.broker.queues.replicated.balance import ACKNOWLEDGED, outcome_of
 from leveret.broker.queues.replicated.machine import ShardMachine
+from leveret.broker.queues.replicated.sessions import StoredSessions
+from leveret.broker.queues.replicated.state import QueueState
 from leveret.transport.formats import NEWEST_FORMAT
 from tests.support.broker.generated_commands import RAW_BYTES, history
 from tests.support.round_trips import contents
@@ -65,3 +70,18 @@ def test_every_class_with_an_op_code_is_declared() -> None:
     }
 
     assert with_op_code == set(commands.COMMANDS.values()), "`@_declare` is missing"
+
+
+def test_an_expiry_has_the_same_effect_on_a_replica_that_never_saw_a_deadline() -> None:
+    original = QueueState(1)
+    original.append(1, 0, array("I", [10]))
+    original.set_attribute("deadline", 1, 1000)
+    original.settle([(1, 1)], ACKNOWLEDGED)
+    restored = run_at_once(QueueState.from_wire(original.to_wire()))
+
+    for state in original, restored:
+        state.sessions = StoredSessions()
+        state.delivery_watermark = 3
+        state.append(2, 0, array("I", [10]))
+        state.settle([(2, 2)], outcome_of("expired"))
+        assert not state.sessions.is_discarded(2)

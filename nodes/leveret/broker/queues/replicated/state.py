@@ -507,6 +507,7 @@ class QueueState:
         """
         removed: list[Range] = []
         bytes_before = self.body_bytes
+        had_deadline = False
         for low, high in ranges:
             if self.stream is not None:
                 for stored in self.stream.chunks.remove(low, high):
@@ -526,6 +527,8 @@ class QueueState:
                     gone, freed = block.remove(start, stop)
                     removed += gone
                     self.size_bytes -= freed
+                    if outcome in EXPIRED and gone:
+                        had_deadline |= any(block.attributes.get("deadline", ())[start:stop])
                     bodies = block.attributes.get("body")
                     if bodies is not None:
                         self.body_bytes -= sum(
@@ -558,7 +561,7 @@ class QueueState:
             self.sessions is not None
             and outcome in DISCARDING_OUTCOMES
             # Without a TTL, it is a consumer that has found the message expired.
-            and (outcome not in EXPIRED or "deadline" in self.attribute_names)
+            and (outcome not in EXPIRED or had_deadline)
         ):
             self.sessions.add_discarded(
                 gone for gone in removed if gone[0] < self.delivery_watermark or self.cleared
