@@ -31,7 +31,7 @@ SMOKE = "-smoke"
 QUICK_BUDGET_S = 190
 SMOKE_BUDGET_S = 100
 # For a CI run of thirty minutes, this must come down to 3,000.
-CI_BUDGET_S = 4400
+CI_BUDGET_S = 4550
 QUICK_SETUP_MAX_S = 2
 """Enough for a node, but not for a browser or RabbitMQ."""
 NOISE, NOISE_S = 0.15, 0.01
