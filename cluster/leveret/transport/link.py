@@ -233,7 +233,7 @@ class Link:
 
     @property
     def contact(self) -> Contact:
-        """What this link shows of its node."""
+        """This link's contact with its node."""
         if not self.is_stalled:
             return Contact.FLOWING
         return Contact.SILENT if self.is_silent else Contact.STALLED

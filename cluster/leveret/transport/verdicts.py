@@ -23,7 +23,7 @@ ENDED_BOOTS_MAX: Final = 64
 
 
 class Contact(Enum):
-    """What the links show of a peer."""
+    """The state of the links to a peer."""
 
     FLOWING = auto()
     STALLED = auto()

@@ -127,7 +127,7 @@ class EnqueueBatcher:
             self._submit_in_parts(incoming)
 
     def _submit_in_parts(self, incoming: list[PublishBatch]) -> None:
-        """Submit batches of which some may need a command of their own."""
+        """Submit batches. Some may need a command of their own."""
         features = self.features
         batches: list[PublishBatch] = []
         size = 0

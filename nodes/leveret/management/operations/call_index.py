@@ -60,7 +60,7 @@ class CallIndex:
         """By virtual host, the position that each slow worker was last awaited at."""
 
     def drop_outdated(self) -> None:
-        """Drop the indexes of which most messages have left their queue."""
+        """Drop each index whose messages have mostly left their queue."""
         for uid, count in list(self._indexed_counts.items()):
             state = self._services.queue_state(uid)
             if state is None or count > 2 * state.live_count:

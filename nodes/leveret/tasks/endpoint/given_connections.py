@@ -28,7 +28,7 @@ _UNUSED_CONTEXT: Final = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
 def urls_of(given: Any) -> list[str]:
-    """Return the URLs behind a connection, a channel or a producer. Other objects have none."""
+    """Return the URLs of a connection, a channel or a producer. Other objects have none."""
     if not is_from_kombu(given):
         owner = getattr(given, "__dict__", {}).get("connection", given)
         return list(getattr(owner, "__dict__", {}).get("_urls", ()))

@@ -19,7 +19,7 @@ _REQUEST_OVERHEAD_BYTES: Final = 64
 
 @dataclass
 class Revocation:
-    """What the broker has answered."""
+    """The broker's answer."""
 
     is_stored: bool
     """False if the broker only keeps its list of the last day."""

@@ -241,7 +241,7 @@ def _raw_encode(value: object) -> bytes:
 _SERIALIZERS: Final[dict[str, Serializer]] = {}
 _SERIALIZERS_BY_CONTENT_TYPE: Final[dict[str, Serializer]] = {}
 register_hooks: Final[list[Callable[[Serializer], None]]] = []
-"""Functions that are told of each new serializer."""
+"""Functions to call for each new serializer."""
 encode_error: type[TypeError] = TypeError
 """The error for an unsupported argument of a call. Under Celery's name, it is kombu's too."""
 

@@ -19,7 +19,7 @@ from leveret.tasks.protocol.tagged import SERIALIZED_WITH_TYPE
 from .legacy import extend_kombu
 
 _BUILT_IN: Final = frozenset({"json", "msgpack", "pickle", "yaml", "text", "raw"})
-"""The serializers of which each library keeps its own version."""
+"""Each library keeps its own version of these serializers."""
 
 
 class EncodeError(kombu_exceptions.EncodeError, TypeError):  # type: ignore[misc]

@@ -37,7 +37,7 @@ class SentRecords:
         _put(self._watches, (run, start_id), watch)
 
     def find_watch(self, run: str, start_id: str, due_ms: int) -> Record | None:
-        """Return a watch that lasts until `due_ms`, where 0 means for ever."""
+        """Return a watch that lasts until `due_ms`, where 0 means forever."""
         watch = self._watches.get((run, start_id))
         if watch is not None and (not watch.due_ms or 0 < due_ms <= watch.due_ms):
             return watch
