@@ -15,8 +15,10 @@ from leveret.broker.exchange import RoutingState
 from leveret.protocols.mqtt import will_publisher
 from leveret.protocols.mqtt.fields import Property
 from leveret.protocols.mqtt.packets import Disconnect, Publish, SubscriptionRequest, Will
+from leveret.protocols.mqtt.retained import RetainedStore
 from leveret.protocols.mqtt.will_publisher import WillPublisher
 from leveret.protocols.mqtt.wills import WillRegistry
+from leveret.server import listeners
 from leveret.testing import Cluster
 from leveret.transport.formats import NEWEST_FORMAT
 from tests.protocols.mqtt.talk import Client, drain, found, join, retain
@@ -299,6 +301,39 @@ async def test_an_upgrade_stores_the_wills_of_open_connections() -> None:
         await trio.sleep(15)
 
         assert {"gone": [ON, OFF], "stays": [ON, OFF, ON]} == await site.history()
+
+
+async def test_an_upgrade_keeps_waiting_wills_and_their_retained_topics() -> None:
+    async with running(last_format=7) as site:
+        for name in "gone", "back":
+            (await site.device(1, name, delay_s=30)).reset()
+        (await site.device(2, "early")).reset()
+        await trio.sleep(1)
+        site.install_on_last_node(NEWEST_FORMAT)
+        await site.restart(3)
+        await trio.sleep(2)
+        await site.device(3, "back", clean=False)
+        assert {"gone": ON, "back": ON, "early": OFF} == dict(await found(site, 3))
+        await trio.sleep(30)
+
+        assert {"gone": [ON, OFF], "back": [ON, ON], "early": [ON, OFF]} == await site.history()
+
+
+async def test_wills_and_retained_messages_work_without_the_legacy_package(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def make_registry(services, links, publisher, _, *, lost_after_s, **settings) -> WillRegistry:
+        return WillRegistry(services, links, publisher, **settings)
+
+    monkeypatch.setattr(listeners, "make_will_registry", make_registry)
+    monkeypatch.setattr(listeners, "make_retained_store", RetainedStore)
+    async with running() as site:
+        await site.device(1, will=None)
+        for node in 1, 1, 2:
+            await site.device(node)
+        await site.stop(2)
+
+        assert {"a": [ON] + [ON, OFF] * 3} == await site.history()
 
 
 @pytest.mark.parametrize("seed", range(20))

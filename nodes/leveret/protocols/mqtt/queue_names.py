@@ -1,4 +1,4 @@
-"""The names of the queues that store MQTT sessions and retained messages. No I/O.
+"""The names of the queues that store MQTT sessions. No I/O.
 
 A session queue has the same prefix and suffix as in RabbitMQ, so existing permissions still match.
 """
@@ -11,10 +11,8 @@ from .reasons import MqttError, ReasonCode
 
 _SESSION_PREFIX: Final = "mqtt-subscription-"
 _SHARED_PREFIX: Final = "mqtt-subscription-share-"
-_RETAINED_PREFIX: Final = "mqtt-retained-"
 
 NAME_BYTES_MAX: Final = 255
-RETAINED_TOPIC_BYTES_MAX: Final = NAME_BYTES_MAX - len(_RETAINED_PREFIX)
 
 
 def session_queue_name(client_id: str) -> str:
@@ -50,22 +48,3 @@ def shared_queue_name(group: str, binding_key: str) -> str:
             f"most {NAME_BYTES_MAX - len(_SHARED_PREFIX)} bytes together",
         )
     return name
-
-
-def retained_queue_name(routing_key: str) -> str:
-    """Return the name of the queue that holds the retained message of a topic before format 8.
-
-    Raises:
-        MqttError: the name would be too long.
-    """
-    if len(routing_key.encode()) > RETAINED_TOPIC_BYTES_MAX:
-        raise MqttError(
-            ReasonCode.TOPIC_NAME_INVALID,
-            f"the topic of a retained message may have at most {RETAINED_TOPIC_BYTES_MAX} bytes",
-        )
-    return f"{_RETAINED_PREFIX}{routing_key}"
-
-
-def retained_routing_key(queue: str) -> str:
-    """Return the routing key of a retained-message queue, or "" for any other queue."""
-    return queue.removeprefix(_RETAINED_PREFIX) if queue.startswith(_RETAINED_PREFIX) else ""

@@ -1,47 +1,28 @@
-"""Stores the retained messages of each virtual host in a compacted stream, by routing key.
-
-Before format 8, each topic has a *topic queue* of length one. Once the cluster has that format, the
-stream's leader moves these messages to the stream. A topic's next message waits until its queue is
-deleted, so that the old message can't replace it.
-"""
+"""Stores the retained messages of each virtual host in a compacted stream, by routing key."""
 
 from __future__ import annotations
 
 import logging
 import math
-from collections import defaultdict
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final, NamedTuple
 from weakref import WeakValueDictionary
 
 import trio
 
-from leveret.actors import paced, tell
+from leveret.actors import tell
 from leveret.actors.pacing import Steps, run_at_once
-from leveret.amqp.delivery import Record
 from leveret.amqp.fields import encode_table
 from leveret.amqp.system_queues import system_mark
-from leveret.broker.arguments import decode_arguments
 from leveret.broker.channels.in_process import InProcessChannel, run_channel
 from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
-from leveret.broker.publishing.publisher_sequence import PublisherSequence
 from leveret.broker.queues.leader.stream_leader import StreamLeader
 from leveret.broker.queues.messages import ResumeWork
-from leveret.catalog.catalog import ChangeRefused
-from leveret.catalog.commands import (
-    Created,
-    DeclareBuiltInQueue,
-    DeclareQueue,
-    Deleted,
-    DeleteQueue,
-)
+from leveret.catalog.commands import Created, DeclareBuiltInQueue, DeclareQueue
 from leveret.catalog.model import RETAINED_STREAM, CatalogModel, Queue
 from leveret.storage import DamagedEntry
-from leveret.transport import Format, NodeId, Peers, Requests, RequestType
+from leveret.transport import NodeId, Peers, Requests, RequestType
 
-from .key_index import KeyIndex
-from .messages import parse_content_header
-from .queue_names import retained_queue_name, retained_routing_key
 from .reasons import MqttError, ReasonCode
 from .retained_index import Page, RetainedIndex, encode_stream_record
 
@@ -57,7 +38,6 @@ log = logging.getLogger(__name__)
 MAINTENANCE_INTERVAL_S: Final = 1.0
 POLL_INTERVAL_S: Final = 0.05
 RETRY_DELAY_MAX_S: Final = 1.0
-MIGRATION_BATCH_MAX: Final = 100
 
 _STREAM_ARGUMENTS: Final[Mapping[str, Value]] = {
     "x-queue-type": "stream",
@@ -65,7 +45,6 @@ _STREAM_ARGUMENTS: Final[Mapping[str, Value]] = {
     "x-stream-delete-retention": 10_000,
     **system_mark("retained"),
 }
-_TOPIC_QUEUE_ARGUMENTS: Final[Mapping[str, Value]] = {"x-max-length": 1, "x-overflow": "drop-head"}
 
 
 class FindRetained(NamedTuple):
@@ -89,8 +68,6 @@ class RetainedStore:
         self._services = services
         self._catalog = catalog = services.catalog
         self._nursery = nursery
-        self._queue_keys: defaultdict[str, KeyIndex] = defaultdict(KeyIndex)
-        """The keys that have a topic queue, by virtual host."""
         self._maintained_vhosts: set[str] = set()
         self._indexes: dict[str, RetainedIndex] = {}
         self._write_locks: WeakValueDictionary[tuple[str, str], trio.Lock] = WeakValueDictionary()
@@ -106,53 +83,36 @@ class RetainedStore:
     def is_ready(self, vhost: str, key: str) -> bool:
         """Return whether a topic's next message can go straight to the stream, without `put`."""
         lock = self._write_locks.get((vhost, key))
-        return (
-            self._stream(vhost) is not None
-            and self._topic_queue(vhost, key) is None
-            and (lock is None or not lock.locked())
-        )
+        return self._stream(vhost) is not None and (lock is None or not lock.locked())
 
     async def put(self, vhost: str, key: str, record: bytes, deadline_ms: int) -> bool:
         """Replace a topic's message, or delete it if `record` is empty. Return False if refused.
 
         Raises:
-            ChangeRefused, MqttError: the stream or topic queue can't be created.
+            ChangeRefused, MqttError: the message's queue can't be created.
         """
         lock = self._write_locks.setdefault((vhost, key), trio.Lock())
         async with lock, run_channel(InProcessChannel(self._services, vhost, "")) as channel:
-            if not await self.ensure_stream(vhost):
-                is_stored = True
-                if Record(record).body_size:
-                    await self._declare(vhost, retained_queue_name(key), _TOPIC_QUEUE_ARGUMENTS)
-                    is_stored = await channel.store_as_node(retained_queue_name(key), [record])
-                elif queue := self._topic_queue(vhost, key):
-                    await self._delete(queue)
-                # If the migration has begun meanwhile, it may have missed this message.
-                await self._catalog.barrier(math.inf)
-                if not await self.ensure_stream(vhost):
-                    return is_stored
-            while self._topic_queue(vhost, key):  # noqa: ASYNC110 - only during the migration
-                await trio.sleep(POLL_INTERVAL_S)
-            stored = encode_stream_record(key, record, deadline_ms)
-            return await channel.store_as_node(RETAINED_STREAM, [stored])
+            return await self._write(channel, vhost, key, record, deadline_ms)
 
-    async def ensure_stream(self, vhost: str) -> bool:
-        """Create the stream, unless it exists. Return False if the cluster's format is too old."""
-        if not self._services.supports_format(Format.RETAINED_STREAM):
-            return False
-        await self._declare(vhost, RETAINED_STREAM, _STREAM_ARGUMENTS)
-        return True
+    async def _write(
+        self, channel: InProcessChannel, vhost: str, key: str, record: bytes, deadline_ms: int
+    ) -> bool:
+        await self.ensure_stream(vhost)
+        stored = encode_stream_record(key, record, deadline_ms)
+        return await channel.store_as_node(RETAINED_STREAM, [stored])
 
-    async def _declare(self, vhost: str, name: str, arguments: Mapping[str, Value]) -> None:
+    async def ensure_stream(self, vhost: str) -> None:
+        """Create the stream, unless it exists."""
+        await self._declare(DeclareBuiltInQueue, vhost, RETAINED_STREAM, _STREAM_ARGUMENTS)
+
+    async def _declare(
+        self, declare: type[DeclareQueue], vhost: str, name: str, arguments: Mapping[str, Value]
+    ) -> None:
         if self._catalog.model.queue(vhost, name) is None:
             node, boot, table = self._services.node, self._services.boot, encode_table(arguments)
-            declare = DeclareBuiltInQueue if name == RETAINED_STREAM else DeclareQueue
             command = declare(vhost, name, True, False, False, table, node, boot, 0)
             await self._catalog.change(command, math.inf)
-
-    async def _delete(self, queue: Queue) -> None:
-        with suppress(ChangeRefused):  # It is already deleted.
-            await self._catalog.change(DeleteQueue(queue.vhost, queue.name, queue.uid), math.inf)
 
     # Reading
 
@@ -162,20 +122,16 @@ class RetainedStore:
         Raises:
             MqttError: the stream has no leader.
         """
-        # The topic queues come first, so that a message is found even if it moves meanwhile.
-        queues = {
-            key: queue
-            async for key, is_match in paced(self._queue_keys[vhost].search(key_pattern))
-            if is_match and (queue := self._topic_queue(vhost, key))
-        }
-        last = await self._services.last_messages.read(queues.values(), within_s=REQUEST_TIMEOUT_S)
-        found = {key: last[queue.uid] for key, queue in queues.items() if queue.uid in last}
+        return list((await self._find_by_key(vhost, key_pattern)).values())
+
+    async def _find_by_key(self, vhost: str, key_pattern: str) -> dict[str, bytes]:
+        found: dict[str, bytes] = {}
         start = ""
         while True:
             records, start = await self._request_page(FindRetained(vhost, key_pattern, start))
             found |= records
             if not start:
-                return list(found.values())
+                return found
 
     async def _request_page(self, request: FindRetained) -> Page:
         delay_s = POLL_INTERVAL_S
@@ -224,7 +180,7 @@ class RetainedStore:
         self._indexes[vhost] = index
         return index
 
-    # Expiry and migration
+    # Expiry
 
     def _start(self, work: Callable[..., Awaitable[None]], *arguments: object) -> None:
         async def run() -> None:
@@ -245,75 +201,28 @@ class RetainedStore:
             self._start(self._maintain, vhost)
 
     async def _maintain(self, vhost: str) -> None:
-        while self._stream(vhost) or self._queue_keys[vhost]:
+        while self._stream(vhost):
             await trio.sleep(MAINTENANCE_INTERVAL_S)
-            with suppress(ChangeRefused, DamagedEntry):
-                if (
-                    self._queue_keys[vhost]
-                    and await self.ensure_stream(vhost)
-                    and self._index(vhost)
-                ):
-                    await self._migrate(vhost)
+            with suppress(DamagedEntry):
                 if index := self._index(vhost):
                     await index.update()
         self._maintained_vhosts.remove(vhost)
         self._indexes.pop(vhost, None)
-
-    async def _migrate(self, vhost: str) -> None:
-        """Move the messages of the topic queues to the stream.
-
-        Each is numbered with its queue's uid, so the stream ignores the late copy of a former
-        leader. The numbers must ascend, because the stream forgets old gaps between them.
-        """
-        refused: list[Queue] = []
-
-        async def move(queue: Queue, record: bytes | None) -> None:
-            if record is not None:
-                expires_s = parse_content_header(Record(record).header).expires_s
-                deadline_ms = expires_s and (expires_s + 1) * 1000  # it was rounded down
-                stored = encode_stream_record(_topic_key(queue), record, deadline_ms)
-                sequence = PublisherSequence(RETAINED_STREAM, queue.uid - 1)
-                if not await channel.store_as_node(RETAINED_STREAM, [stored], sequence=sequence):
-                    refused.append(queue)
-                    return
-            await self._delete(queue)
-
-        everything = list(self._catalog.model.queues(vhost))
-        queues = [queue async for queue in paced(everything) if _topic_key(queue)]
-        queues.sort(key=lambda queue: queue.uid)
-        async with run_channel(InProcessChannel(self._services, vhost, "")) as channel:
-            for at in range(0, len(queues), MIGRATION_BATCH_MAX):
-                batch = queues[at : at + MIGRATION_BATCH_MAX]
-                records = await self._services.last_messages.read(batch)
-                async with trio.open_nursery() as nursery:
-                    for queue in batch:
-                        nursery.start_soon(move, queue, records.get(queue.uid))
-                if refused:
-                    return
 
     # The catalog
 
     def _stream(self, vhost: str) -> Queue | None:
         return self._catalog.model.queue(vhost, RETAINED_STREAM)
 
-    def _topic_queue(self, vhost: str, key: str) -> Queue | None:
-        if key not in self._queue_keys[vhost]:
-            return None
-        return self._catalog.model.queue(vhost, retained_queue_name(key))
-
     def _prepare_rebuild(self, model: CatalogModel) -> Steps[Callable[[], None]]:
-        queue_keys: defaultdict[str, KeyIndex] = defaultdict(KeyIndex)
+        with_stream = []
         for vhost in model.vhosts():
-            for queue in model.queues(vhost.name):
-                if key := _topic_key(queue):
-                    queue_keys[vhost.name].add(key)
-                elif queue.name == RETAINED_STREAM:
-                    queue_keys.setdefault(vhost.name, KeyIndex())
-                yield
+            if model.queue(vhost.name, RETAINED_STREAM):
+                with_stream.append(vhost.name)
+            yield
 
         def rebuild() -> None:
-            self._queue_keys = queue_keys
-            for name in queue_keys:
+            for name in with_stream:
                 self._start_maintenance(name)
 
         return rebuild
@@ -322,18 +231,6 @@ class RetainedStore:
         match event:
             case Created(Queue() as queue) if queue.name == RETAINED_STREAM:
                 self._start_maintenance(queue.vhost)
-            case Created(Queue() as queue) if key := _topic_key(queue):
-                self._queue_keys[queue.vhost].add(key)
-                self._start_maintenance(queue.vhost)
-            case Deleted(Queue() as queue) if key := _topic_key(queue):
-                self._queue_keys[queue.vhost].discard(key)
-
-
-def _topic_key(queue: Queue) -> str:
-    """Return the routing key of a topic queue, or "" for any other queue."""
-    key = retained_routing_key(queue.name)
-    is_ours = key and queue.shard and decode_arguments(queue.arguments).get("x-max-length") == 1
-    return key if is_ours else ""
 
 
 def unavailable_error() -> MqttError:

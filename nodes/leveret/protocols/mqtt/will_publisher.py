@@ -31,7 +31,6 @@ from leveret.catalog.model import RETAINED_STREAM
 
 from .fields import FieldReader, Properties, Property
 from .messages import encode_content_header, encode_retained_copy
-from .reasons import MqttError
 from .retained_index import encode_stream_record
 from .topics import topic_to_routing_key
 
@@ -252,7 +251,7 @@ class WillPublisher:
         vhost = will.client[0]
         while self._is_due(will) and (actor := self._services.directory.exchange(vhost, exchange)):
             batch = _WillBatch(actor, exchange, key, (done := trio.Event()).set)
-            _fill(batch, record)
+            fill_batch(batch, record)
             batch.publisher_sequence, batch.needs_response = self._sequence(will), True
             # The queue of a newer subscriber wouldn't recognize a late copy as a repeat.
             batch.is_withdrawn = lambda: not self._is_due(will)
@@ -267,44 +266,6 @@ class WillPublisher:
                     return
             await trio.sleep(RETRY_DELAY_S)
 
-    # Before format 9
-
-    def publish_unstored(
-        self, vhost: str, message: WillMessage, on_done: Callable[[], None] = lambda: None
-    ) -> None:
-        """Publish a will that the catalog doesn't have, and call back when its queues have it."""
-        key, now_ms = message.key, self._services.latest_ms()
-        sends = [(message.exchange, key, message.encode(now_ms))]
-        if message.retain:
-            copy = message.encode_retained(now_ms)
-            if self._retained.is_ready(vhost, key):
-                sends.insert(0, ("", RETAINED_STREAM, encode_stream_record(key, *copy)))
-            else:
-                self.start_background(self._put_retained, vhost, key, *copy)
-
-        def on_complete() -> None:
-            sends.pop()
-            if not sends:
-                on_done()
-
-        for exchange, routing_key, record in sends.copy():
-            if actor := self._services.directory.exchange(vhost, exchange):
-                _fill(batch := SystemMessage(actor, exchange, routing_key, on_complete), record)
-                tell(actor, batch)
-            else:
-                on_complete()
-
-    async def _put_retained(self, vhost: str, key: str, record: bytes, deadline_ms: int) -> None:
-        try:
-            if await self._retained.put(vhost, key, record, deadline_ms):
-                return
-            reason = "a queue refused it"
-        except (ChangeRefused, MqttError) as error:
-            reason = str(error)
-        log.warning(
-            "could not retain a client's will message", extra={"vhost": vhost, "reason": reason}
-        )
-
 
 class _WillBatch(SystemMessage):
     """One copy of a due will."""
@@ -316,7 +277,8 @@ class _WillBatch(SystemMessage):
         self.is_in_doubt = True
 
 
-def _fill(batch: SystemMessage, record: bytes) -> None:
+def fill_batch(batch: SystemMessage, record: bytes) -> None:
+    """Put a will's record into an empty batch."""
     batch.records.append(record)
     batch.size_bytes = len(record)
     batch.has_attributes = may_have_attributes(Record(record).header)

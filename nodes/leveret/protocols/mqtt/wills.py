@@ -23,10 +23,9 @@ from leveret.broker.connections.messages import Shutdown
 from leveret.broker.connections.one_channel import ConnectionEnded
 from leveret.catalog.commands import DeleteWill, PutWill, Restored, TriggerWill
 from leveret.catalog.wills import ClientKey, ConnectionId, StoredWill
-from leveret.transport import Format, PeerState
+from leveret.transport import PeerState
 
 from .fields import Property, encode_properties
-from .will_copies import WillCopies
 from .will_publisher import RETRY_DELAY_S, WillMessage
 
 if TYPE_CHECKING:
@@ -82,20 +81,16 @@ class WillRegistry:
         *,
         exchange: str,
         keeps_dots: bool,
-        lost_after_s: float,
     ) -> None:
         self._services = services
         self._catalog = catalog = services.catalog
         self._links = links
         self._publisher = publisher
         self._make_message = partial(WillMessage, exchange, keeps_dots)
-        self._copies = WillCopies(services, links, publisher, self._make_message, lost_after_s)
         self._local: dict[ClientKey, dict[ConnectionId, LocalWill]] = {}
         self._ending: set[ConnectionId] = set()
         """The wills whose end is submitted, but not applied yet."""
         self._to_check = PacedQueue(self._check)
-        to_store = PacedQueue(self._store_after_upgrade)
-        catalog.on_upgrade(lambda: to_store.extend(self._local))
         catalog.on_will_change(self._on_catalog_changed)
 
     def _stored(self, client: ClientKey) -> StoredWill | None:
@@ -114,7 +109,6 @@ class WillRegistry:
         Raises:
             AmqpError: 506 if that takes too long, or the node stops.
         """
-        await self._copies.wait_for_other_nodes(local.client, TAKEOVER_WAIT_S)
         if local.ref is None:
             raise ConnectionEnded
         if will is not None:
@@ -124,19 +118,16 @@ class WillRegistry:
             local.delay_s = min(delay_s, expiry_s)
             props = encode_properties(will.properties)
             local.message = self._make_message(*fields, props)
-        for previous in self._local_wills(local.client):
-            if previous.is_armed and not previous.is_submitted:
-                self._end(previous, publishes=True)
         self._local.setdefault(local.client, {})[local.connection] = local
-        if self._services.supports_format(Format.STORED_WILLS):
-            with trio.move_on_after(REQUEST_TIMEOUT_S), suppress(ActorStopped):
-                await self._replace_previous(local, is_clean=is_clean)
-                local.is_registered = True
-            if not local.is_registered:
-                raise no_majority_error()
-        elif local.message is not None:
-            self._copies.add(local.client, local.message)
+        await self._store(local, is_clean=is_clean)
         local.is_armed = True
+
+    async def _store(self, local: LocalWill, *, is_clean: bool) -> None:
+        with trio.move_on_after(REQUEST_TIMEOUT_S), suppress(ActorStopped):
+            await self._replace_previous(local, is_clean=is_clean)
+            local.is_registered = True
+        if not local.is_registered:
+            raise no_majority_error()
 
     async def _replace_previous(self, local: LocalWill, *, is_clean: bool) -> None:
         deadline_s = trio.current_time() + TAKEOVER_WAIT_S
@@ -158,7 +149,7 @@ class WillRegistry:
             elif local.message is not None:
                 # Otherwise, a client that is lost now would have neither will published.
                 local.is_submitted, local.is_armed = True, previous is not None
-                await self._catalog.change(_put_command(local, previous), math.inf)
+                await self._catalog.change(put_command(local, previous), math.inf)
             elif previous is not None:
                 discard = DeleteWill(local.client, previous.connection, is_published=False)
                 await self._catalog.change(discard, math.inf)
@@ -189,7 +180,7 @@ class WillRegistry:
         will = self._stored(client)
         if will and will.delay_s and will.connection.node != self._services.node:
             return [will.connection.node]
-        return self._copies.nodes_with_will(client)
+        return []
 
     def on_session_ended(self, client: ClientKey) -> None:
         """Publish a local client's delayed will without further delay."""
@@ -200,12 +191,9 @@ class WillRegistry:
                     self._end(local, publishes=local.is_armed)
 
     def on_connected(self, client: ClientKey) -> None:
-        """Discard the waiting wills in memory, because their client has connected to some node."""
-        self._copies.on_connected(client)
+        """Note that a client has connected again, to any node."""
         for local in self._local_wills(client):
             local.is_taken_over = True
-            if local.delay_s and local.is_armed and not local.is_submitted:
-                self._end(local, publishes=False)
 
     # A connection ends
 
@@ -217,7 +205,7 @@ class WillRegistry:
         local.ref, local.delay_s = None, min(local.delay_s, expiry_s)
         stored = self._catalog.model.wills.of(local.client, local.connection)
         queues = self._queues_to_probe(stored) if stored and local.is_taken_over else {}
-        sent = sent if sent and sent.in_flight and local.is_submitted else None
+        sent = sent if sent and sent.in_flight else None
         if local.is_armed and local.message and (local.delay_s or sent or queues):
             probes = [self._services.logs.probe(queue) for queue in queues.values()]
             local.wake_up = Latch()
@@ -238,17 +226,10 @@ class WillRegistry:
         self._end(local, publishes=True)
 
     def _end(self, local: LocalWill, *, publishes: bool) -> None:
-        if not self._forget(local) or local.message is None:
-            return
-        discard_copies = partial(self._copies.discard, local.client, local.message)
-        if local.is_submitted:
+        if self._forget(local) and local.is_submitted:
             ids = local.client, local.connection
             end = TriggerWill(*ids) if publishes else DeleteWill(*ids, is_published=False)
             self._submit_end(end)
-        elif publishes:
-            self._publisher.publish_unstored(local.client[0], local.message, discard_copies)
-        else:
-            discard_copies()
 
     def _submit_end(self, command: TriggerWill | DeleteWill) -> None:
         self._ending.add(command.connection)
@@ -276,7 +257,6 @@ class WillRegistry:
             bool(self._ending)
             or self._services.node in self._catalog.model.wills.due
             or any(not one.delay_s for wills in self._local.values() for one in wills.values())
-            or any(client not in self._local for client in self._copies.local_wills)
         )
 
     # The catalog changes
@@ -314,21 +294,9 @@ class WillRegistry:
             if is_own and owner not in self._ending and owner not in self._local.get(client, ()):
                 self._submit_end(DeleteWill(client, owner, is_published=False))
 
-    def _store_after_upgrade(self, client: ClientKey) -> None:
-        if self._services.supports_format(Format.STORED_WILLS):
-            for local in self._local_wills(client):
-                if local.is_armed and local.message and not local.is_submitted:
-                    local.is_submitted = True
-                    on_done = partial(self._on_stored_after_upgrade, local, local.message)
-                    self._catalog.submit(_put_command(local, None), on_done)
 
-    def _on_stored_after_upgrade(self, local: LocalWill, message: WillMessage, _: object) -> None:
-        self._copies.discard(local.client, message)
-        local.is_registered = True
-        self._check(local.client)
-
-
-def _put_command(local: LocalWill, previous: StoredWill | None) -> PutWill:
+def put_command(local: LocalWill, previous: StoredWill | None) -> PutWill:
+    """Return the command that stores a will in place of `previous`."""
     message = msgspec.msgpack.encode(local.message)
     replaces = None if previous is None else previous.connection
     return PutWill(local.client, local.connection, local.delay_s, message, replaces)

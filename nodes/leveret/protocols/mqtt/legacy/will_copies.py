@@ -16,13 +16,14 @@ from leveret.catalog.catalog import CatalogTimeout
 from leveret.transport import Format, NodeId, Peers
 from leveret.transport.timing import TICK_S
 
-from .will_publisher import WillMessage, WillPublisher
-
 if TYPE_CHECKING:
     from collections.abc import Callable
 
     from leveret.broker.clients.services import BrokerServices
     from leveret.catalog.wills import ClientKey
+    from leveret.protocols.mqtt.will_publisher import WillMessage
+
+    from .will_publisher import UnstoredWillPublisher
 
 log = logging.getLogger(__name__)
 
@@ -39,7 +40,7 @@ class WillCopies:
         self,
         services: BrokerServices,
         links: Peers,
-        publisher: WillPublisher,
+        publisher: UnstoredWillPublisher,
         make_message: Callable[[str, bytes, int, bool, bytes], WillMessage],
         lost_after_s: float,
     ) -> None:
@@ -135,7 +136,7 @@ class WillCopies:
         )
         for client, will in wills.items():
             if client not in self._services.catalog.model.wills.by_client:
-                self._publisher.publish_unstored(client[0], will)
+                self._publisher.publish(client[0], will)
 
     def _on_peer_message(self, node: NodeId, payload: object) -> None:
         boot, wills = self._remote_wills.get(node, (0, {}))
