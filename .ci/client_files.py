@@ -22,6 +22,11 @@ MODULES = (
 )
 
 
+def path_in_wheel(file: Path) -> str:
+    """Return a file's path without the folders that are no part of its import path."""
+    return "/".join(part for part in file.parts[1:] if part != "celery_names")
+
+
 class ClientFiles(BuildHookInterface):
     """Adds the files to the wheel."""
 
@@ -34,6 +39,6 @@ class ClientFiles(BuildHookInterface):
             for pattern in ("*.py", "*.pyi", "py.typed"):
                 files += folder.rglob(pattern)
         build_data["force_include"] = {
-            str(file): "/".join(file.relative_to(nodes.parent).parts[1:]) for file in sorted(files)
+            str(file): path_in_wheel(file.relative_to(nodes.parent)) for file in sorted(files)
         }
         build_data["extra_metadata"] = {str(nodes.parent / "LICENSE"): "LICENSE"}

@@ -2,6 +2,7 @@
 
 Without a C compiler or Python's headers, the package uses the same functions in Python.
 hatchling calls this when it builds, see pyproject.toml. `CC=false` leaves the compiled modules out.
+It also puts the modules of `tasks/celery_names/` at their import paths in a wheel.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ MODULES = {
     "nodes/leveret/amqp/messages.c": "leveret/amqp/_messages.abi3.so",
     "nodes/leveret/protocols/stream/entries.c": "leveret/protocols/stream/_entries.abi3.so",
 }
+CELERY_NAMES = "nodes/leveret/tasks/celery_names"
 
 
 class Compile(BuildHookInterface):
@@ -41,13 +43,19 @@ class Compile(BuildHookInterface):
             with suppress(OSError, subprocess.CalledProcessError):
                 subprocess.run(command, cwd=self.root, capture_output=True, check=True)
                 compiled[str(module)] = name
-        if compiled and not is_editable:
+        if is_editable:
+            return
+        names = Path(self.root, CELERY_NAMES)
+        build_data["force_include"] = compiled | {
+            str(file): f"leveret/tasks/{file.relative_to(names).as_posix()}"
+            for file in sorted(names.rglob("*.py"))
+        }
+        if compiled:
             # The modules use only symbols that glibc 2.17 already has.
             platforms = [tag.platform for tag in sys_tags()]
             platform = next((p for p in platforms if p.startswith("manylinux_2_17_")), platforms[0])
             build_data["tag"] = f"cp311-abi3-{platform}"
             build_data["pure_python"] = False
-            build_data["force_include"] = compiled
 
     def finalize(self, version: str, build_data: dict[str, object], artifact_path: str) -> None:
         """Delete the temporary build folder."""

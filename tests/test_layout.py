@@ -22,7 +22,7 @@ from leveret.consensus import NEWEST_FORMAT
 from leveret.management.http.app import all_routes
 from leveret.management.operations.registry import OPERATIONS
 from tests.support.draw_architecture import UPWARD_IMPORTS
-from tests.support.imports import ROOT, SOURCE_ROOTS, imports, module
+from tests.support.imports import CELERY_NAMES, ROOT, SOURCE_ROOTS, imports, module
 
 if TYPE_CHECKING:
     from collections.abc import Iterator
@@ -101,9 +101,10 @@ def test_the_wheel_holds_both_roots_packages_and_nothing_else(tmp_path: Path) ->
     with zipfile.ZipFile(built) as wheel:
         files = {path for path in wheel.namelist() if ".dist-info/" not in path}
 
-    assert {module(path).replace(".", "/") for path in PRODUCT if path.stem == "__init__"} <= {
-        path.removesuffix("/__init__.py") for path in files
-    }
+    # Type checkers find a module only at its import path.
+    assert sorted(module(path).replace(".", "/") for path in PRODUCT) == sorted(
+        path.removesuffix(".py").removesuffix("/__init__") for path in files if path.endswith(".py")
+    )
     assert {"leveret/__main__.py", *(f"leveret/{package.name}" for package in PACKAGES)} == {
         "/".join(path.split("/")[:2]) for path in files
     }
@@ -224,6 +225,24 @@ def test_tasks_use_no_private_name_of_the_client() -> None:
         and node.attr in forbidden
         and ast.unparse(node.value) not in own_objects
     ]
+
+
+def test_celery_names_holds_what_neither_leveret_nor_its_manual_uses() -> None:
+    entry = re.compile(r"leveret\.tasks\.(\w+)")
+    celerys = {module(path).split(".")[2] for path in CELERY_NAMES.rglob("*.py")}
+    own_files = [path for path in PRODUCT if not path.is_relative_to(CELERY_NAMES)]
+    own = set(entry.findall(" ".join(map(module, own_files))))
+    used = {"__main__"}
+    for page in (ROOT / "docs/guides").glob("*.md"):
+        used.update(entry.findall(page.read_text(encoding="utf-8")))
+    for path in own_files:
+        imported = set(entry.findall(" ".join(imports(path, for_types=True))))
+        if module(path) == "leveret.tasks":
+            imported -= celerys  # as in Celery, some are attributes of the package
+        used |= imported - set(entry.findall(module(path)))
+
+    assert set() == own - used, "move it to tasks/celery_names/"
+    assert set() == used & {*celerys, CELERY_NAMES.name}, "move it out of tasks/celery_names/"
 
 
 def test_only_the_client_imports_its_private_names() -> None:

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import urllib.request
 import venv
+import zipfile
 from pathlib import Path
 
 import pytest
@@ -212,6 +213,16 @@ def test_the_client_package_runs_the_readme_and_sends_without_the_modules_of_uni
     worker = WITHOUT_UNIX + "from leveret.cli.main import main; main()"
     refused = installed.run("python", "-c", worker, "worker", folder=tmp_path, code=2).stderr
     assert "On Windows, run it in WSL" in refused
+
+
+def test_both_packages_have_the_modules_of_tasks_at_the_same_paths(
+    wheel: Path, client_wheel: Path
+) -> None:
+    def task_files(path: Path) -> set[str]:
+        with zipfile.ZipFile(path) as archive:
+            return {name for name in archive.namelist() if name.startswith("leveret/tasks/")}
+
+    assert task_files(wheel) == task_files(client_wheel)
 
 
 def test_both_packages_have_one_version_and_the_same_extras(

@@ -18,7 +18,7 @@ from leveret.amqp import ClientConnection, Method, Properties, spec
 from leveret.amqp.events import MethodReceived
 from leveret.client import AuthenticationRefused, connect
 from leveret.client.blocking import connect as connect_blocking
-from leveret.tasks.real_kombu.connections import connection_to
+from leveret.tasks.compat.real_kombu.connections import connection_to
 from tests.support import nodes
 
 REFUSED = (

@@ -56,6 +56,8 @@ celery.backends.base:
     Backend BaseBackend BaseDictBackend KeyValueStoreBackend
 celery.beat:
     EmbeddedService PersistentScheduler ScheduleEntry Scheduler SchedulingError Service
+celery.bin.celery:
+    celery main
 celery.bootsteps:
     Blueprint ConsumerStep StartStopStep Step
 celery.canvas:

@@ -14,13 +14,13 @@ A worker is started by `leveret worker -A proj`.
 """
 
 import os
+from pathlib import Path as _Path
 from typing import Final
 
 from leveret.client import eventlet_support as _eventlet_support  # noqa: F401 - before trio
 from leveret.task_protocol.ids import new_id as uuid
 
-# `log` is left out of `__all__`, because `import *` would replace a program's own `log`.
-from . import canvas, execute, local, log, messaging, registry, stamps  # noqa: F401
+from . import canvas, stamps  # noqa: F401
 from .app import App, bugreport, periodic_task, shared_task
 from .bulk import FailedCalls, WorkflowRuns
 from .canvas import (
@@ -43,8 +43,15 @@ from .signature import Signature, signature
 from .support.version import version_info_t
 from .task import Task
 
-Celery = App
+# In a checkout, the modules that exist only for Celery's import paths have a folder of their own.
+# A wheel has them right here, because type checkers and editors don't follow `__path__`.
+if (_celery_names := _Path(__file__).with_name("celery_names")).is_dir():
+    __path__.append(str(_celery_names))
 
+# `log` is left out of `__all__`, because `import *` would replace a program's own `log`.
+from . import execute, local, log, messaging, registry  # type: ignore[attr-defined]  # noqa: F401
+
+Celery = App
 
 VERSION: Final = version_info_t(5, 6, 3)
 """The version of Celery that this package is compatible with. Third-party packages check it."""

@@ -78,7 +78,7 @@ class Connections:
             **(app.conf.broker_transport_options or {}),
             **(options.get("transport_options") or {}),
         }
-        connection_to = import_by_name("leveret.tasks.real_kombu.connections:connection_to")
+        connection_to = import_by_name("leveret.tasks.compat.real_kombu.connections:connection_to")
         return connection_to(urls_with_login(url, login), options)
 
     @property
@@ -89,7 +89,7 @@ class Connections:
         if not uses_real_kombu():
             connections = _ChannelPool(self.create)
             return _ChannelPool(lambda: AcquiredProducer(self.create().channel()), connections)
-        pool = import_by_name("leveret.tasks.real_kombu.pools:producer_pool")(self.create())
+        pool = import_by_name("leveret.tasks.compat.real_kombu.pools:producer_pool")(self.create())
         return self._pools_by_pid.setdefault(os.getpid(), pool)
 
     def close(self) -> None:

@@ -175,9 +175,9 @@ def install_as_celery(*, kombu: bool = True) -> None:
     _install_finder(frozenset({"celery", "kombu"} if kombu and not has_kombu else {"celery"}))
     os.environ[AS_CELERY_ENV_VARIABLE] = "celery,kombu" if kombu else "celery"
     if has_kombu:
-        import_by_name("leveret.tasks.real_kombu.sharing:share")()
+        import_by_name("leveret.tasks.compat.real_kombu.sharing:share")()
         if kombu:
-            import_by_name("leveret.tasks.real_kombu.connections:use_leveret_defaults")()
+            import_by_name("leveret.tasks.compat.real_kombu.connections:use_leveret_defaults")()
 
 
 def _install_finder(names: frozenset[str]) -> None:

@@ -10,7 +10,8 @@ import weakref
 from collections.abc import Mapping
 from typing import Any
 
-from leveret.tasks import registry, signals
+from leveret.tasks import signals
+from leveret.tasks.config.configuration import import_by_name
 
 log = logging.getLogger("leveret.tasks")
 
@@ -23,7 +24,7 @@ def take_over(modules: Mapping[str, Any]) -> None:
         if isinstance(ours, signals.Signal) and original is not None:
             handler_count += _redirect_signal(original, ours)
     if "celery.registry" in modules:
-        modules["celery.registry"].tasks = registry.tasks
+        modules["celery.registry"].tasks = import_by_name("leveret.tasks.registry:tasks")
     # Instrumentation needs nothing else, but an app can't be moved.
     if not handler_count or getattr(modules.get("celery._state"), "_apps", None):
         log.warning(

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
+from leveret.tasks.runtime.current import current_app
+
 from .local import Proxy
-from .runtime.current import current_app
 
 send_task = Proxy(lambda: current_app.send_task)

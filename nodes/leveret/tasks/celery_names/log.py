@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from leveret.tasks.runtime.current import current_app
+
 from .local import Proxy
-from .runtime.current import current_app
 
 get_default_logger = Proxy(lambda: current_app.log.get_default_logger)
 setup_logging_subsystem = Proxy(lambda: current_app.log.setup_logging_subsystem)

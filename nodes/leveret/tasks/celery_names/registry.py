@@ -2,6 +2,6 @@
 
 from __future__ import annotations
 
-from .runtime.current import CurrentProxy, current_app
+from leveret.tasks.runtime.current import CurrentProxy, current_app
 
 tasks = CurrentProxy(lambda: current_app.tasks)

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 from typing import Any
 
-from .runtime.current import CurrentProxy
+from leveret.tasks.runtime.current import CurrentProxy
 
 
 class Proxy(CurrentProxy):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
-from .runtime import current
-from .runtime.current import current_app, current_task, set_current
+from leveret.tasks.runtime import current
+from leveret.tasks.runtime.current import current_app, current_task, set_current
 
 __all__ = [
     "current_app",
