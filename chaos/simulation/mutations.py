@@ -971,8 +971,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "the balance counts a dead letter that no queue took as forwarded",
         SourceEdit(
             _QUEUES_PACKAGE + "leader.dead_letterer:complete_dead_letter",
-            "outcome_of(letter.reason, letter.fate)",
-            "outcome_of(letter.reason, 'forwarded')",
+            "encode_removal(letter.reason, letter.fate)",
+            "encode_removal(letter.reason, 'forwarded')",
         ),
         simulator="model",
         needs="SetTarget dead-letter-exchange reject",
@@ -995,14 +995,16 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "snapshot-forgets-balance": Mutation(
         "a snapshot forgets why messages have left",
-        SourceEdit(_REPLICATED_PACKAGE + "state:QueueState.from_wire", "dict(outcomes)", "{}"),
+        SourceEdit(
+            _REPLICATED_PACKAGE + "state:QueueState.from_wire", "dict(removal_counts)", "{}"
+        ),
     ),
     "repeated-ack-counted": Mutation(
         "the balance counts the acknowledgement of a message that has already left",
         SourceEdit(
             _REPLICATED_PACKAGE + "state:QueueState.settle",
-            "self.outcomes[outcome] += count",
-            "self.outcomes[outcome] += count or 1",
+            "self.removal_counts[removal_code] += count",
+            "self.removal_counts[removal_code] += count or 1",
         ),
         simulator=SCRIPTED,
     ),

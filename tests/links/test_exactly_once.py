@@ -113,13 +113,11 @@ async def test_messages_without_numbers_are_found_twice(monkeypatch, autojump_cl
 
 @pytest.mark.sample(cases=1)
 async def test_messages_acknowledged_too_early_are_missed(monkeypatch, autojump_clock) -> None:
-    monkeypatch.setattr(Forwarder, "_on_outcome", _treat_any_outcome_as_a_confirm)
+    monkeypatch.setattr(Forwarder, "_on_confirm", _treat_any_reply_as_a_confirm)
     assert len(await cross("push", 0, monkeypatch)) < MESSAGES
 
 
-def _treat_any_outcome_as_a_confirm(
-    self: Forwarder, transfer: forwarder.Transfer, _: object
-) -> None:
+def _treat_any_reply_as_a_confirm(self: Forwarder, transfer: forwarder.Transfer, _: object) -> None:
     self.in_flight_count -= 1
     self._finish(transfer)
     self._wake()

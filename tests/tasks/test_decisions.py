@@ -4,7 +4,7 @@ import pytest
 
 from leveret.tasks import states
 from leveret.tasks.exceptions import Ignore, Reject, Retry, TaskRevokedError, TimeLimitExceeded
-from leveret.tasks.execution.runner import TaskOutcome
+from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.worker.decisions import (
     Action,
     DeliveryFacts,
@@ -58,20 +58,20 @@ def test_the_facts_of_a_delivery_decide_whether_it_runs(facts, action):
     assert action is decide_action(DeliveryFacts(**facts))
 
 
-FAILED = TaskOutcome(states.FAILURE, KeyError())
-TIMED_OUT = TaskOutcome(states.FAILURE, TimeLimitExceeded(1))
-REQUEUED = TaskOutcome(states.REJECTED, Reject(requeue=True))
+FAILED = TaskResult(states.FAILURE, KeyError())
+TIMED_OUT = TaskResult(states.FAILURE, TimeLimitExceeded(1))
+REQUEUED = TaskResult(states.REJECTED, Reject(requeue=True))
 STRICT = {"acks_on_failure": False, "acks_on_timeout": False}
 
 
 @pytest.mark.parametrize(
-    ("outcome", "facts", "settlement"),
+    ("result", "facts", "settlement"),
     [
-        (TaskOutcome(states.SUCCESS, 1), STRICT, Settlement.ACK),
-        (TaskOutcome(states.SUCCESS, Reject()), STRICT, Settlement.ACK),
-        (TaskOutcome(states.RETRY, Retry()), STRICT, Settlement.ACK),
-        (TaskOutcome(states.IGNORED, Ignore()), STRICT, Settlement.ACK),
-        (TaskOutcome(states.REVOKED, TaskRevokedError()), STRICT, Settlement.ACK),
+        (TaskResult(states.SUCCESS, 1), STRICT, Settlement.ACK),
+        (TaskResult(states.SUCCESS, Reject()), STRICT, Settlement.ACK),
+        (TaskResult(states.RETRY, Retry()), STRICT, Settlement.ACK),
+        (TaskResult(states.IGNORED, Ignore()), STRICT, Settlement.ACK),
+        (TaskResult(states.REVOKED, TaskRevokedError()), STRICT, Settlement.ACK),
         (FAILED, {}, Settlement.ACK),
         (FAILED, {"acks_on_timeout": False}, Settlement.ACK),
         (FAILED, {"acks_on_failure": False}, Settlement.REJECT),
@@ -80,10 +80,10 @@ STRICT = {"acks_on_failure": False, "acks_on_timeout": False}
         (TIMED_OUT, {"acks_on_failure": False}, Settlement.ACK),
         (TIMED_OUT, {"acks_on_timeout": False}, Settlement.REQUEUE),
         (TIMED_OUT, {**STRICT, "is_acknowledged": True}, Settlement.ACK),
-        (TaskOutcome(states.FAILURE, Reject()), {}, Settlement.REJECT),
+        (TaskResult(states.FAILURE, Reject()), {}, Settlement.REJECT),
         (REQUEUED, {}, Settlement.REQUEUE),
         (REQUEUED, {"is_acknowledged": True}, Settlement.ACK),
     ],
 )
-def test_the_outcome_of_a_task_decides_its_settlement(outcome, facts, settlement):
-    assert settlement is decide_settlement(outcome, SettlementFacts(**facts))
+def test_the_result_of_a_task_decides_its_settlement(result, facts, settlement):
+    assert settlement is decide_settlement(result, SettlementFacts(**facts))

@@ -28,7 +28,7 @@ async def count_ready(url):
         return (await channel.declare_queue("celery", passive=True)).message_count
 
 
-async def test_deliveries_outcomes_lost_ownership_and_commands_reach_receive(
+async def test_deliveries_results_lost_ownership_and_commands_reach_receive(
     app, autojump_clock, monkeypatch
 ):
     received, receive = [], WorkerActor.receive

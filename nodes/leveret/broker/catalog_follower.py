@@ -22,7 +22,7 @@ from leveret.transport import Format
 from .queues.expiry_override import is_expiry_binding
 from .queues.features import QueueFeatures
 from .queues.messages import LeaderTimerFired
-from .queues.replicated.balance import outcome_of
+from .queues.replicated.balance import encode_removal
 
 if TYPE_CHECKING:
     from leveret.catalog.commands import Event
@@ -134,7 +134,7 @@ class CatalogFollower:
                 queue.uid,
                 QueueFeatures(queue.vhost, queue.name),
                 self._logs.log_for(queue),
-                outcome_of("deleted"),
+                encode_removal("deleted"),
                 first=state.first_sequence,
                 count=state.live_count,
             )

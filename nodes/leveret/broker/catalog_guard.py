@@ -13,7 +13,7 @@ that were committed before it. A *round* asks a majority once, for all batches t
 
 The proof alone confirms nothing. Each of the batch's queues must also have stored it, which happens
 meanwhile (`PublishBatch.on_queue_done`). A cluster of one node needs no proof, and neither does a
-batch on whose outcome nobody relies (`PublishBatch.needs_verification`).
+batch on whose result nobody relies (`PublishBatch.needs_verification`).
 
 Spec: docs/decisions/0010-a-node-that-is-cut-off-waits-and-says-so.md.
 """

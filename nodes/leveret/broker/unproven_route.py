@@ -124,5 +124,5 @@ class _Part(PublishBatch):
         return parts
 
     def complete(self) -> None:
-        """Report the outcome to the whole batch."""
+        """Report the result to the whole batch."""
         self.whole.on_queue_refused([self.position] if self.is_refused else ())

@@ -23,7 +23,7 @@ from .base_connection import CLOSE_TIMEOUT_S
 from .channel import Channel
 from .connection_io import ConnectionIO
 from .core.connection import ConnectionCore, State, closed_by_program_error
-from .core.outcome import Outcome
+from .core.future import Future
 from .durations import limit_or_inf
 from .errors import ClientError, ConnectionClosed, ConnectionLost, Misuse
 from .loops import BackgroundTask, CancelScope, current_loop
@@ -118,7 +118,7 @@ class Connection(ConnectionIO):
         self._set_target(target)
         self._dial = dial
         self._background: BackgroundTask | None = None
-        self._consumers: dict[Outcome[None], tuple[Callable[[], None], float]] = {}
+        self._consumers: dict[Future[None], tuple[Callable[[], None], float]] = {}
         """For the end of each running `Consumer`, its `stop` and its time to drain."""
 
     async def __aenter__(self) -> Self:
@@ -178,7 +178,7 @@ class Connection(ConnectionIO):
         self._loop.check_thread()
         try:
             if core.state is not State.CLOSED:
-                closed: Outcome[None] = Outcome()
+                closed: Future[None] = Future()
                 core.close_waiters.append(closed)
                 core.close()
                 await self._loop.wait_shielded(closed, self._close_timeout_s())
@@ -274,10 +274,10 @@ class Connection(ConnectionIO):
             dial=self._dial,
         )
 
-    async def _wait_at_most(self, outcome: Outcome[object], timeout_s: float) -> None:
-        """Wait until `outcome` is done or the time is up, and raise in neither case."""
+    async def _wait_at_most(self, future: Future[object], timeout_s: float) -> None:
+        """Wait until `future` is done or the time is up, and raise in neither case."""
         with self._loop.cancel_scope(self._loop.now() + timeout_s), suppress(ClientError):
-            await self._loop.wait_for(outcome)
+            await self._loop.wait_for(future)
 
     # Background tasks
 
@@ -417,7 +417,7 @@ class Connection(ConnectionIO):
         """
         if self._core.wire.output and self._core.wire.failure is not None:
             with self._loop.cancel_scope(self._loop.now() + 1):
-                self._drained = self._drained or Outcome()
+                self._drained = self._drained or Future()
                 self._writer_wakeup.wake()
                 await self._loop.wait_for(self._drained)
 

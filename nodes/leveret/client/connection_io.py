@@ -11,7 +11,7 @@ from typing import Any, Final, TypeVar
 from .base_connection import CLOSE_TIMEOUT_S, OUTPUT_BYTES_MAX, BaseConnection
 from .core.channel import ChannelCore
 from .core.connection import ConnectionCore, State
-from .core.outcome import Outcome
+from .core.future import Future
 from .errors import ClientError, TimedOut
 from .loops import CancelScope, Loop
 from .reconnect import ReconnectPolicy
@@ -33,13 +33,13 @@ class ConnectionIO(BaseConnection):
 
     def __init__(self, core: ConnectionCore, reconnect_policy: ReconnectPolicy) -> None:
         super().__init__(core, reconnect_policy)
-        self._drained: Outcome[None] | None = None
+        self._drained: Future[None] | None = None
         """Completes when the output has been written. None if nobody waits for that."""
         self._unanswered_since_s: float | None = None
         """When the client began to wait for a reply, if nothing has arrived since then."""
-        self._unfinished_closes: dict[Outcome[Any], float] = {}
+        self._unfinished_closes: dict[Future[Any], float] = {}
         """The replies to closes that cancelled tasks didn't wait for, each with its deadline."""
-        self._held_publishes: dict[Outcome[Any], Callable[[], object]] = {}
+        self._held_publishes: dict[Future[Any], Callable[[], object]] = {}
         """The functions that `_publish_in_order` hasn't called yet, oldest first."""
         self._stream: Stream | None = None
         self._send_lock = threading.Lock()
@@ -82,13 +82,13 @@ class ConnectionIO(BaseConnection):
         self._loop.check_thread()
         return self._loop.cleanup_scope(self._close_timeout_s())
 
-    def _finish_close_later(self, reply: Outcome[Any], began_s: float) -> None:
+    def _finish_close_later(self, reply: Future[Any], began_s: float) -> None:
         """Leave the wait for `reply` to the next consume or get; see `_wait_for_closes`."""
         if not reply.is_done and self._loop.now() < began_s + CLOSE_TIMEOUT_S:
             self._unfinished_closes[reply] = began_s + CLOSE_TIMEOUT_S
             reply.add_callback(lambda _: self._forget_close(reply))
 
-    def _forget_close(self, reply: Outcome[Any]) -> None:
+    def _forget_close(self, reply: Future[Any]) -> None:
         self._unfinished_closes.pop(reply, None)
 
     async def _wait_for_closes(self) -> None:
@@ -142,7 +142,7 @@ class ConnectionIO(BaseConnection):
         The first task that may go on publishes for all, because tasks wake up in any order. If this
         task is cancelled at that moment, `abandon` gets the result of `publish`.
         """
-        own: Outcome[T] = Outcome()
+        own: Future[T] = Future()
         self._held_publishes[own] = publish
         try:
             await self._limit(self._wait_until_published(own))
@@ -153,32 +153,32 @@ class ConnectionIO(BaseConnection):
             raise
         return own.result()
 
-    async def _wait_until_published(self, own: Outcome[T]) -> None:
+    async def _wait_until_published(self, own: Future[T]) -> None:
         core = self._core
         while not own.is_done:
             if core.blocked is None:
                 self._send_held_publishes()
                 return
             core.check_open()
-            # All tasks share one outcome, so that those that give up leave nothing behind.
+            # All tasks share one future, so that those that give up leave nothing behind.
             if not core.unblock_waiters:
-                core.unblock_waiters.append(Outcome())
+                core.unblock_waiters.append(Future())
             await self._loop.wait_for(core.unblock_waiters[0])
 
     def _send_held_publishes(self) -> None:
         held, self._held_publishes = self._held_publishes, {}
-        for outcome, publish in held.items():
+        for future, publish in held.items():
             try:
-                outcome.succeed(publish())
+                future.succeed(publish())
             except Exception as error:  # noqa: BLE001 - its own task raises it
-                outcome.fail(error)
+                future.fail(error)
 
     async def _wait_drained(self) -> None:
         """Wait for the output to be written, if it exceeds `OUTPUT_BYTES_MAX`."""
         if self._core.wire.output_bytes < OUTPUT_BYTES_MAX:
             await self._loop.checkpoint_if_cancelled()
             return
-        self._drained = self._drained or Outcome()
+        self._drained = self._drained or Future()
         await self._limit(self._loop.wait_for(self._drained))
 
     def _resume_reading(self) -> None:

@@ -15,7 +15,7 @@ from .callbacks import USE_BLOCKING_ADVICE, check_callable, check_handler_result
 from .channel import Channel
 from .connection import Connection
 from .connection_io import CLOSE_TIMEOUT_MIN_S
-from .core.outcome import Outcome
+from .core.future import Future
 from .errors import ClientError, Misuse
 from .loops import CancelScope, Semaphore
 from .message import Message
@@ -75,7 +75,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
             >>> trio.run(main)
             404
         """
-        ended: Outcome[None] = Outcome()
+        ended: Future[None] = Future()
         self._connection._consumers[ended] = self.stop, self._drain_timeout_s
         try:
             async with self._connection.channel() as channel, self._second_connection():
@@ -136,7 +136,7 @@ class Consumer(BaseConsumer[Connection, Handler]):
         """Run the task that opens a second connection when `_second_channel` asks for it."""
         loop = self._connection._loop
         self._needs_second = loop.event()
-        self._second: Outcome[Channel] = Outcome()
+        self._second: Future[Channel] = Future()
 
         async def keep_open() -> None:
             await self._needs_second.wait()

@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from leveret.amqp import Properties
     from leveret.amqp.fields import Table
 
+    from .core.future import Future
     from .core.message import BaseMessage
-    from .core.outcome import Outcome
 
 Publish: TypeAlias = "Callable[[str, bytes, Properties], Awaitable[None]]"
 """Publishes a mandatory message to a queue, and waits for the confirm."""
@@ -56,7 +56,7 @@ _CONFIRM_WAITS_S: Final = (0.1, 0.4, 1.5, 8.0)
 class Unconfirmed(Exception):
     """A copy is sent, but not confirmed yet. Its original must wait for `confirm`."""
 
-    def __init__(self, confirm: Outcome[None]) -> None:
+    def __init__(self, confirm: Future[None]) -> None:
         super().__init__("the broker hasn't confirmed its copy")
         self.confirm = confirm
         self.has_failed = self.rejects_original = False

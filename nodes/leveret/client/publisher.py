@@ -13,7 +13,7 @@ from leveret.amqp.fields import Value
 from . import tracing
 from .base_publisher import BasePublisher
 from .core.content import header_template
-from .core.outcome import Outcome
+from .core.future import Future
 from .core.window import PendingPublish
 from .declarations import ChannelRequests
 from .payloads import Payload, encode_payload
@@ -37,9 +37,9 @@ class Publisher(BasePublisher[ChannelRequests]):
     def _set_up(self) -> None:
         self._connection = self._channel._connection
         self._loop = self._channel._loop
-        self._waiting_senders: OrderedDict[Outcome[None], None] = OrderedDict()
-        """An outcome for each task that waits for room in the window, oldest first."""
-        self._flushed: Outcome[None] | None = None
+        self._waiting_senders: OrderedDict[Future[None], None] = OrderedDict()
+        """A future for each task that waits for room in the window, oldest first."""
+        self._flushed: Future[None] | None = None
         """Completes when no message is in flight. None if nobody waits for that."""
         self._confirm_callback = self._on_confirm
 
@@ -97,8 +97,8 @@ class Publisher(BasePublisher[ChannelRequests]):
 
     def _try_send(
         self, body: bytes, routing_key: str | None, properties: Properties | None
-    ) -> Outcome[None] | None:
-        """Publish a message. If the window is full, return the outcome to wait for instead."""
+    ) -> Future[None] | None:
+        """Publish a message. If the window is full, return the future to wait for instead."""
         if self.in_flight >= self._window:
             return self._start_waiting()
         template = self._header_template if properties is None else header_template(properties)
@@ -113,12 +113,12 @@ class Publisher(BasePublisher[ChannelRequests]):
         pending.notify = self._confirm_callback
         return None
 
-    def _start_waiting(self) -> Outcome[None]:
-        room: Outcome[None] = Outcome()
+    def _start_waiting(self) -> Future[None]:
+        room: Future[None] = Future()
         self._waiting_senders[room] = None
         return room
 
-    def _stop_waiting(self, room: Outcome[None] | None) -> None:
+    def _stop_waiting(self, room: Future[None] | None) -> None:
         """Give up sending. Pass any free room on, because no confirm may come to do that."""
         if room is not None:
             self._waiting_senders.pop(room, None)
@@ -180,13 +180,13 @@ class Publisher(BasePublisher[ChannelRequests]):
             0
         """
         while self.in_flight:
-            self._flushed = self._flushed or Outcome()
+            self._flushed = self._flushed or Future()
             await self._connection._limit(self._loop.wait_for(self._flushed))
         if len(self.failed) > self._reported_failure_count:
             self._raise_new_failures()
         await self._loop.checkpoint_if_cancelled()
 
-    def _on_confirm(self, pending: Outcome[None]) -> None:
+    def _on_confirm(self, pending: Future[None]) -> None:
         """Handle the confirm or failure of one message."""
         self.in_flight -= 1
         if pending.error is None:

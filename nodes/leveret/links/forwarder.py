@@ -35,8 +35,8 @@ if TYPE_CHECKING:
     from leveret.broker.channels.positions import Position
     from leveret.client import Connection
     from leveret.client.core.channel import ChannelCore
+    from leveret.client.core.future import Future
     from leveret.client.core.message import BaseMessage
-    from leveret.client.core.outcome import Outcome
 
     from .status import LinkStatus
 
@@ -194,7 +194,7 @@ class Forwarder:
             self._waiting.appendleft(transfer)
             raise
         transfer.number = number  # Only now is it used up.
-        pending.notify = partial(self._on_outcome, transfer)
+        pending.notify = partial(self._on_confirm, transfer)
         self.in_flight_count += 1
         self._is_suspect_in_flight = transfer.is_suspect
         self._status.is_exactly_once = (
@@ -216,10 +216,10 @@ class Forwarder:
             channel.call(request, spec.AccessRequestOk)
         self._next_number = publisher, number + 1
 
-    def _on_outcome(self, transfer: Transfer, outcome: Outcome[None]) -> None:
+    def _on_confirm(self, transfer: Transfer, future: Future[None]) -> None:
         self.in_flight_count -= 1
         was_alone, self._is_suspect_in_flight = self._is_suspect_in_flight, False
-        match outcome.error:
+        match future.error:
             case None:
                 self._finish(transfer)
             case Unroutable() as error:

@@ -724,7 +724,7 @@ class EagerResult(AsyncResult[T]):
         return self.get()
 
     def follow(self, timeout: float | None = None) -> Updates:
-        """Return only the task's outcome, because it has already run."""
+        """Return only the task's result, because it has already run."""
         last = Update(self.state, self._stored_meta.result)
         return Updates(self._stored_meta, lambda _: last, timeout, f"task {self.id}")
 

@@ -241,7 +241,7 @@ after_task_publish: Final = Signal("after_task_publish")
 task_prerun: Final = Signal("task_prerun")
 """Sent before a task runs. Arguments: task_id, task, args, kwargs."""
 task_postrun: Final = Signal("task_postrun")
-"""Sent after a task has run, whatever the outcome. Arguments: task_id, task, args, kwargs, retval,
+"""Sent after a task has run, whatever the result. Arguments: task_id, task, args, kwargs, retval,
 state."""
 task_success: Final = Signal("task_success")
 """Sent when a task succeeds. Argument: result."""

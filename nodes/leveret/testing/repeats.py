@@ -88,24 +88,24 @@ def _repeating_tasks() -> AbstractContextManager[object]:
             request.delivery_info = {**request.delivery_info, "redelivered": True}
             yield
 
-    def run_twice(task: RunnableTask[..., Any, Any], request: Request) -> runner.TaskOutcome:
+    def run_twice(task: RunnableTask[..., Any, Any], request: Request) -> runner.TaskResult:
         for _ in deliveries(request):
-            outcome = runner.run_with_tracer(task, request, find_tracer(task))
-            if outcome.state != states.SUCCESS:
+            result = runner.run_with_tracer(task, request, find_tracer(task))
+            if result.state != states.SUCCESS:
                 break
-        return outcome
+        return result
 
     async def run_async_twice(
         task: RunnableTask[..., Any, Any],
         request: Request,
         library: str,
         on_start: Callable[[], None] | None,
-    ) -> runner.TaskOutcome:
+    ) -> runner.TaskResult:
         for _ in deliveries(request):
-            outcome, on_start = await run_async(task, request, library, on_start), None
-            if outcome.state != states.SUCCESS:
+            result, on_start = await run_async(task, request, library, on_start), None
+            if result.state != states.SUCCESS:
                 break
-        return outcome
+        return result
 
     return patch.multiple(
         runner, tracer_finders=[find_repeater], _run_in_current_loop=run_async_twice

@@ -11,7 +11,7 @@ from typing import Generic, TypeVar
 
 import trio
 
-from leveret.client.core.outcome import Outcome
+from leveret.client.core.future import Future as ClientFuture
 from leveret.client.loops import current_loop
 
 T = TypeVar("T")
@@ -106,7 +106,7 @@ class TrioThread(Generic[T]):
 async def wait_for_future(future: Future[R]) -> R:
     """Wait on trio or asyncio for a future that another thread completes."""
     loop = current_loop()
-    done: Outcome[None] = Outcome()
+    done: ClientFuture[None] = ClientFuture()
 
     def wake(_: Future[R]) -> None:
         with suppress(RuntimeError):  # the loop has ended

@@ -44,7 +44,7 @@ def killing(when: Kill | None) -> Iterator[None]:
         return
     if when not in get_args(Kill):
         raise ValueError(f"kill must be 'after_step' or 'during_step', not {when!r}")
-    record, lost = StepExecutor.record_outcome, set[str]()
+    record, lost = StepExecutor.record_result, set[str]()
 
     async def record_on_second_attempt(
         steps: StepExecutor, step: Step, meta: TaskMeta, retry_at_ms: int = 0
@@ -60,7 +60,7 @@ def killing(when: Kill | None) -> Iterator[None]:
 
     with (
         patch.object(WorkflowActivation, "replays_every_step", new=True),
-        patch.object(StepExecutor, "record_outcome", record_on_second_attempt),
+        patch.object(StepExecutor, "record_result", record_on_second_attempt),
     ):
         yield
 

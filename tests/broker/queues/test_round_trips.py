@@ -6,7 +6,7 @@ from array import array
 
 from leveret.actors.pacing import run_at_once
 from leveret.broker.queues.replicated import commands
-from leveret.broker.queues.replicated.balance import ACKNOWLEDGED, outcome_of
+from leveret.broker.queues.replicated.balance import ACKNOWLEDGED, encode_removal
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.sessions import StoredSessions
 from leveret.broker.queues.replicated.state import QueueState
@@ -83,5 +83,5 @@ def test_an_expiry_has_the_same_effect_on_a_replica_that_never_saw_a_deadline() 
         state.sessions = StoredSessions()
         state.delivery_watermark = 3
         state.append(2, 0, array("I", [10]))
-        state.settle([(2, 2)], outcome_of("expired"))
+        state.settle([(2, 2)], encode_removal("expired"))
         assert not state.sessions.is_discarded(2)

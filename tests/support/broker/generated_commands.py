@@ -69,7 +69,7 @@ def _choices(rng: Random, uid: int) -> dict[str, list[object]]:
         "limit": [(None, None), (8, None), (None, 20)],
         "kinds": [None, rng.choices([*MessageKind, (1, 1)], k=2)],
         "seen": [(0, 0, 0)],
-        "outcome": [0, ACKNOWLEDGED, REPLACED],
+        "removal_code": [0, ACKNOWLEDGED, REPLACED],
         "intake": [Intake.OPEN, *Intake],
         "grace_ms": [None, 0, 50, 50],
         "Claim.name": ["a", "b"],

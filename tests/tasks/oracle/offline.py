@@ -131,11 +131,11 @@ class LeveretApp:
         request = message.decode(properties, sent.body, ACCEPT)
         queue = sent.queue.name if sent.queue else sent.routing_key
         request.delivery_info = {**sent.delivery_info(), "queue": queue}
-        outcome = run_task(self.app.tasks[request.task], request)
-        if outcome.is_failure:
-            return outcome.value
-        if isinstance(outcome.value, Retry | Replaced):
-            self._publish(follow_ups.next_attempt_batch(self.app, request, outcome.value))
+        result = run_task(self.app.tasks[request.task], request)
+        if result.is_failure:
+            return result.value
+        if isinstance(result.value, Retry | Replaced):
+            self._publish(follow_ups.next_attempt_batch(self.app, request, result.value))
         else:
-            self._publish(follow_ups.build_successors(self.app, request, outcome))
+            self._publish(follow_ups.build_successors(self.app, request, result))
         return None

@@ -113,7 +113,7 @@ class Scenario:
         life, number = current_life.get(), len(self.points)
         match point.split():
             case ["after", _, "done", task_id, *_]:
-                self.world.on_outcome_stored(task_id, life)
+                self.world.on_result_stored(task_id, life)
         if life is None or point in self.points:
             return
         self.points[point] = None

@@ -106,14 +106,14 @@ MISTAKES = {
             "if self.reader.follows_crash:\n    pass\nelif self._has_first_wakeup():",
         ),
     ),
-    "the last outcome of a step counts": (
+    "the last result of a step counts": (
         "old cuts",
         SourceEdit(
             "leveret.task_protocol.histories.history:History._add_step",
             "step_id = record.place",
             "step_id = record.place\n"
-            "if step_id in self.outcomes and record.kind == records.STEP_DONE:\n"
-            "    self.outcomes[step_id].body = record.body",
+            "if step_id in self.results and record.kind == records.STEP_DONE:\n"
+            "    self.results[step_id].body = record.body",
         ),
     ),
 }

@@ -1,7 +1,7 @@
 """A workflow with every kind of step, and a payment service that checks what it does.
 
 Each payment returns a receipt that differs in each try, and later payments quote all earlier
-receipts. So if a second outcome of a step ever counted, the quotes would contradict each other.
+receipts. So if a second result of a step ever counted, the quotes would contradict each other.
 """
 
 from __future__ import annotations

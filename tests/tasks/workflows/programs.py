@@ -102,14 +102,14 @@ class World:
     loses_tasks: bool = False
     retry_count: int = 0
     executions: list[tuple[str, int, Life]] = field(default_factory=list)
-    """The key, attempt and worker of each call. A call's outcome is its index."""
+    """The key, attempt and worker of each call. A call's result is its index."""
     superseded: set[int] = field(default_factory=set)
     """The calls that another worker has begun again while their own worker was absent."""
     reported: set[int] = field(default_factory=set)
-    """The calls whose outcome was confirmed before another worker began them again."""
+    """The calls whose result was confirmed before another worker began them again."""
     taken_over: trio.Event = field(default_factory=trio.Event)
 
-    def on_outcome_stored(self, key: str, life: Life) -> None:
+    def on_result_stored(self, key: str, life: Life) -> None:
         for index, (other_key, _, other) in enumerate(self.executions):
             if other_key == key and other is life and index not in self.superseded:
                 self.reported.add(index)
@@ -177,13 +177,13 @@ class Code:
         try:
             index = await self.call(name, kind, is_protected=is_protected)
         except ConnectionError as error:
-            self.check_outcome(name, *error.args)
+            self.check_result(name, *error.args)
             raise
-        self.check_outcome(name, index)
+        self.check_result(name, index)
         return index
 
-    def check_outcome(self, step: str, index: int) -> None:
-        # The former owner's own code may get an outcome before the broker refuses it.
+    def check_result(self, step: str, index: int) -> None:
+        # The former owner's own code may get a result before the broker refuses it.
         is_own = self.world.executions[index][2] is current_life.get()
         if index in self.world.superseded and not is_own:
             self.world.problems.add(f"former owner: its outcome of {step} counts")

@@ -128,7 +128,7 @@ async def test_a_nursery_with_more_steps_than_run_at_once_ends(app, leveret_brok
         assert 250 * 249 == await (await many.send())
 
 
-async def test_a_task_that_retries_has_one_outcome(app, leveret_worker, autojump_clock, done):
+async def test_a_task_that_retries_has_one_result(app, leveret_worker, autojump_clock, done):
     @app.task(name="shaky", bind=True)
     async def shaky(self):
         done.append(self.request.id)

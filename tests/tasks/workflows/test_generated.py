@@ -121,9 +121,9 @@ def test_many_generated_workflows_keep_all_invariants_when_workers_come_back(fir
 
 def test_a_task_runs_once_if_its_worker_reconnects_before_the_acknowledgement():
     case = Case((Node("task", 1),))
-    after_outcome = list(play(case).points).index("in task1 1") + 2
+    after_result = list(play(case).points).index("in task1 1") + 2
 
-    calls = play(Case(case.program, disturbances=((after_outcome, "short cut"),))).world.calls
+    calls = play(Case(case.program, disturbances=((after_result, "short cut"),))).world.calls
 
     assert [call.step for call in calls] == ["task1", "ship"]
 

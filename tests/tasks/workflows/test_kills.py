@@ -4,7 +4,7 @@ import pytest
 
 from tests.tasks.workflows.kills import MISTAKES, run, run_with_mistake
 
-KNOWN_SEEDS = {"the last outcome of a step counts": [4]}
+KNOWN_SEEDS = {"the last result of a step counts": [4]}
 """A search tries these seeds first, because they have found the mistake before."""
 
 

@@ -16,7 +16,7 @@ CONF = App("farm", set_as_current=False).conf
 
 
 async def step():
-    """Never runs here: the test says what its outcome is."""
+    """Never runs here: the test says what its result is."""
 
 
 class Run:
@@ -33,8 +33,8 @@ class Run:
         self._catch_up()
 
     @property
-    def outcome(self):
-        return self.replay.scheduler.outcome
+    def result(self):
+        return self.replay.scheduler.result
 
     def add(self, record):
         self.stored.append(record)
@@ -90,7 +90,7 @@ def test_steps_are_named_by_their_positions():
     assert ["4"] == seen[-1]
 
 
-def test_the_first_outcome_of_a_step_counts():
+def test_the_first_result_of_a_step_counts():
     async def main(flow):
         return [await flow.call(step), await flow.call(step)]
 
@@ -99,7 +99,7 @@ def test_the_first_outcome_of_a_step_counts():
     run.complete_step("1", "late")
     run.complete_step("2", "second")
 
-    assert ["first", "second"] == run.outcome.unwrap()
+    assert ["first", "second"] == run.result.unwrap()
 
 
 def test_a_step_that_the_code_does_not_have_is_reported_with_its_line():
@@ -174,7 +174,7 @@ def test_cancelling_reaches_all_branches_and_then_what_waits_for_them():
     assert ["first", "second", "Cancelled"] == heard
     run.complete_step("2")
     with pytest.raises(Cancelled):
-        run.outcome.unwrap()
+        run.result.unwrap()
 
 
 async def _busy_block(flow):
@@ -187,16 +187,16 @@ async def _busy_block(flow):
         return "cleaned up"
 
 
-@pytest.mark.parametrize("outcome", [None, LookupError()])
-def test_a_cancel_reaches_a_branch_at_once_and_its_busy_block_only_once(outcome):
+@pytest.mark.parametrize("result", [None, LookupError()])
+def test_a_cancel_reaches_a_branch_at_once_and_its_busy_block_only_once(result):
     run = Run(_busy_block)
     run.cancel()
     assert ["2"] == list(run.open_steps)
 
-    run.complete_step("2", outcome)
+    run.complete_step("2", result)
     run.complete_step("3")
 
-    assert run.outcome.unwrap() == "cleaned up"
+    assert run.result.unwrap() == "cleaned up"
 
 
 def test_a_branch_that_went_on_after_a_cancel_under_an_earlier_release_still_replays(monkeypatch):
@@ -229,7 +229,7 @@ def test_a_branch_that_is_cancelled_before_it_waits_hears_of_it():
             nursery.start_soon(flow.sleep, 1)
 
     with pytest.raises(ExceptionGroup) as caught:
-        Run(main).outcome.unwrap()
+        Run(main).result.unwrap()
 
     assert caught.group_contains(LookupError)
 
@@ -245,7 +245,7 @@ def test_signals_are_kept_until_the_code_waits_for_them():
     run.complete_step("1")
     run.signal("word", "c")
 
-    assert ["a", "b", "c"] == run.outcome.unwrap()
+    assert ["a", "b", "c"] == run.result.unwrap()
 
 
 async def test_a_workflow_that_waits_for_something_else_is_told_what_to_use():
@@ -253,14 +253,14 @@ async def test_a_workflow_that_waits_for_something_else_is_told_what_to_use():
         await trio.sleep(1)
 
     with pytest.raises(RuntimeError, match=r"use flow\.sleep instead"):
-        Run(main).outcome.unwrap()
+        Run(main).result.unwrap()
 
 
 def test_two_replays_draw_the_same_ids_and_numbers():
     async def main(flow):
         return [flow.uuid(), flow.random(), flow.key]
 
-    assert Run(main).outcome == Run(main).outcome
+    assert Run(main).result == Run(main).result
 
 
 def test_closing_a_run_does_not_undo_what_it_has_done():
@@ -322,7 +322,7 @@ def test_a_forced_cancel_abandons_a_call_that_never_ends():
     run.cancel(records.FORCED_CANCEL)
 
     with pytest.raises(Cancelled):
-        run.outcome.unwrap()
+        run.result.unwrap()
 
 
 async def old(flow):
@@ -418,7 +418,7 @@ def test_a_cancel_wins_over_the_failure_of_a_branch(how, clean_up_fails):
     [clean_up] = run.open_steps.values()
     run.complete_step(clean_up.step_id, name="sleep")
 
-    assert ("Connection" if clean_up_fails else "Cancelled") in repr(run.outcome.error)
+    assert ("Connection" if clean_up_fails else "Cancelled") in repr(run.result.error)
 
 
 def test_a_run_that_an_earlier_release_continued_after_a_cancel_still_matches_its_history():
@@ -433,7 +433,7 @@ def test_a_run_that_an_earlier_release_continued_after_a_cancel_still_matches_it
     shipped = Record(records.STEP_DONE, place="2", name="step", epoch="0.0", after=3, format=2)
 
     assert "sleep" == Run(main, before).open_steps["2"].name
-    assert Run(main, [*before, shipped]).outcome.unwrap() is None
+    assert Run(main, [*before, shipped]).result.unwrap() is None
 
 
 def test_late_handlers_and_waits_get_their_signals_in_the_stored_order():
@@ -485,7 +485,7 @@ def test_a_retry_repeats_a_step_with_a_new_key_and_keeps_its_siblings():
     assert [True, False, True, False] == same
     run.complete_step("2.1.1", LookupError(), epoch="0.0")  # from a worker that was taken for dead
     run.complete_step("2.1.1")
-    assert run.outcome.unwrap() is None
+    assert run.result.unwrap() is None
 
 
 @pytest.mark.parametrize("wrong", ["function", "closed", "restart"])
@@ -503,4 +503,4 @@ def test_a_nursery_that_is_misused_says_what_to_do(wrong):
         "closed": "is closed",
         "restart": "call it after",
     }
-    assert expected[wrong] in repr(Run(main).outcome.error)
+    assert expected[wrong] in repr(Run(main).result.error)

@@ -61,7 +61,7 @@ class OperationDone(NamedTuple):
     """An actor message telling a connection that a channel's background operation has finished."""
 
     channel: Channel
-    outcome: ReplyWriter | errors.AmqpError | None
+    result: ReplyWriter | errors.AmqpError | None
 
 
 class Channel(ChannelState):
@@ -186,7 +186,7 @@ class Channel(ChannelState):
         self.connection.flow.charge_backlog(size_bytes, is_published=bool(records))
 
     def _start_operation(self, operation: Awaitable[ReplyWriter | None]) -> None:
-        """Run an operation in the background. Its outcome arrives as `OperationDone`."""
+        """Run an operation in the background. Its result arrives as `OperationDone`."""
         self._is_operation_running = True
         self._operation = EagerTask(
             self._run_operation(operation), self.connection.start_background, self.services.timers
@@ -199,42 +199,42 @@ class Channel(ChannelState):
             self._operation = None
 
     async def _run_operation(self, operation: Awaitable[ReplyWriter | None]) -> None:
-        outcome: ReplyWriter | errors.AmqpError | None
+        result: ReplyWriter | errors.AmqpError | None
         try:
-            outcome = await operation
+            result = await operation
         except errors.AmqpError as error:
-            outcome = error
+            result = error
         except (ChangeRefused, QueueFailed) as error:
-            outcome = to_amqp_error(error)
+            result = to_amqp_error(error)
         except ActorStopped:
-            outcome = errors.connection_forced("the node is stopping")
+            result = errors.connection_forced("the node is stopping")
         except Exception:  # A bug should close only this connection, not stop the node.
             log.exception(
                 "an error in Leveret interrupted a client's request, so the node closed the "
                 "client's connection; please report the stack trace",
                 extra={"connection": self.connection.session.name},
             )
-            outcome = errors.internal_error()
-        if outcome is not None:
+            result = errors.internal_error()
+        if result is not None:
             await self.publish_handler.wait_for_responses()
         if self._backlog and len(self._backlog) > EAGER_BACKLOG_MAX:
             await require_task()  # Other clients get a turn between this one's requests.
         with current_turn().join():
-            tell(self.connection.ref, OperationDone(self, outcome))
+            tell(self.connection.ref, OperationDone(self, result))
 
-    def on_operation_done(self, outcome: ReplyWriter | errors.AmqpError | None) -> None:
-        """Report the outcome of the operation, and continue with the backlog."""
+    def on_operation_done(self, result: ReplyWriter | errors.AmqpError | None) -> None:
+        """Report the result of the operation, and continue with the backlog."""
         self._is_operation_running, self._operation = False, None
         connection, record, self.reply_record = self.connection, self.reply_record, ALL_RECORDS
         part_count = 0
-        if outcome is not None:
+        if result is not None:
             self.publish_handler.flush_responses()
-            if isinstance(outcome, errors.AmqpError):
+            if isinstance(result, errors.AmqpError):
                 connection.depend_on(ALL_RECORDS, 0)
-                self._report_error(outcome)
+                self._report_error(result)
                 return
             start = len(connection.out)
-            outcome()
+            result()
             part_count = len(connection.out) - start
         connection.depend_on(record, part_count)
         deferred, self._deferred_cancels = self._deferred_cancels, []

@@ -13,7 +13,7 @@ import msgspec
 
 
 class Confirm(msgspec.Struct, frozen=True):
-    """The outcome of the message `tag`, or of all messages up to it if `multiple` is set."""
+    """The result of the message `tag`, or of all messages up to it if `multiple` is set."""
 
     tag: int
     multiple: bool
@@ -23,13 +23,13 @@ class Confirm(msgspec.Struct, frozen=True):
     is_from_former_owner: bool = False
 
 
-PublishOutcome: TypeAlias = tuple[int, int, bool, tuple[bytes, ...], bool]
+_ResultRange: TypeAlias = tuple[int, int, bool, tuple[bytes, ...], bool]
 """The first and last confirm tag of some messages, whether they were refused, the messages if
 they are returned, and whether they came from a former owner."""
 
 
-def _separate_confirms(outcome: PublishOutcome) -> list[Confirm]:
-    first, last, refused, returned, is_former = outcome
+def _separate_confirms(result: _ResultRange) -> list[Confirm]:
+    first, last, refused, returned, is_former = result
     return [
         Confirm(
             tag, multiple=False, refused=refused, returned=message, is_from_former_owner=is_former
@@ -39,7 +39,7 @@ def _separate_confirms(outcome: PublishOutcome) -> list[Confirm]:
 
 
 class ConfirmTracker:
-    """Collects the outcomes of publishes and turns them into confirm frames.
+    """Collects the results of publishes and turns them into confirm frames.
 
     Consecutive acks become one frame with `multiple`. Messages that are refused, returned or
     confirmed out of order get one frame each.
@@ -50,7 +50,7 @@ class ConfirmTracker:
         "_skipped_tag",
         "last_issued_tag",
         "next_unconfirmed",
-        "unsent_outcomes",
+        "unsent_results",
     )
 
     def __init__(self) -> None:
@@ -58,17 +58,17 @@ class ConfirmTracker:
         """The confirm tag of the most recently published message."""
         self.next_unconfirmed = 1
         """The lowest confirm tag for which no confirm has been sent."""
-        self.unsent_outcomes: list[PublishOutcome] = []
-        """A heap of the outcomes that haven't been sent to the client yet.
+        self.unsent_results: list[_ResultRange] = []
+        """A heap of the results that haven't been sent to the client yet.
 
-        After `take_frames`, it holds only outcomes that wait for an earlier message."""
+        After `take_frames`, it holds only results that wait for an earlier message."""
         self._confirmed_ahead: list[tuple[int, int]] = []
         """A heap of the ranges above `next_unconfirmed` that were already confirmed out of
         order."""
         self._skipped_tag = 0
         """The confirm tag of the slow message that later confirms may overtake."""
 
-    def record_outcome(
+    def record_result(
         self,
         first: int,
         count: int,
@@ -77,33 +77,33 @@ class ConfirmTracker:
         returned: tuple[bytes, ...] = (),
         is_from_former_owner: bool = False,
     ) -> None:
-        """Record the outcome of `count` messages, starting at number `first`.
+        """Record the result of `count` messages, starting at number `first`.
 
         returned: the messages, if they were mandatory and unroutable.
         """
         heappush(
-            self.unsent_outcomes,
+            self.unsent_results,
             (first, first + count - 1, refused, returned, is_from_former_owner),
         )
 
     def skip_oldest(self) -> None:
-        """Let later confirms overtake the oldest message that has no outcome yet."""
+        """Let later confirms overtake the oldest message that has no result yet."""
         self._skipped_tag = self.next_unconfirmed
 
     def take_frames(self) -> list[Confirm]:
         """Return the confirms that can be sent now."""
-        outcomes = self.unsent_outcomes
-        if len(outcomes) == 1 and not self._confirmed_ahead:
-            first, last, refused, returned, _ = outcomes[0]
+        results = self.unsent_results
+        if len(results) == 1 and not self._confirmed_ahead:
+            first, last, refused, returned, _ = results[0]
             if first == self.next_unconfirmed and not (refused or returned):  # nothing to merge
-                outcomes.pop()
+                results.pop()
                 self.next_unconfirmed = last + 1
                 return [Confirm(last, multiple=last > first, refused=False)]
         frames: list[Confirm] = []
         last_sent, acknowledged = self.next_unconfirmed - 1, 0
         while True:
-            if self.unsent_outcomes and self.unsent_outcomes[0][0] == self.next_unconfirmed:
-                _, last, refused, returned, _ = done = heappop(self.unsent_outcomes)
+            if self.unsent_results and self.unsent_results[0][0] == self.next_unconfirmed:
+                _, last, refused, returned, _ = done = heappop(self.unsent_results)
                 self.next_unconfirmed = last + 1
                 if not refused and not returned:
                     acknowledged = last
@@ -124,8 +124,8 @@ class ConfirmTracker:
             frames.append(
                 Confirm(acknowledged, multiple=acknowledged > last_sent + 1, refused=False)
             )
-        while self.unsent_outcomes and self._skipped_tag == self.next_unconfirmed:
-            done = heappop(self.unsent_outcomes)
+        while self.unsent_results and self._skipped_tag == self.next_unconfirmed:
+            done = heappop(self.unsent_results)
             frames += _separate_confirms(done)
             heappush(self._confirmed_ahead, done[:2])
         return frames

@@ -55,13 +55,13 @@ from .operations.names import NO_ARGUMENTS
 from .property_checks import any_has_attributes
 from .transaction import AckOutcome
 
-PublishOutcome = Literal["routed", "unroutable", "refused"]
+PublishStatus = Literal["routed", "unroutable", "refused"]
 
 _CHANNEL: Final = 1
 _NODE_CHANNEL: Final = 0
 """The channel number of what the node publishes for itself."""
 _publish_ids = count(1)
-"""Unique in the process, so that a restarted actor ignores the outcomes of its predecessor."""
+"""Unique in the process, so that a restarted actor ignores the results of its predecessor."""
 
 C = TypeVar("C", bound="InProcessChannel")
 
@@ -123,7 +123,7 @@ class InProcessChannel(Actor[object]):
         self.channel.publish_handler.confirms = ConfirmTracker()
         self.consumer_tag = ""
         """The tag of the consumer, or "" if there is none."""
-        self._publish_outcome: PublishOutcome = "routed"
+        self._publish_status: PublishStatus = "routed"
         self._node_publishes: dict[int, tuple[PublishResult, Callable[[PublishResult], None]]] = {}
         self._node_consumer: LocalConsumer | None = None
         self._held_sequences: dict[int, None] = {}
@@ -149,7 +149,7 @@ class InProcessChannel(Actor[object]):
         *,
         mandatory: bool,
         sequence: PublisherSequence | None = None,
-    ) -> PublishOutcome:
+    ) -> PublishStatus:
         """Publish a message in its stored form, and wait for its confirm. Call it one at a time.
 
         sequence: gives the message the number after `sequence.last_sequence`. A queue confirms a
@@ -169,7 +169,7 @@ class InProcessChannel(Actor[object]):
                 await self.permissions.fetch_answer(pending.question)
         handler.flush_batch()
         await handler.wait_stored()
-        return self._publish_outcome
+        return self._publish_status
 
     async def consume(
         self, queue: str, arguments: Mapping[str, Value] = NO_ARGUMENTS, *, prefetch: int = 0
@@ -262,13 +262,13 @@ class InProcessChannel(Actor[object]):
         return results[0].is_stored
 
     def _on_node_batch_complete(self, batch: PublishBatch) -> None:
-        """Record the outcome of a batch, or of a part if its exchange has split it."""
+        """Record the result of a batch, or of a part if its exchange has split it."""
         if batch.epoch not in self._node_publishes:
             return
         result, on_result = self._node_publishes[batch.epoch]
         first = batch.first_confirm_tag - 1
         if batch.is_refused:
-            for start, run_length, is_refused in batch.outcomes():
+            for start, run_length, is_refused in batch.results():
                 if is_refused:
                     result.refused += range(first + start, first + start + run_length)
         elif batch.is_dropped:
@@ -370,8 +370,8 @@ class InProcessChannel(Actor[object]):
                 channel.on_queue_notice(message)
 
     def on_confirm(self, channel: int, confirm: Confirm) -> None:
-        """Record the outcome of the current publish."""
-        self._publish_outcome = (
+        """Record the result of the current publish."""
+        self._publish_status = (
             "refused" if confirm.refused else "unroutable" if confirm.returned else "routed"
         )
 

@@ -69,7 +69,7 @@ class Connection(Protocol):
     """The negotiated maximum frame size, in bytes."""
 
     def on_confirm(self, channel: int, confirm: Confirm) -> None:
-        """Tell a publisher the outcome of one or more messages."""
+        """Tell a publisher the result of one or more messages."""
 
     def on_return(self, channel: int, record: bytes) -> None:
         """Return an unroutable mandatory message to a publisher that doesn't use confirms."""

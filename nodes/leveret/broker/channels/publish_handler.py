@@ -21,7 +21,7 @@ from leveret.broker.publishing.batch import (
 )
 from leveret.broker.publishing.order import ConnectionOrder
 from leveret.broker.queues.dead_letters import adopt_death_history
-from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
+from leveret.broker.tracing.fingerprints import TASK_RESULTS_ROUTING_KEY
 from leveret.extensions.resumption import DeliveryClaim
 
 from .notifications import firehose_origin
@@ -377,7 +377,7 @@ class PublishHandler:
         if self._target_queue is not None:
             batch.exchange, batch.routing_key, batch.cc_keys = "", self._target_queue, NO_CC_KEYS
             batch.records = [adopt_death_history(one) for one in batch.records]
-        if batch.is_always_traced and batch.routing_key == TASK_OUTCOMES_ROUTING_KEY:
+        if batch.is_always_traced and batch.routing_key == TASK_RESULTS_ROUTING_KEY:
             self._recorder.on_unroutable(self._vhost, batch)
         self._flow.on_batch_sent(batch)
         count, counters = len(batch.records), self._counters
@@ -446,9 +446,9 @@ class PublishHandler:
         if self.confirms is not None and batch.first_confirm_tag:
             count = len(batch.records)
             if batch.accepted_count < count or batch.refused_positions:
-                count = _record_mixed_outcomes(self.confirms, batch, returned)
+                count = _record_mixed_results(self.confirms, batch, returned)
             else:
-                self.confirms.record_outcome(
+                self.confirms.record_result(
                     batch.first_confirm_tag, count, refused=False, returned=returned
                 )
             if is_counted:
@@ -528,7 +528,7 @@ class PublishHandler:
             return
         for confirm in self.confirms.take_frames():
             self._connection.on_confirm(self._channel, confirm)
-        if self.confirms.unsent_outcomes and not self._is_timer_set:
+        if self.confirms.unsent_results and not self._is_timer_set:
             self._is_timer_set = True
             self._oldest_at_timer_start = self.confirms.next_unconfirmed
             timers, ref = self._connection.services.timers, self._connection.ref
@@ -574,19 +574,19 @@ class PublishHandler:
         yield from map(self.send_batch, self._transaction.take_batches(), actors)
 
 
-def _record_mixed_outcomes(
+def _record_mixed_results(
     confirms: ConfirmTracker, batch: PublishBatch, returned: tuple[bytes, ...]
 ) -> int:
-    """Record the outcomes of a batch with refused messages. Return how many were accepted."""
+    """Record the results of a batch with refused messages. Return how many were accepted."""
     accepted_count = 0
-    for start, count, is_refused in batch.outcomes():
+    for start, count, is_refused in batch.results():
         first = batch.first_confirm_tag + start
         if is_refused:
-            confirms.record_outcome(
+            confirms.record_result(
                 first, count, refused=True, is_from_former_owner=batch.is_from_former_owner
             )
         else:
-            confirms.record_outcome(first, count, refused=False, returned=returned)
+            confirms.record_result(first, count, refused=False, returned=returned)
             accepted_count += count
     return accepted_count
 

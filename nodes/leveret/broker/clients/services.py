@@ -33,7 +33,7 @@ from leveret.broker.queues.replicated.balance import Balance
 from leveret.broker.reconnections import Reconnections
 from leveret.broker.routing.explain import describe_routes, explain_routing
 from leveret.broker.routing.message_views import headers_of
-from leveret.broker.tracing.fingerprints import TASK_OUTCOMES_ROUTING_KEY
+from leveret.broker.tracing.fingerprints import TASK_RESULTS_ROUTING_KEY
 from leveret.broker.tracing.recorder import TraceRecorder
 from leveret.catalog.delay_queues import delaying_exchange
 from leveret.catalog.model import Queue
@@ -355,7 +355,7 @@ class BrokerServices:
         if (
             queue is None
             or model.parameter(vhost, "shovel", RETURN_QUEUE) is None
-            or key == TASK_OUTCOMES_ROUTING_KEY
+            or key == TASK_RESULTS_ROUTING_KEY
             # After a return, the sender can declare the queue, unless a broker has named it.
             or (batch.mandatory and (batch.is_forwarded or not key.startswith("amq.")))
         ):

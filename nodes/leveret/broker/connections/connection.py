@@ -213,7 +213,7 @@ class ConnectionActor(Actor[object], Generic[C]):
         raise NotImplementedError
 
     def on_confirm(self, channel: int, confirm: Confirm) -> None:
-        """Tell a publisher the outcome of one or more messages."""
+        """Tell a publisher the result of one or more messages."""
         raise NotImplementedError
 
     def on_return(self, channel: int, record: bytes) -> None:
@@ -285,7 +285,7 @@ class ConnectionActor(Actor[object], Generic[C]):
                 number = message.channel.number
                 if self._channels.get(number) is message.channel and not self._is_closed:
                     self._channels_to_flush[number] = message.channel
-                    message.channel.on_operation_done(message.outcome)
+                    message.channel.on_operation_done(message.result)
             case ReplyDelivery():
                 self._output.channels.add(message.consumer.channel)
                 message.consumer.waiting_bytes -= message.size_bytes

@@ -92,8 +92,8 @@ class OneChannelCodec(Generic[D]):
 class WorkDone:
     """An actor message that carries the result of background work: a callback or an error."""
 
-    def __init__(self, outcome: WorkCallback | ProtocolError) -> None:
-        self.outcome = outcome
+    def __init__(self, result: WorkCallback | ProtocolError) -> None:
+        self.result = result
 
 
 class _ResumeBacklog:
@@ -160,7 +160,7 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
         match message:
             case WorkDone():
                 self._output.required_record = ALL_RECORDS
-                self._on_work_done(message.outcome)
+                self._on_work_done(message.result)
             case _ResumeBacklog():
                 self._process_backlog()
             case Deliver():
@@ -296,27 +296,27 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
             self.ref.push_front(WorkDone(lambda: None))
 
     async def _run_work(self, work: Coroutine[object, object, WorkCallback]) -> None:
-        outcome: WorkCallback | ProtocolError
+        result: WorkCallback | ProtocolError
         try:
-            outcome = await work
+            result = await work
         except ConnectionEnded:
             return
         except ProtocolError as error:
-            outcome = error
+            result = error
         except (ChangeRefused, QueueFailed) as error:
-            outcome = to_amqp_error(error)
-        tell(self.ref, WorkDone(outcome))
+            result = to_amqp_error(error)
+        tell(self.ref, WorkDone(result))
 
-    def _on_work_done(self, outcome: WorkCallback | ProtocolError) -> None:
+    def _on_work_done(self, result: WorkCallback | ProtocolError) -> None:
         self._is_work_running = False
         self.flow.release_queued_input(self._work_bytes)
         if self._is_closed or not self._is_channel_open:
             return
         self._channels_to_flush[ONLY_CHANNEL] = self.channel
-        if isinstance(outcome, ProtocolError):
-            self._on_work_failed(outcome)
+        if isinstance(result, ProtocolError):
+            self._on_work_failed(result)
         else:
-            outcome()
+            result()
         self._process_backlog()
 
     def _process_backlog(self) -> None:

@@ -143,7 +143,7 @@ class PublishBatch:
         self.needs_response = first_confirm > 0 or mandatory
         """Whether the client may need a confirm or a return for this batch."""
         self.needs_verification = self.needs_response
-        """Whether anybody relies on the outcome, so that the route must be proved current."""
+        """Whether anybody relies on the result, so that the route must be proved current."""
         self.hurry_verification: Callable[[], None] | None = None
         """Set while the batch waits for that proof, and called if it waits for nothing else."""
         self.publisher_sequence = publisher_sequence
@@ -227,8 +227,8 @@ class PublishBatch:
         """Whether any queue refused any of the messages."""
         return self.accepted_count < len(self.records) or bool(self.refused_positions)
 
-    def outcomes(self) -> list[tuple[int, int, bool]]:
-        """Return runs of messages with the same outcome, as (position, count, is refused)."""
+    def results(self) -> list[tuple[int, int, bool]]:
+        """Return runs of messages with the same result, as (position, count, is refused)."""
         runs, start = [], 0
         for is_refused, run in groupby(
             at >= self.accepted_count or at in self.refused_positions
@@ -316,7 +316,7 @@ class PublishBatch:
             before = batch
 
     def mark_routed(self) -> None:
-        """Record that the exchange has finished with this batch, whatever the outcome."""
+        """Record that the exchange has finished with this batch, whatever the result."""
         self.is_routed = True
         if self.on_routed is not None:
             self.on_routed()
@@ -331,7 +331,7 @@ class PublishBatch:
         """Record that a built-in queue takes no messages from this sender."""
         self.on_queue_done(accepted=0)
 
-    def on_outcome_unknown(self) -> None:
+    def on_result_unknown(self) -> None:
         """Note that the next refusal only means that a reply was lost. Subclasses override this."""
 
     def complete_unrouted(self) -> None:

@@ -43,7 +43,7 @@ DEATH_HEADERS: Final = (
 class DeadLetter(PublishBatch):
     """A dead-lettered message on its way to the dead-letter exchange's queues.
 
-    When it completes, it is sent back to its source queue, which learns the outcome from it.
+    When it completes, it is sent back to its source queue, which learns the result from it.
     """
 
     __slots__ = (
@@ -181,7 +181,7 @@ class DeadLetter(PublishBatch):
         super().complete_unrouted()
 
     def complete(self) -> None:
-        """Report the outcome to the source queue. Called once."""
+        """Report the result to the source queue. Called once."""
         if self.is_at_least_once and not self.stored_in_queues:
             self.is_unroutable, self.accepted_count = False, 0
         super().complete()
@@ -195,7 +195,7 @@ class DeadLetter(PublishBatch):
 
 
 class DeadLetterCopy(PublishBatch):
-    """The copy of a dead letter for one destination queue, which records that queue's outcome."""
+    """The copy of a dead letter for one destination queue, which records that queue's result."""
 
     __slots__ = ("dead_letter", "is_stored", "keeps_place", "queue")
     is_from_queue = True
@@ -230,7 +230,7 @@ class DeadLetterCopy(PublishBatch):
         self.on_queue_deleted()
 
     def complete(self) -> None:
-        """Report the outcome to the dead letter."""
+        """Report the result to the dead letter."""
         self.is_stored = self.is_stored and not self.is_refused
         self.dead_letter.on_copy_done(self)
 

@@ -14,7 +14,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties
 from leveret.storage import DamagedEntry, EntryView
 
-from .replicated.balance import Fate, Reason, Totals, parse_outcome
+from .replicated.balance import Fate, Reason, Totals, decode_removal
 
 if TYPE_CHECKING:
     from leveret.broker.publishing.batch import PublishBatch
@@ -123,10 +123,17 @@ class RecentDrops:
             self.unreported[queue, cause] += count
 
     def on_dropping(
-        self, uid: int, features: QueueFeatures, log: _Log, outcome: int, *, first: int, count: int
+        self,
+        uid: int,
+        features: QueueFeatures,
+        log: _Log,
+        removal_code: int,
+        *,
+        first: int,
+        count: int,
     ) -> None:
         """Report that a queue is about to drop `count` messages, starting with number `first`."""
-        reason, fate = parse_outcome(outcome)
+        reason, fate = decode_removal(removal_code)
         state = log.queue_state(uid)
         if state is not None and uid not in self.totals_before:
             self.totals_before[uid] = state.totals()

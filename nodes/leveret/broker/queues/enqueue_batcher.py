@@ -28,7 +28,7 @@ from .messages import ResumeWork
 from .provisional_ttl import PROVISIONAL_TTL_MIN_MS, DeadlineFinalizer
 from .replicated import commands, machine
 from .replicated.admission import Kinds, MessageKind
-from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, DROP_OUTCOMES
+from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, DROP_CODES
 from .replicated.incoming import PublisherRange
 from .replicated.message_attributes import read_attributes, read_kinds
 from .replicated.ranges import to_ranges
@@ -494,7 +494,7 @@ class EnqueueBatcher:
                     self._uid, batch, own, features=features, context=self._context, ref=self._ref
                 )
             elif own and reply != machine.INVALID:
-                batch.on_outcome_unknown()
+                batch.on_result_unknown()
             batch.on_queue_refused(own)
         if self.gate is not None and limit:
             for batch, own in reversed(refusals):  # Each sender's first refusal counts.
@@ -512,26 +512,26 @@ class EnqueueBatcher:
             self._log.submit(command, lambda _: None, self.features.durability.deferred)
 
     def submit_removals(self, leader: Leader | None) -> None:
-        """Submit the pending removals, with one command for each outcome.
+        """Submit the pending removals, with one command for each removal code.
 
         leader: the queue's leader object if this node leads the queue, otherwise None.
         """
         pending = self._actor_state.pending_removals
-        sequences = pending.pop(outcome := next(iter(pending)))
+        sequences = pending.pop(removal_code := next(iter(pending)))
         if pending:
             self.submit_removals(leader)
         if len(sequences) > STEP_MESSAGES_MAX:
-            pending[outcome] = sequences[STEP_MESSAGES_MAX:]
+            pending[removal_code] = sequences[STEP_MESSAGES_MAX:]
             del sequences[STEP_MESSAGES_MAX:]
             tell(self._ref, ResumeWork())
         if not sequences:
             return
-        if outcome in DROP_OUTCOMES:
+        if removal_code in DROP_CODES:
             self._context.drops.on_dropping(
                 self._uid,
                 self.features,
                 self._log,
-                outcome,
+                removal_code,
                 first=sequences[0],
                 count=len(sequences),
             )
@@ -542,7 +542,7 @@ class EnqueueBatcher:
         has_limit = self.features.publish_limit is not None
         on_removed = leader.track_removal(sequences) if leader and has_limit else lambda _: None
         command = commands.settle(
-            self._uid, to_ranges(sequences), "", outcome if self.is_counting else 0
+            self._uid, to_ranges(sequences), "", removal_code if self.is_counting else 0
         )
         state = self._log.queue_state(self._uid)
         # The next message of a group may be waiting for this removal.
@@ -557,7 +557,7 @@ class EnqueueBatcher:
         self._log.submit(command, on_removed, durability)
 
     def submit_confirmed_ack(self, settle: ConfirmedSettle, leader: Leader | None) -> None:
-        """Submit the removal of messages at once, and report the outcome when it is durable."""
+        """Submit the removal of messages at once, and reply when it is durable."""
         sequences = settle.sequences
         on_removed = None if leader is None else leader.track_removal(sequences)
 
@@ -575,8 +575,10 @@ class EnqueueBatcher:
                 case _:
                     settle.on_removed(())
 
-        outcome = AUTO_ACKNOWLEDGED if settle.is_automatic else ACKNOWLEDGED
-        command = self._context.format.confirmed_settle(self._uid, to_ranges(sequences), outcome)
+        removal_code = AUTO_ACKNOWLEDGED if settle.is_automatic else ACKNOWLEDGED
+        command = self._context.format.confirmed_settle(
+            self._uid, to_ranges(sequences), removal_code
+        )
         # Nobody waits for the removal after a basic.get without an acknowledgement.
         needs_sync = (
             not settle.is_automatic

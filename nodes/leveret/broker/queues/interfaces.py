@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 M = TypeVar("M")
 
 UNREACHABLE: Final = "unreachable"
-"""The reply to a command whose outcome is unknown.
+"""The reply to a command whose result is unknown.
 
 This happens when the link to the node that stores a transient queue breaks."""
 RECENT_OUTCOMES_MAX: Final = 500
@@ -335,7 +335,7 @@ class QueueActorState:
         self.pending_publishes: list[PublishBatch] = []
         self.unapplied = UnappliedCounts()
         self.pending_removals: defaultdict[int, list[int]] = defaultdict(list)
-        """The messages whose removal this node has yet to submit, by outcome."""
+        """The messages whose removal this node has yet to submit, by removal code."""
         self.consumers: dict[int, LocalConsumer] = {}
         self.last_request_number = 0
         """The ID of the most recent request that this node sent to the queue's leader."""

@@ -74,7 +74,7 @@ from .messages import (
 )
 from .recovery import LeaderRecovery, RecoveryReporter, sort_requests_for_new_leader
 from .replicated import commands, machine
-from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, REPLACED, REPORTED, outcome_of
+from .replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, REPLACED, REPORTED, encode_removal
 from .replicated.ranges import split_for_peer_message
 
 if TYPE_CHECKING:
@@ -211,8 +211,8 @@ class QueueActor(Actor[QueueMessage]):
             self._needs_leader_flush = True
         # A class pattern costs several times as much as these tests.
         if type(message) is Settle:
-            outcome = AUTO_ACKNOWLEDGED if message.is_automatic else ACKNOWLEDGED
-            self._actor_state.pending_removals[outcome] += message.sequences
+            removal_code = AUTO_ACKNOWLEDGED if message.is_automatic else ACKNOWLEDGED
+            self._actor_state.pending_removals[removal_code] += message.sequences
             # Release the messages in the leader now. The removal might be applied only after
             # the consumer has detached, which would requeue them.
             queue_leader = self._current_leader()
@@ -525,7 +525,7 @@ class QueueActor(Actor[QueueMessage]):
         if features.dead_letter_exchange is None and (
             features.stream or not self._context.may_be_outdated(self.uid, features)
         ):
-            self._actor_state.pending_removals[outcome_of("rejected")] += message.sequences
+            self._actor_state.pending_removals[encode_removal("rejected")] += message.sequences
             self._send_in_parts(protocol.ReleaseSettled(message.sequences))
         else:
             if self._log.is_durable:

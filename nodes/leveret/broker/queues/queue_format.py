@@ -13,7 +13,7 @@ from leveret.transport import Format
 
 from . import protocol
 from .replicated import commands
-from .replicated.balance import outcome_of
+from .replicated.balance import encode_removal
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable
@@ -31,17 +31,17 @@ class QueueFormat:
         """Follow `version`, which returns the format that the cluster has agreed on."""
         self._version = version
 
-    def outcome(self, reason: Reason, fate: Fate = "ended") -> int:
-        """Return the outcome for a command that removes messages, or 0 if the format has none."""
-        return outcome_of(reason, fate) if self._version() >= Format.BALANCES else 0
+    def removal_code(self, reason: Reason, fate: Fate = "ended") -> int:
+        """Return the code for a command that removes messages, or 0 if the format has none."""
+        return encode_removal(reason, fate) if self._version() >= Format.BALANCES else 0
 
-    def confirmed_settle(self, uid: int, ranges: Iterable[Range], outcome: int) -> bytes:
+    def confirmed_settle(self, uid: int, ranges: Iterable[Range], removal_code: int) -> bytes:
         """Return the command that removes messages and, if it can, replies which still existed."""
         version = self._version()
         if version < Format.SETTLE_AND_REPORT:
             return commands.settle(uid, ranges)
         return commands.SettleAndReport(
-            uid, commands.to_bounds(ranges), outcome if version >= Format.BALANCES else 0
+            uid, commands.to_bounds(ranges), removal_code if version >= Format.BALANCES else 0
         ).encode()
 
     def requeue_type(self) -> type[protocol.Requeue]:
@@ -120,7 +120,7 @@ class QueueFormat:
 
     @property
     def has_balances(self) -> bool:
-        """Whether removals carry their outcome, so that replicas count them."""
+        """Whether removals carry their removal code, so that replicas count them."""
         return self._version() >= Format.BALANCES
 
     @property

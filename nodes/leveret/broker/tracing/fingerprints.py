@@ -31,7 +31,7 @@ from leveret.amqp.properties import (
 
 ALWAYS_TRACED_MARKERS: Final = (b"taskS", b"\x05at_msl")
 """Byte strings that identify the content header of a task, result or workflow message."""
-TASK_OUTCOMES_ROUTING_KEY: Final = "amq.rabbitmq.reply-to.trace"
+TASK_RESULTS_ROUTING_KEY: Final = "amq.rabbitmq.reply-to.trace"
 """The routing key with which workers report failures of tasks whose results nobody stores."""
 HEADER_BYTES_MAX: Final = 4096
 """The size above which a content header is traced without its long values."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from leveret.cli.chaos.plan import Fault
-from leveret.cli.chaos.task_outcomes import TaskOutcomes
+from leveret.cli.chaos.task_results import TaskResults
 
 SHORT_HEARTBEAT_S: Final = 10
 TEMPORARY: Final = ""
@@ -54,7 +54,7 @@ class Activity:
     """Whether the run kills the command, and restarts it whenever it fails."""
     library: str = ""
     uses_tasks: bool = False
-    tasks: TaskOutcomes = field(default_factory=TaskOutcomes)
+    tasks: TaskResults = field(default_factory=TaskResults)
     nodes: set[int] = field(default_factory=set)
     """The nodes that it has tried to connect to."""
     uses_other_protocol: bool = False

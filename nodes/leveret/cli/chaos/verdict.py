@@ -50,7 +50,7 @@ def judge(seen: Observations) -> Verdict:
         if "no-reconnect" not in failures:  # That would explain missing traffic.
             findings += _judge_traffic(seen)
         findings += [*_judge_quiet_publishers(seen), *_judge_drops(seen), *_judge_tasks(seen)]
-        findings += _judge_outcome(seen)
+        findings += _judge_results(seen)
     return Verdict(sorted(findings, key=lambda one: one.is_warning), list(_not_judged(seen)))
 
 
@@ -178,7 +178,7 @@ def _without_end(seen: Observations, task_ids: Iterable[str]) -> set[str]:
     return set(task_ids).difference(*ends)
 
 
-def _judge_outcome(seen: Observations) -> Iterator[Finding]:
+def _judge_results(seen: Observations) -> Iterator[Finding]:
     check = seen.check
     if seen.backlog:
         text = (

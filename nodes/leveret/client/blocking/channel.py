@@ -21,7 +21,7 @@ from leveret.client.callbacks import check_sync
 from leveret.client.core import stream_keys
 from leveret.client.core.consumer import DEFAULT_PREFETCH, consume_arguments
 from leveret.client.core.content import header_template
-from leveret.client.core.outcome import Outcome
+from leveret.client.core.future import Future as ClientFuture
 from leveret.client.core.requests import REPLY_QUEUE, reply_destination
 from leveret.client.durations import limit_or_inf
 from leveret.client.errors import ClientError, Misuse, ReplyLost, TimedOut, copy_error
@@ -207,7 +207,7 @@ class Channel(ChannelDeclarations):
         data, properties = encode_payload(body, properties, headers)
         header = header_template(properties).encode(len(data))
 
-        def on_confirm(pending: Outcome[None]) -> None:
+        def on_confirm(pending: ClientFuture[None]) -> None:
             try:
                 if pending.error is None:
                     future.set_result(None)

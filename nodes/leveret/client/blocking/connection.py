@@ -25,7 +25,7 @@ from typing import Self
 from leveret.client.address import Address, ConnectionTarget, parse_url
 from leveret.client.base_connection import CLOSE_TIMEOUT_S
 from leveret.client.core.connection import ConnectionCore, closed_by_program_error
-from leveret.client.core.outcome import Outcome
+from leveret.client.core.future import Future
 from leveret.client.durations import limit_or_inf
 from leveret.client.errors import ClientError, ConnectionLost, TimedOut
 from leveret.client.password_file import POLL_INTERVAL_S
@@ -130,7 +130,7 @@ class Connection(ConnectionIO):
             leveret.client.errors.ConnectionClosed: the connection was closed by the ...
         """
         core = self._core
-        closed: Outcome[None] = Outcome()
+        closed: Future[None] = Future()
         with self._lock:
             if not core.is_closed:
                 core.close_waiters.append(closed)
@@ -225,12 +225,12 @@ class Connection(ConnectionIO):
         another._open()
         return another
 
-    def _wait_at_most(self, outcome: Outcome[object], timeout_s: float) -> None:
-        """Wait until `outcome` is done or the time is up, and raise in neither case."""
+    def _wait_at_most(self, future: Future[object], timeout_s: float) -> None:
+        """Wait until `future` is done or the time is up, and raise in neither case."""
         with self._lock:
             self._flush()
         with suppress(ClientError):
-            self._wait(outcome, timeout_s)
+            self._wait(future, timeout_s)
 
     # The background thread
 

@@ -11,7 +11,7 @@ from typing import Final, TypeVar
 from leveret.amqp import HEARTBEAT
 from leveret.client.base_connection import OUTPUT_BYTES_MAX, BaseConnection
 from leveret.client.core.connection import ConnectionCore, State
-from leveret.client.core.outcome import Outcome
+from leveret.client.core.future import Future
 from leveret.client.errors import ClientError, ConnectionLost, Misuse, TimedOut
 from leveret.client.reconnect import ReconnectPolicy
 
@@ -148,14 +148,14 @@ class ConnectionIO(BaseConnection):
                 self._send_error = error
                 transport.wake()
 
-    def _wait(self, outcome: Outcome[T], timeout_s: float | None = None) -> T:
-        """Wait for `outcome`, and return its value.
+    def _wait(self, future: Future[T], timeout_s: float | None = None) -> T:
+        """Wait for `future`, and return its value.
 
         Raises:
-            ClientError: the outcome failed.
-            TimedOut: the outcome didn't complete in time.
+            ClientError: the future failed.
+            TimedOut: the future didn't complete in time.
         """
-        if not outcome.is_done:
+        if not future.is_done:
             if threading.current_thread() is self._thread:
                 raise Misuse(
                     "this method waits for the broker, so it would hang inside a callback. Call "
@@ -164,18 +164,18 @@ class ConnectionIO(BaseConnection):
             woken = threading.Lock()
             woken.acquire()
 
-            def wake(_: Outcome[T]) -> None:
+            def wake(_: Future[T]) -> None:
                 woken.release()
 
             with self._lock:
-                if not outcome.is_done:
-                    outcome.add_callback(wake)
+                if not future.is_done:
+                    future.add_callback(wake)
             limit_s = self.timeout_s if timeout_s is None else timeout_s
-            if not outcome.is_done and not wait_for_lock(woken, limit_s):
+            if not future.is_done and not wait_for_lock(woken, limit_s):
                 with self._lock:
-                    outcome.remove_callback(wake)
+                    future.remove_callback(wake)
                 raise TimedOut(f"the broker did not answer within {limit_s:g} s")
-        return outcome.result()
+        return future.result()
 
     def _wait_ready(self) -> None:
         """Wait until the connection is ready.
@@ -193,12 +193,12 @@ class ConnectionIO(BaseConnection):
     def _wait_unblocked(self) -> None:
         """Wait until the broker stops blocking publishers."""
         while self._core.blocked is not None:
-            outcome: Outcome[None] = Outcome()
+            future: Future[None] = Future()
             with self._lock:
                 if self._core.blocked is None:
                     return
-                self._core.unblock_waiters.append(outcome)
-            self._wait(outcome)
+                self._core.unblock_waiters.append(future)
+            self._wait(future)
 
     def _wait_drained(self) -> None:
         """Wait while more than `OUTPUT_BYTES_MAX` bytes are unsent."""

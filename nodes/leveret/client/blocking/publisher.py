@@ -11,7 +11,7 @@ from leveret.amqp.fields import Value
 from leveret.client import tracing
 from leveret.client.base_publisher import BasePublisher
 from leveret.client.core.content import header_template
-from leveret.client.core.outcome import Outcome
+from leveret.client.core.future import Future
 from leveret.client.core.window import PendingPublish
 from leveret.client.errors import TimedOut
 from leveret.client.payloads import Payload, encode_payload
@@ -130,7 +130,7 @@ class Publisher(BasePublisher[ChannelRequests]):
                 f"{self.in_flight} messages were not confirmed within {limit_s:g} s"
             ) from None
 
-    def _on_confirm(self, pending: Outcome[None]) -> None:
+    def _on_confirm(self, pending: Future[None]) -> None:
         """Handle the confirm or failure of one message. Called under the lock."""
         self.in_flight -= 1
         if pending.error is None:

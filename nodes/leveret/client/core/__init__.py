@@ -10,10 +10,10 @@ clock or random numbers. Its caller moves the bytes:
 - `core.on_connection_lost(error)` reports that the transport is gone. In robust mode,
   `start_handshake` may follow.
 
-Operations such as `channel.publish` return an `Outcome`, which completes later. The async and the
+Operations such as `channel.publish` return a `Future`, which completes later. The async and the
 blocking client each have their own way to wait for it.
 
-Each module in this list imports only earlier ones: `outcome`, `pending_calls`, `wire`,
+Each module in this list imports only earlier ones: `future`, `pending_calls`, `wire`,
 `transaction`, `settlements`, `message`, `consumer`, `requests`, `window`, `topology`, `channel`,
 `recovery`, `login`, `connection`.
 """

@@ -31,8 +31,8 @@ from leveret.client.errors import (
 from leveret.extensions.resumption import OFFER_MARK, TIMED_OUT
 
 from .consumer import ChannelConsumers, ConsumerCore
+from .future import Future
 from .message import BaseMessage
-from .outcome import Outcome
 from .owners import Holder, Owner, Ownership, needs_check, owner_arguments, to_wire
 from .pending_calls import MethodCall, PendingCalls, ReplyTypes
 from .requests import PendingRequests
@@ -81,7 +81,7 @@ class ChannelCore:
         self.publisher, first = publisher
         self.error: ClientError | None = None
         """The error that closed the channel for good, if any."""
-        self.opened: Outcome[None] = Outcome()
+        self.opened: Future[None] = Future()
         self.is_open = False
         """Whether the broker has opened the channel since the last reconnect."""
         self.transaction = Transaction(is_enabled=transactional)
@@ -282,7 +282,7 @@ class ChannelCore:
         self.consumers.qos = spec.BasicQos(prefetch_count=count, is_global=True)
         return self.call(self.consumers.qos, spec.BasicQosOk)
 
-    def close(self) -> Outcome[object]:
+    def close(self) -> Future[object]:
         """Send channel.close. If the broker doesn't reply, the caller must call `close_locally`."""
         if self._close_call is not None:
             return self._close_call
@@ -354,7 +354,7 @@ class ChannelCore:
         declare: Mapping[str, Value] | None = None,
         owner: Owner | None = None,
     ) -> PendingPublish:
-        """Publish a message. Without confirms, the outcome is complete at once.
+        """Publish a message. Without confirms, the future is complete at once.
 
         declare: first declare the durable queue `routing_key` with these arguments. This gets no
             reply of its own; the message's confirm shows that it succeeded.
@@ -459,8 +459,8 @@ class ChannelCore:
 
     def start_request(
         self, properties: Properties | None
-    ) -> tuple[Properties, Outcome[BaseMessage]]:
-        """Return the properties for a request, and the outcome that will hold its reply.
+    ) -> tuple[Properties, Future[BaseMessage]]:
+        """Return the properties for a request, and the future that will hold its reply.
 
         Call `consume_replies` first, and always call `requests.discard` afterwards.
         """
@@ -489,7 +489,7 @@ class ChannelCore:
         tag: str = "",
         is_resumable: bool = False,
     ) -> ConsumerCore:
-        """Create a consumer. Its `started` outcome completes when the broker accepts it.
+        """Create a consumer. Its `started` future completes when the broker accepts it.
 
         Raises:
             ClientError: the channel is closed.
@@ -632,7 +632,7 @@ class ChannelCore:
             self.on_connection_lost(error)
             self.sessions.on_timeout()
             return
-        culprits: Sequence[Outcome[object] | PendingPublish] = []
+        culprits: Sequence[Future[object] | PendingPublish] = []
         suspect = self._pending_calls.find_failed_call(cause, error.reply_text)
         if cause == _QUEUE_DECLARE_IDS and not (suspect and suspect[0]):
             # The broker confirms earlier messages before it closes the channel.
@@ -648,8 +648,8 @@ class ChannelCore:
             self._wire.body_size_max = error.size_max or self._wire.body_size_max
         # Mark the channel as lost first, so that a caller that retries at once has to wait.
         self.on_connection_lost(error)
-        for outcome in culprits:
-            outcome.fail(copy_error(error))
+        for future in culprits:
+            future.fail(copy_error(error))
         if not self._wire.is_robust or self._unexplained_close_count > _UNEXPLAINED_CLOSES_MAX:
             self.close_with_error(error)
 

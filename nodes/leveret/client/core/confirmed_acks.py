@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.amqp import spec
 
-from .outcome import Outcome
+from .future import Future
 
 if TYPE_CHECKING:
     from .channel import ChannelCore
@@ -20,7 +20,7 @@ TAGS_PER_REQUEST_MAX: Final = 255
 
 def send_acks(
     channel: ChannelCore, messages: Sequence[BaseMessage], *, is_supported: bool
-) -> list[Outcome[bool | None]]:
+) -> list[Future[bool | None]]:
     """Acknowledge `messages`, and return the future result of `ack_confirmed` for each.
 
     Pass at most `TAGS_PER_REQUEST_MAX` unsettled messages, all delivered since the channel last
@@ -28,7 +28,7 @@ def send_acks(
     """
     epoch = channel.settlements.epoch
     tags = [message.delivery_tag for message in messages]
-    answers: list[Outcome[bool | None]] = [Outcome() for _ in messages]
+    answers: list[Future[bool | None]] = [Future() for _ in messages]
     if is_supported:
         method = spec.QueueDeclare(
             queue=ACK_QUEUE, passive=True, arguments={"x-delivery-tags": list(tags)}

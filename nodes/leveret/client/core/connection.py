@@ -42,10 +42,10 @@ from leveret.client.errors import (
 from leveret.extensions.deletion_notices import CONTROL_CHANNEL, DELETION_NOTICES
 
 from .channel import CHANNEL_CLOSE, ChannelCore
+from .future import Future
 from .heartbeats import Heartbeats
 from .login import Login
 from .message import BaseMessage
-from .outcome import Outcome
 from .pending_calls import MethodCall
 from .recovery import DECLARATIONS_PER_CHANNEL_MIN, EXTRA_CHANNELS_MAX, TopologyRecovery
 from .topology import Topology
@@ -87,23 +87,23 @@ class ConnectionCore:
         self.topology = Topology()
         self.channels: dict[int, ChannelCore] = {}
         self.heartbeats = Heartbeats(0, is_quick=False)
-        self.logged_in: Outcome[None] = Outcome()
-        """An outcome that succeeds when the current socket's handshake is complete."""
+        self.logged_in: Future[None] = Future()
+        """A future that succeeds when the current socket's handshake is complete."""
         self.server_properties: dict[str, Value] = {}
         self.blocked: str | None = None
         """The reason why the broker is blocking publishers, or None."""
         self.is_on_reserve = False
         """Whether the broker has an alarm, but lets this connection publish from a reserve."""
-        self.unblock_waiters: list[Outcome[None]] = []
-        self.ready: Outcome[None] = Outcome()
-        """An outcome that succeeds when the connection becomes usable, and fails if it closes
+        self.unblock_waiters: list[Future[None]] = []
+        self.ready: Future[None] = Future()
+        """A future that succeeds when the connection becomes usable, and fails if it closes
         first."""
-        self.interrupted: Outcome[None] = Outcome()
-        """An outcome that completes the next time that the connection breaks and starts to
+        self.interrupted: Future[None] = Future()
+        """A future that completes the next time that the connection breaks and starts to
         reconnect."""
-        self.close_waiters: list[Outcome[None]] = []
-        """Outcomes to complete when the connection is closed for good."""
-        self._late_close_oks: dict[int, Outcome[None]] = {}
+        self.close_waiters: list[Future[None]] = []
+        """Futures to complete when the connection is closed for good."""
+        self._late_close_oks: dict[int, Future[None]] = {}
         self.was_ready = False
         """Whether the latest connection attempt reached the state READY."""
         self.delivered_count = 0
@@ -172,7 +172,7 @@ class ConnectionCore:
         assert self.state is State.DOWN
         self._login = login
         self._has_several_addresses = has_several_addresses
-        self.logged_in = Outcome()
+        self.logged_in = Future()
         self._awaits_first_byte = True
         self.was_ready = False
         self.state = State.SHAKING
@@ -273,7 +273,7 @@ class ConnectionCore:
             )
             return
         if previous_state is State.READY:
-            self.ready = Outcome()
+            self.ready = Future()
             self.recoveries += 1
         for channel in list(self.channels.values()):
             channel.on_connection_lost(error)
@@ -281,7 +281,7 @@ class ConnectionCore:
                 channel.close_locally()
         self._unblock()
         if previous_state is State.READY:
-            interrupted, self.interrupted = self.interrupted, Outcome()
+            interrupted, self.interrupted = self.interrupted, Future()
             interrupted.succeed(None)
 
     def close_with_error(self, error: ClientError) -> None:
@@ -295,12 +295,12 @@ class ConnectionCore:
             channel.close_with_error(error)
         self.ready.fail(error)
         if self.ready.error is None:
-            self.ready = Outcome()
+            self.ready = Future()
             self.ready.fail(error)
         self._unblock()
         ended, self.close_waiters = self.close_waiters, []
-        for outcome in ended:
-            outcome.succeed(None)
+        for future in ended:
+            future.succeed(None)
 
     # Operations
 
@@ -314,7 +314,7 @@ class ConnectionCore:
     def open_channel(
         self, *, confirms: bool, transactional: bool, publisher: tuple[str, int] | None = None
     ) -> ChannelCore:
-        """Create a channel. Its `opened` outcome completes when the broker has opened it.
+        """Create a channel. Its `opened` future completes when the broker has opened it.
 
         publisher: a publisher name chosen by the program, and its first sequence number.
 
@@ -425,9 +425,9 @@ class ConnectionCore:
         elif channel is not None and isinstance(event, Ack | ContentReceived):
             channel.receive(event)
 
-    def expect_close_ok(self, channel_number: int) -> Outcome[None]:
-        """Return an outcome for the broker's reply to a close that has ended locally already."""
-        return self._late_close_oks.setdefault(channel_number, Outcome())
+    def expect_close_ok(self, channel_number: int) -> Future[None]:
+        """Return a future for the broker's reply to a close that has ended locally already."""
+        return self._late_close_oks.setdefault(channel_number, Future())
 
     def _end_late_closes(self) -> None:
         while self._late_close_oks:
@@ -565,8 +565,8 @@ class ConnectionCore:
     def _unblock(self) -> None:
         self.blocked, self.is_on_reserve = None, False
         waiting, self.unblock_waiters = self.unblock_waiters, []
-        for outcome in waiting:
-            outcome.succeed(None)
+        for future in waiting:
+            future.succeed(None)
 
     # Recovery
 

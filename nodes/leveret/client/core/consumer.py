@@ -29,8 +29,8 @@ from leveret.extensions.resumption import (
     SHARED_MARK,
 )
 
+from .future import Future
 from .message import STREAM_OFFSET, BaseMessage
-from .outcome import Outcome
 from .owners import Ownership, to_wire
 from .pending_calls import MethodCall
 from .sessions import ChannelSessions, Session
@@ -77,7 +77,7 @@ class ConsumerCore:
         self.exclusive = exclusive
         self.prefetch = prefetch
         self.arguments = arguments
-        self.started: Outcome[None] = Outcome()
+        self.started: Future[None] = Future()
         self.error: ClientError | None = None
         """The error that ended the consumer, if any."""
         self.is_finished = False
@@ -360,7 +360,7 @@ class ChannelConsumers:
             consumer.leave_session()
             consumer.session = self.sessions.start(consumer.queue)
 
-    def cancel(self, consumer: ConsumerCore) -> Outcome[object]:
+    def cancel(self, consumer: ConsumerCore) -> Future[object]:
         """Cancel a consumer, and requeue its buffered messages."""
         if consumer.cancel_call is not None:
             return consumer.cancel_call

@@ -10,7 +10,7 @@ from leveret.amqp import Delivery, Properties
 from leveret.amqp.fields import Table
 from leveret.client.errors import AlreadySettled
 
-from .outcome import Outcome
+from .future import Future
 from .settlements import Arrival, DeliveryEpoch, Release, Settlement, Settlements
 
 STREAM_OFFSET: Final = "x-stream-offset"
@@ -30,7 +30,7 @@ class MessageSession(Protocol):
     ) -> bool: ...
 
     def on_confirmed_ack(
-        self, message: BaseMessage, answer: Outcome[bool | None], *, took_effect: bool | None
+        self, message: BaseMessage, answer: Future[bool | None], *, took_effect: bool | None
     ) -> None: ...
 
     def drop(self, message: BaseMessage) -> None: ...

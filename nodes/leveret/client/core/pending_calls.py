@@ -15,13 +15,13 @@ from leveret.amqp import Method, spec
 from leveret.amqp.failover import split_stream_start
 from leveret.amqp.owners import split_grant
 
-from .outcome import Outcome
+from .future import Future
 
 ReplyTypes: TypeAlias = "type[Method] | tuple[type[Method], ...]"
 
 
-class MethodCall(Outcome[object]):
-    """An AMQP method sent to the broker, and the outcome that will hold its reply.
+class MethodCall(Future[object]):
+    """An AMQP method sent to the broker, and the future that will hold its reply.
 
     reply_types: the methods that count as its reply.
     is_repeatable: whether it is safe to send the method again after a reconnect.

@@ -7,8 +7,8 @@ from typing import Final
 from leveret.amqp import Properties
 from leveret.client.errors import ClientError, Misuse, copy_error
 
+from .future import Future
 from .message import BaseMessage
-from .outcome import Outcome
 
 REPLY_QUEUE: Final = "amq.rabbitmq.reply-to"
 """The pseudo-queue to consume for direct reply-to."""
@@ -19,18 +19,18 @@ class PendingRequests:
 
     def __init__(self) -> None:
         self.reply_to = ""
-        self._replies_by_correlation_id: dict[str, Outcome[BaseMessage]] = {}
+        self._replies_by_correlation_id: dict[str, Future[BaseMessage]] = {}
         self._request_count = 0
 
     def add(
         self, publisher: str, reply_to: str, properties: Properties | None
-    ) -> tuple[Properties, Outcome[BaseMessage]]:
-        """Register a request. Return its properties, and the outcome that will hold its reply."""
+    ) -> tuple[Properties, Future[BaseMessage]]:
+        """Register a request. Return its properties, and the future that will hold its reply."""
         self._request_count += 1
         request_properties = Properties() if properties is None else properties.copy()
         request_properties.correlation_id = f"{publisher}.{self._request_count}"
         request_properties.reply_to = reply_to
-        reply: Outcome[BaseMessage] = Outcome()
+        reply: Future[BaseMessage] = Future()
         self._replies_by_correlation_id[request_properties.correlation_id] = reply
         return request_properties, reply
 

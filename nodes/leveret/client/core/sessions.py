@@ -21,9 +21,9 @@ from leveret.client.errors import ClientError, is_transient
 from leveret.extensions import resumption
 from leveret.extensions.resumption import Check, Checked, Extend, Resume, Resumed, Status
 
+from .future import Future
 from .message import BaseMessage
 from .named_requests import read_reply, request_method
-from .outcome import Outcome
 from .pending_calls import MethodCall
 from .settlements import Arrival, Settlement, Settlements
 
@@ -51,7 +51,7 @@ class ChannelSessions:
         self.on_stale: Callable[[BaseMessage], object] | None = None
         self.on_timeout: Callable[[], object] | None = None
         """If set, a consumer timeout only suspends the deliveries, and then this is called."""
-        self.resumed: Outcome[None] = Outcome()
+        self.resumed: Future[None] = Future()
         """Done unless a session waits for its resume."""
         self.resumed.succeed(None)
         self.has_unsent_settlements = False
@@ -84,7 +84,7 @@ class ChannelSessions:
         self.loss_count += 1
         self._suspended = set(self._sessions)
         if self._suspended and self.resumed.is_done:
-            self.resumed = Outcome()
+            self.resumed = Future()
 
     def is_suspended(self, session: Session) -> bool:
         """Return whether a session waits for its resume."""
@@ -150,7 +150,7 @@ class Session:
         self._settlements = channel.settlements
         self._settled: dict[str, Settlement | None] = {}
         """The settlements that may not be stored yet. None stands for an ack."""
-        self._unconfirmed_acks: dict[str, tuple[int, Outcome[bool | None]]] = {}
+        self._unconfirmed_acks: dict[str, tuple[int, Future[bool | None]]] = {}
         """The confirmed acks that have lost their reply, each with its epoch and its answer."""
         self._check_at_count = SETTLEMENTS_PER_CHECK
         self._pending_check_count = 0
@@ -204,7 +204,7 @@ class Session:
         return True
 
     def on_confirmed_ack(
-        self, message: BaseMessage, answer: Outcome[bool | None], *, took_effect: bool | None
+        self, message: BaseMessage, answer: Future[bool | None], *, took_effect: bool | None
     ) -> None:
         """Answer a confirmed ack. If its reply is lost, leave the answer to the resume."""
         if took_effect is None and self.on_settled(message, None, is_sent=False):

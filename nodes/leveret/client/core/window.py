@@ -29,7 +29,7 @@ from leveret.client.errors import (
     copy_error,
 )
 
-from .outcome import Outcome
+from .future import Future
 from .owners import Owner, can_check, to_wire
 from .wire import Wire
 
@@ -47,7 +47,7 @@ PLACEHOLDER_ROUTING_KEY: Final = "amq.leveret.nothing"
 The placeholder keeps later sequence numbers unchanged. No queue has this name."""
 
 
-class PendingPublish(Outcome[None]):
+class PendingPublish(Future[None]):
     """A published message that is waiting for the broker's confirm."""
 
     __slots__ = (

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Self, TypeVar, TypeVarTuple
 
-from leveret.client.core.outcome import Outcome
+from leveret.client.core.future import Future
 from leveret.client.errors import Misuse
 
 T = TypeVar("T")
@@ -229,35 +229,35 @@ class AsyncioLoop:
     async def checkpoint_if_cancelled(self) -> None:
         """Do nothing, because asyncio cancels only tasks that are waiting."""
 
-    async def wait_for(self, outcome: Outcome[T], on_cancel: Callable[[], None] | None = None) -> T:
-        if outcome.is_done:
+    async def wait_for(self, future: Future[T], on_cancel: Callable[[], None] | None = None) -> T:
+        if future.is_done:
             await asyncio.sleep(0)
-            return outcome.result()
+            return future.result()
         self.check_thread()
-        future = self._loop.create_future()
+        waiter = self._loop.create_future()
 
-        def wake(_: Outcome[T]) -> None:
-            if not future.done():
-                future.set_result(None)
+        def wake(_: Future[T]) -> None:
+            if not waiter.done():
+                waiter.set_result(None)
 
-        outcome.add_callback(wake)
+        future.add_callback(wake)
         try:
-            await future
+            await waiter
         except asyncio.CancelledError:
-            outcome.remove_callback(wake)
+            future.remove_callback(wake)
             if on_cancel is not None:
                 on_cancel()
             raise
-        return outcome.result()
+        return future.result()
 
-    async def wait_shielded(self, outcome: Outcome[T], timeout_s: float) -> None:
-        if outcome.is_done:
+    async def wait_shielded(self, future: Future[T], timeout_s: float) -> None:
+        if future.is_done:
             return
-        future = self._loop.create_future()
-        timer = self._loop.call_later(timeout_s, future.cancel)
-        outcome.add_callback(lambda _: None if future.done() else future.set_result(None))
+        waiter = self._loop.create_future()
+        timer = self._loop.call_later(timeout_s, waiter.cancel)
+        future.add_callback(lambda _: None if waiter.done() else waiter.set_result(None))
         try:
-            await _wait_despite_cancellation(future)
+            await _wait_despite_cancellation(waiter)
         finally:
             timer.cancel()
 

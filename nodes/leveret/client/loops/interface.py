@@ -12,7 +12,7 @@ from contextlib import AbstractAsyncContextManager
 from types import TracebackType
 from typing import Protocol, Self, TypeVar, TypeVarTuple
 
-from leveret.client.core.outcome import Outcome
+from leveret.client.core.future import Future
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
@@ -120,17 +120,17 @@ class Loop(Protocol):
     def checkpoint_if_cancelled(self) -> Awaitable[None]:
         """Raise if the caller is cancelled, without letting other tasks run."""
 
-    async def wait_for(self, outcome: Outcome[T], on_cancel: Callable[[], None] | None = None) -> T:
-        """Wait for `outcome` and return its value. Several tasks may wait for the same outcome.
+    async def wait_for(self, future: Future[T], on_cancel: Callable[[], None] | None = None) -> T:
+        """Wait for `future` and return its value. Several tasks may wait for the same future.
 
         Other tasks always get to run. `on_cancel` is called if the wait is cancelled.
 
         Raises:
-            ClientError: the outcome failed.
+            ClientError: the future failed.
         """
 
-    async def wait_shielded(self, outcome: Outcome[T], timeout_s: float) -> None:
-        """Wait up to `timeout_s` for `outcome`, even if the caller is cancelled."""
+    async def wait_shielded(self, future: Future[T], timeout_s: float) -> None:
+        """Wait up to `timeout_s` for `future`, even if the caller is cancelled."""
 
     def cancel_scope(self, deadline: float = ...) -> CancelScope: ...
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, TypeVar
 
 import trio
 
-from leveret.client.core.outcome import Outcome
+from leveret.client.core.future import Future
 from leveret.client.errors import Misuse
 
 if TYPE_CHECKING:
@@ -92,34 +92,34 @@ class TrioLoop:
     def call_soon_threadsafe(self, function: Callable[[], object]) -> None:
         self._token.run_sync_soon(function)
 
-    async def wait_for(self, outcome: Outcome[T], on_cancel: Callable[[], None] | None = None) -> T:
-        if outcome.is_done:
+    async def wait_for(self, future: Future[T], on_cancel: Callable[[], None] | None = None) -> T:
+        if future.is_done:
             await trio.lowlevel.checkpoint()
-            return outcome.result()
+            return future.result()
         try:
             task = trio.lowlevel.current_task()
         except RuntimeError:
             raise _wrong_thread_error() from None
 
-        def wake(_: Outcome[T]) -> None:
+        def wake(_: Future[T]) -> None:
             trio.lowlevel.reschedule(task)
 
         def abort(_: Callable[[], Error]) -> trio.lowlevel.Abort:
-            outcome.remove_callback(wake)
+            future.remove_callback(wake)
             if on_cancel is not None:
                 on_cancel()
             return trio.lowlevel.Abort.SUCCEEDED
 
-        if outcome.notify is None:  # saves a call for each message
-            outcome.notify = wake
+        if future.notify is None:  # saves a call for each message
+            future.notify = wake
         else:
-            outcome.add_callback(wake)
+            future.add_callback(wake)
         await trio.lowlevel.wait_task_rescheduled(abort)
-        return outcome.result()
+        return future.result()
 
-    async def wait_shielded(self, outcome: Outcome[T], timeout_s: float) -> None:
+    async def wait_shielded(self, future: Future[T], timeout_s: float) -> None:
         with self.cleanup_scope(timeout_s):
-            await self.wait_for(outcome)
+            await self.wait_for(future)
 
     def cancel_scope(self, deadline: float = inf) -> trio.CancelScope:
         return trio.CancelScope(deadline=deadline)

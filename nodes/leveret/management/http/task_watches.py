@@ -1,7 +1,7 @@
 """Tracks workers and their tasks, but only while someone has the Tasks page open.
 
 Workers publish events about themselves and, with `-E`, about each task; Celery's workers do the
-same. Task outcomes also come from the results stream. A watch creates only a temporary queue, and
+same. Task results also come from the results stream. A watch creates only a temporary queue, and
 drops events that arrive faster than it can read them.
 """
 

@@ -158,10 +158,10 @@ async def call_task(
         origin=f"{call.principal.user} by HTTP",
         reply_to=RESULT_STREAM if keeps_results else None,
     )
-    outcome = await publish_as_caller(call, "", queue, properties, body)
-    if outcome == "unroutable":
+    result = await publish_as_caller(call, "", queue, properties, body)
+    if result == "unroutable":
         raise bad_request(f"there is no queue {queue!r}")
-    if outcome == "refused":
+    if result == "refused":
         raise publish_refused_error("", queue)
     return {"id": task_id}
 

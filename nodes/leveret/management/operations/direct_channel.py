@@ -19,7 +19,7 @@ from leveret.amqp import Properties, errors, frames
 from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.amqp.fields import SHORTSTR_MAX, decode_table, encode_shortstr, encode_table
 from leveret.broker.access import AccessError
-from leveret.broker.channels.in_process import InProcessChannel, PublishOutcome, run_channel
+from leveret.broker.channels.in_process import InProcessChannel, PublishStatus, run_channel
 from leveret.broker.channels.operations import bindings, consumers, exchanges, queues, requests
 from leveret.broker.outside_users import Subject, settle
 from leveret.broker.publishing.publisher_sequence import PublisherSequence
@@ -175,7 +175,7 @@ class DirectChannel(InProcessChannel):
         *,
         mandatory: bool,
         sequence: PublisherSequence | None = None,
-    ) -> PublishOutcome:
+    ) -> PublishStatus:
         """Like `publish`, but for encoded properties and a body, whose sizes are checked."""
         await self.wait_while_blocked(is_publisher=self.flow.is_publisher)
         try:
@@ -204,8 +204,8 @@ class DirectChannel(InProcessChannel):
         Raise `OperationError` if a queue refuses the message.
         """
         header = properties.encode(len(body))
-        outcome = await self.publish_content(exchange, routing_key, header, body, mandatory=False)
-        if outcome == "refused":
+        result = await self.publish_content(exchange, routing_key, header, body, mandatory=False)
+        if result == "refused":
             raise publish_refused_error(exchange, routing_key)
 
     async def wait_while_blocked(self, *, is_publisher: bool) -> None:

@@ -277,7 +277,7 @@ class Salvage:
         losses.entries.extend((replay.log.group_id, index) for index in sorted(lost))
         for one in list(find_lost_messages(machine, model, lost, replay.read_entry)):
             losses.messages.append(one)
-            damaged = QueueFormat(lambda: model.format).outcome("damaged")
+            damaged = QueueFormat(lambda: model.format).removal_code("damaged")
             machine.queues[one.uid].settle(one.ranges, damaged)
         orphans = [uid for uid in machine.queues if uid >= model.next_queue_uid]
         if count := sum(machine.queues[uid].live_count for uid in orphans):

@@ -273,7 +273,7 @@ class _WillBatch(SystemMessage):
     may_confirm_early = False
     is_in_doubt = False
 
-    def on_outcome_unknown(self) -> None:
+    def on_result_unknown(self) -> None:
         self.is_in_doubt = True
 
 

@@ -18,8 +18,8 @@ CONSUMED_IDS_KEPT: Final = 200
 """The number of IDs from before the previous restart that a workflow run keeps, to detect
 duplicates."""
 _INPUT_KINDS: Final = frozenset({records.SIGNAL, records.CANCEL})
-_OUTCOME_KINDS: Final = frozenset({records.STEP_DONE, records.STEP_FAILED})
-_STEP_KINDS: Final = _OUTCOME_KINDS | {
+_RESULT_KINDS: Final = frozenset({records.STEP_DONE, records.STEP_FAILED})
+_STEP_KINDS: Final = _RESULT_KINDS | {
     records.STEP_STARTED,
     records.STEP_SENT,
     records.ATTEMPT_FAILED,
@@ -44,7 +44,7 @@ class History:
         """The records that are needed to replay the workflow's code."""
         self.steps: dict[str, Record] = {}
         """The first record of each step, by step ID."""
-        self.outcomes: dict[str, Record] = {}
+        self.results: dict[str, Record] = {}
         self.closed_steps: dict[str, Record] = {}
         self.versions: dict[str, Record] = {}
         self.warnings: dict[str, Record] = {}
@@ -237,7 +237,7 @@ class History:
             step_id not in self.steps or step_id in self.closed_steps
         ):
             return False
-        if step_id in self.outcomes or (
+        if step_id in self.results or (
             record.kind == records.STEP_STARTED and step_id in self.steps
         ):
             return False
@@ -248,8 +248,8 @@ class History:
             self._begun_by_step_key[self.step_key(step_id)] = record
         elif record.kind == records.STEP_CLOSED:
             self.closed_steps[step_id] = record
-        elif record.kind in _OUTCOME_KINDS:
-            self.outcomes[step_id] = record
+        elif record.kind in _RESULT_KINDS:
+            self.results[step_id] = record
             self.pending_requests.pop(record.request or "", None)
         self._append_event(record)
         return True
@@ -327,7 +327,7 @@ class History:
             if event.kind == records.CANCEL and event.position > first.after
         ]
         closed = [self.closed_steps[step_id].after] if step_id in self.closed_steps else []
-        cutoff = min([self.outcomes.get(step_id, first).position, *closed, *cancels])
+        cutoff = min([self.results.get(step_id, first).position, *closed, *cancels])
         cutoff = max(cutoff, first.after + 1)
         forgotten = {step_id} | {at for at, step in self.steps.items() if step.after >= cutoff}
 
@@ -370,23 +370,23 @@ class History:
         tried = {one.place for one in self.events if one.kind == records.ATTEMPT_FAILED}
         self.stopped_steps = {
             step_id
-            for step_id, outcome in self.outcomes.items()
-            if outcome.reason in {records.CANCEL, records.NOT_CALLED}
-            and outcome.position > last_begun
+            for step_id, result in self.results.items()
+            if result.reason in {records.CANCEL, records.NOT_CALLED}
+            and result.position > last_begun
             # A task that has been tried must not come back with another key.
             and (self.steps[step_id].step == "function" or step_id not in tried)
         }
         children = {
             step_id
-            for step_id, outcome in self.outcomes.items()
+            for step_id, result in self.results.items()
             if self.steps[step_id].step == "workflow"
-            and outcome.kind == records.STEP_FAILED
-            and outcome.position > last_begun
-            and not outcome.epoch  # the child wrote it
+            and result.kind == records.STEP_FAILED
+            and result.position > last_begun
+            and not result.epoch  # the child wrote it
         }
         self.reopened_children |= children
-        for step_id in children:  # the child's next outcome has the same ID
-            self._seen_ids.pop(self.outcomes[step_id].id, None)
+        for step_id in children:  # the child's next result has the same ID
+            self._seen_ids.pop(self.results[step_id].id, None)
         self.reopen_count += 1
         self.has_timeout = False
         for step_id in self.stopped_steps:
@@ -418,7 +418,7 @@ class History:
             name: one for name, one in self._first_by_key_name.items() if one in kept
         }
         self.steps = {at: one for at, one in self.steps.items() if one in kept}
-        self.outcomes = {at: one for at, one in self.outcomes.items() if one in kept}
+        self.results = {at: one for at, one in self.results.items() if one in kept}
         self.closed_steps = {at: one for at, one in self.closed_steps.items() if one in kept}
         self._begun_by_step_key = {
             key: one for key, one in self._begun_by_step_key.items() if one in kept

@@ -40,12 +40,12 @@ REOPEN: Final = "reopen"
 If the run's parent sends it, `request` is the ID of the parent's cancel, which it undoes."""
 CONTINUING_KINDS: Final = (RETRY, REOPEN)
 NOT_CALLED: Final = "not called"
-"""The `reason` in the outcome of a function that doesn't take the arguments that it was given."""
+"""The `reason` in the result of a function that doesn't take the arguments that it was given."""
 ATTEMPT_FAILED: Final = "tried"
 """The kind of record which reports that a task or a function has failed and will be retried."""
 
-# These kinds of records describe a step. The run's worker writes them, except for the outcomes of
-# tasks and child workflows. A function step needs only one record, its outcome.
+# These kinds of records describe a step. The run's worker writes them, except for the results of
+# tasks and child workflows. A function step needs only one record, its result.
 STEP_STARTED: Final = "begun"
 CANCELLABLE: Final = "cancellable"
 """The `reason` in that record of a task or a child, unless it is shielded or part of a clean-up."""
@@ -150,7 +150,7 @@ class Record:
     child: str = ""
     """The run ID of a child workflow, if that isn't the step's key."""
     reason: str = ""
-    """`CANCEL` in the outcome of a function or task that a cancel has stopped, or `NOT_CALLED`.
+    """`CANCEL` in the result of a function or task that a cancel has stopped, or `NOT_CALLED`.
 
     `REOPEN` in the restart of a run that an operator has resumed or retried."""
     format: int = 0

@@ -79,7 +79,7 @@ def find_obsolete(history: History, wakeups: Iterable[Record], now_ms: int) -> l
         # A resume can open the last steps again.
         if closed := history.closed_steps.get(timer.place):
             return closed.after < last_begun
-        outcome = history.outcomes.get(timer.place)
-        return outcome is not None and outcome.position <= last_begun
+        result = history.results.get(timer.place)
+        return result is not None and result.position <= last_begun
 
     return list(map(is_obsolete, wakeups))

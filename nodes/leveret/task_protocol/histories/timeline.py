@@ -46,7 +46,7 @@ class Event(msgspec.Struct, kw_only=True):
     state: str = ""
     at_ms: int
     ready_ms: int | None = None
-    """When a function step became ready to run. Its `at_ms` is the time of its first outcome."""
+    """When a function step became ready to run. Its `at_ms` is the time of its first result."""
     ended_ms: int | None = None
     due_ms: int | None = None
     key: str = ""
@@ -94,7 +94,7 @@ def timeline(history: History) -> list[Event]:
     if history.end_record is not None:
         state = "done" if history.end_record.name == records.SUCCESS else "failed"
         events.append(Event(kind="end", state=state, at_ms=history.end_record.at_ms))
-        _add_outcome(events[-1], history.end_record)
+        _add_result(events[-1], history.end_record)
         if history.state == records.CANCELLED:
             events[-1].state, events[-1].error, events[-1].stack = "cancelled", "", ""
         for event in events:
@@ -112,7 +112,7 @@ def failure_reason(record: Record) -> str:
     if record.kind == records.PAUSED:
         return record.body.decode(errors="replace")[:TRACEBACK_LENGTH_MAX]
     event = Event(kind="end", state="failed", at_ms=record.at_ms)
-    _add_outcome(event, record)
+    _add_result(event, record)
     return event.error
 
 
@@ -150,21 +150,21 @@ def _update_step_event(event: Event, record: Record) -> None:
     event.ended_ms = None if event.is_open else record.at_ms
     event.error = event.stack = ""
     if record.body:
-        _add_outcome(event, record)
+        _add_result(event, record)
     if record.kind == records.ATTEMPT_FAILED:
         event.due_ms = record.due_ms or event.due_ms
     elif event.state == "failed":
         event.state = _STATE_BY_ERROR.get(event.error.partition(":")[0], "failed")
 
 
-def _add_outcome(event: Event, outcome: Record) -> None:
-    """Copy the value or error of `outcome` into `event`.
+def _add_result(event: Event, record: Record) -> None:
+    """Copy the value or error of `record` into `event`.
 
     The body has the format of a task result.
     """
-    meta = _parse_json(outcome)
+    meta = _parse_json(record)
     if not isinstance(meta, dict):
-        text = _body_preview(outcome)
+        text = _body_preview(record)
         event.value, event.error = (text, "") if event.state == "done" else ("", text)
         return
     result = meta.get("result")

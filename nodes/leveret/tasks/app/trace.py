@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import states
-from leveret.tasks.execution.runner import BlockingTask, TaskOutcome, run_untraced, tracer_finders
+from leveret.tasks.execution.runner import BlockingTask, TaskResult, run_untraced, tracer_finders
 from leveret.tasks.protocol.message import Request
 
 __all__ = ["build_tracer", "task_has_custom"]
@@ -59,27 +59,27 @@ def log_received(request: Request) -> None:
         _log_task_event(strategy_logger, LOG_RECEIVED, request, eta=request.eta)
 
 
-def log_outcome(request: Request, task: Any, outcome: TaskOutcome) -> None:
-    """Log the outcome of a task."""
-    value = outcome.value
-    if outcome.state == states.SUCCESS:
+def log_result(request: Request, task: Any, result: TaskResult) -> None:
+    """Log the result of a task."""
+    value = result.value
+    if result.state == states.SUCCESS:
         if logger.isEnabledFor(logging.INFO):
             value_repr = truncated_repr(value, task.resultrepr_maxsize)
             _log_task_event(
-                logger, LOG_SUCCESS, request, runtime=outcome.runtime_s, return_value=value_repr
+                logger, LOG_SUCCESS, request, runtime=result.runtime_s, return_value=value_repr
             )
-    elif outcome.state == states.RETRY:
+    elif result.state == states.RETRY:
         _log_task_event(logger, LOG_RETRY, request, exc=value)
-    elif outcome.is_failure and not isinstance(value, tuple(task.throws)):
-        if value.__traceback__ is None and outcome.traceback:
-            value.add_note(outcome.traceback)  # it was raised in another process
-        log_failure(request, "raised unexpected", value, outcome.traceback)
+    elif result.is_failure and not isinstance(value, tuple(task.throws)):
+        if value.__traceback__ is None and result.traceback:
+            value.add_note(result.traceback)  # it was raised in another process
+        log_failure(request, "raised unexpected", value, result.traceback)
     else:
         _log_task_event(
             logger,
             LOG_FAILURE,
             request,
-            description=f"ended in the state {outcome.state}",
+            description=f"ended in the state {result.state}",
             exc=value,
         )
 
@@ -126,13 +126,13 @@ def build_tracer(name: str, task: Any, *_: Any, **__: Any) -> Tracer:
     """Return a function that runs the task, given its ID, arguments and request."""
     del name
 
-    def trace_task(uuid: str, args: Any, kwargs: Any, request: Any) -> TaskOutcome:
+    def trace_task(uuid: str, args: Any, kwargs: Any, request: Any) -> TaskResult:
         del uuid, args, kwargs  # the request has them
         if isinstance(task, _FailedWork):
             try:
                 task.run()
             except (Exception, SystemExit) as error:  # noqa: BLE001 - already logged
-                return TaskOutcome(states.FAILURE, error)
+                return TaskResult(states.FAILURE, error)
         if isinstance(task, BlockingTask):
             return run_untraced(task.task, request, task)
         return run_untraced(task, request)

@@ -148,7 +148,7 @@ class Backend:
             self.on_chord_part_return(request, states.SUCCESS, result)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **unused: Any) -> None:
-        """Report a header task's outcome to its chord.
+        """Report a header task's result to its chord.
 
         A value is sent to a worker, which adds it to the chord's results. A failure marks the
         chord's body as failed.

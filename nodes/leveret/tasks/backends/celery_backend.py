@@ -75,7 +75,7 @@ CHORD_EXPIRY_MIN_S: Final = 86_400
 _task_start: Final[ContextVar[tuple[str, float]]] = ContextVar("task_start", default=("", 0.0))
 """The ID of the running task, and when it started."""
 _finished_id: Final = ContextVar("finished_id", default="")
-"""The ID of the last task that has stored its outcome. Its hooks may still be running."""
+"""The ID of the last task that has stored its result. Its hooks may still be running."""
 _watched_metas: Final[ContextVar[dict[str, dict[str, Any] | None] | None]] = ContextVar(
     "watched_metas", default=None
 )

@@ -68,7 +68,7 @@ _LOCK_ERRORS: Final = (AccessRefused, ConsumerCancelled)
 
 
 class Part(NamedTuple):
-    """The serialized outcome of one header task."""
+    """The serialized result of one header task."""
 
     properties: Properties
     body: bytes

@@ -1,7 +1,7 @@
 """Unique tasks: only one task with a given key waits or runs at a time.
 
 The caller acquires the key (see `endpoint.unique_keys`) before it sends the message. The worker
-releases the key before it reports the outcome. The worker also verifies the key when the task
+releases the key before it reports the result. The worker also verifies the key when the task
 starts, so that two such tasks never run together, even after a crash.
 """
 

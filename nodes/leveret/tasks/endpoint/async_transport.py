@@ -223,7 +223,7 @@ class AsyncTransport:
     def start_unattended(
         self, operation: Operation[None], timeout_s: float, *, must_finish: bool = False
     ) -> None:
-        """Start an operation whose outcome nobody waits for, and log its failure.
+        """Start an operation whose result nobody waits for, and log its failure.
 
         must_finish: closing the app waits for it, and its failure is a warning.
         """

@@ -46,7 +46,7 @@ class LongHistory(Exception):
 
 @dataclass
 class StoredMessages:
-    """The outcome of a read: the messages of each key, oldest first."""
+    """The result of a read: the messages of each key, oldest first."""
 
     by_key: dict[str, list[BaseMessage]] = field(default_factory=dict)
     consumers: list[AnyDeliveries] = field(default_factory=list)

@@ -99,7 +99,7 @@ def holds_up_loop() -> bool:
 
 
 class _Job:
-    """A coroutine function that was handed to the loop, with its outcome."""
+    """A coroutine function that was handed to the loop, with its result."""
 
     __slots__ = ("context", "done", "function", "is_cancelled", "outcome", "task")
 
@@ -117,7 +117,7 @@ class _Job:
 
 
 class _Dispatcher:
-    """Passes the jobs of one trio loop to the shared loop, and their outcomes back."""
+    """Passes the jobs of one trio loop to the shared loop, and their results back."""
 
     def __init__(self) -> None:
         self._loop = get_loop()

@@ -148,7 +148,7 @@ class Updates:
 class _Follower:
     """The state of an `Updates` object, which outlives it in order to stop the reading.
 
-    source: may be the outcome itself, if that is already known.
+    source: may be the result itself, if that is already known.
     """
 
     def __init__(

@@ -46,7 +46,7 @@ from leveret.tasks.runtime.lifespan import Lifespan
 from leveret.tasks.runtime.runnable import RunnableTask, current_call
 from leveret.tasks.signature import Signature, SignatureApp, as_list, maybe_signature
 
-from .runner import REPLACED, TaskOutcome, exception_to_dict, run_async_task, run_task
+from .runner import REPLACED, TaskResult, exception_to_dict, run_async_task, run_task
 
 log = logging.getLogger("leveret.tasks.eager")
 
@@ -194,38 +194,40 @@ def run_eagerly(
     pending = [request]
     while pending:
         request = pending.pop()
-        outcome = _run_sync_or_async(task, request)
-        if outcome.state == states.RETRY:
+        task_result = _run_sync_or_async(task, request)
+        if task_result.state == states.RETRY:
             if throw:
-                raise outcome.value
+                raise task_result.value
             # A `Retry` without `sig` was raised directly by the task.
-            retries = [*(request.earlier_retries or ()), outcome.value]
+            retries = [*(request.earlier_retries or ()), task_result.value]
             pending += [one.sig for one in reversed(retries) if isinstance(one.sig, Request)]
-    if outcome.state == REPLACED:
+    if task_result.state == REPLACED:
         replacement = cast(
-            "EagerResult[Any]", apply(add_options(outcome.value.sig, {"task_id": request.id}))
+            "EagerResult[Any]", apply(add_options(task_result.value.sig, {"task_id": request.id}))
         )
         # For a failed chord, `get` raises the error of the failed header task.
-        get_outcome = capture(replacement.get)
-        value = get_outcome.error if isinstance(get_outcome, Error) else replacement.result
-        outcome = TaskOutcome(replacement.state, value, replacement.traceback)
+        captured = capture(replacement.get)
+        value = captured.error if isinstance(captured, Error) else replacement.result
+        task_result = TaskResult(replacement.state, value, replacement.traceback)
     if is_stored:
         value = (
-            exception_to_dict(outcome.value)
-            if isinstance(outcome.value, BaseException)
-            else outcome.value
+            exception_to_dict(task_result.value)
+            if isinstance(task_result.value, BaseException)
+            else task_result.value
         )
-        app.replies.record(TaskMeta(request.id, outcome.state, value, outcome.traceback))
-    if throw and outcome.is_failure:
-        raise outcome.value
+        app.replies.record(TaskMeta(request.id, task_result.state, value, task_result.traceback))
+    if throw and task_result.is_failure:
+        raise task_result.value
     result: EagerResult[Any] = EagerResult(
-        request.id, outcome.value, outcome.state, outcome.traceback, task.name
+        request.id, task_result.value, task_result.state, task_result.traceback, task.name
     )
-    if outcome.is_failure:
-        _call_errbacks(app, options.get("link_error"), request, outcome.value, outcome.traceback)
-    elif outcome.state == states.SUCCESS:
+    if task_result.is_failure:
+        _call_errbacks(
+            app, options.get("link_error"), request, task_result.value, task_result.traceback
+        )
+    elif task_result.state == states.SUCCESS:
         for callback in as_list(options.get("link")):
-            apply(maybe_signature(callback, app), (outcome.value,))
+            apply(maybe_signature(callback, app), (task_result.value,))
     return result
 
 
@@ -260,7 +262,7 @@ def _prepare_result_storage(app: SignatureApp, task: RunnableTask[..., Any, Any]
     return True
 
 
-def _run_sync_or_async(task: Any, request: Request) -> TaskOutcome:
+def _run_sync_or_async(task: Any, request: Request) -> TaskResult:
     if not task.is_async:
         return run_task(task, request)
     start_lifespan(task.app._lifespan)
@@ -327,12 +329,12 @@ def _call_errbacks(
                 call = Request(
                     task=registered_task.name, args=errback_args, kwargs=task.kwargs, is_eager=True
                 )
-                outcome = _run_sync_or_async(registered_task, call)
-                if outcome.is_failure:
+                result = _run_sync_or_async(registered_task, call)
+                if result.is_failure:
                     log.error(
                         "errback %s raised an exception",
                         registered_task.name,
-                        exc_info=outcome.value,
+                        exc_info=result.value,
                     )
             else:
                 apply(task, (request.id,))

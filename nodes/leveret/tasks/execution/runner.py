@@ -1,6 +1,6 @@
-"""Runs a task once, with its hooks and signals, and returns the outcome.
+"""Runs a task once, with its hooks and signals, and returns the result.
 
-Control exceptions (`Retry`, `Ignore`, `Reject`, `Replaced`) become outcomes too, so that workers,
+Control exceptions (`Retry`, `Ignore`, `Reject`, `Replaced`) become results too, so that workers,
 tests and `apply` handle them in the same way.
 """
 
@@ -65,8 +65,8 @@ class TaskKilled(BaseException):
 
 
 @dataclass(frozen=True)
-class TaskOutcome:
-    """The outcome of one run of a task. `value` is the return value or the exception."""
+class TaskResult:
+    """The result of one run of a task. `value` is the return value or the exception."""
 
     state: str
     value: Any
@@ -139,7 +139,7 @@ def _before_run(task: RunnableTask[..., Any, Any], request: Request) -> None:
     hooks.call(task.before_start, request.id, request.args, request.kwargs)
 
 
-tracer_finders: Final[list[Callable[[Any], Callable[..., TaskOutcome] | None]]] = []
+tracer_finders: Final[list[Callable[[Any], Callable[..., TaskResult] | None]]] = []
 """`app.trace` adds a function that returns a task's tracer, if a tool such as Sentry has one."""
 
 
@@ -165,14 +165,14 @@ class BlockingTask:
         return getattr(self.task, name)
 
 
-def run_task(task: RunnableTask[..., Any, Any], request: Request) -> TaskOutcome:
-    """Run a task in the current thread. Its exceptions are captured in the outcome."""
+def run_task(task: RunnableTask[..., Any, Any], request: Request) -> TaskResult:
+    """Run a task in the current thread. Its exceptions are captured in the result."""
     return run_with_tracer(task, request, tracer_finders[0](task) if tracer_finders else None)
 
 
 def run_with_tracer(
-    task: AnyTask, request: Request, tracer: Callable[..., TaskOutcome] | None
-) -> TaskOutcome:
+    task: AnyTask, request: Request, tracer: Callable[..., TaskResult] | None
+) -> TaskResult:
     """Run a task in the current thread, through `tracer` if there is one."""
     if tracer:
         return tracer(request.id, request.args, request.kwargs, request)
@@ -181,7 +181,7 @@ def run_with_tracer(
 
 def run_untraced(
     task: RunnableTask[..., Any, Any], request: Request, blocking: BlockingTask | None = None
-) -> TaskOutcome:
+) -> TaskResult:
     """Run a task in the current thread without any tracer. An async one needs `blocking`."""
     started_at, has_begun = time.perf_counter(), False
     with _CurrentTaskScope(task, request):
@@ -217,8 +217,8 @@ def _refuse_coroutine(coroutine: CoroutineType[Any, Any, Any]) -> NoReturn:
 
 async def run_async_task(
     task: AnyTask, request: Request, on_start: Callable[[], None] | None = None
-) -> TaskOutcome:
-    """Run an `async def` task on its library. Cancellation propagates, and produces no outcome.
+) -> TaskResult:
+    """Run an `async def` task on its library. Cancellation propagates, and produces no result.
 
     on_start: called on the library's loop just before the task. Its exceptions propagate.
     """
@@ -233,7 +233,7 @@ async def _run_in_current_loop(
     request: Request,
     library: str,
     on_start: Callable[[], None] | None,
-) -> TaskOutcome:
+) -> TaskResult:
     if on_start is not None:
         on_start()
     is_traced = bool(tracer_finders and tracer_finders[0](task))
@@ -263,7 +263,7 @@ async def run_with_time_limits(
     request: Request,
     limits: tuple[float | None, float | None],
     on_start: Callable[[], None] | None = None,
-) -> TaskOutcome:
+) -> TaskResult:
     """Run an `async def` task under `limits`, the hard and soft time limit in seconds.
 
     They count from the task's start, which a blocked loop may delay.
@@ -325,8 +325,8 @@ def _should_propagate(request: Request, error: BaseException) -> bool:
 
 def fail_externally(
     task: RunnableTask[..., Any, Any], request: Request, error: Exception
-) -> TaskOutcome:
-    """Run the hooks and return the outcome for a task killed by a time limit or a crash."""
+) -> TaskResult:
+    """Run the hooks and return the result for a task killed by a time limit or a crash."""
     with _CurrentTaskScope(task, request):
         return _handle_exception(
             task, request, error, time.perf_counter(), may_autoretry=True, is_killed=True
@@ -351,10 +351,8 @@ def unstorable_result_error(error: Exception, reply_to: str | None) -> Exception
     return UnusableValue(f"it has succeeded, but its result can't be stored: {error!r}")
 
 
-def _handle_return(
-    task: AnyTask, request: Request, value: object, started_at: float
-) -> TaskOutcome:
-    """Convert a task's return value to an outcome, and call its hooks and signal handlers."""
+def _handle_return(task: AnyTask, request: Request, value: object, started_at: float) -> TaskResult:
+    """Convert a task's return value to a result, and call its hooks and signal handlers."""
     if type(value) not in _SCALAR_TYPES:
         if isinstance(value, Retry) and value is request.next_attempt:  # retry(throw=False)
             return _handle_exception(task, request, value, started_at)
@@ -367,7 +365,7 @@ def _handle_return(
         except Exception as error:  # noqa: BLE001 - a serializer may raise anything
             reported = unstorable_result_error(error, request.reply_to)
             return _handle_exception(task, request, reported, started_at)
-    outcome = TaskOutcome(states.SUCCESS, value, runtime_s=time.perf_counter() - started_at)
+    result = TaskResult(states.SUCCESS, value, runtime_s=time.perf_counter() - started_at)
     finishing_tasks[request.id] = states.SUCCESS, value, None
     call = request.id, request.args, request.kwargs
     try:
@@ -376,15 +374,15 @@ def _handle_return(
         if _is_hook_error(request, error):
             return _handle_exception(task, request, error, started_at)
     if signals.task_success.receivers:
-        signals.task_success.send(task, result=value, runtime=outcome.runtime_s)
+        signals.task_success.send(task, result=value, runtime=result.runtime_s)
     if request.chain or request.callbacks or request.chord:
-        _pause_for_follow_ups(task, request, outcome)
+        _pause_for_follow_ups(task, request, result)
     try:
         hooks.call(task.after_return, states.SUCCESS, value, *call, None)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - logged
         if _is_hook_error(request, error):
             return _handle_exception(task, request, error, started_at)
-    return _finish(task, request, outcome, states.SUCCESS)
+    return _finish(task, request, result, states.SUCCESS)
 
 
 def _is_hook_error(request: Request, error: BaseException) -> bool:
@@ -410,8 +408,8 @@ def _handle_exception(
     *,
     may_autoretry: bool = False,
     is_killed: bool = False,
-) -> TaskOutcome:
-    """Convert a task's exception to an outcome, and call its hooks and signal handlers.
+) -> TaskResult:
+    """Convert a task's exception to a result, and call its hooks and signal handlers.
 
     may_autoretry: the exception comes from the task's function, and not from a hook.
     is_killed: the task's own thread or process is gone.
@@ -424,17 +422,17 @@ def _handle_exception(
     runtime_s = time.perf_counter() - started_at
     if isinstance(error, Ignore):
         state = REPLACED if isinstance(error, Replaced) else states.IGNORED
-        return _finish(task, request, TaskOutcome(state, error, None, runtime_s), states.IGNORED)
+        return _finish(task, request, TaskResult(state, error, None, runtime_s), states.IGNORED)
     if isinstance(error, Reject) and error.requeue:
-        outcome = TaskOutcome(states.REJECTED, error, None, runtime_s)
-        return _finish(task, request, outcome, states.REJECTED)
+        result = TaskResult(states.REJECTED, error, None, runtime_s)
+        return _finish(task, request, result, states.REJECTED)
     info, call = ExceptionInfo(error, text), (request.id, request.args, request.kwargs)
     if isinstance(error, Retry):
         finishing_tasks[request.id] = states.RETRY, error.exc or error, text
         text += _call_hook(request, task.on_retry, error.exc, *call, info)
         signals.task_retry.send(task, request=request, reason=error, einfo=info)
-        outcome = TaskOutcome(states.RETRY, error, text, runtime_s)
-        return _finish(task, request, outcome, states.RETRY)
+        result = TaskResult(states.RETRY, error, text, runtime_s)
+        return _finish(task, request, result, states.RETRY)
     finishing_tasks[request.id] = states.FAILURE, error, text
     is_rejected = isinstance(error, Reject)  # a failure for the caller, but not for the hooks
     if not is_rejected:
@@ -444,11 +442,11 @@ def _handle_exception(
     with _CurrentTaskScope(task, request.copy(called_directly=True) if is_rejected else request):
         signals.task_failure.send(task, **_call_fields(request), **details)
     if request.has_follow_ups and not isinstance(error, TimeLimitExceeded) and not is_killed:
-        _pause_for_follow_ups(task, request, TaskOutcome(states.FAILURE, error, text, runtime_s))
+        _pause_for_follow_ups(task, request, TaskResult(states.FAILURE, error, text, runtime_s))
     if not is_rejected:
         text += _call_hook(request, task.after_return, states.FAILURE, error, *call, info)
-    outcome = TaskOutcome(states.FAILURE, error, text, runtime_s)
-    return _finish(task, request, outcome, states.REJECTED if is_rejected else states.FAILURE)
+    result = TaskResult(states.FAILURE, error, text, runtime_s)
+    return _finish(task, request, result, states.REJECTED if is_rejected else states.FAILURE)
 
 
 def _call_hook(request: Request, hook: Callable[..., object], *args: object) -> str:
@@ -461,35 +459,35 @@ def _call_hook(request: Request, hook: Callable[..., object], *args: object) -> 
     return ""
 
 
-def _pause_for_follow_ups(task: AnyTask, request: Request, outcome: TaskOutcome) -> None:
+def _pause_for_follow_ups(task: AnyTask, request: Request, result: TaskResult) -> None:
     """Let the worker prepare follow-ups, before `after_return` or `task_postrun` cleans up."""
     request.save_context()
     if request.task_context is not None and request.next_attempt is None:
-        request.task_context.pause(task, request, outcome)
+        request.task_context.pause(task, request, result)
 
 
-def _finish(task: AnyTask, request: Request, outcome: TaskOutcome, state: str) -> TaskOutcome:
-    """Send `task_postrun` with `state`, and return the outcome that the worker must act on.
+def _finish(task: AnyTask, request: Request, result: TaskResult, state: str) -> TaskResult:
+    """Send `task_postrun` with `state`, and return the result that the worker must act on.
 
     After `retry` or `replace`, that is the next attempt, even if the task caught their exception.
     """
     if signals.task_postrun.receivers:
         signals.task_postrun.send(
-            task, task=task, **_call_fields(request), retval=outcome.value, state=state
+            task, task=task, **_call_fields(request), retval=result.value, state=state
         )
     finishing_tasks.pop(request.id, None)
     next_attempt = request.next_attempt
-    if next_attempt is None or next_attempt is outcome.value:
-        return outcome
-    if outcome.is_failure:
+    if next_attempt is None or next_attempt is result.value:
+        return result
+    if result.is_failure:
         log.warning(
             "task %s[%s] goes on, because it called retry() or replace(). It also failed:\n%s",
             request.task,
             request.id,
-            outcome.traceback,
+            result.traceback,
         )
     state = REPLACED if isinstance(next_attempt, Replaced) else states.RETRY
-    return TaskOutcome(state, next_attempt, outcome.traceback, outcome.runtime_s)
+    return TaskResult(state, next_attempt, result.traceback, result.runtime_s)
 
 
 def _strip_runner_frame(tb: Any) -> Any:

@@ -273,7 +273,7 @@ class Request:
 
     @property
     def has_follow_ups(self) -> bool:
-        """Whether other tasks depend on this one's outcome."""
+        """Whether other tasks depend on this one's result."""
         return bool(
             self.chain or self.callbacks or self.chord or self.errbacks or self.added_to_chord
         )

@@ -47,7 +47,7 @@ def check_join_allowed(*, is_forbidden: bool) -> None:
 
 
 def finishing_task_meta(task_id: str) -> TaskMeta | None:
-    """Return a task's outcome if its hooks or signal handlers are running, otherwise None."""
+    """Return a task's result if its hooks or signal handlers are running, otherwise None."""
     found = finishing_tasks.get(task_id)
     if found is None:
         return None

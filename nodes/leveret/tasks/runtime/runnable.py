@@ -596,7 +596,7 @@ class RunnableTask(Generic[P, R, T]):
     def after_return(
         self, status: str, retval: Any, task_id: str, args: Any, kwargs: Any, einfo: Any
     ) -> None:
-        """Called when the task has ended, whatever its outcome."""
+        """Called when the task has ended, whatever its result."""
 
 
 def _replace_arguments(

@@ -38,13 +38,13 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from leveret.client import Message
-    from leveret.tasks.execution.runner import TaskOutcome
+    from leveret.tasks.execution.runner import TaskResult
 
     from .attempt import Attempt
     from .crash_journal import CrashJournal
     from .duplicates import DuplicateFilter
     from .executor import TaskExecutor
-    from .reporter import OutcomeReporter
+    from .reporter import ResultReporter
     from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -58,12 +58,12 @@ class Pipeline:
 
     admission: Admission
     executor: TaskExecutor
-    reporter: OutcomeReporter
+    reporter: ResultReporter
     nursery: trio.Nursery
 
 
 class WorkerActor(Actor[WorkerMessage]):
-    """Receives a worker's deliveries, outcomes, lost ownership and commands, one at a time."""
+    """Receives a worker's deliveries, results, lost ownership and commands, one at a time."""
 
     ref: WorkerMailbox
     pipeline: Pipeline
@@ -95,7 +95,7 @@ class WorkerActor(Actor[WorkerMessage]):
             case Delivered():
                 self._on_delivered(message.delivery, message.queue)
             case Ended():
-                self._on_ended(message.attempt, message.outcome, message.ending)
+                self._on_ended(message.attempt, message.result, message.ending)
             case FactsGathered():
                 message.attempt.facts = message.facts
                 self._decide(message.attempt)
@@ -169,9 +169,9 @@ class WorkerActor(Actor[WorkerMessage]):
         attempt.is_taken_over = True
         attempt.withdraw()
 
-    def _on_ended(self, attempt: Attempt, outcome: TaskOutcome | None, ending: Ending) -> None:
+    def _on_ended(self, attempt: Attempt, result: TaskResult | None, ending: Ending) -> None:
         request = attempt.request
-        attempt.has_succeeded = outcome is not None and outcome.state == states.SUCCESS
+        attempt.has_succeeded = result is not None and result.state == states.SUCCESS
         if self._journal is not None:
             self._journal.task_finished(request)
         self._duplicates.on_stop(
@@ -180,13 +180,13 @@ class WorkerActor(Actor[WorkerMessage]):
             is_retried_in_place=ending.is_retried_in_place,
         )
         self._attempts.remove(attempt)
-        if outcome is not None and (
+        if result is not None and (
             attempt.facts.is_revoked or request.id in self._attempts.revoked
         ):
-            self._worker.revocations.on_ended(attempt, outcome.state)
-        if outcome is not None and (outcome.runtime_s or attempt.facts.is_revoked):
+            self._worker.revocations.on_ended(attempt, result.state)
+        if result is not None and (result.runtime_s or attempt.facts.is_revoked):
             # Revoked calls count as short tasks, or many of them would hold up those behind them.
-            self._worker.prefetch.record_runtime(outcome.runtime_s or 0.0)
+            self._worker.prefetch.record_runtime(result.runtime_s or 0.0)
             self._worker.task_ran.set()
 
     def _spawn(
@@ -216,13 +216,13 @@ class WorkerActor(Actor[WorkerMessage]):
             self.ref.send(FactsGathered(attempt, facts))
 
     async def _run_attempt(self, attempt: Attempt, action: Action) -> None:
-        outcome = None
+        result = None
         ending = Ending()
         try:
-            outcome = await self.pipeline.executor.execute(attempt, action)
-            ending = await self.pipeline.reporter.report_and_settle(attempt, outcome)
+            result = await self.pipeline.executor.execute(attempt, action)
+            ending = await self.pipeline.reporter.report_and_settle(attempt, result)
         finally:
-            self.ref.send(Ended(attempt, outcome, ending))
+            self.ref.send(Ended(attempt, result, ending))
 
 
 async def _raise(error: Exception) -> None:

@@ -11,7 +11,7 @@ from msgspec import Struct
 
 from leveret.tasks import states
 from leveret.tasks.exceptions import TaskRevokedError
-from leveret.tasks.execution.runner import TaskOutcome
+from leveret.tasks.execution.runner import TaskResult
 
 from .claim import Resource
 
@@ -37,7 +37,7 @@ class Ending(Struct):
     """How an attempt's message was settled."""
 
     has_finished: bool = False
-    """Whether the broker has the outcome, so that a redelivery must not run."""
+    """Whether the broker has the result, so that a redelivery must not run."""
     is_retried_in_place: bool = False
     """Whether the message itself is the retry. If the queue loses that, it must run again."""
 
@@ -119,6 +119,6 @@ def task_label(request: Request) -> str:
     return f"{request.shadow or request.task}[{request.id}]"
 
 
-def revoked_outcome(reason: str) -> TaskOutcome:
-    """Return the outcome of a call that was revoked or terminated, or has expired."""
-    return TaskOutcome(states.REVOKED, TaskRevokedError(reason))
+def revoked_result(reason: str) -> TaskResult:
+    """Return the result of a call that was revoked or terminated, or has expired."""
+    return TaskResult(states.REVOKED, TaskRevokedError(reason))

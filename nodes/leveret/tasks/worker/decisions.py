@@ -11,7 +11,7 @@ from typing import Final
 
 from leveret.tasks import states
 from leveret.tasks.exceptions import Reject, TimeLimitExceeded
-from leveret.tasks.execution.runner import TaskOutcome
+from leveret.tasks.execution.runner import TaskResult
 
 POSTPONE_MIN_S: Final = 1.0
 """A task that is due sooner than this waits in the worker, not in the broker."""
@@ -119,15 +119,15 @@ class SettlementFacts:
     acks_on_timeout: bool = True
 
 
-def decide_settlement(outcome: TaskOutcome, facts: SettlementFacts) -> Settlement:
-    """Return how to settle the message of a task that has ended with `outcome`."""
+def decide_settlement(result: TaskResult, facts: SettlementFacts) -> Settlement:
+    """Return how to settle the message of a task that has ended with `result`."""
     if facts.is_acknowledged:
         return Settlement.ACK
-    if outcome.state == states.REJECTED:
-        return Settlement.REQUEUE if outcome.value.requeue else Settlement.REJECT
-    if not outcome.is_failure:
+    if result.state == states.REJECTED:
+        return Settlement.REQUEUE if result.value.requeue else Settlement.REJECT
+    if not result.is_failure:
         return Settlement.ACK
-    if isinstance(outcome.value, TimeLimitExceeded):
+    if isinstance(result.value, TimeLimitExceeded):
         return Settlement.ACK if facts.acks_on_timeout else Settlement.REQUEUE
-    is_kept = isinstance(outcome.value, Reject) or not facts.acks_on_failure
+    is_kept = isinstance(result.value, Reject) or not facts.acks_on_failure
     return Settlement.REJECT if is_kept else Settlement.ACK

@@ -24,7 +24,7 @@ from leveret.task_protocol.results import (
 from leveret.tasks.endpoint.direct_reply import STORE_DELAY_S, was_called_recently
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.endpoint.result_queue import DIRECT_REPLY_QUEUE
-from leveret.tasks.execution.runner import TaskOutcome, exception_to_dict
+from leveret.tasks.execution.runner import TaskResult, exception_to_dict
 
 if TYPE_CHECKING:
     from leveret.client import Channel
@@ -120,29 +120,27 @@ class DirectReplySender:
         if self._journal is not None:
             self._journal.task_replied(request, result)
 
-    async def trace_outcome(self, request: Request, task_outcome: TaskOutcome) -> None:
-        """Record a failed task's outcome in a Leveret broker's traces, when no result is stored."""
+    async def trace_result(self, request: Request, task_result: TaskResult) -> None:
+        """Record a task's failure in a Leveret broker's traces, when no result is stored."""
         channel, connection = self._channel, self._transport.connection
         if channel is None or not connection.capabilities.is_leveret or connection.blocked:
             return
-        is_error = isinstance(task_outcome.value, BaseException)
-        error = (
-            {"exc_type": exception_to_dict(task_outcome.value)["exc_type"]} if is_error else None
-        )
+        is_error = isinstance(task_result.value, BaseException)
+        error = {"exc_type": exception_to_dict(task_result.value)["exc_type"]} if is_error else None
         run_headers = {
             TASK_NAME_HEADER: request.task,
             WORKER_HEADER: request.hostname,
-            RUNTIME_HEADER: task_outcome.runtime_s,
+            RUNTIME_HEADER: task_result.runtime_s,
         }
-        outcome = state_message(
-            TaskMeta(request.id, task_outcome.state, error),
+        result = state_message(
+            TaskMeta(request.id, task_result.state, error),
             TRACE_ADDRESS,
             None,
             "json",
             run_headers=run_headers,
         )
         with suppress(ClientError), trio.move_on_after(STORE_DELAY_S):
-            await channel.publish(outcome.body, TRACE_ADDRESS, properties=outcome.properties)
+            await channel.publish(result.body, TRACE_ADDRESS, properties=result.properties)
 
     async def reply_and_await_store_time(self, request: Request, result: OutgoingMessage) -> None:
         """Send a direct reply, then wait until it is time to store the result."""

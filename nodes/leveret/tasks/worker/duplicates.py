@@ -74,7 +74,7 @@ class DuplicateFilter:
     def on_stop(self, request: Request, *, has_finished: bool, is_retried_in_place: bool) -> None:
         """Record that this worker has stopped handling a task.
 
-        has_finished: whether the broker has stored the task's outcome.
+        has_finished: whether the broker has stored the task's result.
         """
         if has_finished or is_retried_in_place:
             mark = FINISHED_ATTEMPT_HEADER if has_finished else RETRIED_ATTEMPT_HEADER

@@ -29,15 +29,15 @@ answered less than this long ago."""
 class _AckBatch:
     def __init__(self) -> None:
         self.messages: list[Message] = []
-        self.outcomes: list[bool | None] = []
+        self.results: list[bool | None] = []
         self.answered = trio.Event()
         self.is_due = trio.Event()
         self.began_s = 0.0
 
-    async def outcome(self, index: int) -> bool | None:
+    async def result(self, index: int) -> bool | None:
         if not self.answered.is_set():
             await self.answered.wait()
-        return self.outcomes[index]
+        return self.results[index]
 
 
 class EarlyAckBatcher:
@@ -77,7 +77,7 @@ class EarlyAckBatcher:
         if not self._is_sending:
             self._is_sending = True
             self._nursery.start_soon(self._send_batches)
-        return partial(batch.outcome, index)
+        return partial(batch.result, index)
 
     async def _send_batches(self) -> None:
         while (batch := self._next_batch).messages:
@@ -85,7 +85,7 @@ class EarlyAckBatcher:
                 with trio.move_on_at(batch.began_s + COLLECT_S):
                     await batch.is_due.wait()
             self._next_batch = _AckBatch()
-            batch.outcomes = await self._channel.ack_confirmed(batch.messages)
+            batch.results = await self._channel.ack_confirmed(batch.messages)
             self._answered_s = trio.current_time()
             batch.answered.set()
         self._is_sending = False

@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from leveret.client import Channel, Connection
-    from leveret.tasks.execution.runner import TaskOutcome
+    from leveret.tasks.execution.runner import TaskResult
     from leveret.tasks.protocol.message import Request
 
     from .request_tracker import RequestTracker
@@ -109,29 +109,29 @@ class EventSender:
                 expires=request.expires and request.expires.isoformat(),
             )
 
-    def task_finished(self, request: Request, outcome: TaskOutcome) -> None:
-        """Queue the event for a task's outcome."""
+    def task_finished(self, request: Request, result: TaskResult) -> None:
+        """Queue the event for a task's result."""
         if not self.task_events_enabled:
             return
-        is_retry = isinstance(outcome.value, Retry) and outcome.value.exc is not None
+        is_retry = isinstance(result.value, Retry) and result.value.exc is not None
         value = truncated_repr(
-            outcome.value.exc if is_retry else outcome.value, EVENT_REPR_LENGTH_MAX
+            result.value.exc if is_retry else result.value, EVENT_REPR_LENGTH_MAX
         )
-        match outcome.state:
+        match result.state:
             case states.SUCCESS:
-                self.add_task_event("succeeded", request, result=value, runtime=outcome.runtime_s)
+                self.add_task_event("succeeded", request, result=value, runtime=result.runtime_s)
             case states.FAILURE | states.RETRY:
-                kind = "failed" if outcome.is_failure else "retried"
-                self.add_task_event(kind, request, exception=value, traceback=outcome.traceback)
+                kind = "failed" if result.is_failure else "retried"
+                self.add_task_event(kind, request, exception=value, traceback=result.traceback)
             case states.REVOKED:
-                reason = outcome.value.args[0]
+                reason = result.value.args[0]
                 details = {
                     "terminated": reason == REASON_TERMINATED,
                     "expired": reason == REASON_EXPIRED,
                 }
                 self.add_task_event("revoked", request, signum=None, **details)
             case states.REJECTED:
-                self.add_task_event("rejected", request, requeue=outcome.value.requeue)
+                self.add_task_event("rejected", request, requeue=result.value.requeue)
 
     def add_event(self, type_: str, request: Request, fields: Mapping[str, object]) -> None:
         """Queue an event of any type, even if task events are off."""

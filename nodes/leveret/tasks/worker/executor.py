@@ -1,4 +1,4 @@
-"""Runs an accepted attempt: waits for its turn and a slot, and gets its outcome from a pool."""
+"""Runs an accepted attempt: waits for its turn and a slot, and gets its result from a pool."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from leveret.tasks.exceptions import (
     Reject,
     WorkerLostError,
 )
-from leveret.tasks.execution.runner import TaskOutcome, run_task
+from leveret.tasks.execution.runner import TaskResult, run_task
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime.async_library import ASYNCIO
 
-from .attempt import Attempt, revoked_outcome
+from .attempt import Attempt, revoked_result
 from .claim import Resource
 from .decisions import (
     Action,
@@ -100,27 +100,27 @@ class TaskExecutor:
         """Let idle threads exit. Tasks that the worker has already received continue."""
         self._thread_pool.close()
 
-    async def execute(self, attempt: Attempt, action: Action) -> TaskOutcome:
-        """Run a task once it is due, unless it is revoked, and return its outcome.
+    async def execute(self, attempt: Attempt, action: Action) -> TaskResult:
+        """Run a task once it is due, unless it is revoked, and return its result.
 
         Raises:
             RequeueMessage: the message must go back to the broker.
         """
         task, request, claim = attempt.task, attempt.request, attempt.claim
         progress = ProgressReporter(attempt, self._finalizer, self._worker, self._nursery)
-        outcome, runs = None, attempt.facts.unfinished_runs
+        result, runs = None, attempt.facts.unfinished_runs
         try:
             trace.log_received(request)
             signals.task_received.send(task, request=request)
             self._events.task_received(request)
             if action is Action.REVOKE:
-                return revoked_outcome(REASON_EXPIRED if attempt.facts.is_expired else "revoked")
+                return revoked_result(REASON_EXPIRED if attempt.facts.is_expired else "revoked")
             with attempt.cancel_scope:
                 await self._wait_until_due(attempt)
                 if action is Action.FAIL:
                     claim.take(in_child=True)
                     error = WorkerLostError(f"Worker exited prematurely in each of {runs} runs")
-                    outcome = await fail_abandoned_task(task, request, error)
+                    result = await fail_abandoned_task(task, request, error)
                 else:
                     if self._worker.asyncio_loop.is_blocked and self._runs_on_asyncio(task):
                         attempt.claim.wait_for(Resource.ASYNCIO_LOOP)
@@ -129,29 +129,29 @@ class TaskExecutor:
                     run = self._run_with_permit if is_limited else self._run_in_slot
                     if action is Action.ISOLATE:
                         async with self._pools.isolation_limiter(runs):
-                            outcome = await run(attempt, progress, is_isolated=True)
+                            result = await run(attempt, progress, is_isolated=True)
                     else:
-                        outcome = await run(attempt, progress, is_isolated=False)
+                        result = await run(attempt, progress, is_isolated=False)
         except _Expired:
-            outcome = revoked_outcome(REASON_EXPIRED)
+            result = revoked_result(REASON_EXPIRED)
         except RequeueMessage:
             if not claim.is_closed:  # otherwise the pool has noticed the cancellation first
                 raise
         finally:
             self._stop(attempt)
         await progress.flush(close=True)
-        if outcome is not None:
-            return outcome
+        if result is not None:
+            return result
         if attempt.withdrawn_from is not None:
             await self._move_to_end_if_needed(attempt)
             raise RequeueMessage
         if claim.result is not None:  # too late to revoke: the caller has the result
-            return TaskOutcome(states.SUCCESS, None)
+            return TaskResult(states.SUCCESS, None)
         is_terminated = claim.started_at is not None and attempt.terminate_signal is not None
-        return revoked_outcome(REASON_TERMINATED if is_terminated else "revoked")
+        return revoked_result(REASON_TERMINATED if is_terminated else "revoked")
 
     def _stop(self, attempt: Attempt) -> None:
-        """Record that a task neither waits nor runs. Its outcome isn't reported yet."""
+        """Record that a task neither waits nor runs. Its result isn't reported yet."""
         request = attempt.request
         attempt.claim.stop()
         if request.task_context is not None:
@@ -182,7 +182,7 @@ class TaskExecutor:
 
     async def _run_with_permit(
         self, attempt: Attempt, progress: ProgressReporter, *, is_isolated: bool
-    ) -> TaskOutcome:
+    ) -> TaskResult:
         """Wait for the permit of a task with cluster-wide limits, then run the task."""
         request, remaining_s, permit = attempt.request, float("inf"), None
         if request.expires is not None:
@@ -193,12 +193,12 @@ class TaskExecutor:
                     attempt, self._pools.slot_limiter(attempt.task)
                 )
             if expiry_scope.cancelled_caught:
-                return revoked_outcome(REASON_EXPIRED)
+                return revoked_result(REASON_EXPIRED)
             return await self._run_in_slot(
                 attempt, progress, is_isolated=is_isolated, has_slot=permit is not None
             )
         except InvalidTaskError as error:
-            return TaskOutcome(states.FAILURE, error)
+            return TaskResult(states.FAILURE, error)
         finally:
             if permit is not None:
                 await permit.release()
@@ -210,7 +210,7 @@ class TaskExecutor:
         *,
         is_isolated: bool,
         has_slot: bool = False,
-    ) -> TaskOutcome:
+    ) -> TaskResult:
         """Run a task as soon as a slot is free."""
         task, request, facts = attempt.task, attempt.request, attempt.facts
         request.report_state = progress.report
@@ -229,7 +229,7 @@ class TaskExecutor:
         if not (
             in_child or has_slot or needs_loop_before_start
         ) and self._pools.can_use_thread_pool(task, limits):
-            outcome = await self._thread_pool.run(
+            result = await self._thread_pool.run(
                 partial(self._run_in_thread, attempt), partial(self._may_defer_wakeup, attempt)
             )
         else:
@@ -243,7 +243,7 @@ class TaskExecutor:
                 attempt.claim.wait_for(Resource.POOL)
                 if is_rerun:  # only now, because a task that just waits isn't a suspect
                     await self._suspects.report_rerun(request)
-                outcome = await self._run_in_pool(
+                result = await self._run_in_pool(
                     attempt, progress, limits, in_child=in_child, reports_start=reports_start
                 )
             finally:
@@ -251,22 +251,22 @@ class TaskExecutor:
                     slots.release()
             # A mere result needn't wait for the disk.
             if not facts.acks_late and (
-                not is_plain_success(request, outcome) or self._ownership.is_in_doubt(request)
+                not is_plain_success(request, result) or self._ownership.is_in_doubt(request)
             ):
                 await self._ownership.finish_early_ack(request)
         if is_isolated:
-            error = outcome.value.reason if isinstance(outcome.value, Reject) else outcome.value
+            error = result.value.reason if isinstance(result.value, Reject) else result.value
             if isinstance(error, WorkerLostError):
                 await self._suspects.report_culprit(request)
-        return outcome
+        return result
 
-    def _run_in_thread(self, attempt: Attempt) -> TaskOutcome:
+    def _run_in_thread(self, attempt: Attempt) -> TaskResult:
         task, request = attempt.task, attempt.request
         _start(attempt, in_child=False)
-        outcome = run_task(task, request)
+        result = run_task(task, request)
         if request.direct_reply_to is not None:
-            self._finalizer.reply_from_thread(request, task, outcome, attempt.claim)
-        return outcome
+            self._finalizer.reply_from_thread(request, task, result, attempt.claim)
+        return result
 
     def _may_defer_wakeup(self, attempt: Attempt) -> bool:
         """Return whether the caller has the result, and few results are waiting to be stored."""
@@ -276,14 +276,14 @@ class TaskExecutor:
         )
 
     async def _prepare_follow_ups(
-        self, attempt: Attempt, progress: ProgressReporter, outcome: TaskOutcome
+        self, attempt: Attempt, progress: ProgressReporter, result: TaskResult
     ) -> OutgoingBatch:
         """Prepare the follow-ups of a task that has paused for that."""
         request = attempt.request
-        if request.chord or (request.chain and outcome.is_failure):  # this may publish messages
+        if request.chord or (request.chain and result.is_failure):  # this may publish messages
             await self._ownership.finish_early_ack(request)
             await progress.flush()
-        return await self._finalizer.prepare_follow_ups(request, attempt.task, outcome)
+        return await self._finalizer.prepare_follow_ups(request, attempt.task, result)
 
     async def _run_in_pool(
         self,
@@ -293,7 +293,7 @@ class TaskExecutor:
         *,
         in_child: bool,
         reports_start: bool,
-    ) -> TaskOutcome:
+    ) -> TaskResult:
         """Run a task that holds a slot, and report its start."""
         task, request, hooks = attempt.task, attempt.request, None
         claim, facts = attempt.claim, attempt.facts
@@ -328,7 +328,7 @@ class TaskExecutor:
             if can_go_back:
                 claim.wait_for(Resource.ASYNCIO_LOOP if is_on_loop else Resource.POOL)
 
-        outcome = await self._pools.run(
+        result = await self._pools.run(
             task,
             request,
             limits,
@@ -341,8 +341,8 @@ class TaskExecutor:
             in_child=in_child,
         )
         if hooks:
-            await thread_pool.run_sync_in_thread(finish_request_hooks, hooks, outcome, limits)
-        return outcome
+            await thread_pool.run_sync_in_thread(finish_request_hooks, hooks, result, limits)
+        return result
 
     def _spare_prefetch(self, request: Request) -> int:
         """Return how many early acknowledgements can wait without delaying any task."""

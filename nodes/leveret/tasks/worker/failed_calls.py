@@ -25,7 +25,7 @@ from .ownership import TaskOwnership
 if TYPE_CHECKING:
     from leveret.client import Channel, Message
     from leveret.tasks.app import App
-    from leveret.tasks.execution.runner import TaskOutcome
+    from leveret.tasks.execution.runner import TaskResult
     from leveret.tasks.protocol.message import Request
 
     from .held_messages import HeldMessages
@@ -60,7 +60,7 @@ class FailedCallKeeper:
     async def keep(
         self,
         request: Request,
-        outcome: TaskOutcome,
+        result: TaskResult,
         delivery: Message | None,
         *,
         has_run: bool = False,
@@ -81,7 +81,7 @@ class FailedCallKeeper:
         if not is_wanted or is_step(request) or (is_reported and not self._deduplicates):
             return False
         queue, delay_s = request.delivery_info["queue"], RETRY_DELAY_MIN_S
-        while refusal := await self._try_to_store(request, outcome, delivery):
+        while refusal := await self._try_to_store(request, result, delivery):
             stays = (
                 delivery is not None
                 and isinstance(refusal, ChannelClosed)
@@ -129,7 +129,7 @@ class FailedCallKeeper:
         )
 
     async def _try_to_store(
-        self, request: Request, outcome: TaskOutcome, delivery: Message | None
+        self, request: Request, result: TaskResult, delivery: Message | None
     ) -> Exception | None:
         """Return the error if a requeue wouldn't help, or else raise it."""
         try:
@@ -141,7 +141,7 @@ class FailedCallKeeper:
                 properties, body = message.encode(request, serializer=serializer, now=clock.now())
             async with self._channels:
                 name = self._ownership.call_name(request, delivery)
-                await self._store(request, outcome, properties, body, name=name)
+                await self._store(request, result, properties, body, name=name)
         except OwnershipLost:
             raise
         except (ClientError, TypeError, ValueError) as error:
@@ -154,7 +154,7 @@ class FailedCallKeeper:
     async def _store(
         self,
         request: Request,
-        outcome: TaskOutcome,
+        result: TaskResult,
         original: Properties,
         body: bytes,
         *,
@@ -166,8 +166,8 @@ class FailedCallKeeper:
         route = request.delivery_info
         failure = describe_failure(
             request.task,
-            outcome.value,
-            outcome.traceback or "",
+            result.value,
+            result.traceback or "",
             worker=request.hostname or "",
             retries=request.retries,
             **{name: route.get(name) or "" for name in ("exchange", "routing_key")},

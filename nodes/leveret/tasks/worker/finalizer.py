@@ -49,7 +49,7 @@ from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import ChordError, Retry, WorkerLostError
 from leveret.tasks.execution.runner import (
     REPLACED,
-    TaskOutcome,
+    TaskResult,
     call_async_errback,
     exception_to_dict,
     unstorable_result_error,
@@ -154,7 +154,11 @@ class TaskFinalizer:
             log.warning("could not report a state of task %s: %s", request.id, error)
 
     def reply_from_thread(
-        self, request: Request, task: Task[..., Any, Any], outcome: TaskOutcome, claim: StartClaim
+        self,
+        request: Request,
+        task: Task[..., Any, Any],
+        task_result: TaskResult,
+        claim: StartClaim,
     ) -> None:
         """Send a direct reply for a successful task that has no follow-ups.
 
@@ -162,14 +166,14 @@ class TaskFinalizer:
         """
         # A task with a `unique_key` must release the key before its caller sees the result.
         if (
-            is_plain_success(request, outcome)
+            is_plain_success(request, task_result)
             and KEY_HEADER not in request.headers
             and not self._ownership.is_in_doubt(request)
         ):
             batch = OutgoingBatch()
-            details = outcome.state, outcome.value
+            details = task_result.state, task_result.value
             self._add_result(
-                batch, request, task, *details, ends_attempt=True, runtime_s=outcome.runtime_s
+                batch, request, task, *details, ends_attempt=True, runtime_s=task_result.runtime_s
             )
             for result in batch.messages:
                 self._direct_replies.send_from_thread(request, result, claim)
@@ -188,13 +192,13 @@ class TaskFinalizer:
         self,
         request: Request,
         task: Task[..., Any, Any] | None,
-        outcome: TaskOutcome,
+        result: TaskResult,
         *,
         is_rejected: bool = False,
         attempt: Attempt | None = None,
         ending: Ending | None = None,
-    ) -> TaskOutcome:
-        """Publish a task's result and follow-ups. Return the outcome that was reported.
+    ) -> TaskResult:
+        """Publish a task's result and follow-ups. Return the result that was reported.
 
         If the follow-ups can't be sent, for example because a value can't be serialized, the task
         is reported as failed instead.
@@ -211,44 +215,42 @@ class TaskFinalizer:
         if (
             task is not None
             and not (attempt and attempt.claim.result)
-            and self._has_nothing_to_publish(request, task, outcome)
+            and self._has_nothing_to_publish(request, task, result)
         ):
-            return outcome
+            return result
         # Follow-up tasks belong to the caller's trace.
         with extracted(request.headers) if request.headers else nullcontext():
             children = list(request.children)
             try:
-                await self._publish_outcome(
-                    request, task, outcome, is_rejected=is_rejected, attempt=attempt, ending=ending
+                await self._publish_result(
+                    request, task, result, is_rejected=is_rejected, attempt=attempt, ending=ending
                 )
             except Exception as error:
                 is_transient = isinstance(error, ClientError | RequeueMessage)
-                if outcome.is_failure or (
-                    is_transient and not isinstance(error, _PERMANENT_ERRORS)
-                ):
+                if result.is_failure or (is_transient and not isinstance(error, _PERMANENT_ERRORS)):
                     raise
                 log.exception(
                     "could not send the follow-up tasks of task %s[%s]", request.task, request.id
                 )
                 request.children = children
-                failed = TaskOutcome(states.FAILURE, error, format_exc(), outcome.runtime_s)
-                await self._publish_outcome(request, task, failed, is_rejected=False)
+                failed = TaskResult(states.FAILURE, error, format_exc(), result.runtime_s)
+                await self._publish_result(request, task, failed, is_rejected=False)
                 return failed
-            return outcome
+            return result
 
     def _has_nothing_to_publish(
-        self, request: Request, task: Task[..., Any, Any], outcome: TaskOutcome
+        self, request: Request, task: Task[..., Any, Any], result: TaskResult
     ) -> bool:
-        return is_plain_success(request, outcome) and (
+        return is_plain_success(request, result) and (
             self._app.result_destination(request.reply_to) is None
-            or task.is_ignored(self._app.conf, request, outcome.state)
+            or task.is_ignored(self._app.conf, request, result.state)
         )
 
-    async def _publish_outcome(
+    async def _publish_result(
         self,
         request: Request,
         task: Task[..., Any, Any] | None,
-        outcome: TaskOutcome,
+        task_result: TaskResult,
         *,
         is_rejected: bool,
         attempt: Attempt | None = None,
@@ -262,47 +264,49 @@ class TaskFinalizer:
             request,
             task,
             ends_attempt=not is_rejected,
-            runtime_s=outcome.runtime_s,
+            runtime_s=task_result.runtime_s,
         )
         batch = None
-        if outcome.state != states.SUCCESS or request.has_follow_ups:
-            batch = request.task_context and await request.task_context.take_prepared(outcome)
-            batch = batch or await self.prepare_follow_ups(request, task, outcome)
-        if outcome.state == states.SUCCESS:
+        if task_result.state != states.SUCCESS or request.has_follow_ups:
+            batch = request.task_context and await request.task_context.take_prepared(task_result)
+            batch = batch or await self.prepare_follow_ups(request, task, task_result)
+        if task_result.state == states.SUCCESS:
             if attempt is None or attempt.claim.result is None:
-                add_final_state(outcome.state, outcome.value)
+                add_final_state(task_result.state, task_result.value)
             else:
                 result.messages.append(attempt.claim.result)
-        elif outcome.state == states.RETRY:
+        elif task_result.state == states.RETRY:
             await self._ownership.confirm(request)  # another worker may have a second copy
-            details = outcome.state, exception_to_dict(outcome.value), outcome.traceback
+            details = task_result.state, exception_to_dict(task_result.value), task_result.traceback
             if (
                 attempt
                 and ending
                 and batch
-                and await retry_in_place(self._task_channel, attempt, outcome.value, batch.messages)
+                and await retry_in_place(
+                    self._task_channel, attempt, task_result.value, batch.messages
+                )
             ):
                 ending.is_retried_in_place = True
                 batch.queues, batch.messages = [], sent_events(self._app, batch.messages)
                 add_final_state(*details, ends_attempt=False, is_retried_in_place=True)
             else:
                 add_final_state(*details)
-        elif outcome.state == states.IGNORED and request.failure is not None:
+        elif task_result.state == states.IGNORED and request.failure is not None:
             add_final_state(*request.failure, is_explicit=True)
-        elif outcome.state in states.PROPAGATE_STATES:
-            add_final_state(*_failure_details(request, outcome))
+        elif task_result.state in states.PROPAGATE_STATES:
+            add_final_state(*_failure_details(request, task_result))
             if request.errbacks and result.messages and not (batch and batch.messages):
                 self._direct_replies.journal_result(
                     request, result.messages[0]
                 )  # the errbacks have run here
-        if not result.messages and outcome.state in states.EXCEPTION_STATES:
-            await self._direct_replies.trace_outcome(request, outcome)
+        if not result.messages and task_result.state in states.EXCEPTION_STATES:
+            await self._direct_replies.trace_result(request, task_result)
         if batch and (batch.messages or batch.queues):
             await self._send_follow_ups(request, batch)
         if (
             request.direct_reply_to is not None
             and result.messages
-            and outcome.state != states.RETRY
+            and task_result.state != states.RETRY
             and not (attempt and attempt.claim.has_replied)  # then the pool has delayed it
             and not self._ownership.is_in_doubt(request)
         ):
@@ -311,23 +315,23 @@ class TaskFinalizer:
             await self._send_with_retry(request, result)
         except MessageTooLarge as error:
             result.messages.clear()
-            reply_to = request.reply_to if outcome.state == states.SUCCESS else None
+            reply_to = request.reply_to if task_result.state == states.SUCCESS else None
             add_final_state(
                 states.FAILURE, exception_to_dict(unstorable_result_error(error, reply_to))
             )
             await self._send_with_retry(request, result)
 
     async def prepare_follow_ups(
-        self, request: Request, task: Task[..., Any, Any] | None, outcome: TaskOutcome
+        self, request: Request, task: Task[..., Any, Any] | None, result: TaskResult
     ) -> OutgoingBatch:
         """Call a task's errbacks, settle its part of a chord, and return what remains to send."""
         batch = OutgoingBatch()
-        if outcome.state == states.SUCCESS:
+        if result.state == states.SUCCESS:
             if request.callbacks or request.chain or request.added_to_chord:
-                batch = await self._build(follow_ups.build_successors, request, outcome)
+                batch = await self._build(follow_ups.build_successors, request, result)
             if request.chord is not None and not (request.chain or request.added_to_chord):
-                await self._submit_chord_part(request, outcome)
-        elif outcome.state in {states.RETRY, REPLACED}:
+                await self._submit_chord_part(request, result)
+        elif result.state in {states.RETRY, REPLACED}:
             if request.earlier_retries:
                 # Send these before the last one, whose result makes workers skip this attempt.
                 for retry in request.earlier_retries:
@@ -335,27 +339,27 @@ class TaskFinalizer:
                 for outgoing in batch.messages:
                     (outgoing.properties.headers or {})[message.BRANCH_HEADER] = new_id()
                 await self._send_follow_ups(request, batch)
-            batch = self._next_attempt(request, outcome.value)
-        elif outcome.state in states.PROPAGATE_STATES:
-            if outcome.is_failure:
+            batch = self._next_attempt(request, result.value)
+        elif result.state in states.PROPAGATE_STATES:
+            if result.is_failure:
                 await self._ownership.confirm_failure(request)
             # Send this failure before the failures of the skipped tasks, because their callers look
             # up the cause. It is sent again at the end, to mark the task as finished.
-            self._add_result(batch, request, task, *_failure_details(request, outcome))
+            self._add_result(batch, request, task, *_failure_details(request, result))
             own_messages = list(batch.messages)
-            await self._propagate_failure(batch, request, outcome)
+            await self._propagate_failure(batch, request, result)
             if batch.messages == own_messages:
                 batch.messages.clear()  # there are no follow-ups
         return batch
 
     async def _build(
-        self, function: Callable[..., OutgoingBatch], request: Request, outcome: TaskOutcome
+        self, function: Callable[..., OutgoingBatch], request: Request, result: TaskResult
     ) -> OutgoingBatch:
         """Call a function of `follow_ups` in the task if it has paused for that, or else here."""
         context: TaskContext | None = request.task_context
         if context is not None and context.has_paused:
             return await context.call(function)
-        return request.run_in_saved_context(function, self._app, request, outcome)
+        return request.run_in_saved_context(function, self._app, request, result)
 
     def _next_attempt(self, request: Request, predicate: Retry) -> OutgoingBatch:
         batch: OutgoingBatch = predicate.batch or request.run_in_saved_context(
@@ -417,10 +421,10 @@ class TaskFinalizer:
             if waited_s > REPLY_RETRY_TIMEOUT_S:
                 batch.messages = [one for one in batch.messages if not _is_reply_queue_result(one)]
 
-    async def _submit_chord_part(self, request: Request, outcome: TaskOutcome) -> None:
+    async def _submit_chord_part(self, request: Request, result: TaskResult) -> None:
         """Submit a header task's value to its chord. If it is the last one, send the body."""
         assert request.chord is not None
-        value = outcome.value
+        value = result.value
         encoded = serialization.encode(value, self._app.conf.result_serializer)
         part = make_part(request, *encoded, type_headers=serialization.type_headers(value, encoded))
         fail_body = partial(self._fail_chord_body, OutgoingBatch(), request)
@@ -429,12 +433,12 @@ class TaskFinalizer:
             OperationChannel(self._transport.channel, self._ownership.claim_for(request)),
             part,
             body,
-            partial(self._send_chord_body, request, outcome),
+            partial(self._send_chord_body, request, result),
             lambda reason: fail_body(signature(body, app=self._app), ChordError(reason), []),
         )
 
     async def _send_chord_body(
-        self, request: Request, outcome: TaskOutcome, header: CompleteHeader
+        self, request: Request, result: TaskResult, header: CompleteHeader
     ) -> None:
         if (failed := header.failed_part) is not None:  # it has run on a Celery worker
             value = follow_ups.decode_part(self._app, failed)
@@ -443,23 +447,23 @@ class TaskFinalizer:
             body = signature(request.chord, app=self._app)
             await self._fail_chord_body(OutgoingBatch(), request, body, error, [])
             return
-        batch = await self._build(partial(follow_ups.build_chord_body, header), request, outcome)
+        batch = await self._build(partial(follow_ups.build_chord_body, header), request, result)
         await self._send_follow_ups(request, batch)
 
     async def _propagate_failure(
-        self, batch: OutgoingBatch, request: Request, outcome: TaskOutcome
+        self, batch: OutgoingBatch, request: Request, result: TaskResult
     ) -> None:
         """Call a failed task's errbacks, and fail the rest of its chain and its chord."""
-        if outcome.is_failure:  # as in Celery, not for a revoked task
-            await self._call_errbacks(batch, request, request.errbacks or (), outcome)
+        if result.is_failure:  # as in Celery, not for a revoked task
+            await self._call_errbacks(batch, request, request.errbacks or (), result)
         called_errbacks: list[Any] = []
         for next_step in reversed(request.chain or ()):
             await self._fail_skipped_tasks(
-                batch, request, signature(next_step, app=self._app), outcome, called_errbacks
+                batch, request, signature(next_step, app=self._app), result, called_errbacks
             )
         if request.chord is not None:
             await self._fail_chord(
-                batch, request, request.chord, request.group, outcome, called_errbacks
+                batch, request, request.chord, request.group, result, called_errbacks
             )
 
     async def _fail_skipped_tasks(
@@ -467,7 +471,7 @@ class TaskFinalizer:
         batch: OutgoingBatch,
         request: Request,
         task: Signature,
-        outcome: TaskOutcome,
+        result: TaskResult,
         called_errbacks: list[Any],
     ) -> None:
         """Report the tasks in `task` as failed, and fail the chords that depend on them.
@@ -477,7 +481,7 @@ class TaskFinalizer:
         """
         leaves = list(leaf_tasks(task))
         state_size = 4 * TASK_STATE_SIZE // max(len(leaves), 1)  # each of them stores a copy
-        error = with_smaller_state(exception_to_dict(outcome.value), state_size)
+        error = with_smaller_state(exception_to_dict(result.value), state_size)
         for leaf in leaves:
             if leaf.id is not None:
                 dropped = message.Request(
@@ -486,10 +490,10 @@ class TaskFinalizer:
                     correlation_id=leaf.id,
                     reply_to=leaf.options.get("reply_to"),
                 )
-                stored = step_error_to_dict(outcome.value) if is_step(dropped) else error
-                self._add_result(batch, dropped, None, outcome.state, stored, outcome.traceback)
+                stored = step_error_to_dict(result.value) if is_step(dropped) else error
+                self._add_result(batch, dropped, None, result.state, stored, result.traceback)
         for body, group_id in chord_memberships(task):
-            await self._fail_chord(batch, request, body, group_id, outcome, called_errbacks)
+            await self._fail_chord(batch, request, body, group_id, result, called_errbacks)
 
     async def _fail_chord(
         self,
@@ -497,15 +501,15 @@ class TaskFinalizer:
         request: Request,
         body: Mapping[str, Any],
         group_id: str | None,
-        outcome: TaskOutcome,
+        result: TaskResult,
         called_errbacks: list[Any],
     ) -> None:
         """Fail a chord because a header task failed or won't run."""
-        reason, task = outcome.value, signature(body, app=self._app)
+        reason, task = result.value, signature(body, app=self._app)
         # If the body is a group, its results have no link to the header, so give them the original
         # error.
         if not isinstance(reason, ChordError) and not isinstance(task, group):
-            reason = ChordError(f"Dependency {request.id} raised {outcome.value!r}")
+            reason = ChordError(f"Dependency {request.id} raised {result.value!r}")
         report = partial(self._fail_chord_body, batch, request, task, reason, called_errbacks)
         queue = ChordQueue(self._transport, str(group_id))
         await self._transport.run_operation(lambda channel: queue.fail(channel, report))
@@ -522,7 +526,7 @@ class TaskFinalizer:
 
         Each errback is called only once, even if enclosing chords have it too.
         """
-        failed = TaskOutcome(states.FAILURE, reason)
+        failed = TaskResult(states.FAILURE, reason)
         # Send the original failure first, because callers of the body look up the cause.
         await self._send_follow_ups(request, batch)
         for one in final_tasks(body):
@@ -538,7 +542,7 @@ class TaskFinalizer:
         batch: OutgoingBatch,
         request: Request,
         errbacks: Sequence[Any],
-        outcome: TaskOutcome,
+        result: TaskResult,
         chord_body: Request | None = None,
     ) -> None:
         """Call errbacks: inline if they take the request and error, otherwise as tasks.
@@ -550,28 +554,28 @@ class TaskFinalizer:
         for errback in errbacks:
             call = signature(errback, app=self._app)
             with follow_ups.logging_errback_error(call, request):
-                built = await self._call_errback(call, request, outcome, chord_body)
+                built = await self._call_errback(call, request, result, chord_body)
                 batch.queues += built.queues
                 batch.messages += built.messages
 
     async def _call_errback(
-        self, call: Signature, request: Request, outcome: TaskOutcome, chord_body: Request | None
+        self, call: Signature, request: Request, result: TaskResult, chord_body: Request | None
     ) -> OutgoingBatch:
         task, context = self._app.tasks.find(call.task), request.task_context
         is_inline = task is not None and task.takes_failure(call)
         tenant = tenants.is_used() and tenants.from_headers(request.headers)
         if task is not None and is_inline and task.is_async and not tenant:
-            details = (chord_body or request, outcome.value, outcome.traceback, *call.args)
-            await call_async_errback(task, outcome.value, task._bind(*details, **call.kwargs))
+            details = (chord_body or request, result.value, result.traceback, *call.args)
+            await call_async_errback(task, result.value, task._bind(*details, **call.kwargs))
             return OutgoingBatch()
         function = partial(
-            follow_ups.call_errback, dict(call), (chord_body, outcome) if chord_body else None
+            follow_ups.call_errback, dict(call), (chord_body, result) if chord_body else None
         )
         if context is not None and context.has_paused:
             with suppress(WorkerLostError):  # like a killed task's errbacks, it then runs here
-                return await self._build(function, request, outcome)
+                return await self._build(function, request, result)
         run: Callable[[], OutgoingBatch] = partial(
-            request.run_in_saved_context, function, self._app, request, outcome
+            request.run_in_saved_context, function, self._app, request, result
         )
         # The thread that had the tenant has ended, for example at a time limit.
         if tenant and hasattr(self._app.Task, "get_tenant_databases"):
@@ -639,9 +643,9 @@ class TaskFinalizer:
         batch.messages += convert_result_for_destination(outgoing, request.id, meta.status)
 
 
-def _failure_details(request: Request, outcome: TaskOutcome) -> tuple[str, object, str | None]:
+def _failure_details(request: Request, result: TaskResult) -> tuple[str, object, str | None]:
     to_dict = step_error_to_dict if is_step(request) else exception_to_dict
-    return outcome.state, to_dict(outcome.value), outcome.traceback
+    return result.state, to_dict(result.value), result.traceback
 
 
 def _mark_as_resent(batch: OutgoingBatch) -> None:
@@ -675,9 +679,9 @@ def _with_brief_error(outgoing: OutgoingMessage, *, cuts_text: bool = False) -> 
     return outgoing
 
 
-def is_plain_success(request: Request, outcome: TaskOutcome) -> bool:
+def is_plain_success(request: Request, result: TaskResult) -> bool:
     """Return whether a task has succeeded, and has no follow-ups."""
-    return outcome.state == states.SUCCESS and not (
+    return result.state == states.SUCCESS and not (
         request.callbacks or request.chain or request.chord or request.added_to_chord
     )
 

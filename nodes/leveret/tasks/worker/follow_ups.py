@@ -30,7 +30,7 @@ from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER, KEY_TTL_HEADER
 from leveret.tasks.exceptions import Retry
-from leveret.tasks.execution.runner import Replaced, TaskOutcome
+from leveret.tasks.execution.runner import Replaced, TaskResult
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.results.join_guard import within_task
@@ -45,11 +45,11 @@ log = logging.getLogger("leveret.tasks.worker")
 _DEATH_HEADERS: Final = ("x-death", "x-first-death-", "x-last-death-")
 
 
-def need_context(app: App, request: Request, outcome: TaskOutcome) -> bool:
-    """Return whether the project's own code takes part in the follow-ups of this outcome."""
-    if outcome.is_failure and signals.task_prerun.receivers:  # errbacks rely on what it sets up
+def need_context(app: App, request: Request, result: TaskResult) -> bool:
+    """Return whether the project's own code takes part in the follow-ups of this result."""
+    if result.is_failure and signals.task_prerun.receivers:  # errbacks rely on what it sets up
         return True
-    links = request.errbacks if outcome.is_failure else request.callbacks
+    links = request.errbacks if result.is_failure else request.callbacks
     next_step = request.chain[-1:] if isinstance(request.chain, list) else None
     return _has_send_hooks(
         app, links, next_step, request.added_to_chord, request.chord and [request.chord]
@@ -96,14 +96,14 @@ def _inherited_priority(app: App, request: Request, option: str) -> dict[str, An
 # After a success
 
 
-def build_successors(app: App, request: Request, outcome: TaskOutcome) -> OutgoingBatch:
+def build_successors(app: App, request: Request, result: TaskResult) -> OutgoingBatch:
     """Return the callbacks, the chain's next task, and the tasks from `add_to_chord`."""
     children = list(request.children)
     try:
         with _new_batch() as batch:
-            _add_successors(app, batch, request, outcome.value)
+            _add_successors(app, batch, request, result.value)
             if request.added_to_chord:
-                _add_chord_parts(app, batch, request, outcome.value)
+                _add_chord_parts(app, batch, request, result.value)
     except Exception:
         request.children = children
         raise
@@ -111,7 +111,7 @@ def build_successors(app: App, request: Request, outcome: TaskOutcome) -> Outgoi
 
 
 def build_chord_body(
-    header: CompleteHeader, app: App, request: Request, _: TaskOutcome
+    header: CompleteHeader, app: App, request: Request, _: TaskResult
 ) -> OutgoingBatch:
     """Return the body of the chord that the task has completed."""
     values = header.values(lambda part: decode_part(app, part))
@@ -169,16 +169,16 @@ def _add_chord_parts(app: App, batch: OutgoingBatch, request: Request, value: ob
 
 def call_errback(
     errback: Mapping[str, Any],
-    chord_failure: tuple[Request, TaskOutcome] | None,
+    chord_failure: tuple[Request, TaskResult] | None,
     app: App,
     request: Request,
-    outcome: TaskOutcome,
+    result: TaskResult,
 ) -> OutgoingBatch:
     """Call an errback that takes the request and the error. Return the message of any other.
 
     chord_failure: the chord's body and its failure, if the errback is not the task's own.
     """
-    request, outcome = chord_failure or (request, outcome)
+    request, result = chord_failure or (request, result)
     call = signature(errback, app=app)
     task = app.tasks.find(call.task)
     with _new_batch() as batch, logging_errback_error(call, request):
@@ -186,12 +186,12 @@ def call_errback(
             freeze(call, app, None)
             plan_messages(batch, call, app, (request.id,), {}, {"root_id": request.root_id})
         else:
-            token, traceback = within_task.set(False), outcome.value.__traceback__
+            token, traceback = within_task.set(False), result.value.__traceback__
             try:
-                raise outcome.value  # noqa: TRY301 - makes it the current exception
+                raise result.value  # noqa: TRY301 - makes it the current exception
             except BaseException as error:  # noqa: BLE001
                 error.__traceback__ = traceback
-                run = task._bind(request, error, outcome.traceback, *call.args, **call.kwargs)
+                run = task._bind(request, error, result.traceback, *call.args, **call.kwargs)
                 if task.is_async:
                     hook_thread.wait_for_errback(run)
                 else:

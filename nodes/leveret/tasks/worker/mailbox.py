@@ -12,7 +12,7 @@ from leveret.actors import Mailbox, Request
 
 if TYPE_CHECKING:
     from leveret.client import Message
-    from leveret.tasks.execution.runner import TaskOutcome
+    from leveret.tasks.execution.runner import TaskResult
 
     from .attempt import Attempt, Ending
     from .claim import Resource
@@ -34,10 +34,10 @@ class FactsGathered(Struct, frozen=True):
 
 
 class Ended(Struct, frozen=True):
-    """An attempt has left the worker. It has no outcome if it was given back or interrupted."""
+    """An attempt has left the worker. It has no result if it was given back or interrupted."""
 
     attempt: Attempt
-    outcome: TaskOutcome | None
+    result: TaskResult | None
     ending: Ending
 
 

@@ -1,4 +1,4 @@
-"""Keeps a task's former owner from reporting an outcome after another worker has taken over.
+"""Keeps a task's former owner from reporting a result after another worker has taken over.
 
 It chooses between two schemes: by message (`resumable.py`), or by task ID (`fallback/`).
 

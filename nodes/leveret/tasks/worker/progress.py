@@ -1,4 +1,4 @@
-"""Stores the states that a running task reports: in their order, and before its outcome."""
+"""Stores the states that a running task reports: in their order, and before its result."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ class ProgressReporter:
         if isinstance(meta, CustomEvent):
             self._call_in_loop(self._events.add_event, meta.type, request, meta.fields)
             return
-        if self._is_closed:  # the task was abandoned, and its outcome must stay the last state
+        if self._is_closed:  # the task was abandoned, and its result must stay the last state
             return
         if not state:  # from `retry` or `replace`, in case the task's process is killed
             request.add_next_attempt(meta)
@@ -74,7 +74,7 @@ class ProgressReporter:
         # Serialize it now, because the task may change it later.
         messages = self._finalizer.state_messages(request, self._task, state, meta)
         if state in states.PROPAGATE_STATES:
-            # Only the first final state is kept, so this one would hide the task's real outcome.
+            # Only the first final state is kept, so this one would hide the task's real result.
             request.failure = state, meta
             return
         request.direct_reply_to = None  # a direct reply could overtake this state

@@ -10,7 +10,7 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from leveret.client import Message
-    from leveret.client.core.outcome import Outcome
+    from leveret.client.core.future import Future
     from leveret.client.core.owners import Owner
     from leveret.tasks.protocol.message import Request
 
@@ -26,14 +26,14 @@ class Receipt(Struct):
 
     delivery: Message
     recoveries: int
-    interrupted: Outcome[None]
+    interrupted: Future[None]
     unchecked_until: float
     must_confirm_failure: bool
     is_claimed: bool = False
     early_ack: Callable[[], Awaitable[bool | None]] | None = None
     """Waits for the acknowledgement that was sent as the task started."""
     may_be_acknowledged: bool = False
-    """Whether that may have removed the message. Then a refused outcome would be lost."""
+    """Whether that may have removed the message. Then a refused result would be lost."""
 
     @property
     def is_interrupted(self) -> bool:
@@ -46,7 +46,7 @@ class Receipt(Struct):
 
 
 class OwnershipScheme(Protocol):
-    """A way to make sure that one worker at a time runs a call, and reports its outcome.
+    """A way to make sure that one worker at a time runs a call, and reports its result.
 
     The methods that wait raise `RequeueMessage` if the message must go back to the broker.
     """
@@ -77,4 +77,4 @@ class OwnershipScheme(Protocol):
         """Keep a finished attempt from running again, in case its acknowledgement is lost."""
 
     async def on_refused(self, delivery: Message) -> None:
-        """Wait until a message may be requeued whose outcome the broker has refused."""
+        """Wait until a message may be requeued whose result the broker has refused."""

@@ -31,11 +31,11 @@ from leveret.tasks.exceptions import (
     Reject,
     WorkerLostError,
 )
-from leveret.tasks.execution.runner import TaskOutcome
+from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import Request
 
-from .attempt import Attempt, Ending, revoked_outcome, task_label
+from .attempt import Attempt, Ending, revoked_result, task_label
 from .decisions import (
     Settlement,
     SettlementFacts,
@@ -64,8 +64,8 @@ REQUEUE_DELAY_S: Final = 5.0
 """The delay before requeuing a task whose result the broker didn't accept."""
 
 
-class OutcomeReporter:
-    """Reports outcomes to the log, signals, monitors, callers and the broker."""
+class ResultReporter:
+    """Reports results to the log, signals, monitors, callers and the broker."""
 
     def __init__(
         self,
@@ -122,9 +122,9 @@ class OutcomeReporter:
         unread.reply_to = delivery.properties.reply_to
         route = {"exchange": delivery.exchange, "routing_key": delivery.routing_key}
         unread.delivery_info = {"queue": queue, **route}
-        outcome = TaskOutcome(states.FAILURE, error)
+        result = TaskResult(states.FAILURE, error)
         try:
-            is_kept = await self._failed_calls.keep(unread, outcome, delivery)
+            is_kept = await self._failed_calls.keep(unread, result, delivery)
         except ClientError as reason:
             log.warning("could not keep a failed call, so it returns to its queue: %s", reason)
             with suppress(RequeueMessage):
@@ -155,11 +155,11 @@ class OutcomeReporter:
     async def _pass_on_or_fail(self, request: Request, delivery: Message) -> None:
         is_expired = request.expires is not None and request.expires <= clock.now()
         if is_expired or self._registry.is_revoked(request):
-            revoked = revoked_outcome(REASON_EXPIRED if is_expired else "revoked")
-            await self._report_outcome(None, request, revoked)
+            revoked = revoked_result(REASON_EXPIRED if is_expired else "revoked")
+            await self._report_result(None, request, revoked)
             await self._settle(request, delivery, Settlement.ACK, revoked)
             return
-        failed = TaskOutcome(states.FAILURE, NotRegistered(request.task))
+        failed = TaskResult(states.FAILURE, NotRegistered(request.task))
         timeout_s = self._app.conf.task_unknown_timeout
         if message.UNKNOWN_SINCE_HEADER not in delivery.headers:
             details = {"name": request.task, "id": request.id, "message": delivery}
@@ -185,25 +185,25 @@ class OutcomeReporter:
 
     # Attempts
 
-    async def report_and_settle(self, attempt: Attempt, outcome: TaskOutcome) -> Ending:
-        """Report an attempt's outcome, and then settle its message."""
+    async def report_and_settle(self, attempt: Attempt, result: TaskResult) -> Ending:
+        """Report an attempt's result, and then settle its message."""
         task, request, delivery = attempt.task, attempt.request, attempt.delivery
         settlement = Settlement.ACK
         ending = Ending()
-        if outcome.state != states.SUCCESS:  # spares the common case from reading the options
+        if result.state != states.SUCCESS:  # spares the common case from reading the options
             facts = SettlementFacts(
                 is_acknowledged=delivery.is_settled,
                 acks_on_failure=self._should_ack(task, "acks_on_failure"),
                 acks_on_timeout=self._should_ack(task, "acks_on_timeout"),
             )
-            settlement = decide_settlement(outcome, facts)
-            if settlement is Settlement.REQUEUE and outcome.is_failure:  # it isn't the task's end
-                outcome = TaskOutcome(states.REJECTED, Reject(outcome.value, requeue=True))
+            settlement = decide_settlement(result, facts)
+            if settlement is Settlement.REQUEUE and result.is_failure:  # it isn't the task's end
+                result = TaskResult(states.REJECTED, Reject(result.value, requeue=True))
         try:
-            outcome = await self._report_outcome(
+            result = await self._report_result(
                 task,
                 request,
-                outcome,
+                result,
                 attempt,
                 ending=ending,
                 is_rejected=settlement is Settlement.REJECT,
@@ -230,25 +230,25 @@ class OutcomeReporter:
         if ending.is_retried_in_place:
             return ending
         if not delivery.is_settled:
-            await self._settle(request, delivery, settlement, outcome)
-        elif outcome.state == states.RETRY and settlement is Settlement.ACK:
-            outcomes.report_retry(attempt.queue, delivery, describe_retry(request, outcome.value))
-        ending.has_finished = settlement is Settlement.ACK and outcome.state != states.REJECTED
+            await self._settle(request, delivery, settlement, result)
+        elif result.state == states.RETRY and settlement is Settlement.ACK:
+            outcomes.report_retry(attempt.queue, delivery, describe_retry(request, result.value))
+        ending.has_finished = settlement is Settlement.ACK and result.state != states.REJECTED
         return ending
 
     async def _settle(
-        self, request: Request, delivery: Message, settlement: Settlement, outcome: TaskOutcome
+        self, request: Request, delivery: Message, settlement: Settlement, result: TaskResult
     ) -> None:
         try:
             if settlement is not Settlement.ACK:
                 # If a reject is lost, the task runs and fails again, and is then dead-lettered.
                 await delivery.reject(requeue=settlement is Settlement.REQUEUE)
                 return
-            if outcome.state == states.RETRY:
-                is_sent = outcomes.ack_as_retried(delivery, describe_retry(request, outcome.value))
-            elif outcome.state == states.FAILURE:
+            if result.state == states.RETRY:
+                is_sent = outcomes.ack_as_retried(delivery, describe_retry(request, result.value))
+            elif result.state == states.FAILURE:
                 is_sent = outcomes.ack_as_failed(delivery)
-            elif outcome.state == states.REVOKED and outcome.value.args == (REASON_EXPIRED,):
+            elif result.state == states.REVOKED and result.value.args == (REASON_EXPIRED,):
                 outcomes.expire(delivery)
                 return  # If this is lost, the next worker must make the dead letter.
             else:
@@ -257,47 +257,47 @@ class OutcomeReporter:
             return
         await self._ownership.scheme(delivery).on_acknowledged(request, is_sent=is_sent)
 
-    async def _report_outcome(
+    async def _report_result(
         self,
         task: Task[..., Any, Any] | None,
         request: Request,
-        outcome: TaskOutcome,
+        result: TaskResult,
         attempt: Attempt | None = None,
         *,
         ending: Ending | None = None,
         is_rejected: bool = False,
-    ) -> TaskOutcome:
-        """Log a task's outcome, send its signals and events, and publish its result.
+    ) -> TaskResult:
+        """Log and publish a task's result, and send its signals and events.
 
-        Return the outcome that was reported, which is a failure if the follow-ups can't be sent.
+        Return the result that was reported, which is a failure if the follow-ups can't be sent.
 
         Raises:
             ClientError: the broker didn't accept the messages.
             RequeueMessage: the worker began to shut down first.
         """
         delivery = None if attempt is None else attempt.delivery
-        trace.log_outcome(request, task, outcome)
+        trace.log_result(request, task, result)
         if self._ownership.is_interrupted(request):
-            await self._ownership.confirm(request)  # before monitors hear of the outcome
-        if outcome.state == states.FAILURE:  # before the result, which ends all redeliveries
+            await self._ownership.confirm(request)  # before monitors hear of the result
+        if result.state == states.FAILURE:  # before the result, which ends all redeliveries
             await self._failed_calls.keep(
-                request, outcome, delivery, has_run=True, is_rejected=is_rejected
+                request, result, delivery, has_run=True, is_rejected=is_rejected
             )
             await self._ownership.confirm_failure(request)  # free if the call was kept
         if KEY_HEADER in request.headers:  # release the key first, so the caller can call again
-            await self._unique_keys.on_outcome(request, outcome)
-        if outcome.state == states.REVOKED:
-            is_expired = outcome.value.args == (REASON_EXPIRED,)
-            is_terminated = outcome.value.args == (REASON_TERMINATED,)
+            await self._unique_keys.on_result(request, result)
+        if result.state == states.REVOKED:
+            is_expired = result.value.args == (REASON_EXPIRED,)
+            is_terminated = result.value.args == (REASON_TERMINATED,)
             signum = None if attempt is None else attempt.terminate_signal
             named = (one for one in signal.Signals if one == signum)  # handlers read its name
             signum = next(named, signum) if is_terminated else None
             details = {"terminated": is_terminated, "signum": signum, "expired": is_expired}
             signals.task_revoked.send(task, request=request, **details)
-        self._events.task_finished(request, outcome)
+        self._events.task_finished(request, result)
         try:
             reported = await self._finalizer.finalize(
-                request, task, outcome, is_rejected=is_rejected, attempt=attempt, ending=ending
+                request, task, result, is_rejected=is_rejected, attempt=attempt, ending=ending
             )
         except Exception as error:
             is_permanent = isinstance(error, MessageTooLarge)
@@ -309,16 +309,16 @@ class OutcomeReporter:
                 task_label(request),
             )
             request.callbacks = request.errbacks = request.chain = request.chord = None
-            failed = outcome if outcome.is_failure else TaskOutcome(states.FAILURE, error)
+            failed = result if result.is_failure else TaskResult(states.FAILURE, error)
             reported = await self._finalizer.finalize(
                 request, task, failed, is_rejected=is_rejected
             )
-        if reported is not outcome and not outcome.is_failure:
+        if reported is not result and not result.is_failure:
             await self._failed_calls.keep(
                 request, reported, delivery, has_run=task is not None, is_rejected=is_rejected
             )
-        if reported is not outcome and KEY_HEADER in request.headers:
-            await self._unique_keys.on_outcome(request, reported)
+        if reported is not result and KEY_HEADER in request.headers:
+            await self._unique_keys.on_result(request, reported)
         return reported
 
     async def report_lost_task(self, pickled_request: bytes, exit_reason: str) -> None:
@@ -329,10 +329,10 @@ class OutcomeReporter:
         try:
             request = Request.from_values(pickle.loads(pickled_request))  # noqa: S301 - our own
             task = self._app.tasks[request.task]
-            outcome = await fail_abandoned_task(
+            result = await fail_abandoned_task(
                 task, request, WorkerLostError(f"Worker exited prematurely: {exit_reason}")
             )
-            await self._report_outcome(task, request, outcome)
+            await self._report_result(task, request, result)
         except Exception:
             log.exception(
                 "a process died while it was running a task. The worker could not report the "

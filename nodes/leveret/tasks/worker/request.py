@@ -14,7 +14,7 @@ from typing import Any, cast
 from leveret.tasks import states
 from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
-from leveret.tasks.execution.runner import ExceptionInfo, TaskOutcome
+from leveret.tasks.execution.runner import ExceptionInfo, TaskResult
 from leveret.tasks.protocol.message import Request as Call
 from leveret.tasks.runtime.context import Context
 
@@ -94,20 +94,20 @@ def start_request_hooks(task: Any, request: Call, pid: int) -> Request | None:
 
 
 def finish_request_hooks(
-    hooks: Request, outcome: TaskOutcome, limits: tuple[float | None, float | None]
+    hooks: Request, result: TaskResult, limits: tuple[float | None, float | None]
 ) -> None:
-    """Call the `Request` hooks that match a task's outcome."""
+    """Call the `Request` hooks that match a task's result."""
     try:
-        if outcome.state == states.SUCCESS:
-            hooks.on_success((0, outcome.value, outcome.runtime_s))
+        if result.state == states.SUCCESS:
+            hooks.on_success((0, result.value, result.runtime_s))
             return
-        info = ExceptionInfo(outcome.value, outcome.traceback or "")
-        if isinstance(outcome.value, SoftTimeLimitExceeded | TimeLimitExceeded):
-            is_soft = isinstance(outcome.value, SoftTimeLimitExceeded)
+        info = ExceptionInfo(result.value, result.traceback or "")
+        if isinstance(result.value, SoftTimeLimitExceeded | TimeLimitExceeded):
+            is_soft = isinstance(result.value, SoftTimeLimitExceeded)
             hooks.on_timeout(is_soft, limits[is_soft])
-        if outcome.state == states.RETRY:
+        if result.state == states.RETRY:
             hooks.on_retry(info)
-        elif outcome.is_failure:
+        elif result.is_failure:
             hooks.on_failure(info)
     except Exception:
         log.exception("the Request class of task %s raised an exception", hooks.task.name)

@@ -1,7 +1,7 @@
 """Owns a task by holding its message, which the queue keeps while the worker reconnects.
 
 So a redelivery means that the previous worker has lost the task, and that the broker refuses its
-outcome. The client resumes the deliveries, and repeats the acknowledgements that may be lost.
+result. The client resumes the deliveries, and repeats the acknowledgements that may be lost.
 """
 
 from __future__ import annotations

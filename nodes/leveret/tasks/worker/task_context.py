@@ -24,14 +24,14 @@ if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
     from leveret.tasks.endpoint.batch import OutgoingBatch
-    from leveret.tasks.execution.runner import TaskOutcome
+    from leveret.tasks.execution.runner import TaskResult
     from leveret.tasks.protocol.message import Request
 
 
 class TaskContext:
     """The worker's end of the exchange with one attempt.
 
-    prepare: returns the follow-ups of an outcome. It may use `call`.
+    prepare: returns the follow-ups of a result. It may use `call`.
     """
 
     has_paused = False
@@ -39,7 +39,7 @@ class TaskContext:
 
     def __init__(
         self,
-        prepare: Callable[[TaskOutcome], Awaitable[OutgoingBatch]],
+        prepare: Callable[[TaskResult], Awaitable[OutgoingBatch]],
         nursery: trio.Nursery,
         trio_token: trio.lowlevel.TrioToken,
     ) -> None:
@@ -49,14 +49,14 @@ class TaskContext:
 
     build_next_attempt = staticmethod(follow_ups.build_next_attempt)
 
-    def pause(self, task: Any, request: Request, outcome: TaskOutcome) -> None:
+    def pause(self, task: Any, request: Request, result: TaskResult) -> None:
         """Run the worker's calls, unless the task's context variables are all that they need."""
         is_on_loop = task.is_async and not hook_thread.is_current()
-        if is_on_loop or not follow_ups.need_context(task.app, request, outcome):
+        if is_on_loop or not follow_ups.need_context(task.app, request, result):
             return
-        reply: object = outcome
+        reply: object = result
         while call := self._next_call_from_thread(reply):
-            reply = capture(call, task.app, request, outcome)
+            reply = capture(call, task.app, request, result)
 
     def _next_call_from_thread(self, reply: object) -> Any:
         call: Future[Any] = Future()  # unlike `trio.from_thread`, it also works in a greenlet
@@ -84,7 +84,7 @@ class TaskContext:
     async def next_call(self, reply: Any) -> Any:
         """Return the next function for the task to call, or None if the task may end.
 
-        reply: at first the task's outcome, and then what the previous call returned or raised.
+        reply: at first the task's result, and then what the previous call returned or raised.
         """
         if self.is_closed:
             return None
@@ -103,7 +103,7 @@ class TaskContext:
         self._done.set()
 
     async def call(self, function: Callable[..., OutgoingBatch]) -> OutgoingBatch:
-        """Let the paused task call `function(app, request, outcome)`.
+        """Let the paused task call `function(app, request, result)`.
 
         Raises:
             WorkerLostError: the task was killed first.
@@ -123,10 +123,10 @@ class TaskContext:
         self.is_closed = True
         vars(self).pop("_prepare", None)  # breaks a reference cycle with the attempt
 
-    async def take_prepared(self, outcome: TaskOutcome) -> OutgoingBatch | None:
+    async def take_prepared(self, result: TaskResult) -> OutgoingBatch | None:
         """Return or raise what `prepare` did, unless the task has then ended in another state."""
         if not self.has_paused:
             return None
         await self._done.wait()
         self.has_paused = False
-        return self._batch.unwrap() if self._state == outcome.state else None
+        return self._batch.unwrap() if self._state == result.state else None

@@ -25,7 +25,7 @@ from leveret.tasks.endpoint.unique_keys import (
     release_key,
     remove_late_marker,
 )
-from leveret.tasks.execution.runner import REPLACED, TaskOutcome
+from leveret.tasks.execution.runner import REPLACED, TaskResult
 from leveret.tasks.protocol.message import Request
 
 from .held_messages import HeldMessages, RequeueMessage
@@ -139,12 +139,12 @@ class UniqueKeyManager:
         if id(request) in self._renewal_scopes:
             self._renewal_scopes.pop(id(request)).cancel()
 
-    async def on_outcome(self, request: Request, outcome: TaskOutcome) -> None:
+    async def on_result(self, request: Request, result: TaskResult) -> None:
         """Release a task's key, or keep it for a retry, a requeue or a replacement."""
-        if outcome.state == REPLACED and outcome.value.sig.subtask_type is None:
+        if result.state == REPLACED and result.value.sig.subtask_type is None:
             return  # the replacement inherits the key
-        if outcome.state == states.RETRY:
-            eta = getattr(outcome.value.sig, "eta", None)  # a task may raise `Retry` itself
+        if result.state == states.RETRY:
+            eta = getattr(result.value.sig, "eta", None)  # a task may raise `Retry` itself
             delay_s = 0.0 if eta is None else (eta - clock.now()).total_seconds()
             ttl_ms = _key_ttl_ms(request) + max(int(delay_s * 1000), 0)
             try:
@@ -156,7 +156,7 @@ class UniqueKeyManager:
                     request.id,
                     error,
                 )
-        elif not (outcome.state == states.REJECTED and outcome.value.requeue):
+        elif not (result.state == states.REJECTED and result.value.requeue):
             await self.release(request)
 
     async def release(self, request: Request) -> None:

@@ -70,7 +70,7 @@ from .ownership import TaskOwnership
 from .poison_tasks import publish_crash_report
 from .pools import PROCESSES, SOLO, THREADS, ExecutionPools, thread_pool
 from .pools.processes import ProcessPool
-from .reporter import OutcomeReporter
+from .reporter import ResultReporter
 from .resumable import OwnershipByMessage
 from .revocations import StoredRevocations
 from .stalls import share_waiting_tasks, watch_asyncio_loop, watch_slots
@@ -381,7 +381,7 @@ class Worker(WorkerState):
             cluster_limiter=limiter,
             journal=self._journal,
         )
-        reporter = OutcomeReporter(
+        reporter = ResultReporter(
             self,
             transport,
             finalizer=finalizer,

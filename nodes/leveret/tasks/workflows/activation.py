@@ -257,8 +257,8 @@ class WorkflowActivation:
                 return handled_wakeups
         if self._pause_error is not None and history.forced_cancel is None:
             return await self._pause(self._pause_error)
-        outcome = None if self._pause_error else self._replay.scheduler.outcome
-        return await self._finish_run(outcome or Error(Cancelled(CANCELLED_MESSAGE)))
+        result = None if self._pause_error else self._replay.scheduler.result
+        return await self._finish_run(result or Error(Cancelled(CANCELLED_MESSAGE)))
 
     def _is_still_stuck(self) -> bool:
         """Return whether a node has paused the run, and callers have only looked at it since."""
@@ -367,7 +367,7 @@ class WorkflowActivation:
                 steps.close_last_steps()
             if reader.must_release_run:
                 steps.withdraw_waiting_functions()
-            if not steps.running_action_count:  # their outcomes still count
+            if not steps.running_action_count:  # their results still count
                 self.steps = None
                 return handled_wakeups
             while steps.running_function_count and reader.unread_messages:
@@ -396,7 +396,7 @@ class WorkflowActivation:
             if replay.unsent_progress:
                 await self._send_progress()
             forced_end_s = self._forced_end_in_s()
-            is_over = replay.scheduler.outcome is not None and not replay.waits_for_version_record
+            is_over = replay.scheduler.result is not None and not replay.waits_for_version_record
             if is_over or forced_end_s <= 0:
                 return None
             await self._answer_queries()
@@ -466,16 +466,16 @@ class WorkflowActivation:
 
     def _plain_end(self) -> Record | None:
         """Return the record of a successful end that needs no other record and misses no signal."""
-        replay, outcome = self._replay, self._replay.scheduler.outcome
+        replay, result = self._replay, self._replay.scheduler.result
         has_records = (
             replay.unstored_versions
             or replay.direct_sends.unstored
             or replay.warnings
             or self._pause_error
         )
-        if isinstance(outcome, Value) and not (has_records or replay.scheduler.has_had_handlers):
+        if isinstance(result, Value) and not (has_records or replay.scheduler.has_had_handlers):
             with suppress(*UNSTORABLE_ERRORS):
-                end = self._end_record(TaskMeta("", states.SUCCESS, outcome.value))
+                end = self._end_record(TaskMeta("", states.SUCCESS, result.value))
                 return end if len(end.body) <= SMALL_RESULT_BYTES_MAX else None
         return None
 
@@ -702,7 +702,7 @@ class WorkflowActivation:
             await self._delete_history()
         return handled_wakeups
 
-    async def _finish_run(self, outcome: Outcome[Any]) -> list[DeliveredRecord]:
+    async def _finish_run(self, result: Outcome[Any]) -> list[DeliveredRecord]:
         """Write the run's result to the history, and send it to the waiting callers."""
         handled_wakeups, self._is_end_reported = list(self._wakeups), False
         if self._end_with_step is not None and self.reader.error is not None:
@@ -712,13 +712,13 @@ class WorkflowActivation:
             await self._send_progress()
         if forced is not None:
             await self._stop_abandoned_work(forced)
-        is_cancelled = isinstance(outcome, Error) and isinstance(outcome.error, Cancelled)
+        is_cancelled = isinstance(result, Error) and isinstance(result.error, Cancelled)
         if is_cancelled and forced is not None and forced.step == records.TIMEOUT:
-            outcome, is_cancelled = Error(TimedOut("the run has reached its time-out")), False
-        if isinstance(outcome, Error):
-            meta = to_task_meta(outcome.error)
+            result, is_cancelled = Error(TimedOut("the run has reached its time-out")), False
+        if isinstance(result, Error):
+            meta = to_task_meta(result.error)
         else:
-            meta = TaskMeta("", states.SUCCESS, outcome.unwrap())
+            meta = TaskMeta("", states.SUCCESS, result.unwrap())
         is_cancelled = is_cancelled and any(one.kind == records.CANCEL for one in history.events)
         try:
             await self._write_end(meta, is_cancelled=is_cancelled)
@@ -726,11 +726,11 @@ class WorkflowActivation:
             assert history.start is not None
             reply_to = history.start.reply_to if meta.status == states.SUCCESS else None
             unstorable = unstorable_result_error(error, reply_to)
-            outcome = outcome if isinstance(outcome, Error) else Error(unstorable)
+            result = result if isinstance(result, Error) else Error(unstorable)
             await self._write_end(meta := to_task_meta(unstorable))
-        if isinstance(outcome, Error) and not is_cancelled:
+        if isinstance(result, Error) and not is_cancelled:
             request = Request(*records.split_history_queue_name(self._history_queue), (), {})
-            await self._worker.report_failure(request, "a workflow run", outcome.error)
+            await self._worker.report_failure(request, "a workflow run", result.error)
         await self._report_end(meta)
         await self._answer_queries()
         return handled_wakeups
@@ -739,7 +739,7 @@ class WorkflowActivation:
         """Stop the tasks and children that were open at a forced cancel, even without a replay."""
         history = self._history
         for step_id, first in history.steps.items():
-            has_ended = step_id in history.outcomes or step_id in history.closed_steps
+            has_ended = step_id in history.results or step_id in history.closed_steps
             if first.position < forced.position and not has_ended:
                 await self._writer.stop_work(
                     first,
@@ -781,7 +781,7 @@ class WorkflowActivation:
             await self._writer.reply(start, meta, wakeup)
         else:
             for request in requests:
-                await self._reply_with_outcome(request, meta)
+                await self._reply_with_result(request, meta)
             if expires:
                 await self._writer.wake_at(expiry, expiry.due_ms)
         self._worker.leave_batch(self._history_queue)
@@ -808,7 +808,7 @@ class WorkflowActivation:
     def _expiry_reason(self) -> str:
         return retention.UNLESS_FAILED if self._workflow._keeps_failed_runs else retention.ALWAYS
 
-    async def _reply_with_outcome(self, request: Record, meta: TaskMeta) -> None:
+    async def _reply_with_result(self, request: Record, meta: TaskMeta) -> None:
         if request.kind == records.SIGNAL:
             await self._writer.refuse(request, "has ended without answering this update")
         else:
@@ -830,7 +830,7 @@ class WorkflowActivation:
         else:
             for record, _ in handled_wakeups:
                 if record.id in history.pending_requests:
-                    await self._reply_with_outcome(record, meta)
+                    await self._reply_with_result(record, meta)
         if any(query.record.name for query in self.reader.queries):
             await self._replay_new_records()
         await self._answer_queries()

@@ -24,10 +24,10 @@ def uncaught_errors(scheduler: BranchScheduler) -> list[BaseException]:
     A step in an `except` clause shows that the code handles the error, so it isn't skipped.
     """
     for _ in range(CLEAN_UP_ROUNDS_MAX):
-        if scheduler.outcome is not None or not _skip_clean_up(scheduler):
+        if scheduler.result is not None or not _skip_clean_up(scheduler):
             break
-    outcome = scheduler.outcome
-    return list(_flatten(outcome.error)) if isinstance(outcome, Error) else []
+    result = scheduler.result
+    return list(_flatten(result.error)) if isinstance(result, Error) else []
 
 
 def _skip_clean_up(scheduler: BranchScheduler) -> bool:
@@ -48,8 +48,8 @@ def _skip_clean_up(scheduler: BranchScheduler) -> bool:
     ]
     for step in skipped:
         if step.step_id in scheduler.open_steps:
-            outcome = Error(Cancelled(CANCELLED_MESSAGE)) if step.is_cancelled else Value(None)
-            scheduler.complete_step(step, outcome)
+            result = Error(Cancelled(CANCELLED_MESSAGE)) if step.is_cancelled else Value(None)
+            scheduler.complete_step(step, result)
     return bool(skipped)
 
 

@@ -109,7 +109,7 @@ class RunStates:
             answer.cancel()
 
     async def _ask(self, channel: OperationChannel) -> TaskMeta | StoredState | None:
-        """Return the run's outcome or its state, or None if a worker will send the outcome."""
+        """Return the run's result or its state, or None if a worker will send the result."""
         stored = await read_state(self._run, channel, with_end=True)
         if stored is None:
             await check_exists(self._run, channel)

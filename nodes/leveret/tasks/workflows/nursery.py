@@ -173,7 +173,7 @@ class BranchGroup:
         self._count = len(coroutines)
         self._join = NurseryJoin()
         self._outcomes: dict[int, Outcome[Any]] = {}
-        """The outcomes of the branches by their index, in the order in which they ended."""
+        """The results of the branches by their index, in the order in which they ended."""
         self._clean_up_error: Exception | None = None
         """The first failure that came after a cancel from outside the group."""
         self._is_stopping = False

@@ -31,8 +31,8 @@ RECORDS_PER_CHECKPOINT: Final = 500
 NEXT_RECORD_TIMEOUT_S: Final = 0.05
 """How long a worker waits for a record that should be in the history, but may have been purged.
 After that, it finds the end of the history the slower way, by writing a marker."""
-STRAY_OUTCOME_TTL_MS: Final = 600_000
-"""How long to keep an outcome record that belongs to no step. Nodes read the replies to their own
+STRAY_RESULT_TTL_MS: Final = 600_000
+"""How long to keep a result record that belongs to no step. Nodes read the replies to their own
 requests from such records."""
 _identity: Final = attrgetter("kind", "id", "epoch", "place", "name", "request", "at_ms")
 """The fields by which a record is recognized when it is delivered again."""
@@ -53,7 +53,7 @@ class HistoryReader:
         self.markers = Markers()
         self.is_loaded = self.has_signals = False
         self.has_unrecorded_work = False
-        """Whether this worker may have begun a function whose outcome it couldn't record."""
+        """Whether this worker may have begun a function whose result it couldn't record."""
         self.follows_crash = False
         """Whether an earlier worker has left the run without releasing it."""
         self.recent_crash_count = 0
@@ -218,7 +218,7 @@ class HistoryReader:
     async def _delete_obsolete_records(self) -> None:
         """Delete the history records that are no longer needed.
 
-        These are expired requests for the result, old outcomes that belong to no step, and records
+        These are expired requests for the result, old results that belong to no step, and records
         from before a restart.
         """
         history, now_ms = self.history, messages.now_ms()
@@ -231,7 +231,7 @@ class HistoryReader:
             if record.kind == records.WATCH and 0 < record.due_ms < now_ms:
                 history.pending_requests.pop(record.id, None)
                 await one.ack()
-            elif (is_stray and record.at_ms < now_ms - STRAY_OUTCOME_TTL_MS) or (
+            elif (is_stray and record.at_ms < now_ms - STRAY_RESULT_TTL_MS) or (
                 needed is not None
                 and record not in needed
                 and record.kind not in {records.QUERY, records.WORKER_MARKER}

@@ -155,7 +155,7 @@ def suspend_branch(awaited: Step | NurseryJoin) -> Generator[Step | NurseryJoin,
 class BranchScheduler:
     """Runs the coroutines (branches) of a workflow run in a deterministic order.
 
-    The caller executes the steps in `changed_steps`, and supplies their outcomes.
+    The caller executes the steps in `changed_steps`, and supplies their results.
 
     follows_rule: returns whether one of `RULES` applies. It is asked only where the rule matters.
     """
@@ -163,11 +163,11 @@ class BranchScheduler:
     def __init__(self, follows_rule: Callable[[str], bool]) -> None:
         self.follows_rule = follows_rule
         self.open_steps: dict[str, Step] = {}
-        """The steps without an outcome, by step ID."""
+        """The steps without a result, by step ID."""
         self.changed_steps: OrderedDict[Step, None] = OrderedDict()
         """The steps that were opened, changed or closed. The step executor removes each one when it
         handles it."""
-        self.outcome: Outcome[Any] | None = None
+        self.result: Outcome[Any] | None = None
         """The result of the whole run."""
         self.pause_error: Exception | None = None
         """An error that ends the replay at the running branch's next wait, before any new step."""
@@ -184,11 +184,11 @@ class BranchScheduler:
         """The branches that handle a signal or an update."""
         self._handled_counts: Counter[str] = Counter()
         self._conditions: dict[Step, Callable[[], object]] = {}
-        self._root_outcome: Outcome[Any] | None = None
+        self._root_result: Outcome[Any] | None = None
         self._branch_by_step_id: dict[str, Branch] = {}
         self._signal_waiters: dict[str, dict[Step, None]] = {}
         self._finished_step_ids: set[str] = set()
-        """The IDs of steps that have an outcome, or no longer need one."""
+        """The IDs of steps that have a result, or no longer need one."""
         self._ready_branches: deque[tuple[Branch, Outcome[Any]]] = deque()
         self._root: Branch | None = None
         self.live_branches: dict[Branch, None] = {}
@@ -227,13 +227,13 @@ class BranchScheduler:
             )
         return step
 
-    def complete_step(self, step: Step, outcome: Outcome[Any]) -> None:
-        """Resume the branch that waits for `step` with the step's outcome."""
-        if step.is_cancelled and isinstance(outcome, Error):
+    def complete_step(self, step: Step, result: Outcome[Any]) -> None:
+        """Resume the branch that waits for `step` with the step's result."""
+        if step.is_cancelled and isinstance(result, Error):
             # Raise `Cancelled` only once, because a second exception would interrupt the clean-up.
             self._branch_by_step_id[step.step_id].is_cancel_pending = False
-            outcome = Error(Cancelled(CANCELLED_MESSAGE))
-        self._resume(step, outcome)
+            result = Error(Cancelled(CANCELLED_MESSAGE))
+        self._resume(step, result)
         self._run_ready()
 
     def deliver_signal(self, record: Record, payload: object) -> None:
@@ -249,7 +249,7 @@ class BranchScheduler:
 
         is_forced: don't wait for running calls, and interrupt the run even while it is cleaning up.
         """
-        if self._root is None or self.outcome is not None:
+        if self._root is None or self.result is not None:
             return
         abandoned = list(self.open_steps.values()) if is_forced else []
         self._cancel_top_branches()
@@ -329,10 +329,10 @@ class BranchScheduler:
             if name in self._deferred_names:
                 break
             record, payload = unread.pop(name)
-            if (outcome := step.signal_filter(record, payload)) is not None:
+            if (result := step.signal_filter(record, payload)) is not None:
                 self._finished_step_ids.add(step.step_id)
                 self.running_branch.unanswered_signal = record
-                return outcome
+                return result
         return None
 
     def cancel_branch(self, branch: Branch) -> None:
@@ -402,9 +402,9 @@ class BranchScheduler:
         else:
             step = next(iter(self._signal_waiters[record.name]))
             assert step.signal_filter is not None
-            if (outcome := step.signal_filter(record, payload)) is not None:
+            if (result := step.signal_filter(record, payload)) is not None:
                 self._branch_by_step_id[step.step_id].unanswered_signal = record
-                self._resume(step, Value(outcome))
+                self._resume(step, Value(result))
 
     def _hand_over_oldest_signal(self) -> bool:
         """Hand over only one deferred signal, because its branch may end the other waits."""
@@ -426,18 +426,18 @@ class BranchScheduler:
         self.handler_branches[branch] = None
         self.start_branch(branch)
 
-    def _resume(self, step: Step, outcome: Outcome[Any]) -> None:
+    def _resume(self, step: Step, result: Outcome[Any]) -> None:
         branch = self._branch_by_step_id.pop(step.step_id)
         del self.open_steps[step.step_id]
         self._finished_step_ids.add(step.step_id)
         self.changed_steps[step] = None
         step.closing_record_number = self.record_number
-        step.is_cancelled |= isinstance(outcome, Error) and isinstance(outcome.error, Cancelled)
+        step.is_cancelled |= isinstance(result, Error) and isinstance(result.error, Cancelled)
         if step.signal is not None:
             del self._signal_waiters[step.signal][step]
         self._conditions.pop(step, None)
         branch.waiting_for = None
-        self._ready_branches.append((branch, outcome))
+        self._ready_branches.append((branch, result))
 
     def _run_ready(self) -> None:
         """Run the branches until all of them wait."""
@@ -446,10 +446,10 @@ class BranchScheduler:
         ):
             if not self._ready_branches:
                 continue  # the signal was set aside
-            branch, outcome = self._ready_branches.popleft()
+            branch, result = self._ready_branches.popleft()
             self.current_branch = branch
             try:
-                awaited: object = outcome.send(branch.coroutine)  # type: ignore[arg-type]  # it has the methods
+                awaited: object = result.send(branch.coroutine)  # type: ignore[arg-type]  # it has the methods
             except StopIteration as end:
                 self._finish_branch(branch, Value(end.value))
             except Exception as error:  # noqa: BLE001 - raised by the user's workflow
@@ -469,15 +469,15 @@ class BranchScheduler:
     def _resume_met_condition(self) -> bool:
         """Resume only the first branch whose condition holds, because it may change the others."""
         for step, condition in self._conditions.items():
-            outcome = capture(lambda: bool(condition()))  # noqa: B023 - called at once
-            if isinstance(outcome, Error) or outcome.value:
-                self._resume(step, outcome)
+            result = capture(lambda: bool(condition()))  # noqa: B023 - called at once
+            if isinstance(result, Error) or result.value:
+                self._resume(step, result)
                 return True
         return False
 
-    def _finish_branch(self, branch: Branch, outcome: Outcome[Any]) -> None:
+    def _finish_branch(self, branch: Branch, result: Outcome[Any]) -> None:
         del self.live_branches[branch]
-        branch.on_done(branch, outcome)
+        branch.on_done(branch, result)
 
     def _suspend(self, branch: Branch, awaited: object) -> None:
         if isinstance(awaited, Step):
@@ -509,34 +509,34 @@ class BranchScheduler:
             else:
                 self._pass_on_cancel(branch)
 
-    def _on_root_done(self, _: Branch, outcome: Outcome[Any]) -> None:
-        self._root_outcome = self._root_outcome or outcome
+    def _on_root_done(self, _: Branch, result: Outcome[Any]) -> None:
+        self._root_result = self._root_result or result
         self._end_if_done()
 
-    def _on_handler_done(self, branch: Branch, outcome: Outcome[Any]) -> None:
+    def _on_handler_done(self, branch: Branch, result: Outcome[Any]) -> None:
         del self.handler_branches[branch]
-        has_failed = isinstance(outcome, Error) and not isinstance(outcome.error, Cancelled)
-        if has_failed and not isinstance(self._root_outcome, Error):
-            self._root_outcome = outcome
+        has_failed = isinstance(result, Error) and not isinstance(result.error, Cancelled)
+        if has_failed and not isinstance(self._root_result, Error):
+            self._root_result = result
         self._end_if_done()
 
     def _end_if_done(self) -> None:
         """End the run once its function and all its signal handlers have finished."""
-        if self._root_outcome is None:
+        if self._root_result is None:
             return
         while self._hand_over_oldest_signal():
             pass
         self.signal_handlers.clear()
-        if isinstance(self._root_outcome, Error):
+        if isinstance(self._root_result, Error):
             self._cancel_top_branches()
         if self._root not in self.live_branches and not self.handler_branches:
-            self.outcome = self._root_outcome
+            self.result = self._root_result
 
     def _describe_mismatch(self, step_id: str, name: str, step: Step | None) -> str:
         prefix = f"the history has {name!r} as step {step_id}, but the code "
-        if step is None and isinstance(self.outcome, Error):
-            return f"{prefix}raises {self.outcome.error!r} before it"
-        if step is None and self.outcome is not None:
+        if step is None and isinstance(self.result, Error):
+            return f"{prefix}raises {self.result.error!r} before it"
+        if step is None and self.result is not None:
             return f"{prefix}ends before it"
         if step is None:
             step = next(iter(self.open_steps.values()), None)

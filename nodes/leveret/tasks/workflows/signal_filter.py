@@ -35,7 +35,7 @@ class SignalFilter:
         self._fatal_cases: set[object] = set()
 
     def __call__(self, signal: Record, payload: object) -> Outcome[Any] | None:
-        """Return the outcome of the wait, or None if the signal is set aside."""
+        """Return the result of the wait, or None if the signal is set aside."""
         replay = self._replay
         if replay.is_set_aside(signal):
             replay.exclude_older_workers()

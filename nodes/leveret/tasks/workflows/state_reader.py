@@ -83,7 +83,7 @@ async def revoke_steps(run: str, channel: OperationChannel) -> None:
 
 
 def decode_end(stored: StoredState, conf: Configuration) -> TaskMeta | None:
-    """Return a run's outcome, or None if a worker must send it in a form that this app accepts."""
+    """Return a run's result, or None if a worker must send it in a form that this app accepts."""
     if (end := stored.end) is None:
         return None
     accept = serialization.content_types(conf.result_accept_content or conf.accept_content)

@@ -1,6 +1,6 @@
 """Executes and records the open steps of a run.
 
-A function step writes only one history record, its outcome. Any other step is first recorded as
+A function step writes only one history record, its result. Any other step is first recorded as
 begun. When the worker has read this record, it sends the step's task, child workflow or timer, and
 records that, too. So if it dies at any point, the next worker finds in the history what is left to
 do.
@@ -192,7 +192,7 @@ class StepExecutor:
         self._busy_steps.discard(step)
         last_action, _ = self._last_action.pop(step, (None, 0))
         is_recorded = last_action == self._record_begun or step_id in history.steps
-        if is_recorded and step_id not in history.outcomes and step_id not in history.closed_steps:
+        if is_recorded and step_id not in history.results and step_id not in history.closed_steps:
             self._start_action(self._record_closed, step)
 
     def _advance(self, step: Step) -> None:
@@ -231,7 +231,7 @@ class StepExecutor:
 
     def _next_function_action(self, step: Step) -> StepAction | None:
         if self._last_action.get(step) == (self._run_function, step.failed_attempts):
-            return self._run_function  # its outcome is still to be read
+            return self._run_function  # its result is still to be read
         if self._must_terminate(step) or (
             step.is_cancelled and step not in self._interrupted_steps
         ):
@@ -339,7 +339,7 @@ class StepExecutor:
                 await self._record_failed_attempt(step, original_error(raised))
         else:
             try:
-                await self.record_outcome(step, TaskMeta("", states.SUCCESS, value))
+                await self.record_result(step, TaskMeta("", states.SUCCESS, value))
             except UNSTORABLE_ERRORS as unstorable:
                 await self._record_failure(
                     step, unstorable_result_error(unstorable, self._writer.run)
@@ -441,7 +441,7 @@ class StepExecutor:
     async def _send_task_or_child(self, step: Step) -> None:
         """Call a task or start a child workflow.
 
-        Its outcome is later sent to this run's history.
+        Its result is later sent to this run's history.
         """
         assert step.begun_record is not None
         if step.is_cancelled and step.kind == "task":
@@ -458,7 +458,7 @@ class StepExecutor:
         is_start = isinstance(step.call.func, Workflow)
         if await self._send(step, self._send_call if is_start else self._send_signal):
             run_id = (step.options.run_id or self._key(step)) if is_start else None
-            await self.record_outcome(step, TaskMeta("", states.SUCCESS, run_id))
+            await self.record_result(step, TaskMeta("", states.SUCCESS, run_id))
 
     async def _send(self, step: Step, send: StepAction) -> bool:
         """Publish a step's message. If that can never succeed, fail the step and return False."""
@@ -553,8 +553,8 @@ class StepExecutor:
             record.child = step.options.run_id
         return record
 
-    async def record_outcome(self, step: Step, meta: TaskMeta, retry_at_ms: int = 0) -> None:
-        """Record the outcome of a step, or of an attempt that is followed by another."""
+    async def record_result(self, step: Step, meta: TaskMeta, retry_at_ms: int = 0) -> None:
+        """Record the result of a step, or of an attempt that is followed by another."""
         kind = records.STEP_DONE if meta.status == states.SUCCESS else records.STEP_FAILED
         record = self._make_record(records.ATTEMPT_FAILED if retry_at_ms else kind, step)
         record.due_ms = retry_at_ms
@@ -570,10 +570,10 @@ class StepExecutor:
 
     async def _record_failure(self, step: Step, error: BaseException, retry_at_ms: int = 0) -> None:
         try:
-            await self.record_outcome(step, failure_meta(error), retry_at_ms)
+            await self.record_result(step, failure_meta(error), retry_at_ms)
         except UNSTORABLE_ERRORS:
             brief = TaskMeta("", states.FAILURE, brief_error_to_dict(error))
-            await self.record_outcome(step, brief, retry_at_ms)
+            await self.record_result(step, brief, retry_at_ms)
         if not retry_at_ms and not isinstance(error, Cancelled):
             args, kwargs = (step.call.args, step.call.keywords) if step.call else ((), {})
             request = message.Request(step.name, self._key(step), args, kwargs)

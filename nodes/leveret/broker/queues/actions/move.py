@@ -228,7 +228,7 @@ class _MoveTask:
             self._destination.uid,
             attributes.to_wire(),
             limit,
-            leader.outcome("moved", "forwarded"),
+            leader.removal_code("moved", "forwarded"),
         ).encode()
         replies: list[object] = []
         leader.submit(command, replies.append)
@@ -424,8 +424,10 @@ def _publish_and_settle(
         if not leader.is_current:
             on_done(None)
             return
-        moved = leader.outcome("moved", "forwarded")
-        leader.submit(commands.settle(leader.uid, to_ranges(stored), outcome=moved), lambda _: None)
+        moved = leader.removal_code("moved", "forwarded")
+        leader.submit(
+            commands.settle(leader.uid, to_ranges(stored), removal_code=moved), lambda _: None
+        )
         leader.submit(
             commands.Unfence(leader.uid, fencing_token).encode(), lambda _: on_done(len(stored))
         )

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.broker.queues.messages import QueueGone
 from leveret.broker.queues.replicated import commands, machine
-from leveret.broker.queues.replicated.balance import DROP_REASONS, Reason, outcome_of
+from leveret.broker.queues.replicated.balance import DROP_REASONS, Reason, encode_removal
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import RetryState
 from leveret.storage import DamagedEntry
@@ -176,7 +176,7 @@ def _remove_messages(
     leader.messages.withdraw(others)
     removal_trace = leader.settler.prepare_removal_trace(chosen)
     if chosen and reason in DROP_REASONS:
-        leader.settler.report_drop(outcome_of(reason), chosen[0], len(chosen))
+        leader.settler.report_drop(encode_removal(reason), chosen[0], len(chosen))
 
     def on_fenced(fencing_token: int, _: int) -> None:
         leader.submit(
@@ -184,7 +184,7 @@ def _remove_messages(
                 leader.uid,
                 fencing_token,
                 commands.to_bounds(to_ranges(chosen)),
-                leader.outcome(reason),
+                leader.removal_code(reason),
             ).encode(),
             on_removed,
         )

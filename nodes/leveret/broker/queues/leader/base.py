@@ -117,9 +117,9 @@ class Leader(ABC):
         """How much longer a stored wait must be, because the nodes' clocks disagree."""
         return self._context.clock_corrections.margin_ms
 
-    def outcome(self, reason: Reason, fate: Fate = "ended") -> int:
-        """Return the outcome for a command that removes messages."""
-        return self._context.format.outcome(reason, fate)
+    def removal_code(self, reason: Reason, fate: Fate = "ended") -> int:
+        """Return the removal code for a command that removes messages."""
+        return self._context.format.removal_code(reason, fate)
 
     def schedule_flush(self) -> None:
         """Schedule another flush of this leader."""

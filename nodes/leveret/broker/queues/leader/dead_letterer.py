@@ -28,7 +28,7 @@ from leveret.broker.queues.interfaces import QueueActorState, QueueContext, Queu
 from leveret.broker.queues.messages import LeaderEvent, ResumeWork
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.admission import Intake
-from leveret.broker.queues.replicated.balance import outcome_of
+from leveret.broker.queues.replicated.balance import encode_removal
 from leveret.broker.queues.replicated.incoming import exceeds
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import QueueState
@@ -408,7 +408,7 @@ class DeadLetterer:
         for reason, sequences in lost.items():
             drop = self._drop_messages()
             assert drop is not None, "only the queue's leader calls this"
-            drop(sequences, outcome_of(reason, "ended" if name is None else "unroutable"))
+            drop(sequences, encode_removal(reason, "ended" if name is None else "unroutable"))
 
 
 def complete_dead_letter(
@@ -418,7 +418,7 @@ def complete_dead_letter(
     context: QueueContext,
     actor_state: QueueActorState,
 ) -> None:
-    """Handle a dead letter that has come back to its source queue with its outcome.
+    """Handle a dead letter that has come back to its source queue with its fate.
 
     sender: that of the queue's leader, if it is on this node.
     """
@@ -432,11 +432,11 @@ def complete_dead_letter(
         return
     if not letter.is_refused or (sender is not None and sender.has_no_room_for(letter)):
         if features.is_delay_queue and letter.fate == "forwarded":
-            outcome = outcome_of("moved", "forwarded")
+            removal_code = encode_removal("moved", "forwarded")
         else:
-            outcome = outcome_of(letter.reason, letter.fate)
+            removal_code = encode_removal(letter.reason, letter.fate)
             context.dead_letter_counts[letter.reason] += 1
-        actor_state.pending_removals[outcome].append(letter.sequence)
+        actor_state.pending_removals[removal_code].append(letter.sequence)
     if sender is not None:
         sender.on_complete(letter)
     if letter.owner is not sender:

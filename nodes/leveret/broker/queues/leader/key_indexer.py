@@ -148,7 +148,7 @@ class KeyIndexer:
         "_wants_filter_values",
         "compacts",
         "next_sequence",
-        "outcome",
+        "removal_code",
         "removing",
     )
 
@@ -178,8 +178,8 @@ class KeyIndexer:
         """Whether a message replaces the earlier ones with its key."""
         self._tombstone_ms: int | None = None
         """How long tombstones stay, or None if the cluster's format doesn't keep them."""
-        self.outcome = 0
-        """The outcome of compacted messages, once the cluster's format has one."""
+        self.removal_code = 0
+        """The removal code of compacted messages, once the cluster's format has one."""
         self._tombstones_checked_until = 0
         self._next_tombstone_ms: float = 0
         """When the oldest tombstone is to be removed."""
@@ -550,7 +550,7 @@ class KeyIndexer:
             command = commands.RemoveKeyed(
                 self._state.uid,
                 [(key_hash, sorted(sequences)) for key_hash, sequences in removed.items()],
-                self.outcome,
+                self.removal_code,
             ).encode()
             sequences = [one for of_hash in removed.values() for one in of_hash]
             self._pending.append(_PendingCommand(command, self._last_entry, {}, sequences))

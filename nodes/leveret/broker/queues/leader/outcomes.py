@@ -19,7 +19,7 @@ from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.move_batch import FailedCopy, MoveBatch
 from leveret.broker.queues.replicated import commands
-from leveret.broker.queues.replicated.balance import outcome_of
+from leveret.broker.queues.replicated.balance import encode_removal
 from leveret.broker.queues.replicated.deduplication import RANGES_PER_PUBLISHER_MAX
 from leveret.broker.queues.replicated.message_attributes import read_attributes
 from leveret.broker.queues.replicated.ranges import to_ranges
@@ -206,7 +206,7 @@ class OutcomeHandler:
             elif outcome.then_reject and self._messages.features.dead_letter_exchange is not None:
                 self._settler.dead_letter_or_drop(withdrawn, "rejected")
             else:
-                self._settler.drop(withdrawn, outcome_of("failed", "forwarded"))
+                self._settler.drop(withdrawn, encode_removal("failed", "forwarded"))
         tell(self._ref, ResumeWork())
 
     def _retry_unkept(self, withdrawn: Sequence[int], outcome: protocol.Fail) -> None:

@@ -70,7 +70,7 @@ class RetryStreaks:
 
     def _finished_count(self, state: QueueState) -> int:
         """Count the acknowledged messages, except those that have turned out to be retries."""
-        return max(state.outcomes.get(ACKNOWLEDGED, 0) - self._acknowledged_retries, 0)
+        return max(state.removal_counts.get(ACKNOWLEDGED, 0) - self._acknowledged_retries, 0)
 
     def endless(self, state: QueueState, now_ms: int) -> Iterator[RetryStreak]:
         """Yield the streaks that have gone on for too long without a success."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, cast
 
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.replicated import commands
-from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED, DROP_OUTCOMES, outcome_of
+from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED, DROP_CODES, encode_removal
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.storage import DamagedEntry
 
@@ -120,7 +120,7 @@ class Settler:
     def _trace_and_drop(self, sequences: Sequence[int], reason: DeadLetterReason) -> None:
         if self._uid not in self._context.recorder.untraced_queues:
             self.prepare_removal_trace(sequences).report("dropped", reason)
-        self.drop(sequences, outcome_of(reason))
+        self.drop(sequences, encode_removal(reason))
 
     def prepare_removal_trace(
         self, sequences: Iterable[int], *, to: int | None = None
@@ -136,25 +136,29 @@ class Settler:
     def drop(
         self,
         sequences: Sequence[int],
-        outcome: int,
+        removal_code: int,
         durability: Durability | None = None,
         purge_id: str = "",
     ) -> None:
         """Remove messages through the log. The default durability is the queue's."""
-        if outcome in DROP_OUTCOMES:
-            self.report_drop(outcome, sequences[0], len(sequences))
+        if removal_code in DROP_CODES:
+            self.report_drop(removal_code, sequences[0], len(sequences))
         self._is_counting = self._is_counting or self._context.format.has_balances
         ranges, features = to_ranges(sequences), self._messages.features
-        command = commands.settle(self._uid, ranges, purge_id, outcome if self._is_counting else 0)
-        done = self._messages.mark_removing(ranges) if outcome == AUTO_ACKNOWLEDGED else _ignore
+        command = commands.settle(
+            self._uid, ranges, purge_id, removal_code if self._is_counting else 0
+        )
+        done = (
+            self._messages.mark_removing(ranges) if removal_code == AUTO_ACKNOWLEDGED else _ignore
+        )
         if features.publish_limit is not None:
             done = self.limit_exemption.track_removal(sequences, done)
         self._log.submit(command, done, durability or features.durability)
 
-    def report_drop(self, outcome: int, first: int, count: int) -> None:
+    def report_drop(self, removal_code: int, first: int, count: int) -> None:
         """Keep an example of the messages that the next command drops."""
         self._context.drops.on_dropping(
-            self._uid, self._messages.features, self._log, outcome, first=first, count=count
+            self._uid, self._messages.features, self._log, removal_code, first=first, count=count
         )
 
     def track_removal(self, sequences: Sequence[int]) -> Callable[[object], None]:
@@ -166,12 +170,12 @@ class Settler:
     def _purge_ranges(self, ranges: list[Range], purge_id: str) -> int:
         """Remove taken messages without visiting each of them. Return their number."""
         if count := sum(high - low + 1 for low, high in ranges):
-            self.report_drop(outcome_of("purged"), ranges[0][0], count)
+            self.report_drop(encode_removal("purged"), ranges[0][0], count)
             sequences = (one for low, high in ranges for one in range(low, high + 1))
             self.prepare_removal_trace(sequences).report("purged")
             durability = self._messages.features.durability
-            outcome = self._context.format.outcome("purged")
-            command = commands.settle(self._uid, ranges, purge_id, outcome)
+            removal_code = self._context.format.removal_code("purged")
+            command = commands.settle(self._uid, ranges, purge_id, removal_code)
             self._log.submit(command, self._messages.mark_removing(ranges), durability)
         return count
 
@@ -270,7 +274,7 @@ class Settler:
             if live := list(filter(self._messages.state.is_live, sequences)):
                 counts.append(len(live))
                 self.prepare_removal_trace(live).report("purged")
-                self.drop(live, outcome_of("purged"), purge_id=purge_id)
+                self.drop(live, encode_removal("purged"), purge_id=purge_id)
 
         def on_done() -> None:
             # An empty command acts as a barrier, because it is applied after the last removal.

@@ -490,7 +490,7 @@ class StreamLeader(Leader):
                 self._context.clock_corrections,
                 self._filter_values,
             )
-        self._indexer.outcome = self._indexer.outcome or self.outcome("compacted")
+        self._indexer.removal_code = self._indexer.removal_code or self.removal_code("compacted")
         return self._indexer
 
     def index_filter_values(self) -> None:
@@ -600,7 +600,7 @@ class StreamLeader(Leader):
 
     def _truncate(self, span: tuple[int, int], retention: Retention) -> None:
         if retention == self._retention:
-            command = commands.settle(self.uid, [span], outcome=self.outcome("retention"))
+            command = commands.settle(self.uid, [span], removal_code=self.removal_code("retention"))
             self._log.submit(
                 command, partial(self._count_unread, *span), Durability.SYNCED_DEFERRED
             )
@@ -660,7 +660,8 @@ class StreamLeader(Leader):
         if count:
             ranges = [(state.first_sequence, state.next_sequence - 1)]
             self._log.submit(
-                commands.settle(self.uid, ranges, message.purge_id, self.outcome("purged")), reply
+                commands.settle(self.uid, ranges, message.purge_id, self.removal_code("purged")),
+                reply,
             )
         else:
             reply(state.purge_count(message.purge_id))

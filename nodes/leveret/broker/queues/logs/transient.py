@@ -15,7 +15,7 @@ from typing import Final
 from leveret.broker.queues.interfaces import UNREACHABLE
 from leveret.broker.queues.protocol import ApplyCommand
 from leveret.broker.queues.replicated import commands
-from leveret.broker.queues.replicated.balance import outcome_of
+from leveret.broker.queues.replicated.balance import encode_removal
 from leveret.broker.queues.replicated.machine import (
     GONE,
     OK,
@@ -162,7 +162,8 @@ class LocalTransientLog:
 
     def _discard(self, ranges: list[Range]) -> None:
         self.submit(
-            commands.settle(self._uid, ranges, outcome=outcome_of("damaged")), lambda _: None
+            commands.settle(self._uid, ranges, removal_code=encode_removal("damaged")),
+            lambda _: None,
         )
 
     def _report_memory(self) -> None:

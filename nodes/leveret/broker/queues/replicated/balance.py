@@ -1,6 +1,6 @@
 """A queue's balance: received = present + removed, by reason.
 
-Each command that removes messages carries an *outcome*: one number for the reason, and for what
+Each command that removes messages carries a *removal code*: one number for the reason, and for what
 became of the messages. Commands before format 8 have none, and no replica counts them. So replicas
 agree, whenever each was upgraded.
 """
@@ -43,24 +43,27 @@ DROP_REASONS: Final = frozenset(_REASONS[_REASONS.index("expired") : _REASONS.in
 """The reasons that destroy an unfinished message, unless another queue takes it."""
 
 
-def outcome_of(reason: Reason, fate: Fate = "ended") -> int:
-    """Return the outcome with this reason and fate."""
+def encode_removal(reason: Reason, fate: Fate = "ended") -> int:
+    """Return the removal code with this reason and fate."""
     return _REASONS.index(reason) * _FATES_MAX + _FATES.index(fate)
 
 
-def parse_outcome(outcome: int) -> tuple[Reason, Fate]:
-    """Return the parts of an outcome."""
-    return _REASONS[outcome // _FATES_MAX], _FATES[outcome % _FATES_MAX]
+def decode_removal(removal_code: int) -> tuple[Reason, Fate]:
+    """Return the parts of a removal code."""
+    return _REASONS[removal_code // _FATES_MAX], _FATES[removal_code % _FATES_MAX]
 
 
-DROP_OUTCOMES: Final = frozenset(
-    outcome_of(reason, fate) for reason in DROP_REASONS for fate in _FATES if fate != "forwarded"
+DROP_CODES: Final = frozenset(
+    encode_removal(reason, fate)
+    for reason in DROP_REASONS
+    for fate in _FATES
+    if fate != "forwarded"
 )
-ACKNOWLEDGED: Final = outcome_of("acknowledged")
-AUTO_ACKNOWLEDGED: Final = outcome_of("auto_acknowledged")
-REPLACED: Final = outcome_of("retried")
-REPORTED: Final = outcome_of("failed")
-RETRIED_IN_PLACE: Final = outcome_of("retried", "stayed")
+ACKNOWLEDGED: Final = encode_removal("acknowledged")
+AUTO_ACKNOWLEDGED: Final = encode_removal("auto_acknowledged")
+REPLACED: Final = encode_removal("retried")
+REPORTED: Final = encode_removal("failed")
+RETRIED_IN_PLACE: Final = encode_removal("retried", "stayed")
 
 
 class Balance(msgspec.Struct, frozen=True, kw_only=True):
@@ -84,36 +87,36 @@ class Balance(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Totals(NamedTuple):
-    """The stored form of a balance. `outcomes` has sorted pairs of an outcome and its count."""
+    """The stored form of a balance. `removal_counts` has sorted (code, count) pairs."""
 
     received: int = 0
     present: int = 0
-    outcomes: tuple[tuple[int, int], ...] = ()
+    removal_counts: tuple[tuple[int, int], ...] = ()
 
     def plus(self, other: Totals) -> Totals:
         """Return the sum of both."""
-        counts = dict(self.outcomes)
-        for outcome, count in other.outcomes:
-            counts[outcome] = counts.get(outcome, 0) + count
-        outcomes = tuple(sorted(counts.items()))
-        return Totals(self.received + other.received, self.present + other.present, outcomes)
+        counts = dict(self.removal_counts)
+        for removal_code, count in other.removal_counts:
+            counts[removal_code] = counts.get(removal_code, 0) + count
+        removal_counts = tuple(sorted(counts.items()))
+        return Totals(self.received + other.received, self.present + other.present, removal_counts)
 
     def after_deletion(self) -> Totals:
         """Return the totals once the present messages were deleted with their queue."""
         if not self.present:
             return self
-        return self.plus(Totals(0, -self.present, ((outcome_of("deleted"), self.present),)))
+        return self.plus(Totals(0, -self.present, ((encode_removal("deleted"), self.present),)))
 
     def to_balance(self, present_by_state: Mapping[str, int] | None = None) -> Balance:
-        """Return the totals with names for their outcomes."""
+        """Return the totals with names for their removal codes."""
         states = {name: count for name, count in (present_by_state or {}).items() if count}
-        removals = dict(self.outcomes)
+        removals = dict(self.removal_counts)
         retries = removals.pop(RETRIED_IN_PLACE, 0) + removals.get(REPLACED, 0)
         balance = Balance(
             received=self.received, present=self.present, present_by_state=states, retries=retries
         )
-        for outcome, count in removals.items():
-            reason, fate = parse_outcome(outcome)
+        for removal_code, count in removals.items():
+            reason, fate = decode_removal(removal_code)
             _add(balance.removed, reason, count)
             if fate == "forwarded":
                 _add(balance.forwarded, reason, count)

@@ -54,7 +54,7 @@ class QueueCommand(msgspec.Struct, array_like=True, gc=False):
     """The head of a command for queue `uid`.
 
     Decoding doesn't check or convert the fields, and every array becomes a plain tuple.
-    An `outcome` says why messages are removed (see `balance`), and needs format 8.
+    A `removal_code` says why messages are removed (see `balance`), and needs format 8.
     """
 
     op_code: ClassVar[int]
@@ -217,14 +217,14 @@ class AdvanceDueWatermark(QueueCommand, tag=39):
 class Settle(ChangeRanges, tag=2):
     """Remove acknowledged or dropped messages."""
 
-    outcome: int = 0
+    removal_code: int = 0
 
 
 @_declare(Format.SETTLE_AND_REPORT, Waits.NOTHING)
 class SettleAndReport(ChangeRanges, tag=33):
     """Remove messages. Reply ("taken", bounds) with those that still existed."""
 
-    outcome: int = 0
+    removal_code: int = 0
 
 
 @_declare(Format.PURGE, Waits.ALL_DELIVERIES)
@@ -232,7 +232,7 @@ class Purge(ChangeRanges, tag=49):
     """Remove messages. Reply how many all commands with this `purge_id` have removed."""
 
     purge_id: str
-    outcome: int = 0
+    removal_code: int = 0
 
 
 @_declare(1, Waits.ALL_DELIVERIES)
@@ -368,7 +368,7 @@ class Cancel(ChangeMessages, tag=12):
 
     token: int
     bounds: Bounds
-    outcome: int = 0
+    removal_code: int = 0
 
 
 @_declare(1, Waits.ALL_DELIVERIES, creates_queue=True)
@@ -381,7 +381,7 @@ class Move(ChangeMessages, tag=14):
     attributes: Sequence[bytes]
     """The attributes that the messages will have in `destination`."""
     limit: LengthLimit
-    outcome: int = 0
+    removal_code: int = 0
 
 
 # Deleting queues
@@ -501,7 +501,7 @@ class RemoveKeyed(ChangeMessages, tag=35):
     """Remove messages, given as in `IndexKeys`, from the stream and its key index."""
 
     removed: Sequence[tuple[int, Sequence[int]]]
-    outcome: int = 0
+    removal_code: int = 0
 
 
 @_declare(Format.STREAM_COMMANDS, Waits.ALL_DELIVERIES, creates_queue=True)
@@ -710,7 +710,7 @@ def append_chunk(
     return b"".join((head.encode(), *parts, trailer))
 
 
-def settle(uid: int, ranges: Iterable[Range], purge_id: str = "", outcome: int = 0) -> bytes:
+def settle(uid: int, ranges: Iterable[Range], purge_id: str = "", removal_code: int = 0) -> bytes:
     """Return the command that removes the messages in `ranges`.
 
     purge_id: the purge that counts them, if any. The reply is then its count so far.
@@ -719,8 +719,8 @@ def settle(uid: int, ranges: Iterable[Range], purge_id: str = "", outcome: int =
     for pair in ranges:
         bounds += pair
     if purge_id:
-        return Purge(uid, bounds, purge_id, outcome).encode()
-    return Settle(uid, bounds, outcome).encode()
+        return Purge(uid, bounds, purge_id, removal_code).encode()
+    return Settle(uid, bounds, removal_code).encode()
 
 
 def count_requeue(

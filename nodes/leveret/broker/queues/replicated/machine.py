@@ -358,7 +358,8 @@ class ShardMachine:
         bounds = command.bounds
         # This is `_remove`, inlined because it runs for each acknowledgement.
         removed = queue.settle(
-            [(bounds[0], bounds[1])] if len(bounds) == 2 else from_bounds(bounds), command.outcome
+            [(bounds[0], bounds[1])] if len(bounds) == 2 else from_bounds(bounds),
+            command.removal_code,
         )
         if removed:
             self._effects.append(Settled(queue.uid, removed))
@@ -368,21 +369,23 @@ class ShardMachine:
         self, queue: QueueState, _: _Origin, command: commands.SettleAndReport
     ) -> object:
         return "taken", tuple(
-            chain.from_iterable(self._remove(queue, from_bounds(command.bounds), command.outcome))
+            chain.from_iterable(
+                self._remove(queue, from_bounds(command.bounds), command.removal_code)
+            )
         )
 
     def _purge(self, queue: QueueState, _: _Origin, command: commands.Purge) -> object:
         if removed := sum(
             high - low + 1
-            for low, high in self._remove(queue, from_bounds(command.bounds), command.outcome)
+            for low, high in self._remove(queue, from_bounds(command.bounds), command.removal_code)
         ):
             counts = dict(queue.purge_counts)
             counts[command.purge_id] = counts.pop(command.purge_id, 0) + removed
             queue.purge_counts = tuple(counts.items())[-PURGE_COUNTS_MAX:]
         return queue.purge_count(command.purge_id)
 
-    def _remove(self, queue: QueueState, ranges: Iterable[Range], outcome: int) -> list[Range]:
-        removed = queue.settle(ranges, outcome)
+    def _remove(self, queue: QueueState, ranges: Iterable[Range], removal_code: int) -> list[Range]:
+        removed = queue.settle(ranges, removal_code)
         if removed:
             self._effects.append(Settled(queue.uid, removed))
         return removed
@@ -522,7 +525,7 @@ class ShardMachine:
             return STALE
         return "done", sum(
             high - low + 1
-            for low, high in self._remove(queue, from_bounds(command.bounds), command.outcome)
+            for low, high in self._remove(queue, from_bounds(command.bounds), command.removal_code)
         )
 
     def _move(self, queue: QueueState, origin: _Origin, command: commands.Move) -> object:
@@ -541,7 +544,7 @@ class ShardMachine:
         if moved:
             self._effects.append(Enqueued(command.destination, first, target.next_sequence - first))
         return "done", sum(
-            high - low + 1 for low, high in self._remove(queue, moved, command.outcome)
+            high - low + 1 for low, high in self._remove(queue, moved, command.removal_code)
         )
 
     # Owners
@@ -622,7 +625,7 @@ class ShardMachine:
         self._remove(
             queue,
             to_ranges(chain.from_iterable(sequences for _, sequences in command.removed)),
-            command.outcome,
+            command.removal_code,
         )
         return OK
 

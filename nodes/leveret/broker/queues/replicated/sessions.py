@@ -12,7 +12,7 @@ import msgspec
 
 from leveret.extensions.resumption import DIGEST_BYTES
 
-from .balance import outcome_of
+from .balance import encode_removal
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 UNBOUNDED: Final = 2**62
 """A bound that lies above every sequence number."""
 DISCARDED_RANGES_MAX: Final = 1_000
-EXPIRED: Final = frozenset((outcome_of("expired"), outcome_of("expired", "forwarded")))
-DISCARDING_OUTCOMES: Final = EXPIRED | {
-    outcome_of("purged"),
-    outcome_of("deleted"),
-    outcome_of("maxlen"),
-    outcome_of("maxlen", "forwarded"),
+EXPIRED: Final = frozenset((encode_removal("expired"), encode_removal("expired", "forwarded")))
+DISCARDING_CODES: Final = EXPIRED | {
+    encode_removal("purged"),
+    encode_removal("deleted"),
+    encode_removal("maxlen"),
+    encode_removal("maxlen", "forwarded"),
 }
 """The ways in which a message leaves while no consumer has it."""
 

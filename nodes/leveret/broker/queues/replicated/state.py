@@ -30,7 +30,7 @@ from .balance import RETRIED_IN_PLACE, Totals
 from .deduplication import DeduplicationTable
 from .key_index import KeyIndex
 from .owners import Owners
-from .sessions import DISCARDING_OUTCOMES, EXPIRED, StoredSessions
+from .sessions import DISCARDING_CODES, EXPIRED, StoredSessions
 from .speculation import Speculation
 from .stream_state import StreamState
 
@@ -260,13 +260,13 @@ class QueueState:
         "moved_count",
         "next_sequence",
         "notes",
-        "outcomes",
         "owners",
         "paused_groups",
         "presumed",
         "previous_watermark",
         "provisional",
         "purge_counts",
+        "removal_counts",
         "requeue_counts",
         "retries",
         "sessions",
@@ -287,8 +287,8 @@ class QueueState:
         """The sequence number that the next message gets."""
         self.live_count = 0
         """The number of live (not yet settled) messages, including unacknowledged ones."""
-        self.outcomes: dict[int, int] = {}
-        """How many messages were removed with each outcome (see `balance`)."""
+        self.removal_counts: dict[int, int] = {}
+        """How many messages were removed with each removal code (see `balance`)."""
         self.vhost = ""
         """The virtual host that inherits the totals. The catalog forgets a deleted queue's."""
         self.size_bytes = 0
@@ -499,10 +499,10 @@ class QueueState:
         chunks = self.stream.chunks.starting_at(sequence)
         return merge(self.live_from(sequence), chunks, key=itemgetter(0))
 
-    def settle(self, ranges: Iterable[Range], outcome: int) -> list[Range]:
+    def settle(self, ranges: Iterable[Range], removal_code: int) -> list[Range]:
         """Remove the messages in `ranges`, ignoring missing ones. Return the ranges removed.
 
-        Every message leaves through here, and is counted under `outcome`. A stream's chunk is
+        Every message leaves through here, and is counted under `removal_code`. A stream's chunk is
         removed as a whole, together with its first message.
         """
         removed: list[Range] = []
@@ -527,7 +527,7 @@ class QueueState:
                     gone, freed = block.remove(start, stop)
                     removed += gone
                     self.size_bytes -= freed
-                    if outcome in EXPIRED and gone:
+                    if removal_code in EXPIRED and gone:
                         had_deadline |= any(block.attributes.get("deadline", ())[start:stop])
                     bodies = block.attributes.get("body")
                     if bodies is not None:
@@ -553,15 +553,15 @@ class QueueState:
         self.live_count -= count
         if self.unseen_removals and (unseen := self.unseen_removals()) is not None:
             unseen |= {*removed}
-        if outcome in self.outcomes:
-            self.outcomes[outcome] += count
-        elif outcome and count:
-            self.outcomes[outcome] = count
+        if removal_code in self.removal_counts:
+            self.removal_counts[removal_code] += count
+        elif removal_code and count:
+            self.removal_counts[removal_code] = count
         if (
             self.sessions is not None
-            and outcome in DISCARDING_OUTCOMES
+            and removal_code in DISCARDING_CODES
             # Without a TTL, it is a consumer that has found the message expired.
-            and (outcome not in EXPIRED or had_deadline)
+            and (removal_code not in EXPIRED or had_deadline)
         ):
             self.sessions.add_discarded(
                 gone for gone in removed if gone[0] < self.delivery_watermark or self.cleared
@@ -603,7 +603,7 @@ class QueueState:
         earlier = self.retries.setdefault(sequence, retry)
         if retry.attempts:
             self.retries[sequence] = retry
-            self.outcomes[RETRIED_IN_PLACE] = self.outcomes.get(RETRIED_IN_PLACE, 0) + 1
+            self.removal_counts[RETRIED_IN_PLACE] = self.removal_counts.get(RETRIED_IN_PLACE, 0) + 1
             if retry.is_ordinary:
                 self.requeue_counts[sequence] = 0
         elif earlier.is_ordinary != retry.is_ordinary:
@@ -622,7 +622,9 @@ class QueueState:
 
     def totals(self) -> Totals:
         """Return how many messages the queue has received, still has, and has removed."""
-        return Totals(self.received_count, self.live_count, tuple(sorted(self.outcomes.items())))
+        return Totals(
+            self.received_count, self.live_count, tuple(sorted(self.removal_counts.items()))
+        )
 
     @property
     def has_operator_state(self) -> bool:
@@ -956,8 +958,8 @@ class QueueState:
             wire += [*[None] * (_FORMAT_7_POSITION - len(wire)), fields]
         if self.purge_counts:
             wire += [*[None] * (_PURGE_COUNTS_POSITION - len(wire)), self.purge_counts]
-        if self.outcomes or self.vhost or self.intake:
-            balance = self.vhost, sorted(self.outcomes.items()), self.intake
+        if self.removal_counts or self.vhost or self.intake:
+            balance = self.vhost, sorted(self.removal_counts.items()), self.intake
             wire += [*[None] * (_BALANCE_POSITION - len(wire)), balance]
         if self.speculation is not None:
             wire += [*[None] * (_SPECULATION_POSITION - len(wire)), astuple(self.speculation)]
@@ -998,8 +1000,8 @@ class QueueState:
         if len(wire) > _SPECULATION_POSITION and wire[_SPECULATION_POSITION] is not None:
             state.speculation = Speculation(*cast("Sequence[Any]", wire[_SPECULATION_POSITION]))
         if len(wire) > _BALANCE_POSITION and wire[_BALANCE_POSITION] is not None:
-            state.vhost, outcomes, intake = cast("Sequence[Any]", wire[_BALANCE_POSITION])
-            state.outcomes, state.intake = dict(outcomes), Intake(intake)
+            state.vhost, removal_counts, intake = cast("Sequence[Any]", wire[_BALANCE_POSITION])
+            state.removal_counts, state.intake = dict(removal_counts), Intake(intake)
         if len(wire) > _PURGE_COUNTS_POSITION and wire[_PURGE_COUNTS_POSITION] is not None:
             state.purge_counts = cast("tuple[tuple[str, int], ...]", wire[_PURGE_COUNTS_POSITION])
         if len(wire) > _FORMAT_7_POSITION and wire[_FORMAT_7_POSITION] is not None:

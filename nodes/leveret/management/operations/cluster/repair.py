@@ -145,9 +145,11 @@ async def repair_local_node(
         found = list(find_lost_messages(shard, context.catalog.model, lost, remains.__getitem__))
         losses.messages.extend(found)
         if is_agreed:
-            damaged = QueueFormat(lambda: context.catalog.model.format).outcome("damaged")
+            damaged = QueueFormat(lambda: context.catalog.model.format).removal_code("damaged")
             for one in found:
-                group.submit(commands.settle(one.uid, one.ranges, outcome=damaged), lambda _: None)
+                group.submit(
+                    commands.settle(one.uid, one.ranges, removal_code=damaged), lambda _: None
+                )
             applied = trio.Event()
             group.call_after_pending_applied(applied.set)
             with trio.move_on_after(RPC_TIMEOUT_S / 2):

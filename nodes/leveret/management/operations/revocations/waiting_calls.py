@@ -48,7 +48,7 @@ Mode = Literal["find", "release"]
 
 
 class FoundCalls(msgspec.Struct):
-    """The outcome of a search."""
+    """The result of a search."""
 
     names: dict[str, str] = {}
     """The task's name, by the ID of each call that had a message."""

@@ -17,7 +17,7 @@ from leveret.amqp import Properties
 from leveret.amqp.definitions import PROPERTIES
 from leveret.amqp.delivery import Record
 from leveret.amqp.json_tables import table_to_json
-from leveret.broker.channels.in_process import PublishOutcome
+from leveret.broker.channels.in_process import PublishStatus
 from leveret.broker.channels.transaction import AckOutcome
 from leveret.broker.outside_users import Subject
 from leveret.broker.queues.protocol import GetOk
@@ -64,7 +64,7 @@ _Properties = msgspec.defstruct(
 @operation(access=MANAGEMENT)
 async def publish(
     context: NodeContext, vhost: str, exchange: str, routing_key: str, header: bytes, body: bytes
-) -> PublishOutcome:
+) -> PublishStatus:
     """Publish a message, and wait for its confirm. `header` contains the encoded properties."""
     async with direct_channel(context, vhost) as channel:
         return await channel.publish_content(exchange, routing_key, header, body, mandatory=True)
@@ -72,7 +72,7 @@ async def publish(
 
 async def publish_as_caller(
     call: ApiCall, exchange: str, routing_key: str, properties: Properties, body: bytes
-) -> PublishOutcome:
+) -> PublishStatus:
     """Publish a message as the request's user, in the virtual host given in the URL path."""
     header = _encode_header(properties, body)
     route = {"vhost": call.path_params["vhost"], "exchange": exchange, "routing_key": routing_key}
@@ -97,12 +97,10 @@ async def publish_json(call: ApiCall, vhost: str, exchange: str) -> JsonObject:
     properties = _parse_properties(given["properties"])
     body = _decode_payload(given["payload"], given["payload_encoding"])
     key = str(given["routing_key"])
-    outcome = await publish_as_caller(
-        call, exchange_name_from_path(exchange), key, properties, body
-    )
-    if outcome == "refused":
+    result = await publish_as_caller(call, exchange_name_from_path(exchange), key, properties, body)
+    if result == "refused":
         raise bad_request("rejected Unable to publish message. Check queue limits.")
-    return {"routed": outcome == "routed"}
+    return {"routed": result == "routed"}
 
 
 @operation(
@@ -121,7 +119,7 @@ async def publish_message(
     as_user: Annotated[
         str, Option("Whose permissions apply, without --url [default: guest].", metavar="USER")
     ] = "",
-) -> PublishOutcome:
+) -> PublishStatus:
     """Publish a persistent message, and wait for its confirm.
 
     Without --exchange, ROUTING_KEY is the name of a queue. If BODY is - or missing, the command
@@ -143,10 +141,10 @@ async def publish_message(
         raise OperationError("refused", f"there is no property {min(unknown)!r}", remedy=remedy)
     exchange = exchange_name_from_path(exchange)
     async with direct_channel(context, vhost, user) as channel:
-        outcome = await channel.publish_content(exchange, routing_key, header, body, mandatory=True)
-    if outcome == "refused":
+        result = await channel.publish_content(exchange, routing_key, header, body, mandatory=True)
+    if result == "refused":
         raise publish_refused_error(exchange, routing_key)
-    return outcome
+    return result
 
 
 async def _publishing_user(context: NodeContext, vhost: str, as_user: str) -> Subject:

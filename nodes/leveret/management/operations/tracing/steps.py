@@ -13,7 +13,7 @@ import msgspec
 from leveret.amqp.delivery import Record
 from leveret.broker.tracing.archive import EventGroup
 from leveret.broker.tracing.fingerprints import (
-    TASK_OUTCOMES_ROUTING_KEY,
+    TASK_RESULTS_ROUTING_KEY,
     ParsedFingerprint,
     full_fingerprint,
     parse_fingerprint,
@@ -49,7 +49,7 @@ _WORKFLOW_TEXTS: Final = {
     records.RESUMED: "was resumed",
     records.ENDED: "ended",
 }
-_OUTCOME_STATES: Final = {
+_RESULT_STATES: Final = {
     records.STEP_DONE: "SUCCESS",
     records.STEP_FAILED: "FAILURE",
     records.ATTEMPT_FAILED: "RETRY",
@@ -112,7 +112,7 @@ def run_id_of(queue: str) -> str:
 def is_step_result(fingerprint: ParsedFingerprint) -> bool:
     """Return whether a workflow history record is the result of a task or child workflow."""
     return (
-        fingerprint.type in _OUTCOME_STATES
+        fingerprint.type in _RESULT_STATES
         and bool(fingerprint.correlation_id)
         and not fingerprint.header_text("place")
     )
@@ -143,7 +143,7 @@ def to_timeline_step(
         if is_step_result(fingerprint):
             kind, state, id_ = (
                 "state",
-                _OUTCOME_STATES[fingerprint.type],
+                _RESULT_STATES[fingerprint.type],
                 fingerprint.correlation_id,
             )
             text = _state_text("The step", fingerprint, state)
@@ -157,7 +157,7 @@ def to_timeline_step(
         else:
             return None
     elif fingerprint.state is not None and (
-        kind == "published" or TASK_OUTCOMES_ROUTING_KEY in group.details
+        kind == "published" or TASK_RESULTS_ROUTING_KEY in group.details
     ):
         kind, state = "state", fingerprint.state.partition(" ")[0]
         text = _state_text(f"The task {task}", fingerprint, state)

@@ -204,7 +204,7 @@ async def retry_run(
         await send_to_run(context, queue, *await plan_retries(history, failure.steps))
         return RetryResult(workflow, run, failure.cause.step)
     failed = [
-        step_id for step_id, one in history.outcomes.items() if one.kind == records.STEP_FAILED
+        step_id for step_id, one in history.results.items() if one.kind == records.STEP_FAILED
     ]
     step_id = (step or "").strip() or (failed[-1] if failed else "")
     if step_id not in history.steps:
@@ -237,7 +237,7 @@ async def resume_run(
     else:
         raise OperationError("refused", f'the workflow run "{run}" has already ended')
     failure = find_step_failure(history)
-    keeps_error = failure and history.outcomes[failure.cause.step].reason != records.NOT_CALLED
+    keeps_error = failure and history.results[failure.cause.step].reason != records.NOT_CALLED
     return ResumeResult(workflow, run, FAILS_AGAIN if keeps_error else "")
 
 

@@ -6,7 +6,7 @@ from collections import deque
 from typing import Final
 
 from leveret.actors import paced
-from leveret.broker.queues.replicated.balance import DROP_REASONS, parse_outcome
+from leveret.broker.queues.replicated.balance import DROP_REASONS, decode_removal
 from leveret.catalog.model import Queue
 from leveret.management.operations.catalog_access import read_catalog
 from leveret.management.operations.context import NodeContext
@@ -37,8 +37,8 @@ class LostExpiries:
         """
         drop_count = sum(
             count
-            for outcome, count in index.state.outcomes.items()
-            if parse_outcome(outcome)[0] in DROP_REASONS
+            for removal_code, count in index.state.removal_counts.items()
+            if decode_removal(removal_code)[0] in DROP_REASONS
         )
         if drop_count != self._searched_drop_count:
             self._runs = await self._find_suspects(has_dropped=drop_count > 0)

@@ -31,7 +31,7 @@ def find_step_failure(history: History) -> StepFailure | None:
         return None
     *events, end = timeline(history)
     by_id = {event.step: event for event in events}
-    ended = [one for one in history.outcomes.values() if one.kind == records.STEP_FAILED]
+    ended = [one for one in history.results.values() if one.kind == records.STEP_FAILED]
     cancelled = {
         one.place
         for one in ended
@@ -65,7 +65,7 @@ def find_interruption(history: History, cancel_id: str) -> StepFailure | None:
     }
     failed = {
         one.place
-        for one in history.outcomes.values()
+        for one in history.results.values()
         if one.position > position and one.kind == records.STEP_FAILED
     }
     later = {step_id for step_id, one in history.steps.items() if one.after >= position}
@@ -82,7 +82,7 @@ async def plan_retries(history: History, steps: list[Event]) -> list[Record]:
     planned: list[Record] = []
     async for event in paced(steps):
         is_over = event.step in history.steps and event.step not in history.reopened_children
-        if (is_over or event.step in history.outcomes) and len(planned) < RETRIED_STEPS_MAX:
+        if (is_over or event.step in history.results) and len(planned) < RETRIED_STEPS_MAX:
             planned.append(Record(records.RETRY, place=event.step, epoch=history.epoch))
             history.add(planned[-1])
     return planned

@@ -61,7 +61,7 @@ def _cancelled_steps(history: History) -> Iterator[tuple[Record, str]]:
         return
     forced = history.forced_cancel
     for step_id, step in history.steps.items():
-        is_open = step_id not in history.outcomes and step_id not in history.closed_steps
+        is_open = step_id not in history.results and step_id not in history.closed_steps
         is_hit = (step.reason == records.CANCELLABLE and step.after < cancels[-1]) or (
             forced is not None and step.after < forced.position
         )

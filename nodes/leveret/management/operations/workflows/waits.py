@@ -20,7 +20,7 @@ class Waits(NamedTuple):
     wakeup_times_ms: tuple[int, ...] = ()
     """The times at which a worker should continue the run. 0 means that it has work now."""
     tasks: tuple[tuple[str, str], ...] = ()
-    """The ID and a description of each task that was sent, and hasn't reported its outcome."""
+    """The ID and a description of each task that was sent, and hasn't reported its result."""
     children: tuple[tuple[str, str], ...] = ()
     """The history queue and a description of each such child run."""
     group: str = ""
@@ -50,7 +50,7 @@ def waits_of(history: History, last: Record, *, is_visited: bool) -> Waits:
     open_steps = {
         step_id: first
         for step_id, first in history.steps.items()
-        if step_id not in history.outcomes and step_id not in history.closed_steps
+        if step_id not in history.results and step_id not in history.closed_steps
     }
     events = [event for event in history.events if event.place in open_steps]
     sent = {event.place for event in events if event.kind == records.STEP_SENT}

@@ -4,7 +4,7 @@ Each node watches the histories that it leads. It reads a history once, when the
 changing. After that, sweeps skip a sleeping or finished run until it is used, or its timer is due.
 
 Both remedies are harmless if the run wasn't stuck after all: a worker ignores a needless wake-up,
-and it resumes a paused run as soon as the awaited outcome arrives.
+and it resumes a paused run as soon as the awaited result arrives.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ from leveret.tasks.exceptions import SoftTimeLimitExceeded
 from leveret.tasks.execution.eager import start_lifespan, stop_lifespan
 from leveret.tasks.execution.runner import (
     TaskKilled,
-    TaskOutcome,
+    TaskResult,
     check_serializable,
     run_task,
     run_with_time_limits,
@@ -54,7 +54,7 @@ LOG_MESSAGE: Final = "log"
 STATE_MESSAGE: Final = "state"
 PAUSE_MESSAGE: Final = "pause"
 REPLY_MESSAGE: Final = "reply"
-OUTCOME_MESSAGE: Final = "outcome"
+RESULT_MESSAGE: Final = "result"
 SOFT_LIMIT_SIGNAL: Final = signal.SIGUSR1
 """The signal that raises `SoftTimeLimitExceeded`, as in Celery. Tasks may use SIGALRM."""
 CHANGEABLE_FIELDS: Final = ("children", "added_to_chord", "chain", "callbacks", "errbacks", "chord")
@@ -117,7 +117,7 @@ def _exit_with_parent() -> None:
 
 
 class _TaskLoop:
-    """Runs the tasks that the worker sends, and reports their states and outcomes.
+    """Runs the tasks that the worker sends, and reports their states and results.
 
     calls_errbacks: call a failed task's errbacks here, as Celery's prefork pool does.
     """
@@ -150,11 +150,11 @@ class _TaskLoop:
             while True:
                 values, soft_s, sent_at = self._pipe.receive()
                 request = Request.from_values(values)
-                outcome = self._run_task(app, request, soft_s, sent_at)
-                if self.may_lack_hooks and outcome.is_failure and app._lifespan.needs_start:
+                result = self._run_task(app, request, soft_s, sent_at)
+                if self.may_lack_hooks and result.is_failure and app._lifespan.needs_start:
                     self.may_lack_hooks = False
                     log.warning(MISSING_HOOKS_HINT, request.task)
-                self._send(_pickle_outcome(app, request, outcome))
+                self._send(_pickle_result(app, request, result))
         signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
 
     def put_nowait(self, record: logging.LogRecord) -> None:
@@ -164,7 +164,7 @@ class _TaskLoop:
 
     def _run_task(
         self, app: App, request: Request, soft_s: float | None, sent_at: float
-    ) -> TaskOutcome:
+    ) -> TaskResult:
         task = app.tasks[request.task]
         self._task_count += 1
         request.report_state = partial(self._report_state, task, request)
@@ -180,22 +180,22 @@ class _TaskLoop:
             finally:
                 self._is_interruptible = False
         except SoftTimeLimitExceeded as error:  # raised just before or after the task's own code
-            return TaskOutcome(states.FAILURE, error, f"{error}\n")
+            return TaskResult(states.FAILURE, error, f"{error}\n")
         finally:
             request.report_state = request.task_context = None
 
     build_next_attempt = staticmethod(follow_ups.build_next_attempt)
 
-    def pause(self, task: Any, request: Request, outcome: TaskOutcome) -> None:
+    def pause(self, task: Any, request: Request, result: TaskResult) -> None:
         """Run the worker's calls, as `TaskContext.pause` does in a thread."""
-        app, calls_errbacks = task.app, outcome.is_failure and self._calls_errbacks
-        if not (calls_errbacks or follow_ups.need_context(app, request, outcome)):
+        app, calls_errbacks = task.app, result.is_failure and self._calls_errbacks
+        if not (calls_errbacks or follow_ups.need_context(app, request, result)):
             return
         self._is_interruptible = False  # the task's own code has ended
-        self._send(_pickle_outcome(app, request, outcome, PAUSE_MESSAGE))
+        self._send(_pickle_result(app, request, result, PAUSE_MESSAGE))
         while call := self._pipe.receive():
             try:
-                reply = pickle.dumps((REPLY_MESSAGE, (Value, call(app, request, outcome))))
+                reply = pickle.dumps((REPLY_MESSAGE, (Value, call(app, request, result))))
             except Exception as error:  # noqa: BLE001 - the worker raises it
                 reply = pickle.dumps((REPLY_MESSAGE, (Error, portable_error(error, "json"))))
             self._send(reply)
@@ -253,23 +253,23 @@ class _TaskLoop:
                 signal.signal(number, signal.SIG_DFL)
 
 
-def _pickle_outcome(
-    app: App, request: Request, outcome: TaskOutcome, kind: str = OUTCOME_MESSAGE
+def _pickle_result(
+    app: App, request: Request, result: TaskResult, kind: str = RESULT_MESSAGE
 ) -> bytes:
     """Return the message that ends or pauses a task."""
     memory_kib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
     def message(value: object, changes: list[Any]) -> object:
-        values = outcome.state, value, outcome.traceback, outcome.runtime_s
+        values = result.state, value, result.traceback, result.runtime_s
         return kind, (values, memory_kib, changes)
 
-    value, changes = outcome.value, [getattr(request, name) for name in CHANGEABLE_FIELDS]
+    value, changes = result.value, [getattr(request, name) for name in CHANGEABLE_FIELDS]
     if (pickled := dumps_if_plain(message(value, changes))) is not None:
         return pickled
     serializer = resolve_option(app.tasks[request.task], "serializer", app.conf)
-    if outcome.state == states.SUCCESS:
+    if result.state == states.SUCCESS:
         value = portable(value, app.conf.result_serializer)
     else:
-        keeps_state = outcome.is_failure and is_step(request) and isinstance(value, Exception)
+        keeps_state = result.is_failure and is_step(request) and isinstance(value, Exception)
         value = portable_error(value, serializer, PickledByState(value) if keeps_state else None)
     return pickle.dumps(message(value, [one and portable(one, serializer) for one in changes]))

@@ -30,7 +30,7 @@ from leveret.tasks.exceptions import (
     WorkerLostError,
 )
 from leveret.tasks.execution.runner import (
-    TaskOutcome,
+    TaskResult,
     fail_externally,
     run_task,
     run_with_time_limits,
@@ -225,8 +225,8 @@ class ExecutionPools:
         before_call: Callable[[], None],
         requeue_if_lost: bool = False,
         in_child: bool,
-    ) -> TaskOutcome:
-        """Run a task that already holds a slot, and return its outcome.
+    ) -> TaskResult:
+        """Run a task that already holds a slot, and return its result.
 
         terminate_signal: returns the signal for the process of a task that is terminated.
         on_start: awaited first. If the task runs in a child, that child is ready by then.
@@ -236,21 +236,21 @@ class ExecutionPools:
         in_child: run it in a child process, if the worker has any.
         """
         if self._processes is not None and in_child:
-            outcome = await self._processes.run(
+            result = await self._processes.run(
                 request, limits, terminate_signal, on_start, before_call
             )
-            if requeue_if_lost and isinstance(outcome, WorkerLostError):
-                return TaskOutcome(states.REJECTED, Reject(outcome, requeue=True))
+            if requeue_if_lost and isinstance(result, WorkerLostError):
+                return TaskResult(states.REJECTED, Reject(result, requeue=True))
             return (
-                outcome
-                if isinstance(outcome, TaskOutcome)
-                else await fail_abandoned_task(task, request, outcome)
+                result
+                if isinstance(result, TaskResult)
+                else await fail_abandoned_task(task, request, result)
             )
         await on_start(os.getpid())
         if task.is_async:
             return await run_with_time_limits(task, request, limits, before_call)
 
-        def call() -> TaskOutcome:
+        def call() -> TaskResult:
             before_call()
             return run_task(task, request)
 
@@ -262,8 +262,8 @@ class ExecutionPools:
         return await fail_abandoned_task(task, request, TimeLimitExceeded(limits[0]))
 
     async def _run_in_thread(
-        self, call: Callable[[], TaskOutcome], limits: TimeLimits
-    ) -> TaskOutcome | None:
+        self, call: Callable[[], TaskResult], limits: TimeLimits
+    ) -> TaskResult | None:
         """Return what `call` returns, or None at the hard time limit."""
         hard, soft = limits
         if hard is None and soft is None:
@@ -271,24 +271,24 @@ class ExecutionPools:
                 call, limiter=self._thread_limiter, abandon_on_cancel=True
             )
         interrupter = _SoftLimitInterrupter()
-        outcome: Outcome[TaskOutcome] | None = None  # the nursery would wrap an error in a group
+        result: Outcome[TaskResult] | None = None  # the nursery would wrap an error in a group
         with trio.move_on_after(float("inf") if hard is None else hard):
             async with trio.open_nursery() as nursery:
                 if soft is not None:
                     nursery.start_soon(_interrupt_after, interrupter, soft)
-                outcome = await thread_pool.run_sync_in_thread(
+                result = await thread_pool.run_sync_in_thread(
                     partial(capture, interrupter.run, call),
                     limiter=self._thread_limiter,
                     abandon_on_cancel=True,
                 )
                 nursery.cancel_scope.cancel()
-        return None if outcome is None else outcome.unwrap()
+        return None if result is None else result.unwrap()
 
 
 async def fail_abandoned_task(
     task: Task[..., Any, Any], request: Request, error: Exception
-) -> TaskOutcome:
-    """Return the failure outcome of a killed or abandoned task.
+) -> TaskResult:
+    """Return the failure result of a killed or abandoned task.
 
     The task's hooks run in a thread, because they may block.
     """
@@ -302,7 +302,7 @@ class _SoftLimitInterrupter:
         self._lock = interruptible_lock()
         self._thread_id: int | None = None
 
-    def run(self, call: Callable[[], TaskOutcome]) -> TaskOutcome:
+    def run(self, call: Callable[[], TaskResult]) -> TaskResult:
         self._thread_id = threading.get_ident()
         try:
             return call()

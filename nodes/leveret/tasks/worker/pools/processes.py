@@ -25,15 +25,15 @@ import trio
 from leveret.tasks import signals
 from leveret.tasks.app import App
 from leveret.tasks.exceptions import TimeLimitExceeded, WorkerLostError
-from leveret.tasks.execution.runner import TaskOutcome
+from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol.message import Request
 
 from .child_pipe import ChildPipe
 from .child_process import (
     CHANGEABLE_FIELDS,
     LOG_MESSAGE,
-    OUTCOME_MESSAGE,
     REPLY_MESSAGE,
+    RESULT_MESSAGE,
     SOFT_LIMIT_SIGNAL,
     STATE_MESSAGE,
     run_forked_child,
@@ -89,8 +89,8 @@ class _ChildProcess:
             elif report_state is not None:
                 report_state(*payload)
 
-    async def wait_for_outcome(self, request: Request, limits: TimeLimits) -> TaskOutcome | None:
-        """Return the outcome of the running task, or None at its hard time limit.
+    async def wait_for_result(self, request: Request, limits: TimeLimits) -> TaskResult | None:
+        """Return the result of the running task, or None at its hard time limit.
 
         Raises:
             EOFError, OSError: the child has died.
@@ -114,12 +114,12 @@ class _ChildProcess:
             if kind == REPLY_MESSAGE:
                 answer = payload[0](payload[1])
             else:
-                outcome_fields, self.memory_kib, changes = payload
+                result_fields, self.memory_kib, changes = payload
                 request.update(zip(CHANGEABLE_FIELDS, changes, strict=True))
-                answer = outcome = TaskOutcome(*outcome_fields)
-                if kind == OUTCOME_MESSAGE:
+                answer = result = TaskResult(*result_fields)
+                if kind == RESULT_MESSAGE:
                     self.task_count += 1
-                    return outcome
+                    return result
             # The task has paused. Waiting for the broker doesn't count towards its time limit.
             call = await request.task_context.next_call(answer)
             with trio.move_on_after(float("inf") if hard is None else hard) as scope:
@@ -201,8 +201,8 @@ class ProcessPool:
         terminate_signal: Callable[[], int | None],
         on_start: OnStart,
         before_call: Callable[[], None],
-    ) -> TaskOutcome | Exception:
-        """Run a task in a child. Return its outcome, or an error if the child died or was killed.
+    ) -> TaskResult | Exception:
+        """Run a task in a child. Return its result, or an error if the child died or was killed.
 
         Cancellation kills the child.
 
@@ -214,7 +214,7 @@ class ProcessPool:
                 child = self._idle_children.popleft() if was_idle else await self._start_child()
             except WorkerLostError as error:
                 return error
-            outcome, has_started, is_untouched = None, False, True
+            result, has_started, is_untouched = None, False, True
             try:
                 await on_start(child.process.pid or 0)
                 before_call()
@@ -222,7 +222,7 @@ class ProcessPool:
                 message = request.to_values(), limits[1], time.monotonic()
                 await child.pipe.send_async(pickle.dumps(message))
                 has_started = True
-                outcome = await child.wait_for_outcome(request, limits)
+                result = await child.wait_for_result(request, limits)
             except (EOFError, OSError):
                 if was_idle and not has_started:
                     continue  # the child died while it was idle, so the task isn't to blame
@@ -232,8 +232,8 @@ class ProcessPool:
                     await child.terminate(signum)
                 raise
             finally:
-                self._release(child, is_usable=is_untouched or outcome is not None)
-            return outcome or TimeLimitExceeded(limits[0])
+                self._release(child, is_usable=is_untouched or result is not None)
+            return result or TimeLimitExceeded(limits[0])
 
     def _release(self, child: _ChildProcess, *, is_usable: bool) -> None:
         if not is_usable:

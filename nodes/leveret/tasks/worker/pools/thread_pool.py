@@ -42,7 +42,7 @@ waits for the thread."""
 
 
 class _Job:
-    """A function that was submitted to the pool, with its outcome."""
+    """A function that was submitted to the pool, with its result."""
 
     __slots__ = ("function", "is_awaited", "may_defer", "outcome", "thread", "waiter")
 

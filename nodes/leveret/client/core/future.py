@@ -8,10 +8,10 @@ from typing import Generic, TypeVar
 T = TypeVar("T")
 
 
-class Outcome(Generic[T]):
+class Future(Generic[T]):
     """A result that is set once, by `succeed` or `fail`. Later calls are ignored.
 
-    notify: called once with this outcome when it is done. Waiters set it to be woken.
+    notify: called once with this future when it is done. Waiters set it to be woken.
     """
 
     __slots__ = ("_value", "error", "is_done", "notify")
@@ -19,23 +19,23 @@ class Outcome(Generic[T]):
     def __init__(self) -> None:
         self.is_done = False
         self.error: Exception | None = None
-        self.notify: Callable[[Outcome[T]], None] | None = None
+        self.notify: Callable[[Future[T]], None] | None = None
         self._value: T | None = None
 
     def succeed(self, value: T) -> None:
-        """Complete the outcome with a value."""
+        """Complete the future with a value."""
         if not self.is_done:
             self._value = value
             self._finish()
 
     def fail(self, error: Exception) -> None:
-        """Complete the outcome with an error."""
+        """Complete the future with an error."""
         if not self.is_done:
             self.error = error
             self._finish()
 
-    def add_callback(self, callback: Callable[[Outcome[T]], None]) -> None:
-        """Call `callback` when the outcome is done, after the callbacks that it already has."""
+    def add_callback(self, callback: Callable[[Future[T]], None]) -> None:
+        """Call `callback` when the future is done, after the callbacks that it already has."""
         notify = self.notify
         if notify is None:
             self.notify = callback
@@ -44,7 +44,7 @@ class Outcome(Generic[T]):
         else:
             self.notify = _Callbacks({notify: None, callback: None})
 
-    def remove_callback(self, callback: Callable[[Outcome[T]], None]) -> None:
+    def remove_callback(self, callback: Callable[[Future[T]], None]) -> None:
         """Undo `add_callback`."""
         notify = self.notify
         if notify is callback:
@@ -53,7 +53,7 @@ class Outcome(Generic[T]):
             notify.pop(callback, None)
 
     def result(self) -> T:
-        """Return the value of a completed outcome.
+        """Return the value of a completed future.
 
         Raises:
             Exception: the error that was passed to `fail`.
@@ -71,9 +71,9 @@ class Outcome(Generic[T]):
             notify(self)
 
 
-class _Callbacks(dict[Callable[[Outcome[T]], None], None]):
+class _Callbacks(dict[Callable[[Future[T]], None], None]):
     """An ordered set of callbacks. Thousands of requests may wait for one reconnect."""
 
-    def __call__(self, outcome: Outcome[T]) -> None:
+    def __call__(self, future: Future[T]) -> None:
         for callback in list(self):
-            callback(outcome)
+            callback(future)

@@ -1,4 +1,4 @@
-"""The outcomes of the tasks that a worker received, according to its monitoring events.
+"""The results of the tasks that a worker received, according to its monitoring events.
 
 An acknowledgement doesn't tell: workers acknowledge failed tasks too, and some do so at the start.
 """
@@ -16,7 +16,7 @@ EARLY_MARGIN_S: Final = 0.005
 
 
 @dataclass
-class TaskOutcomes:
+class TaskResults:
     """The tasks that one command has received, by their IDs."""
 
     names: dict[str, str] = field(default_factory=dict)
