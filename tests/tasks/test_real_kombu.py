@@ -146,11 +146,27 @@ def test_only_a_failed_discovery_stops_the_start(tmp_path):
         app.conf.include = ["jobs"]
         app.autodiscover_tasks([], force=True)
         assert "jobs" not in sys.modules
-        assert 1 == app.tasks["sow"]()
+        assert 1 == app.tasks.find("sow")() == app.tasks["sow"]()
 
         app.autodiscover_tasks(lambda: [][0])
         with pytest.raises(IndexError):
             app.import_modules()
         with start_worker(app, perform_ping_check=False):
             assert 1 == app.send_task("sow").get(60)
+    """)
+
+
+def test_the_function_of_a_bound_task_can_be_called_with_or_without_the_task():
+    run("""
+        import inspect
+
+        @app.task(bind=True)
+        def sow(self, field, rows=1):
+            return self, field
+
+        wrapped = sow.__wrapped__
+        assert (sow, 7) == wrapped(7) == wrapped(7, 2) == wrapped(sow, 7)
+        assert ("mock", 7) == wrapped("mock", 7, 2) == wrapped(self="mock", field=7)
+        assert ("mock", 7) == wrapped.__func__("mock", 7)
+        assert {wrapped} == {sow.run} and inspect.ismethod(wrapped)
     """)

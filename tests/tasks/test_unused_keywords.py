@@ -130,3 +130,14 @@ def test_a_call_obeys_its_router(leveret_blocking_broker):
         app.send_task("sow", router=router)
 
         assert 1 == connection.declare_queue("for-sow", passive=True).message_count
+
+
+@pytest.mark.parametrize(("path", "count"), [("", 1), ("/loft", 0)])
+def test_a_setting_that_moves_an_app_says_once_where_its_backlog_is(app, caplog, path, count):
+    app.conf.update(
+        broker_url=f"amqp://ann:secret@mill{path}", broker_vhost="loft", broker_port=5672
+    )
+
+    assert app.broker_urls() == app.broker_urls() == ["amqp://ann:secret@mill:5672/loft"]
+    assert count == len(caplog.records) == caplog.text.count("are in the virtual host '/' on mill.")
+    assert "secret" not in caplog.text

@@ -37,6 +37,7 @@ from .runtime.runnable import RunnableTask
 from .runtime.send_guard import send_guard
 from .runtime.validation import with_pydantic_validation
 from .signature import Signature
+from .support.bound_function import BoundFunction
 from .support.introspection import signature_of
 from .support.keyword_aliases import keyword_aliases
 
@@ -145,7 +146,7 @@ class Task(RunnableTask[P, R, T]):
     @classmethod
     def add_around(cls, attr: str, around: Callable[[Any], Any]) -> None:
         """Decorate the method `attr` with `around`."""
-        task = cls.app.tasks.find(cls.name)
+        task = cls.app.tasks.get(cls.name)
         is_own = type(task) is cls and (attr in vars(task) or (attr == "run" and cls._decorated))
         owner = task if is_own else cls
         setattr(owner, attr, around(getattr(owner, attr)))
@@ -537,7 +538,9 @@ def task_from_function(
     task.__doc__ = function.__doc__
     task.__module__ = function.__module__
     task.__name__ = task.__qualname__ = function.__name__
-    task.__wrapped__ = task.run if runs_as_celery() else function
+    task.__wrapped__ = function
+    if is_bound and runs_as_celery():
+        task.__wrapped__ = BoundFunction(MethodType(function, task))
     for option, value in options.items():
         if callable(value):
             task.set_option(option, value)

@@ -118,14 +118,14 @@ class TaskRegistry(dict[str, Task[..., Any, Any]]):
         return {}
 
     def __missing__(self, name: str) -> Task[..., Any, Any]:
-        if (import_modules := self._pending_import) is not None:
-            import_modules()
         if (task := self.find(name)) is None:
             raise NotRegistered(name)
         return task
 
     def find(self, name: str) -> Task[..., Any, Any] | None:
         """Return the task of that name, or None."""
+        if (import_modules := self._pending_import) is not None and name not in self:
+            import_modules()
         return self[name] if name in self else self.get(self.former_names.get(name, name))
 
     def names(self) -> list[str]:
