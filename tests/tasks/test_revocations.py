@@ -383,3 +383,25 @@ async def test_requests_need_valid_stamps_and_permissions(autojump_clock):
         for request in revocations.Revoke(["a"]), revocations.LookUp(["a"]):
             with pytest.raises(AccessRefused):
                 await send(request, revocations.Revoked)
+
+
+async def test_a_revocation_outlasts_its_place_in_the_workers_list(
+    app, leveret_broker, autojump_clock, monkeypatch
+):
+    monkeypatch.setattr("leveret.tasks.worker.request_tracker.REVOKED_IDS_MAX", 1)
+    started = []
+
+    @app.task
+    async def note(name):
+        started.append(name)
+
+    async with worker(app, leveret_broker.url):
+        await revoke_at(leveret_broker.url, ["a", "b"], {"customer": ["a", "b"]})
+        await trio.sleep(1)
+        for name in "abc":
+            await note.s(name).set(task_id=name).send()
+            (stamped := note.s(name)).stamp(customer=name)
+            await stamped.send()
+        await trio.sleep(3)
+
+    assert ["c", "c"] == started

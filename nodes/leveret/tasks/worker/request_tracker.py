@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import time
 from collections import Counter, OrderedDict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any, Final
 
@@ -32,7 +32,10 @@ class RequestTracker:
         """By task ID, oldest first. Retries, and calls with a chosen ID, can share an ID."""
         self._added: trio.Event | None = None
         self.revoked: OrderedDict[str, float] = OrderedDict()
-        self._revoked_stamp_keys: OrderedDict[str, None] = OrderedDict()
+        self.revoked_stamps: OrderedDict[str, None] = OrderedDict()
+        """The keys of the revoked stamps."""
+        self.on_evicted: Callable[[str], None] = lambda _: None
+        """Gets each revoked ID or key for which there is no more room."""
         self.crash_counts = CrashCounts()
         self.received_counts: Counter[str] = Counter()
         """The number of tasks received, by name."""
@@ -97,19 +100,19 @@ class RequestTracker:
             for attempt in self._attempts.get(id_, ()):
                 attempt.revoke(terminate=terminate, signum=signum)
         while len(self.revoked) > REVOKED_IDS_MAX:
-            self.revoked.popitem(last=False)
+            self.on_evicted(self.revoked.popitem(last=False)[0])
 
     def revoke_stamped(
         self, stamps: Mapping[str, Any], *, terminate: bool = False, signum: int = signal.SIGTERM
     ) -> list[str]:
         """Revoke the tasks that have any of these stamps. Return the IDs of terminated tasks."""
         wanted = {name: as_list(value) for name, value in stamps.items()}
-        known = self._revoked_stamp_keys
+        known = self.revoked_stamps
         for key in stamp_keys(wanted):
             known[key] = None
             known.move_to_end(key)
         while len(known) > REVOKED_IDS_MAX:
-            known.popitem(last=False)
+            self.on_evicted(known.popitem(last=False)[0])
         matching = [one for one in self if are_revoked(one.request.stamps, wanted)]
         for attempt in matching:
             attempt.revoke(terminate=terminate, signum=signum)
@@ -118,6 +121,6 @@ class RequestTracker:
     def is_revoked(self, request: Request) -> bool:
         """Return whether a task is revoked, by its ID or by a stamp."""
         return request.id in self.revoked or (
-            bool(self._revoked_stamp_keys and request.stamps)
-            and not self._revoked_stamp_keys.keys().isdisjoint(stamp_keys(request.stamps))
+            bool(self.revoked_stamps and request.stamps)
+            and not self.revoked_stamps.keys().isdisjoint(stamp_keys(request.stamps))
         )

@@ -1,7 +1,7 @@
 """A worker's view of the revocations that the broker stores.
 
-The worker has a Bloom filter of the revoked keys, and asks the broker only about calls that match
-it. While the filter may be out of date, it asks about every call.
+The worker's tracker has the latest revoked keys. For the others, it has a Bloom filter, and asks
+the broker about calls that match. While the filter may be out of date, it asks about every call.
 
 Spec: docs/decisions/0040-a-cancel-is-kept-by-key.md.
 """
@@ -161,19 +161,21 @@ class StoredRevocations:
             self._filter.add(page.hashes)
             cursor = page.cursor
 
+    def add_to_filter(self, key: str) -> None:
+        """Take over a revoked key from the worker's tracker."""
+        if not self.is_supported:
+            return
+        self._filter.add([_hash(key)])
+        self.can_match = True
+        self._added_count += 1
+        if self._added_count > RELOAD_AFTER_KEYS:
+            self._reload.set()
+
     def on_announced(
         self, ids: Sequence[str], stamps: Mapping[str, Any], *, is_stored: bool
     ) -> None:
         """Note a revocation. Celery's callers and older ones leave it to workers to store it."""
-        if not self.is_supported:
-            return
-        keys = [*ids, *stamp_keys(stamps)]
-        self._filter.add(map(_hash, keys))
-        self.can_match |= bool(keys)
-        self._added_count += len(keys)
-        if self._added_count > RELOAD_AFTER_KEYS:
-            self._reload.set()
-        if keys and not is_stored:
+        if self.is_supported and not is_stored and (ids or stamp_keys(stamps)):
             self._heard_ids += ids
             if stamps:
                 self._heard_stamps.append(stamps)

@@ -269,6 +269,7 @@ class Worker(WorkerState):
         ):
             self.events.connection = transport.connection
             self.revocations = StoredRevocations(transport)
+            self.registry.on_evicted = self.revocations.add_to_filter
             background.start_soon(self.revocations.relay)
             background.start_soon(self.revocations.close_ended)
             duplicates = DuplicateFilter(self.app, transport)
