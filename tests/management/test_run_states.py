@@ -1,5 +1,7 @@
 """The broker reports the state and the result of a run, without a worker."""
 
+from unittest.mock import patch
+
 import pytest
 import trio
 
@@ -8,6 +10,7 @@ from leveret.task_protocol.histories import records
 from leveret.tasks import App
 from leveret.tasks.workflows import Cancelled, UnknownRun
 from leveret.tasks.workflows.activation import WorkflowActivation
+from leveret.tasks.workflows.sent_records import SentRecords
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
 from tests.support.management.workflows import RUNS, serving, shop_on
@@ -101,7 +104,10 @@ async def test_a_cancel_revokes_waiting_tasks_while_no_worker_has_the_run(throug
     assert ["shielded"] == done
 
 
-async def test_a_status_shows_the_effect_of_an_earlier_signal_or_cancel(monkeypatch) -> None:
+@pytest.mark.parametrize("is_own", [True, False])
+async def test_a_status_shows_the_effect_of_an_earlier_signal_or_cancel(
+    monkeypatch, is_own
+) -> None:
     workflow, activate = make_workflow(), WorkflowActivation.run
 
     async def activate_late(self):
@@ -109,6 +115,8 @@ async def test_a_status_shows_the_effect_of_an_earlier_signal_or_cancel(monkeypa
         return await activate(self)
 
     monkeypatch.setattr(WorkflowActivation, "run", activate_late)
+    if not is_own:
+        monkeypatch.setattr(SentRecords, "add_input", lambda *_: None)
     async with serving(workflow.app):
         for name in "ab":
             await workflow.start_async(name, 0)
@@ -117,6 +125,16 @@ async def test_a_status_shows_the_effect_of_an_earlier_signal_or_cancel(monkeypa
         assert "SUCCESS" == await workflow.run("a").status_async()
         await workflow.run("b").cancel_async()
         assert "FAILURE" == await workflow.run("b").status_async()
+
+
+async def test_polls_after_a_signal_ask_a_worker_only_once() -> None:
+    workflow = make_workflow()
+    async with serving(workflow.app):
+        run = await workflow.start_async("7", 0)
+        await run.signal_async("other")
+        with patch.object(type(run), "query_async", wraps=run.query_async) as query:
+            assert {"RUNNING"} == {await run.status_async() for _ in range(5)}
+    assert 1 == query.call_count
 
 
 async def test_polls_for_a_result_wake_the_run_only_once(monkeypatch) -> None:

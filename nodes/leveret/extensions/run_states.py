@@ -36,3 +36,6 @@ class RunState(msgspec.Struct, frozen=True, tag="run-state-ok"):
     end_header: bytes = b""
     end_size: int = 0
     end_part: bytes = b""
+    input_id: str = ""
+    """The ID of an open run's latest signal or cancel, if that is among its last records."""
+    input_at_ms: int = 0

@@ -47,6 +47,8 @@ class KnownRunState(NamedTuple):
     state: str
     start_id: str
     end_sequence: int
+    input_id: str
+    input_at_ms: int
 
 
 @dataclass(kw_only=True)

@@ -8,6 +8,7 @@ from typing import Final, TypeVar
 from leveret.task_protocol.histories.records import Record
 
 from . import messages
+from .state_reader import StoredState
 
 K = TypeVar("K")
 V = TypeVar("V")
@@ -21,16 +22,21 @@ class SentRecords:
 
     def __init__(self) -> None:
         self._input_times_ms: OrderedDict[str, int] = OrderedDict()
+        self._awaited_input_ids: OrderedDict[str, str] = OrderedDict()
         self._watches: OrderedDict[tuple[str, str], Record] = OrderedDict()
 
     def add_input(self, run: str) -> None:
         """Note that a signal or a cancel has been stored."""
         _put(self._input_times_ms, run, messages.now_ms())
 
-    def take_input_wait_s(self, run: str) -> float:
+    def take_input_wait_s(self, run: str, stored: StoredState) -> float:
         """Return how long to wait for a worker. Only one caller waits for each input."""
-        age_ms = messages.now_ms() - self._input_times_ms.pop(run, 0)
-        return max(INPUT_WAIT_MS - abs(age_ms), 0) / 1000
+        times_ms = [self._input_times_ms.pop(run, 0)]
+        if stored.input_id != self._awaited_input_ids.get(run, ""):  # perhaps another process's
+            _put(self._awaited_input_ids, run, stored.input_id)
+            times_ms.append(stored.input_at_ms)
+        age_ms = min(abs(messages.now_ms() - time_ms) for time_ms in times_ms)
+        return max(INPUT_WAIT_MS - age_ms, 0) / 1000
 
     def add_watch(self, run: str, start_id: str, watch: Record) -> None:
         """Note that a request for the result has been stored."""

@@ -21,11 +21,13 @@ from .errors import UnknownRun
 
 
 class StoredState(NamedTuple):
-    """What `Run.status` returns, the ID of the run's start, and the record of its end."""
+    """What `Run.status` returns, the ID of the run's start, its end, and its latest input."""
 
     status: str
     start_id: str
     end: Record | None
+    input_id: str
+    input_at_ms: int
 
 
 async def check_exists(run: str, channel: OperationChannel) -> None:
@@ -108,4 +110,4 @@ async def _read(run: str, channel: OperationChannel, part_bytes: int) -> StoredS
             break
     status = records.FAILURE if reply.state == records.CANCELLED else reply.state
     end = Record.from_message(Properties.decode(header), bytes(body)) if header else None
-    return StoredState(status, reply.start_id, end)
+    return StoredState(status, reply.start_id, end, reply.input_id, reply.input_at_ms)

@@ -485,10 +485,10 @@ class Run(Generic[T]):
         return stored.status
 
     def _take_input_wait_s(self, stored: StoredState) -> float:
-        """Return how long to wait for the effect of this process's latest signal or cancel."""
+        """Return how long to wait for the effect of the run's latest signal or cancel."""
         if stored.status in records.ENDED_STATES or not self._app.has_results:
             return 0
-        return self._workflow._sent_records.take_input_wait_s(self._history_queue)
+        return self._workflow._sent_records.take_input_wait_s(self._history_queue, stored)
 
     def cancel(self, *, force: bool = False, terminate: bool = False) -> None:
         """Raise `Cancelled` in the run, so that it can undo what it has done.

@@ -73,7 +73,9 @@ async def local_run_state(
         return RunState(records.STATE_RUNNING)
     known = await _find_state(context, queue, stored)
     if not (end_bytes and known.end_sequence):
-        return RunState(known.state, known.start_id)
+        return RunState(
+            known.state, known.start_id, input_id=known.input_id, input_at_ms=known.input_at_ms
+        )
     sequence, location = next(stored.live_from(known.end_sequence), (0, None))
     if location is None or sequence != known.end_sequence or logs.state(queue) is not stored:
         raise OperationError("unavailable", "the run's history has changed")
@@ -96,29 +98,38 @@ async def _find_state(context: NodeContext, queue: Queue, stored: QueueState) ->
             for _, at in islice(stored.live_from(1), TAIL_RECORDS)
         )
         start_id = next((record.id for record in head if record.kind == records.START), "")
-        state, end_sequence = _read_tail(context, queue, stored)
+        state, end_sequence, inputs = _read_tail(context, queue, stored)
+        latest_input = (inputs[0].id, inputs[0].at_ms) if inputs else ("", 0)
         has_just_ended = end_sequence and listed == records.STATE_RUNNING
         if state != listed and not has_just_ended:
             state, end_sequence = await _read_all(context, queue, stored)
-        known = KnownRunState(version, state, start_id, end_sequence)
+        known = KnownRunState(version, state, start_id, end_sequence, *latest_input)
     cache[queue.uid] = known
     if len(cache) > KNOWN_RUNS_MAX:
         cache.popitem(last=False)
     return known
 
 
-def _read_tail(context: NodeContext, queue: Queue, stored: QueueState) -> tuple[str, int]:
-    """Return the state that the last records suggest, and the number of the run's end, or 0."""
+def _read_tail(
+    context: NodeContext, queue: Queue, stored: QueueState
+) -> tuple[str, int, list[records.Record]]:
+    """Return the state that the last records suggest, and the number of the run's end, or 0.
+
+    Also return the signals and cancels that came in that state, newest first.
+    """
+    inputs: list[records.Record] = []
     first = stored.nth_live(max(stored.live_count - TAIL_RECORDS, 0))
     for sequence, location in reversed(list(stored.live_from(first))):
         record = read_local_record(context, queue, location)
         if record.kind == records.ENDED:
-            return end_state(record), sequence
+            return end_state(record), sequence, []
         if record.kind == records.PAUSED:
-            return records.STATE_PAUSED, 0
+            return records.STATE_PAUSED, 0, inputs
         if record.kind in _CONTINUING_KINDS:
             break
-    return records.STATE_RUNNING, 0
+        if record.kind in {records.SIGNAL, records.CANCEL}:
+            inputs.append(record)
+    return records.STATE_RUNNING, 0, inputs
 
 
 async def _read_all(context: NodeContext, queue: Queue, stored: QueueState) -> tuple[str, int]:
