@@ -249,6 +249,10 @@ class LeaderAnnouncement(NamedTuple):
     configuration: bytes
 
 
+class LeaderResignation(NamedTuple):
+    """Tells a non-member that the sender has stepped down, and knows no successor."""
+
+
 class FindLeader(NamedTuple):
     """A request that a non-member broadcasts to find out which node leads the group."""
 
@@ -316,6 +320,7 @@ Message = (
     | ResumeSubmissions
     | LeadershipTransferRequest
     | LeaderAnnouncement
+    | LeaderResignation
     | FindLeader
     | BatchReplies
     | MemoryAckRequest
@@ -357,6 +362,7 @@ _TYPE_NUMBERS: dict[type[Message], int] = {
     ApplySpeculatively: 29,
     ReplicaPaused: 30,
     VoterReadIndexRequest: 31,
+    LeaderResignation: 32,
 }
 
 TERM_POSITIONS = {

@@ -98,6 +98,7 @@ class Format:
     REFUSAL_CODES: Final = 10
     CPU_HEALTH: Final = 10
     CLIENT_WAITS: Final = 10
+    RESIGNATIONS: Final = 10  # a leader that steps down tells the nodes without a replica
 
     POLICIES_V3: Final = 10
 

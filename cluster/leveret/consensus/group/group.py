@@ -31,6 +31,7 @@ from leveret.consensus.messages import (
     Heartbeat,
     HeartbeatResponse,
     LeaderAnnouncement,
+    LeaderResignation,
     Message,
     SnapshotChunk,
 )
@@ -464,9 +465,9 @@ class Group(Actor[GroupMessage]):
                     member.on_connected(node, incarnation)
                 else:
                     member.on_disconnected(node)
-            case PeerMessage(sender, peer_message) if (
-                not member.is_leaving or type(peer_message) is LeaderAnnouncement
-            ):
+            case PeerMessage(sender, peer_message) if not member.is_leaving or type(
+                peer_message
+            ) in {LeaderAnnouncement, LeaderResignation}:
                 try:
                     member.receive(sender, peer_message)
                 except SafetyViolation as violation:

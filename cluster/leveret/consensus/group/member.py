@@ -31,6 +31,7 @@ from leveret.consensus.messages import (
     FetchSnapshot,
     FindLeader,
     LeaderAnnouncement,
+    LeaderResignation,
     LeadershipTransferRequest,
     MemoryAck,
     MemoryAckRequest,
@@ -323,6 +324,9 @@ class RaftMember:
         self.non_members.forget(node)
         if node == self.engine.leader:
             self._paused_in_term = None
+        self._forget_announced_leader(node)
+
+    def _forget_announced_leader(self, node: NodeId) -> None:
         if self.leader_hint is not None and self.leader_hint.leader == node:
             self.leader_hint = self.leader_hint._replace(leader=None)
 
@@ -375,6 +379,8 @@ class RaftMember:
                         True,
                     )
                     self.snapshot_installer.cancel()
+            case LeaderResignation():
+                self._forget_announced_leader(sender)
             case FindLeader():
                 # Only the leader answers. Otherwise non-members would ask each other forever.
                 self.non_members.needs_announcement |= self.engine.is_ready

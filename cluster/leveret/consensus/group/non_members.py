@@ -23,7 +23,13 @@ from leveret.consensus.membership import (
     decode_configuration,
     encode_configuration,
 )
-from leveret.consensus.messages import BatchReplies, LeaderAnnouncement, Message, ReplicaPaused
+from leveret.consensus.messages import (
+    BatchReplies,
+    LeaderAnnouncement,
+    LeaderResignation,
+    Message,
+    ReplicaPaused,
+)
 from leveret.consensus.raft.engine import RaftEngine
 from leveret.consensus.snapshots.transfer import SnapshotStore
 from leveret.consensus.state.applier import BatchResult, EntryApplier
@@ -82,6 +88,8 @@ class NonMembers:
     ) -> None:
         self._recent_replies = recent_replies
         self._send = send
+        self._announced_to: set[NodeId] = set()
+        """The non-members that may take this node for the leader."""
         self.last_reply_by_node: dict[NodeId, tuple[int, int]] = {}
         """For each non-voter, the (boot, sequence) of the last reply sent to it."""
         self.needs_announcement = False
@@ -98,6 +106,7 @@ class NonMembers:
         """Forget a disconnected node, so that its latest replies are resent later."""
         self.last_reply_by_node.pop(node, None)
         self.paused_nodes.discard(node)
+        self._announced_to.discard(node)
 
     def update_paused_nodes(self, engine: RaftEngine) -> None:
         """Tell the followers whose replicas were paused or have caught up."""
@@ -131,7 +140,14 @@ class NonMembers:
         for node in nodes:
             if configuration.incarnation(node) is None:
                 self._send(node, announcement)
+                self._announced_to.add(node)
         self.send_replies()
+
+    def announce_resignation(self) -> None:
+        """Withdraw the announcements, because non-members have no heartbeats that could stop."""
+        for node in sorted(self._announced_to):
+            self._send(node, LeaderResignation())
+        self._announced_to.clear()
 
     def send_replies(self) -> None:
         """Send the replies that are new since the last call."""

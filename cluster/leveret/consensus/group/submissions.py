@@ -91,6 +91,8 @@ class SubmissionPipeline:
             self.non_members.needs_announcement = False
         elif not engine.is_ready:
             self.non_members.needs_announcement = False
+            if engine.leader is None and self._formats.agreed() >= Format.RESIGNATIONS:
+                self.non_members.announce_resignation()
             if engine.configuration.incarnation(self._node) is None:
                 for node in connected_nodes:
                     self._send(node, FindLeader())

@@ -35,6 +35,7 @@ from leveret.consensus.messages import (
     Heartbeat,
     HeartbeatResponse,
     LeaderAnnouncement,
+    LeaderResignation,
     MemoryAckRequest,
     Message,
     SnapshotChunk,
@@ -74,6 +75,7 @@ _CHANNEL_PREFIXES: dict[type[Message], str] = {
     # These must not overtake the entries that were sent before them.
     SnapshotOffer: LOG_CHANNEL_PREFIX,
     LeaderAnnouncement: LOG_CHANNEL_PREFIX,
+    LeaderResignation: LOG_CHANNEL_PREFIX,
     MemoryAckRequest: LOG_CHANNEL_PREFIX,
     ApplySpeculatively: LOG_CHANNEL_PREFIX,
 }
