@@ -8,6 +8,7 @@ from urllib.parse import quote
 from leveret.management.http.ctl import _matching_endpoint
 from leveret.management.http.routing import PATH_PARAMETER
 from leveret.management.operations.registry import OPERATIONS
+from leveret.management.operations.table import SUPERUSER
 from tests.support.http_api import managed
 from tests.support.management.routes import GROUPS, NAMES, ROWS, USERS, peopled
 
@@ -91,3 +92,29 @@ def test_a_request_counts_as_the_route_that_has_its_fixed_arguments() -> None:
     for operation, fixed_arguments, endpoint in routes:
         names = dict.fromkeys(PATH_PARAMETER.findall(endpoint), "x")
         assert endpoint == _matching_endpoint(operation, {**names, **fixed_arguments})
+
+
+async def test_only_the_nodes_owner_changes_a_protected_user(autojump_clock) -> None:
+    async with managed() as here:
+        api = here.api
+        await api.call("PUT", "/api/users/ada", {"password": "a", "tags": "protected"})
+        await api.call("PUT", "/api/users/bob", {"password": "b", "tags": ""})
+        before = await api.get("/api/users/ada")
+
+        for request in (
+            ("PUT", "/api/users/ada", {"password": "b", "tags": ""}),
+            ("DELETE", "/api/users/ada"),
+            ("POST", "/api/ctl/delete_user", {"user": "ada"}),
+            ("POST", "/api/ctl/clear_password", {"user": "ada"}),
+            ("POST", "/api/ctl/change_password", {"user": "ada", "password": "b"}),
+            ("POST", "/api/ctl/set_user_tags", {"user": "ada", "tags": []}),
+        ):
+            answer = await api.call(*request)
+            assert (400, "bad_request") == (answer.status, answer.json["error"])
+            assert "Protected users cannot be modified via the HTTP API" == answer.json["reason"]
+        await api.call("POST", "/api/users/bulk-delete", {"users": ["ada", "bob"]})
+        assert before == await api.get("/api/users/ada")
+        assert 404 == (await api.call("GET", "/api/users/bob")).status
+
+        await here.controls[1].invoke(SUPERUSER, "set_user_tags", {"user": "ada", "tags": []})
+        assert 204 == (await api.call("DELETE", "/api/users/ada")).status

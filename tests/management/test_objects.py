@@ -298,3 +298,18 @@ async def test_a_queue_alone_has_its_consumers_and_its_replicas(autojump_clock) 
         replica["Membership"],
     )
     assert 400 == other.status
+
+
+async def test_both_locators_take_the_values_that_rabbitmq_takes(autojump_clock) -> None:
+    async with managed() as here:
+        for value in "balanced", "least-leaders", "min-masters":
+            policy = {"pattern": value, "definition": {"queue-master-locator": value}}
+            arguments = {"x-queue-master-locator": value, "x-queue-leader-locator": value}
+            definitions = {"policies": [{"vhost": "/", "name": "imported", **policy}]}
+            for request in (
+                ("PUT", f"/api/policies/%2F/{value}", policy),
+                ("PUT", f"/api/operator-policies/%2F/{value}", policy),
+                ("PUT", f"/api/queues/%2F/{value}", {"arguments": arguments}),
+                ("POST", "/api/definitions", definitions),
+            ):
+                assert (await here.api.call(*request)).status in {201, 204}, request

@@ -48,7 +48,7 @@ local-alarms login memory metadata-store node node-is-quorum-critical nodes oper
 overview parameters permissions policies port-listener protection protocol-listener publish queues
 quorum reached-target-cluster-size ready-to-serve-clients rebalance relative shovels source status
 topic-permissions used user-limits username users version vhost-limits vhosts virtual-hosts whoami
-with-data without-permissions
+with-data without-permissions quorum-queues-without-elected-leaders all-vhosts pattern
 sessions vhost restart state down stream publishers tracking
 """.split()  # noqa: SIM905 - easier to read
 """The words in RabbitMQ's paths. A call with any other word exists only in Leveret."""

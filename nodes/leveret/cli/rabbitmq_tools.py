@@ -29,7 +29,7 @@ _SILENT: Final = frozenset({"-s", "--silent"})
 _QUIET: Final = _SILENT | {"-q", "--quiet"}
 _FLAGS: Final = _QUIET | {
     *("-l", "--longnames", "--offline", "--online", "--table-headers", "--no-table-headers"),
-    "--global",
+    *("--global", "--across-all-vhosts"),
 }
 _OPTIONS: Final = frozenset({"-n", "--node", "-t", "--timeout", "--erlang-cookie", "--formatter"})
 _WAITS: Final = frozenset({"await_startup", "await_online_nodes", "wait"})
@@ -40,6 +40,7 @@ _CHECKS: Final = _WAITS | {
     *("version", "server_version", "enable_feature_flag"),
 }
 """The commands that need only the node's status. Leveret has no feature flags to enable."""
+_LEADER_CHECK: Final = "check_for_quorum_queues_without_an_elected_leader"
 _FEATURE_FLAGS: Final = (
     *("classic_mirrored_queue_version", "classic_queue_type_delivery_support", "feature_flags_v2"),
     *("direct_exchange_routing_v2", "drop_unroutable_metric", "empty_basic_get_metric"),
@@ -70,6 +71,8 @@ def main(tool: str, arguments: list[str]) -> int:
         sys.stderr.write("Error: use --formatter table, pretty_table or json\n")
         return USAGE_EXIT_CODE
     try:
+        if words[:1] == [_LEADER_CHECK]:
+            return _check_leaders(words[1:], options)
         if words and words[0] in _CHECKS:
             lines: list[str] | None = _run_check(words, options)
         else:
@@ -90,6 +93,43 @@ def _run_check(words: list[str], options: dict[str, str]) -> list[str]:
     return _describe(
         name, _await_check(name, argument, timeout_s if name in _WAITS else 0), options
     )
+
+
+def _check_leaders(arguments: list[str], options: dict[str, str]) -> int:
+    """Print the quorum queues that have no leader, and return the exit code."""
+    words: list[str] = []
+    for word in arguments:
+        words += word.split("=", 1) if word.startswith("--vhost=") else [word]
+    match words:
+        case [pattern]:
+            vhost = "/"
+        case ["-p" | "--vhost", vhost, pattern] | [pattern, "-p" | "--vhost", vhost]:
+            pass
+        case _:
+            sys.stderr.write(f"Error: use {_LEADER_CHECK} [-p VHOST | --across-all-vhosts] REGEX\n")
+            return USAGE_EXIT_CODE
+    scope = {} if "--across-all-vhosts" in options else {"vhost": vhost}
+    queues = _call_node("cluster leaderless_queues", pattern=pattern, **scope)
+    message = f"Node {_call_node('status')['name']} reported "
+    if queues:
+        message += "quorum queues with a missing (not elected) or unresponsive leader replica"
+        result = {"result": "error", "queues": queues, "message": message}
+    else:
+        message += "all quorum queue as having responsive leader replicas"
+        result = {"result": "ok", "message": message}
+    problem = "does not have an elected leader replica or the replica was unresponsive"
+    lines = [f"{_printable(queue['readable_name'])} {problem}" for queue in queues] or [message]
+    output = sys.stderr if queues else sys.stdout
+    if options.get("--formatter") == "json":
+        output.write(f"{json.dumps(result)}\n")
+    elif _QUIET.isdisjoint(options):
+        output.writelines(f"{line}\n" for line in lines)
+    return UNAVAILABLE_EXIT_CODE if queues else 0
+
+
+def _printable(name: str) -> str:
+    """Names come from users, and must not control the terminal."""
+    return name if name.isprintable() else ascii(name)
 
 
 def _run_list(words: list[str], options: dict[str, str]) -> list[str] | None:
@@ -113,8 +153,7 @@ def _run_list(words: list[str], options: dict[str, str]) -> list[str] | None:
         case _:
             return None
     lines = ["\t".join(rows[0])] * _has_headers(options)
-    for row in rows:  # Names come from users, and must not control the terminal.
-        lines.append("\t".join(one if one.isprintable() else ascii(one) for one in row.values()))
+    lines += ["\t".join(map(_printable, row.values())) for row in rows]
     return [*_heading(words, options), *lines]
 
 

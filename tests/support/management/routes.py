@@ -26,6 +26,10 @@ tagged          200 GET    /api/health/checks/metadata-store/initialized
 tagged          200 GET    /api/health/checks/metadata-store/initialized/with-data
 tagged          200 GET    /api/health/checks/certificate-expiration/{within}/{unit}
 tagged          200 GET    /api/health/checks/node-is-quorum-critical
+tagged          200 GET    /api/health/checks/quorum-queues-without-elected-leaders/all-vhosts
+tagged          200 GET    /api/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}
+tagged          200 GET    /api/health/checks/quorum-queues-without-elected-leaders/all-vhosts/pattern/{pattern}
+tagged          200 GET    /api/health/checks/quorum-queues-without-elected-leaders/vhost/{vhost}/pattern/{pattern}
 tagged          200 GET    /api/health/checks/port-listener/{port}
 tagged          200 GET    /api/health/checks/protocol-listener/{protocols}
 tagged          200 GET    /api/healthchecks/node
@@ -238,7 +242,7 @@ members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/cancel
 members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/retry
 members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/resume
 members         404 POST   /api/workflow-runs/{vhost}/{workflow}/{run}/discard-signal
-"""
+"""  # noqa: E501 - one route is too long
 ROWS = {
     f"{method} {path}": (group, int(status))
     for group, status, method, path in map(str.split, filter(None, ROUTES.splitlines()))
@@ -249,6 +253,7 @@ NAMES = {
     ),
     "vhost": "shop",
     "operation": "ping",
+    "pattern": "x",
     "workflow": "x",
     "run": "x",
     "kind": "q",

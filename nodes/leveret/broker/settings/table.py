@@ -86,6 +86,7 @@ _DURABILITIES: Final = ("synced", "written")
 _RETRY_TYPES: Final = ("disabled", "all", "failed", "returned")
 _STRATEGIES: Final = ("at-most-once", "at-least-once")
 _LOCATORS: Final = ("client-local", "balanced", "random", "least-leaders")
+_ALL_LOCATORS: Final = (*_LOCATORS, "min-masters")
 _IS_COUNT: Final = checks.is_int_at_least(0)
 _MIRRORING_KEY: Final = PolicyKey(checks.is_anything, "", CLASSIC, "ordinary", "harmless")
 """These keys depend on `ha-mode`, so `policies/validation.py` checks them together."""
@@ -421,7 +422,7 @@ SETTINGS: Final = (
         NO_EFFECT,
         Argument(
             str,
-            checks.choice(_LOCATORS, "invalid_queue_locator_arg"),
+            checks.choice(_ALL_LOCATORS, "invalid_queue_locator_arg"),
             accepted_by=ALL,
             compared_for=ALL,
         ),
@@ -454,7 +455,7 @@ SETTINGS: Final = (
         NO_EFFECT,
         Argument(object, checks.anything, accepted_by=QUEUES, compared_for=CLASSIC),
         PolicyKey(
-            checks.is_one_of("min-masters", "client-local", "random"),
+            checks.is_one_of(*_ALL_LOCATORS),
             "invalid queue-master-locator value",
             CLASSIC,
             "both",

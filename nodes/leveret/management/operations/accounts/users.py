@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Annotated, Final, Literal, get_args
 
@@ -33,12 +34,13 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.management.operations.rows import JsonObject, Rows, find_row
-from leveret.management.operations.table import OperationError
+from leveret.management.operations.table import SUPERUSER, OperationError, current_principal
 from leveret.node.definitions.export import export_users, user_json
 from leveret.node.definitions.schema import ImportContext, UserDefinition
 
 SUBJECT: Final = "Users and permissions"
 SALT_BYTES: Final = 16
+PROTECTED_TAG: Final = "protected"
 NewPassword = Annotated[str, SecretArgument(is_new=True)]
 
 
@@ -57,6 +59,22 @@ class PermissionInfo(msgspec.Struct, frozen=True, kw_only=True):
     configure: str
     write: str
     read: str
+
+
+class UserProtected(OperationError):
+    """Only the node's owner may change or delete this user."""
+
+
+async def _refuse_if_protected(context: NodeContext, name: str) -> None:
+    if current_principal.get() is SUPERUSER:
+        return
+    user = (await read_catalog(context)).user(name)
+    if user is not None and PROTECTED_TAG in user.tags:
+        raise UserProtected(
+            "refused",
+            "Protected users cannot be modified via the HTTP API",
+            remedy="use `leveret ctl` on a node's machine",
+        )
 
 
 def check_permission_patterns(*patterns: str) -> None:
@@ -119,6 +137,7 @@ async def put_user(
     hashing_algorithm: str | None = None,
 ) -> ChangeOutcome:
     """Add or replace a user. To allow logins, give a password or a password hash."""
+    await _refuse_if_protected(context, user)
     if tags is None:
         raise OperationError("refused", "tags_not_present")
     given = UserDefinition(user, password, password_hash, hashing_algorithm, tags)
@@ -158,6 +177,7 @@ async def delete_user(context: NodeContext, user: str) -> ChangeOutcome:
     Examples:
       leveret ctl delete_user ada
     """
+    await _refuse_if_protected(context, user)
     done = await change_catalog(context, DeleteUser(user))
     if done.outcome == "absent":
         raise user_not_found(user)
@@ -166,9 +186,9 @@ async def delete_user(context: NodeContext, user: str) -> ChangeOutcome:
 
 @delete_user.route("POST /api/users/bulk-delete")
 async def delete_users(call: ApiCall) -> None:
-    """Delete several users. Request fields: `users`, a list of names."""
+    """Delete several users, except protected ones. Request fields: `users`, a list of names."""
     for user in (await call.parse_body(dict[str, list[str]])).get("users", []):
-        with ignore_not_found():
+        with ignore_not_found(), suppress(UserProtected):
             await call.invoke(delete_user, user=user)
 
 
@@ -187,6 +207,7 @@ async def change_password(context: NodeContext, user: str, password: NewPassword
       leveret ctl change_password guest
       openssl rand -base64 24 | tee secret | leveret ctl change_password ada
     """
+    await _refuse_if_protected(context, user)
     known = context.catalog.model.user(user)
     hashed = await _hash_new_password(context, password, () if known is None else known.tags)
     await change_catalog(context, PutUser(user, hashed, (), "password"))
@@ -206,6 +227,7 @@ async def clear_password(context: NodeContext, user: str) -> ChangeOutcome:
     Examples:
       leveret ctl clear_password ada
     """
+    await _refuse_if_protected(context, user)
     await change_catalog(context, PutUser(user, None, (), "password"))
     return ChangeOutcome(outcome="changed")
 
@@ -247,15 +269,17 @@ async def set_user_tags(context: NodeContext, user: str, tags: list[str]) -> Cha
     """Replace the TAGS of USER.
 
     The tags are administrator, monitoring, policymaker, management and impersonator. They open
-    the management page and its API, and have no effect on AMQP.
+    the management page and its API, and have no effect on AMQP. A user with the tag protected
+    can't be changed or deleted over HTTP.
 
     Examples:
       leveret ctl set_user_tags ada administrator
       leveret ctl set_user_tags ada
     """
+    await _refuse_if_protected(context, user)
     unique = tuple(dict.fromkeys(tags))
     await change_catalog(context, PutUser(user, None, unique, "tags"))
-    known = (*get_args(Tag), "impersonator")
+    known = (*get_args(Tag), "impersonator", PROTECTED_TAG)
     unknown = ", ".join(tag for tag in unique if tag not in known)
     warning = unknown and f"{unknown} grants nothing; the known tags are {', '.join(known)}"
     return ChangeOutcome(outcome="changed", warning=warning)
