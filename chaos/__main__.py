@@ -67,7 +67,7 @@ chaos.add_command(check)
 
 @chaos.command()
 @click.option("--first", default=0, show_default=True, help="The first seed.")
-@click.option("--seeds", default=20, show_default=True, help="How many.")
+@click.option("--seeds", type=click.IntRange(1), default=20, show_default=True, help="How many.")
 def engines(first: int, seeds: int) -> None:
     """Run seeds of the consensus engines alone: crashes, cut links, elections, snapshots."""
     failed, total = _run_engines(range(first, first + seeds))

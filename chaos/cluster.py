@@ -17,6 +17,7 @@ import trustme
 from chaos.checkers.confirm_gaps import REPLICA_COUNT
 from chaos.machine.hosts import Host, LoopbackHosts, NamespaceHosts, run_command
 from chaos.machine.lossy_mount import LossyMount
+from chaos.machine.peer_proxy import PeerProxy
 from chaos.process_cluster import USER, NodeProcess, ProcessCluster
 from leveret.catalog.placement import target_replica_count
 from leveret.management.operations.replies import LocalGroupStatus
@@ -44,6 +45,7 @@ class LeveretCluster(ProcessCluster):
         has_all_listeners: bool = False,
         host_count: int | None = None,
         has_tls: bool = False,
+        has_peer_proxy: bool = False,
     ) -> None:
         """Prepare `count` nodes below `folder`, without starting them.
 
@@ -54,6 +56,7 @@ class LeveretCluster(ProcessCluster):
         has_all_listeners: also serve the management API and MQTT.
         host_count: the number of hosts to spread the nodes over; None gives each node its own.
         has_tls: let the clients connect with TLS.
+        has_peer_proxy: link the nodes through a proxy, for partitions on loopback.
         """
         super().__init__()
         self._folder = folder
@@ -74,8 +77,10 @@ class LeveretCluster(ProcessCluster):
         self._created_node_count = count
         self._host_count = host_count or count
         node_hosts = [hosts.new_host() for _ in range(count)]
+        self.peer_proxy = PeerProxy() if has_peer_proxy else None
         members = ",".join(
-            f"{number}@{host.address}:{host.peer_port}" for number, host in enumerate(node_hosts, 1)
+            f"{number}@{host.address}:{self._dialled_port(number, host)}"
+            for number, host in enumerate(node_hosts, 1)
         )
         self.nodes = [
             self._make_node(
@@ -86,6 +91,11 @@ class LeveretCluster(ProcessCluster):
             )
             for number, host in enumerate(node_hosts, 1)
         ]
+
+    def _dialled_port(self, node_number: int, host: Host) -> int:
+        if self.peer_proxy is None:
+            return host.peer_port
+        return self.peer_proxy.add_node(node_number, host.peer_port)
 
     def _make_node(
         self, node_number: int, host: Host, arguments: Sequence[str], *, host_number: int
@@ -103,6 +113,7 @@ class LeveretCluster(ProcessCluster):
             self._folder,
             arguments=[
                 *arguments,
+                *("--peer-listen", f"{host.address}:{host.peer_port}"),
                 *("--token-file", str(secrets / "token")),
                 *("--set", f"node.definitions={definitions}"),
                 *("--set", f"management.listen={http_address}"),
@@ -191,10 +202,7 @@ class LeveretCluster(ProcessCluster):
         node = self._make_node(
             self._created_node_count,
             host,
-            [
-                *("--join", f"{seed_node.host.address}:{seed_node.host.peer_port}"),
-                *("--peer-listen", f"{host.address}:{host.peer_port}"),
-            ],
+            ["--join", f"{seed_node.host.address}:{seed_node.host.peer_port}"],
             host_number=self._created_node_count if host_number is None else host_number,
         )
         node.is_initial_member = False

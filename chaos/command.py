@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import secrets
+import shlex
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
@@ -27,7 +28,7 @@ from chaos.checkers.confirm_gaps import REPLICA_COUNT
 from chaos.cluster import LeveretCluster
 from chaos.history import Event
 from chaos.machine.hosts import CommandFailed, LoopbackHosts, NamespaceHosts
-from chaos.nemesis.kinds import FAULT_KINDS
+from chaos.nemesis.kinds import FAULT_KINDS, PARTITIONS
 from chaos.nemesis.resources import clock_file, faketime_prefix
 from chaos.process_cluster import ProcessCluster
 from chaos.profiles import PROFILES, STRICT_LIMITS
@@ -139,6 +140,9 @@ def run(
             )
     if hosts is not None and hosts > int(nodes):
         raise click.BadParameter(f"{nodes} nodes have {nodes} hosts at most", param_hint="--hosts")
+    opening = [kind for kind in preset.opening if kinds is None and kind in fault_kinds]
+    if nodes == "1":
+        opening = [kind for kind in opening if kind not in PARTITIONS]
     _execute_plan(
         RunPlan(
             secrets.randbelow(10_000) if seed is None else seed,
@@ -155,6 +159,7 @@ def run(
             is_written=preset.is_written,
             load_share=1.0 if rate else min(available_cpus() / preset.cores, 1.0),
             is_exhaustive=preset.is_exhaustive,
+            opening=tuple(opening),
             has_tls=tls,
             settings=settings,
         ),
@@ -202,7 +207,8 @@ def _execute_plan(plan: RunPlan, save_dir: Path | None) -> None:
         return
     with workspace() as work_dir:
         no_sandbox_reason = "no fault that was asked for needs it"
-        if any({"hosts", "tmpfs", "fuse"} & set(FAULT_KINDS[kind].requires) for kind in plan.kinds):
+        required = {need for kind in plan.kinds for need in FAULT_KINDS[kind].requires}
+        if required & {"hosts", "tmpfs", "fuse"} or PARTITIONS.intersection(plan.kinds):
             # A plain `python -m chaos` has no arguments, and its sandbox should run only the `run`
             # command.
             no_sandbox_reason = run_in_sandbox(sys.argv[1:] or ["run"], work_dir)
@@ -238,6 +244,8 @@ def _execute_plan_in(
         f"from these faults: {', '.join(supported)}.",
         flush=True,
     )
+    if plan.opening:
+        print(f"The run begins with these faults: {', '.join(plan.opening)}.", flush=True)
     if plan.load_share < 1:
         print(f"With so few cores, the clients send {plan.load_share:.0%} of the full load.")
     # Lost connections are expected, so send the client libraries' logs to a file.
@@ -265,6 +273,8 @@ def _execute_plan_in(
     verdict = check_run(plan, events, chaos_run.failures)
     screen.print_summary(chaos_run, verdict)
     folder = kept.save_run(chaos_run, verdict, events, parent=save_dir)
+    replay_arguments = shlex.join(["replay", str(folder.resolve())])
+    print(f"To repeat these faults: make chaos ARGS={shlex.quote(replay_arguments)}")
     print(f"report: {(folder / kept.REPORT_FILE).resolve().as_uri()}\nkept: {folder}")
     print(verdict.summary_line(plan.seed))
     if not verdict.is_pass:
@@ -289,6 +299,7 @@ def _make_cluster(
         host_count=plan.hosts,
         settings=plan.settings,
         has_tls=plan.has_tls,
+        has_peer_proxy=bool(no_sandbox_reason and PARTITIONS.intersection(supported)),
     )
 
 

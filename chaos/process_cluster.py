@@ -15,6 +15,7 @@ import trio
 
 from chaos.machine.hosts import Host
 from chaos.machine.lossy_mount import LossyMount
+from chaos.machine.peer_proxy import PeerProxy
 from leveret.cli.control_client import call_node
 from leveret.cli.exits import CommandError
 from leveret.management.operations.replies import NodeStatus
@@ -160,6 +161,7 @@ class ProcessCluster:
 
     def __init__(self) -> None:
         self.nodes: list[NodeProcess] = []
+        self.peer_proxy: PeerProxy | None = None
         self.failures: list[str] = []
         """A description of each process failure."""
         self.lossy_disks: dict[int, LossyMount] = {}

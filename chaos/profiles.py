@@ -19,6 +19,7 @@ class Profile:
     pause_range_s: the range of the fault-free time between steps.
     is_soak: add MQTT sensors and open management pages.
     is_written: inject only one fault at a time, because queues confirm before they sync.
+    opening: the faults with which every run begins, unless the user chooses the kinds.
     is_exhaustive: begin with each kind of fault once.
     cores: how many the full load needs. With fewer, the clients send less.
     settings: the nodes' settings that differ from the defaults, with the reasons.
@@ -32,6 +33,7 @@ class Profile:
     is_soak: bool = False
     is_written: bool = False
     is_exhaustive: bool = False
+    opening: tuple[str, ...] = ()
     cores: int = 1
     settings: Mapping[str, str] = field(default_factory=dict)
 
@@ -51,7 +53,9 @@ DISK_FAULTS: Final = tuple(kind for kind in FAULT_KINDS if "fuse" in FAULT_KINDS
 """The faults that need a FUSE file system under every node, which slows down all syncs."""
 NON_DISK_FAULTS: Final = tuple(kind for kind in FAULT_KINDS if kind not in DISK_FAULTS)
 PROFILES: Final = {
-    "default": Profile(60.0, 60.0, NON_DISK_FAULTS, LENIENT_LIMITS),
+    "default": Profile(
+        60.0, 60.0, NON_DISK_FAULTS, LENIENT_LIMITS, opening=("kill-leader", "stop", "partition")
+    ),
     # The test suite uses this profile. It needs neither root, nor extra tools, nor an idle machine.
     "short": Profile(
         30.0, 40.0, ("kill", "stop", "restart", "wipe"), BUSY_LIMITS, settings=SMALL_STORAGE

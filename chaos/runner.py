@@ -83,6 +83,7 @@ class RunPlan:
     is_soak: add MQTT sensors and open management pages.
     is_written: inject only one fault at a time, because queues confirm before they sync.
     hosts: how many hosts the nodes share; None for one each.
+    opening: the faults with which the run begins. It fails unless they all happen.
     is_exhaustive: begin with each kind of fault once.
     has_tls: the clients use TLS.
     load_share: the factor for all clients' rates, on a small machine.
@@ -104,10 +105,16 @@ class RunPlan:
     hosts: int | None = None
     is_written: bool = False
     is_exhaustive: bool = False
+    opening: tuple[str, ...] = ()
     has_tls: bool = False
     load_share: float = 1.0
     settings: Mapping[str, str] = field(default_factory=dict)
     left_out: Mapping[str, str] = field(default_factory=dict)
+
+    @property
+    def steps_min(self) -> int:
+        """How many steps run in any case: a whole replay, or the opening and a drawn one."""
+        return len(self.opening) + 1 if self.steps is None else len(self.steps)
 
     def fault_steps(self) -> Iterable[FaultStep]:
         """Return the fixed steps, or else an endless random schedule."""
@@ -120,6 +127,7 @@ class RunPlan:
             pause_range_s=self.pause_range_s,
             hosts=self.hosts,
             overlap_probability=0.0 if self.is_written else OVERLAP_PROBABILITY,
+            opening=self.opening,
             is_exhaustive=self.is_exhaustive,
         )
 
@@ -162,6 +170,8 @@ class ChaosRun:
 
     async def _run_phases(self, cluster: ProcessCluster) -> None:
         async with trio.open_nursery() as watching:
+            if cluster.peer_proxy is not None:
+                watching.start_soon(cluster.peer_proxy.run)
             cluster.launch()
             watching.start_soon(cluster.restart_crashed_nodes)
             problem = await cluster.wait_healthy(within_s=START_TIMEOUT_S)
@@ -185,9 +195,9 @@ class ChaosRun:
                 sampling.cancel_scope.cancel()
             await self._drain()
             await self._kill_and_recheck(cluster)
+            for node in cluster.nodes:
+                await cluster.stop_node(node)
             watching.cancel_scope.cancel()
-        for node in cluster.nodes:
-            await cluster.stop_node(node)
 
     async def _inject_faults_under_load(self) -> None:
         """Run the clients while faults are injected, then stop them cleanly."""
@@ -216,7 +226,11 @@ class ChaosRun:
                     publishing.start_soon(metadata.hold_exclusive_forever, clients, name)
                 if "lag" in self.plan.kinds:
                     publishing.start_soon(route_changes.change_routes_forever, clients)
-                await self.nemesis.run(self.plan.fault_steps(), duration_s=self.plan.seconds)
+                await self.nemesis.run(
+                    self.plan.fault_steps(),
+                    duration_s=self.plan.seconds,
+                    steps_min=self.plan.steps_min,
+                )
                 self.phase = "calm"
                 clients.is_publishing = False
             await trio.sleep(FINAL_DELIVERY_WAIT_S)
@@ -335,5 +349,10 @@ def check_run(plan: RunPlan, events: Sequence[Event], failures: Sequence[str]) -
         ordered_queues=(ORDERED_QUEUE,),
         failures=failures,
     )
+    missing = [kind for kind in plan.opening if kind not in verdict.faults]
+    if missing or not verdict.faults:
+        what = " or ".join(missing) if verdict.faults else "fault"
+        verdict.violations.append(f"faults: no {what} happened, so the run proves too little")
+        verdict.violation_counts["faults"] += 1
     not_drawn = [kind for kind in plan.kinds if kind not in verdict.faults]
     return replace(verdict, left_out=plan.left_out, not_drawn=not_drawn, settings=plan.settings)

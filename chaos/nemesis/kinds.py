@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Final, Literal, NamedTuple
 
 from chaos.nemesis import (
@@ -15,6 +16,7 @@ from chaos.nemesis import (
     sequences,
 )
 from chaos.nemesis.fault import FaultInjector
+from chaos.process_cluster import ProcessCluster
 from leveret.cli.local import faults
 
 Capability = Literal["hosts", "firewall", "tc", "tun", "ss", "faketime", "tmpfs", "fuse"]
@@ -25,12 +27,16 @@ class FaultKind(NamedTuple):
 
     inject: FaultInjector
     requires: tuple[Capability, ...] = ()
+    find_nodes: Callable[[ProcessCluster], Awaitable[tuple[int, ...]]] | None = None
+    """Chooses the nodes when the fault begins, instead of the plan."""
 
 
 _KILL: Final = FaultKind(lambda target: faults.kill(target.cluster, target.nodes))
 _PAUSE: Final = FaultKind(lambda target: faults.pause(target.cluster, target.nodes))
+_PARTITION: Final = FaultKind(network.partition)
 FAULT_KINDS: Final[dict[str, FaultKind]] = {
     "kill": _KILL,
+    "kill-leader": _KILL._replace(find_nodes=processes.find_leader),
     "kill-majority": _KILL,
     "outage": _KILL,
     "stop": _PAUSE,
@@ -42,9 +48,9 @@ FAULT_KINDS: Final[dict[str, FaultKind]] = {
     "transfer": FaultKind(processes.transfer_leadership),
     "rolling-restart": FaultKind(maintenance.rolling_restart),
     "cut-off": FaultKind(network.cut_off, ("hosts", "firewall")),
-    "partition": FaultKind(network.partition, ("hosts", "firewall")),
+    "partition": _PARTITION,
     "silent-host": FaultKind(network.silence_host, ("hosts", "firewall", "ss")),
-    "long-partition": FaultKind(network.partition, ("hosts", "firewall")),
+    "long-partition": _PARTITION,
     "one-way": FaultKind(network.partition_one_way, ("hosts", "firewall")),
     "bridge": FaultKind(network.partition_with_bridge, ("hosts", "firewall")),
     "broken-link": FaultKind(network.break_link, ("hosts", "firewall")),
@@ -74,3 +80,5 @@ FAULT_KINDS: Final[dict[str, FaultKind]] = {
     "replace": FaultKind(membership.replace_node),
     "lost-host": FaultKind(membership.lose_host),
 }
+PARTITIONS: Final = frozenset({"partition", "long-partition"})
+"""These use namespaces if the machine allows it, and a proxy otherwise."""

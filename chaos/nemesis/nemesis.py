@@ -46,29 +46,37 @@ class Nemesis:
         self.affected_nodes: set[int] = set()
         """The IDs of the nodes that are affected by an active fault."""
 
-    async def run(self, steps: Iterable[FaultStep], *, duration_s: float) -> None:
-        """Run steps for `duration_s`. A step that has started always finishes."""
+    async def run(self, steps: Iterable[FaultStep], *, duration_s: float, steps_min: int) -> None:
+        """Run steps for `duration_s`, but at least `steps_min`. A started step always finishes."""
         until_s = trio.current_time() + duration_s
-        for step in steps:
-            if trio.current_time() + step.calm_s >= until_s:
+        for number, step in enumerate(steps):
+            if number >= steps_min and trio.current_time() + step.calm_s >= until_s:
                 await trio.sleep_until(until_s)
                 return
             self.executed_steps.append(step)
             await trio.sleep(step.calm_s)
+            hit: set[int] = set()
             async with trio.open_nursery() as nursery:
                 for fault in step.faults:
-                    nursery.start_soon(self._inject_fault, fault)
+                    nursery.start_soon(self._inject_fault, fault, hit)
             await self._measure_recovery(step.faults)
-            hit = {index for fault in step.faults for index in fault.nodes}
             # Clients also leave a healthy node that has lost its majority.
             self._clients.recoveries_by_node.update(
                 hit if len(hit) == 1 else range(self._clients.node_count)
             )
 
-    async def _inject_fault(self, planned: PlannedFault) -> None:
+    async def _inject_fault(self, planned: PlannedFault, hit: set[int]) -> None:
+        """Inject and heal a fault, and add the indexes of its nodes to `hit`."""
         await trio.sleep(planned.delay_s)
         clients, cluster = self._clients, self._cluster
-        target = FaultTarget(cluster, planned.nodes, Random(planned.chance))
+        kind = FAULT_KINDS[planned.kind]
+        try:
+            indexes = await kind.find_nodes(cluster) if kind.find_nodes else planned.nodes
+        except FaultNotApplicable as reason:
+            self._report_skipped(planned, reason)
+            return
+        hit.update(indexes)
+        target = FaultTarget(cluster, indexes, Random(planned.chance))
         nodes = target.nodes
         numbers = tuple(node.number for node in nodes)
         started_at = clients.now()
@@ -77,14 +85,12 @@ class Nemesis:
         self.affected_nodes |= set(numbers)
         try:
             with trio.CancelScope() as healing:
-                async with FAULT_KINDS[planned.kind].inject(target):
+                async with kind.inject(target):
                     await trio.sleep(planned.hold_s)
                     healing.shield = True
         except (FaultNotApplicable, CommandFailed) as reason:
             if not healing.shield:
-                self._report(
-                    f"{started_at:8.1f} s  The fault `{planned.kind}` was skipped: {reason}"
-                )
+                self._report_skipped(planned, reason)
                 return
             cluster.failures.append(f"{planned.kind} was not healed: {reason}")
         finally:
@@ -109,6 +115,10 @@ class Nemesis:
             f"{until - started_at:.1f} s. Meanwhile, {confirmed:,} "
             f"{'message was' if confirmed == 1 else 'messages were'} confirmed."
         )
+
+    def _report_skipped(self, planned: PlannedFault, reason: Exception) -> None:
+        now_s = self._clients.now()
+        self._report(f"{now_s:8.1f} s  The fault `{planned.kind}` was skipped: {reason}")
 
     async def _measure_recovery(self, faults: Sequence[PlannedFault]) -> None:
         clients = self._clients

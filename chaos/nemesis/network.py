@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from functools import partial
+from itertools import permutations, product
 from random import Random
 from typing import Final
 
@@ -19,6 +20,7 @@ from chaos.process_cluster import NodeProcess
 from leveret.cli.local.faults import FaultNotApplicable
 from leveret.client import ClientError, connect
 
+_NO_LINK: Final = "there is no link to another node"
 LOSS_RANGE: Final = (0.02, 0.3)
 SLOW_RATE_RANGE_KBIT: Final = (256, 4000)
 BURST_RATE_KBIT: Final = 20_000
@@ -57,6 +59,8 @@ FirewallRule = tuple[NodeProcess, Drop]
 @asynccontextmanager
 async def _firewall_rules(rules: Sequence[FirewallRule]) -> AsyncIterator[None]:
     """Drop packets for the duration of the block."""
+    if not rules:
+        raise FaultNotApplicable(_NO_LINK)
     undo: list[list[str]] = []
     try:
         for host in dict.fromkeys(node.host for node, _ in rules):
@@ -85,9 +89,34 @@ def _partition_rules(target: FaultTarget) -> list[FirewallRule]:
     ]
 
 
-def partition(target: FaultTarget) -> AbstractAsyncContextManager[None]:
+@asynccontextmanager
+async def partition(target: FaultTarget) -> AsyncIterator[None]:
     """Partition the target nodes from the others. Clients still reach all nodes."""
-    return _firewall_rules(_partition_rules(target))
+    if not target.other_nodes:
+        raise FaultNotApplicable(_NO_LINK)
+    async with AsyncExitStack() as stack:
+        if proxy := target.cluster.peer_proxy:
+            if not all(node.is_initial_member for node in target.cluster.nodes):
+                raise FaultNotApplicable("without namespaces, a node that joined can't be cut off")
+            stack.enter_context(proxy.partition([node.number for node in target.nodes]))
+        else:
+            try:
+                await stack.enter_async_context(_firewall_rules(_partition_rules(target)))
+            except FaultNotApplicable:  # The machine has no firewall.
+                await stack.enter_async_context(_blackhole_routes(target))
+        yield
+
+
+@asynccontextmanager
+async def _blackhole_routes(target: FaultTarget) -> AsyncIterator[None]:
+    metric = str(target.rng.randrange(1 << 31))  # It keeps overlapping faults apart.
+    async with AsyncExitStack() as stack:
+        for pair in product(target.nodes, target.other_nodes):
+            for node, other in permutations(pair):
+                route = "blackhole", other.host.address, "metric", metric
+                await run_on_host(node, "ip", "route", "add", *route)
+                stack.push_async_callback(run_on_host, node, "ip", "route", "del", *route)
+        yield
 
 
 def cut_off(target: FaultTarget) -> AbstractAsyncContextManager[None]:
@@ -134,6 +163,8 @@ def partition_with_bridge(target: FaultTarget) -> AbstractAsyncContextManager[No
 
 def break_link(target: FaultTarget) -> AbstractAsyncContextManager[None]:
     """Drop the packets between two nodes, in one or both directions."""
+    if not target.other_nodes:
+        raise FaultNotApplicable(_NO_LINK)
     one, other = target.nodes, [target.rng.choice(target.other_nodes)]
     return _firewall_rules(
         [

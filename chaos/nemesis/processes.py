@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import signal
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 import trio
 
 from chaos.nemesis.fault import FaultTarget
+from chaos.process_cluster import POLL_INTERVAL_S, ProcessCluster
+from chaos.workloads.clients import ORDERS_QUEUE
 from leveret.cli.control_client import call_node
 from leveret.cli.exits import CommandError
 from leveret.cli.local import faults
 from leveret.cli.local.faults import FaultNotApplicable
+from leveret.management.operations.queues.listing import list_queues
 from leveret.management.operations.replies import RebalanceResult, TransferResult
 
 PAUSED_RANGE_S: Final = (0.05, 0.4)
@@ -21,6 +24,26 @@ RUNNING_RANGE_S: Final = (0.01, 0.08)
 """The range of time for which a starved process runs between two pauses."""
 GROUP_COUNT: Final = 9
 """The number of Raft groups from which `transfer_leadership` chooses."""
+LEADER_TIMEOUT_S: Final = 60.0
+
+
+async def find_leader(cluster: ProcessCluster) -> tuple[int]:
+    """Return the index of the node that leads the clients' main queue."""
+    with trio.move_on_after(LEADER_TIMEOUT_S):
+        while True:
+            for index, node in enumerate(cluster.nodes):
+                with suppress(CommandError):
+                    queues = await call_node(
+                        node.folder, list_queues.name, list_queues.reply, vhost="/", counts=False
+                    )
+                    groups = [row.group for row in queues.rows if row.name == ORDERS_QUEUE]
+                    status = await node.status()
+                    if status and any(
+                        group.role == "leader" and group.group in groups for group in status.groups
+                    ):
+                        return (index,)
+            await trio.sleep(POLL_INTERVAL_S)
+    raise FaultNotApplicable(f"the queue {ORDERS_QUEUE} has no leader")
 
 
 @asynccontextmanager

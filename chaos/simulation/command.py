@@ -141,12 +141,15 @@ def sim(
     options += " --amqp10" if amqp10 else ""
     for summary in failed:
         print(f"replay: python -m chaos sim --seed {summary.seed}{options} --trace")
+    is_pass = not failed and total["faults"] > 0
+    if not failed and not is_pass:
+        print("No fault happened, so the run proves too little. Choose more seeds, or others.")
     counts = " ".join(f"{name}={count:,}" for name, count in sorted(total.items()))
     print(
-        f"{'FAIL' if failed else 'PASS'} seeds={len(seed_jobs)} failed={len(failed)}"
+        f"{'PASS' if is_pass else 'FAIL'} seeds={len(seed_jobs)} failed={len(failed)}"
         f" simulated={simulated_s / 3600:.2f}h {counts} in {time.monotonic() - began_s:.0f} s"
     )
-    if failed:
+    if not is_pass:
         sys.exit(1)
 
 

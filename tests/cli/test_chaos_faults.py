@@ -88,3 +88,9 @@ async def test_each_program_is_killed_just_after_its_own_ack(
 
     assert all(one.process and len(one.kill_delays_s) == 1 for one in (idle, *busy))
     assert max(one.kill_delays_s[0] for one in busy) == 0
+
+
+@pytest.mark.parametrize("fault", [Nemesis.reset, Nemesis.silence])
+async def test_a_fault_that_meets_no_connection_does_not_count(autojump_clock, nursery, fault):
+    with pytest.raises(FaultNotApplicable):
+        await inject(fault, nursery, [], connect_late=False)

@@ -127,6 +127,13 @@ def test_messages_just_before_the_first_fault_are_no_pass():
     assert [one.kind for one in judge(seen).findings] == ["no-traffic"]
 
 
+def test_a_run_without_faults_fails_and_says_why():
+    verdict = judge(Observations([observe(consume())], [], left_out={"reset": "nobody came"}))
+
+    assert not verdict.is_pass
+    assert verdict.findings[0].text == "No fault happened, because nobody came."
+
+
 def test_a_running_publisher_that_has_gone_quiet_is_named():
     faults = [*FAULTS, Fault(30.0, 31.0, "kill", (1,))]
     seen = Observations([observe([CONFIRMS, publish()])], faults, stopped_publishers=["shop"])

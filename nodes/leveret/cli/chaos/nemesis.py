@@ -22,6 +22,7 @@ PAUSE_RANGE_S: Final = (1.0, 2.0)
 IN_FLIGHT_S: Final = 0.3
 """The data of this time is lost when a connection breaks. Loopback alone would lose nothing."""
 ACK_TIMEOUT_S: Final = 5.0
+CONNECTION_TIMEOUT_S: Final = 5.0
 WORK_DELAY_S: Final = 2.0
 """A client counts as stalled only if it has had work since this time into a silence."""
 
@@ -67,6 +68,11 @@ class Nemesis:
             yield
         finally:
             self._proxy.ack_watchers.remove(watcher)
+
+    async def _wait_for_connection(self) -> None:
+        await wait_until(lambda: self._proxy.connections, CONNECTION_TIMEOUT_S)
+        if not self._proxy.connections:
+            raise faults.FaultNotApplicable("no connection was open at that time")
 
     async def _break(self, connections: Sequence[ProxiedConnection]) -> None:
         for connection in connections:
@@ -126,12 +132,14 @@ class Nemesis:
 
     async def reset(self, _: LocalNode, hold_s: float) -> None:
         """Break all connections."""
+        await self._wait_for_connection()
         with self._affecting() as connections:
             await self._break(connections)
             await trio.sleep(hold_s)
 
     async def silence(self, _: LocalNode, hold_s: float) -> None:
         """Silence the open connections, as a firewall does that has forgotten them."""
+        await self._wait_for_connection()
         with self._affecting() as connections:
             await self._hold_silent(connections, hold_s)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from random import Random
@@ -44,6 +45,7 @@ _ALARM: Final = FaultParameters(
 FAULT_PARAMETERS: Final[dict[str, FaultParameters]] = {
     # Faults of processes.
     "kill": FaultParameters(weight=6),
+    "kill-leader": FaultParameters("one", can_overlap=False, weight=2),
     "kill-majority": FaultParameters("majority", weight=1),
     "outage": FaultParameters("all", duration_range_s=(0.1, 2.0), can_overlap=False, weight=2),
     "stop": FaultParameters(weight=6),
@@ -114,6 +116,8 @@ LONG_PAUSE_RANGE_S: Final = (24.0, 30.0)
 
 Long pauses are needed because exclusive access can be checked only long after a fault."""
 LONG_PAUSE_PROBABILITY: Final = 0.04
+OPENING_RANGE_S: Final = (3.0, 5.0)
+"""The duration of a run's opening faults, which is long enough for an election."""
 OVERLAP_PROBABILITY: Final = 0.25
 """The probability that a second fault overlaps with the first."""
 
@@ -167,6 +171,7 @@ def generate_steps(
     pause_range_s: tuple[float, float] = PAUSE_RANGE_S,
     hosts: int | None = None,
     overlap_probability: float = OVERLAP_PROBABILITY,
+    opening: Sequence[str] = (),
     is_exhaustive: bool = False,
     long_pause_probability: float = LONG_PAUSE_PROBABILITY,
     parameters: Mapping[str, FaultParameters] = FAULT_PARAMETERS,
@@ -175,6 +180,7 @@ def generate_steps(
 
     hosts: the number of hosts that the nodes are spread over; None gives each node its own.
     overlap_probability: how often two faults happen together.
+    opening: the kinds that come first, one at a time, whatever the seed.
     is_exhaustive: begin with each kind once, in random order.
     """
     hosts = hosts or nodes
@@ -182,7 +188,11 @@ def generate_steps(
     weights = [parameters[kind].weight for kind in kinds]
     overlapping_kinds = [kind for kind in kinds if parameters[kind].can_overlap]
     unused = rng.sample(kinds, len(kinds)) if is_exhaustive else []
-    while True:
+    for kind in opening:
+        lasting = replace(parameters[kind], duration_range_s=OPENING_RANGE_S)
+        fault = _generate_fault(rng, kind, lasting, nodes=nodes, hosts=hosts, delay_s=0.0)
+        yield FaultStep(round(rng.uniform(*pause_range_s), 3), (fault,))
+    for number in itertools.count():
         kind = unused.pop() if unused else rng.choices(kinds, weights)[0]
         first = _generate_fault(rng, kind, parameters[kind], nodes=nodes, hosts=hosts, delay_s=0.0)
         faults = [first]
@@ -201,7 +211,8 @@ def generate_steps(
                     candidates=unaffected,
                 )
             )
-        pause_range = LONG_PAUSE_RANGE_S if rng.random() < long_pause_probability else pause_range_s
+        is_long_pause = rng.random() < long_pause_probability and number > 0
+        pause_range = LONG_PAUSE_RANGE_S if is_long_pause else pause_range_s
         yield FaultStep(round(rng.uniform(*pause_range), 3), tuple(faults))
 
 

@@ -19,6 +19,7 @@ DELIVERIES_HEIGHT: Final = 40
 """The height of the bars for deliveries, which are drawn below the bars for confirms."""
 COLORS: Final = {
     "kill": "#c0392b",
+    "kill-leader": "#e74c3c",
     "kill-majority": "#922b21",
     "outage": "#641e16",
     "wipe": "#6c3483",

@@ -122,7 +122,10 @@ def _judge_traffic(seen: Observations) -> Iterator[Finding]:
             if one.refusal
         )
         yield _finding("no-traffic", None, f"No command published or received a message.{refusals}")
-    elif not seen.faults or max(seconds) < seen.faults[0].t:
+    elif not seen.faults:
+        reasons = " and ".join(dict.fromkeys(seen.left_out.values())) or "the commands had ended"
+        yield _finding("no-traffic", None, f"No fault happened, because {reasons}.")
+    elif max(seconds) < seen.faults[0].t:
         yield _finding("no-traffic", None, "The messages stopped before the first fault.")
 
 
