@@ -105,7 +105,7 @@ def ctl() -> None:
     choose a node with --data-dir or --node. You need access to the data folder of the node.
 
     From another machine, use --url. The command asks for the password, unless it is in the
-    variable LEVERET_CTL_PASSWORD.
+    variable LEVERET_CTL_PASSWORD, or a token is in LEVERET_CTL_TOKEN.
 
     \b
     Examples:

@@ -18,23 +18,38 @@ F = TypeVar("F", bound=Callable[..., object])
 
 URL_VARIABLE: Final = "LEVERET_CTL_URL"
 CA_FILE_VARIABLE: Final = "LEVERET_CTL_CA_FILE"
+CERT_FILE_VARIABLE: Final = "LEVERET_CTL_CERT_FILE"
+KEY_FILE_VARIABLE: Final = "LEVERET_CTL_KEY_FILE"
+TOKEN_FILE_VARIABLE: Final = "LEVERET_CTL_TOKEN_FILE"  # noqa: S105 - only its name
 
 
 def url_options(command: F) -> F:
-    """Add `--url` and `--ca-file`, which may come before or after the command's name."""
-    for flag, variable, metavar, text in (
-        ("--ca-file", CA_FILE_VARIABLE, "FILE", "CA that signed the certificate of --url"),
-        ("--url", URL_VARIABLE, "URL", "Ask a node over HTTP, as in https://USER@HOST:15671"),
+    """Add `--url` and its credentials, which may come before or after the command's name."""
+    text = "Ask a node over HTTP, as in https://USER@HOST:15671"
+    return _add_option(credential_options(command), "--url", URL_VARIABLE, "URL", text)
+
+
+def credential_options(command: F) -> F:
+    """Add the options for the files that `RemoteNode` reads."""
+    for flag, variable, text in (
+        ("--token-file", TOKEN_FILE_VARIABLE, "OAuth 2 token for --url, instead of a password"),
+        ("--key-file", KEY_FILE_VARIABLE, "Key of the client certificate"),
+        ("--cert-file", CERT_FILE_VARIABLE, "Client certificate for --url"),
+        ("--ca-file", CA_FILE_VARIABLE, "CA that signed the certificate of --url"),
     ):
-        command = click.option(
-            flag,
-            variable.lower(),
-            metavar=metavar,
-            expose_value=False,
-            callback=_remember,
-            help=f"{text} [default: ${variable}].",
-        )(command)
+        command = _add_option(command, flag, variable, "FILE", text)
     return command
+
+
+def _add_option(command: F, flag: str, variable: str, metavar: str, text: str) -> F:
+    return click.option(
+        flag,
+        variable.lower(),
+        metavar=metavar,
+        expose_value=False,
+        callback=_remember,
+        help=f"{text} [default: ${variable}].",
+    )(command)
 
 
 def _remember(context: click.Context, option: click.Parameter, value: str | None) -> None:
@@ -85,7 +100,7 @@ def chosen_remote(data_dir: Path | None, node_name: str | None) -> RemoteNode | 
         return None
     from leveret.cli.ctl.remote import RemoteNode  # noqa: PLC0415 - TLS is slow to import
 
-    return RemoteNode(url, given.get(CA_FILE_VARIABLE) or os.environ.get(CA_FILE_VARIABLE) or None)
+    return RemoteNode(url, given)
 
 
 def require_local(remote: RemoteNode | None) -> None:

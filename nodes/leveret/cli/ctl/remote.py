@@ -1,4 +1,4 @@
-"""A client for the HTTP API of a node, for `leveret ctl --url`."""
+"""A client for the HTTP API of a node, for `leveret ctl --url` and `check-workflows`."""
 
 from __future__ import annotations
 
@@ -6,15 +6,20 @@ import base64
 import http.client
 import json
 import os
+import re
 import ssl
 import sys
-from contextlib import closing
-from functools import cached_property
+import urllib.request
+from collections.abc import Mapping
+from functools import cached_property, partial
+from pathlib import Path
 from typing import Final
+from urllib.error import URLError
 from urllib.parse import quote, unquote, urlsplit
 
 import click
 
+from leveret.cli.ctl import options, tls
 from leveret.cli.exits import (
     BadConfiguration,
     CommandError,
@@ -23,8 +28,11 @@ from leveret.cli.exits import (
     OperationFailed,
 )
 from leveret.cli.reply_limits import REPLY_BYTES_MAX, REPLY_TIMEOUT_S
+from leveret.node.configuration.text_files import read_secret
 
 PASSWORD_VARIABLE: Final = "LEVERET_CTL_PASSWORD"  # noqa: S105 - only its name
+KEY_PASSWORD_VARIABLE: Final = "LEVERET_CTL_KEY_PASSWORD"  # noqa: S105
+TOKEN_VARIABLE: Final = "LEVERET_CTL_TOKEN"  # noqa: S105
 _URL_ADVICE: Final = (
     "--url must be the address of a management page, such as https://USER@HOST:15671. "
     f"Put the password into {PASSWORD_VARIABLE}"
@@ -32,32 +40,80 @@ _URL_ADVICE: Final = (
 
 
 class UserRefused(OperationFailed):
-    """The password is wrong, or the user lacks a tag or a permission."""
+    """The password or token is wrong, or the user lacks a tag or a permission."""
 
 
 class RemoteNode:
-    """A node's HTTP API. It follows no redirects, so the password goes only to this address."""
+    """A node's HTTP API. It follows no redirects, so credentials go only to this address.
 
-    def __init__(self, url: str, ca_file: str | None) -> None:
+    flags: the options on the command line, by the names of their variables.
+    uses_proxy: whether variables such as `https_proxy` apply.
+    default_password: the password to use instead of asking for one.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        flags: Mapping[str, str],
+        *,
+        uses_proxy: bool = False,
+        default_password: str | None = None,
+    ) -> None:
+        self._flags = flags
+        self._default_password = default_password
         try:
             self._url = parts = urlsplit(url)
-            self._port = parts.port or (443 if parts.scheme == "https" else 80)
+            _ = parts.port  # Reading the port validates it.
         except ValueError:
             raise BadConfiguration(_URL_ADVICE) from None
         # A later @ means that the "host" is really a part of the login.
         has_stray_login = "@" in parts.path + parts.query + parts.fragment
         if parts.scheme not in {"http", "https"} or not parts.hostname or has_stray_login:
             raise BadConfiguration(_URL_ADVICE)
-        self._host = parts.hostname
-        self._prefix = parts.path.rstrip("/").removesuffix("/api")
-        self._address = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{self._prefix}"
+        prefix = parts.path.rstrip("/").removesuffix("/api")
+        self._address = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{prefix}"
         self._user = unquote(parts.username or "guest")
-        self._tls = None
+        self._token = self._read_token()
+        self._opener = urllib.request.OpenerDirector()
+        self._opener.add_handler(urllib.request.HTTPHandler())
+        self._opener.add_handler(urllib.request.UnknownHandler())
         if parts.scheme == "https":
+            self._opener.add_handler(urllib.request.HTTPSHandler(context=self._make_tls_context()))
+        elif options.CERT_FILE_VARIABLE in flags:
+            raise BadConfiguration("--cert-file needs a URL that begins with https://")
+        if uses_proxy:
+            self._opener.add_handler(urllib.request.ProxyHandler())
+
+    def _option(self, variable: str) -> str | None:
+        return self._flags.get(variable) or os.environ.get(variable) or None
+
+    def _make_tls_context(self) -> ssl.SSLContext:
+        context = tls.make_context(self._option(options.CA_FILE_VARIABLE))
+        key_file = self._option(options.KEY_FILE_VARIABLE)
+        if cert_file := self._option(options.CERT_FILE_VARIABLE):
+            key_file = key_file or cert_file
+            read_password = partial(_ask_for_password, key_file, KEY_PASSWORD_VARIABLE)
+            tls.load_client_certificate(context, cert_file, key_file, read_password)
+        elif key_file:
+            raise BadConfiguration("--key-file needs the key's certificate in --cert-file")
+        return context
+
+    def _read_token(self) -> str | None:
+        """Return the token, if any. No error shows a value, because it may be the secret."""
+        if "@" in self._url.netloc and options.TOKEN_FILE_VARIABLE not in self._flags:
+            return None  # A login in the URL overrides the variables.
+        if path := self._option(options.TOKEN_FILE_VARIABLE):
             try:
-                self._tls = ssl.create_default_context(cafile=ca_file)
-            except OSError as error:
-                raise BadConfiguration(f"cannot read the CA file {ca_file}: {error}") from None
+                token = read_secret(Path(path))
+            except (OSError, ValueError) as error:
+                reason = error.strerror if isinstance(error, OSError) else error
+                raise BadConfiguration(f"cannot read the token file: {reason}") from None
+        elif not (token := os.environ.get(TOKEN_VARIABLE, "")):
+            return None
+        token = token.removeprefix("\N{BYTE ORDER MARK}").strip()
+        if not re.fullmatch(r"[!-~]+", token):
+            raise BadConfiguration('the token must be one word in ASCII, without "Bearer"')
+        return token
 
     def run(self, operation_name: str, arguments: bytes) -> bytes:
         """Run an operation with arguments in JSON. The reply is as on the control socket."""
@@ -66,52 +122,54 @@ class RemoteNode:
     def request(self, method: str, path: str, body: bytes | None = None) -> bytes:
         """Return the JSON answer for a path below /api, or raise `CommandError`."""
         headers = {"Authorization": self._authorization, "Content-Type": "application/json"}
+        url = f"{self._address}/api/{path}"
         try:
-            with closing(self._new_connection()) as connection:
-                connection.request(method, f"{self._prefix}/api/{path}", body, headers)
-                with connection.getresponse() as response:
-                    data = response.read(REPLY_BYTES_MAX)
-                    if response.length:
-                        raise ConnectionResetError("the reply is incomplete")
-        except ssl.SSLCertVerificationError as error:
-            raise NodeUnreachable(
-                f"the certificate of {self._address} isn't trusted ({error.verify_message}). Use "
-                "the host name that is in the certificate, and pass your own CA with --ca-file"
-            ) from None
+            request = urllib.request.Request(url, body, headers, method=method)  # noqa: S310 - the scheme is checked
+            with self._opener.open(request, timeout=REPLY_TIMEOUT_S) as response:
+                data: bytes = response.read(REPLY_BYTES_MAX)
+                if response.length:
+                    raise ConnectionError("the reply is incomplete")
         except (OSError, ValueError, http.client.HTTPException) as error:
-            raise NodeUnreachable(
-                f"{self._address} did not answer ({str(error)[:200]}). Check that the node is "
-                f"running, and that its management page uses {self._url.scheme} at this address"
-            ) from None
+            cause = error.reason if isinstance(error, URLError) else error
+            raise NodeUnreachable(self._describe_failure(cause)) from None
         if response.status != 200 or response.headers.get_content_type() != "application/json":
             raise self._error(response.status, data)
         return data
 
-    def _new_connection(self) -> http.client.HTTPConnection:
-        if self._tls is None:
-            return http.client.HTTPConnection(self._host, self._port, timeout=REPLY_TIMEOUT_S)
-        return http.client.HTTPSConnection(
-            self._host, self._port, timeout=REPLY_TIMEOUT_S, context=self._tls
+    def _describe_failure(self, error: object) -> str:
+        if self._url.scheme == "https":
+            if text := tls.describe_server_problem(error, self._address, ca_option="--ca-file"):
+                return text
+            has_certificate = bool(self._option(options.CERT_FILE_VARIABLE))
+            if text := tls.describe_refusal(error, self._address, has_certificate=has_certificate):
+                return text
+        return (
+            f"{self._address} did not answer ({str(error)[:200]}). Check that the node is "
+            f"running, and that its management page uses {self._url.scheme} at this address"
         )
 
     @cached_property
     def _authorization(self) -> str:
+        if self._token:
+            return f"Bearer {self._token}"
         login = os.fsencode(f"{self._user}:{self._read_password()}")
         return f"Basic {base64.b64encode(login).decode()}"
 
     def _read_password(self) -> str:
         if self._url.password is not None:
             return unquote(self._url.password)
-        if PASSWORD_VARIABLE in os.environ:
-            return os.environ[PASSWORD_VARIABLE]
         if not self._url.username:
-            return "guest"
-        # The prompt reads from the terminal, so the standard input may be a message or a file.
-        if not (sys.stdin.isatty() or sys.stderr.isatty()):
-            raise BadConfiguration(f'set {PASSWORD_VARIABLE} to the password of "{self._user}"')
-        return str(click.prompt(f"Password of {self._user}", hide_input=True, err=True))
+            return self._default_password or os.environ.get(PASSWORD_VARIABLE, "guest")
+        if self._default_password:
+            return os.environ.get(PASSWORD_VARIABLE, self._default_password)
+        return _ask_for_password(self._user, PASSWORD_VARIABLE)
 
     def _error(self, status: int, data: bytes) -> CommandError:
+        if 300 <= status < 400:
+            return NodeUnreachable(
+                f"{self._address} answered with a redirect (status {status}), which this command "
+                "doesn't follow. Put the final address into the URL"
+            )
         try:
             fields = json.loads(data)
             text = "; ".join(str(one) for one in (fields["reason"], fields.get("remedy")) if one)
@@ -120,9 +178,26 @@ class RemoteNode:
                 f"{self._address} answered with status {status}, but not like a Leveret node. "
                 "Check that this is the address of a management page"
             )
+        if self._token:
+            text = text.replace(self._token, "…")  # A gateway may quote it.
         if status in {401, 403, 429}:
+            if self._token:
+                return UserRefused(
+                    f"{self._address} refused the token: {text}. Check its expiry and scopes, and "
+                    "that the node has oauth2 in auth.backends"
+                )
             return UserRefused(f'{self._address} refused the user "{self._user}": {text}')
         if status == 405 or text == "Not Found":
             text = f"{self._address} doesn't know this request; check the URL. The node needs "
             text += "Leveret 1.2 or later"
         return InternalFailure(text) if status == 500 else OperationFailed(text)
+
+
+def _ask_for_password(subject: str, variable: str) -> str:
+    """Return the password in the variable, or else ask for it."""
+    if variable in os.environ:
+        return os.environ[variable]
+    # The prompt reads from the terminal, so the standard input may be a message or a file.
+    if not (sys.stdin.isatty() or sys.stderr.isatty()):
+        raise BadConfiguration(f'set {variable} to the password of "{subject}"')
+    return str(click.prompt(f"Password of {subject}", hide_input=True, err=True))

@@ -5,24 +5,21 @@ The replay executes no steps.
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Callable, Iterator
 from functools import partial
-from http.client import HTTPException
 from pathlib import Path
 from typing import Any, Final
-from urllib.error import HTTPError
-from urllib.parse import quote, unquote, urlencode, urlsplit
-from urllib.request import Request, urlopen
+from urllib.parse import quote, urlencode
 
 import click
 import msgspec
 
 from leveret.cli.control_client import call_node_blocking
-from leveret.cli.exits import NodeUnreachable, OperationFailed, VerificationFailed
+from leveret.cli.ctl.options import credential_options
+from leveret.cli.ctl.remote import RemoteNode
+from leveret.cli.exits import NodeUnreachable, VerificationFailed
 from leveret.cli.node_discovery import find_node
 from leveret.cli.output import echo_escaped
-from leveret.cli.reply_limits import REPLY_TIMEOUT_S
 from leveret.cli.tasks.app import translate_project_errors, with_app
 from leveret.client.address import parse_url
 from leveret.management.operations.operation import Operation
@@ -47,6 +44,7 @@ PROBLEMS_SHOWN_MAX: Final = 20
     envvar="LEVERET_MANAGEMENT_URL",
     help="The HTTP API of a node, such as http://user:password@host:15672.",
 )
+@credential_options
 @click.option(
     "--data-dir",
     type=click.Path(path_type=Path, file_okay=False),
@@ -63,9 +61,7 @@ def check_workflows(app: App, url: str | None, data_dir: Path | None) -> None:
     with translate_project_errors():
         app.import_modules()
         vhost = parse_url(app.broker_urls()[0]).login.vhost
-    call: OperationCaller = (
-        partial(_call_over_http, url.strip()) if url else _socket_caller(data_dir)
-    )
+    call = _http_caller(url.strip()) if url else _socket_caller(data_dir)
     checked, broken, changed, unknown = 0, 0, 0, set[str]()
     for run in call(list_runs, vhost=vhost, state=OPEN_STATE, count=0):
         workflow = app.workflows.get(run.workflow)
@@ -116,34 +112,21 @@ def _socket_caller(data_dir: Path | None) -> OperationCaller:
     )
 
 
-def _call_over_http(url: str, operation: Operation[..., Any], **arguments: object) -> object:
-    endpoint = operation.variants[0].http[0].removeprefix("GET ")
+def _http_caller(url: str) -> OperationCaller:
+    flags = click.get_current_context().meta
+    node = RemoteNode(url, flags, uses_proxy=True, default_password="guest")  # noqa: S106
+    return partial(_call_over_http, node)
+
+
+def _call_over_http(
+    node: RemoteNode, operation: Operation[..., Any], **arguments: object
+) -> object:
+    endpoint = operation.variants[0].http[0].removeprefix("GET /api/")
     path = endpoint.format_map({name: quote(str(one), safe="") for name, one in arguments.items()})
     query = urlencode(
         {name: one for name, one in arguments.items() if f"{{{name}}}" not in endpoint}
     )
     try:
-        parts = urlsplit(url)
-    except ValueError:
-        parts = urlsplit("")
-    if parts.scheme not in {"http", "https"}:
-        raise click.UsageError("--url must look like http://user:password@host:15672")
-    node = f"{parts.scheme}://{parts.netloc.rpartition('@')[2]}{parts.path.rstrip('/')}"
-    login = unquote(f"{parts.username or 'guest'}:{parts.password or 'guest'}")
-    request = Request(f"{node}{path}?{query}")  # noqa: S310 - the scheme is checked
-    request.add_unredirected_header(
-        "Authorization", f"Basic {base64.b64encode(login.encode()).decode()}"
-    )
-    try:
-        with urlopen(request, timeout=REPLY_TIMEOUT_S) as response:  # noqa: S310
-            return msgspec.json.decode(response.read(), type=operation.reply)
-    except HTTPError as error:
-        with error:
-            reason = error.read(500).decode(errors="replace")
-        raise OperationFailed(
-            f"the node at {node} answered with status {error.code}: {reason}"
-        ) from None
-    except (OSError, HTTPException, ValueError) as error:
-        raise NodeUnreachable(
-            f"the server at {node} cannot be reached, or is not a Leveret node: {error}"
-        ) from None
+        return msgspec.json.decode(node.request("GET", f"{path}?{query}"), type=operation.reply)
+    except msgspec.DecodeError as error:
+        raise NodeUnreachable(f"the server at --url is not a Leveret node: {error}") from None

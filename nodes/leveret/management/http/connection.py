@@ -37,6 +37,8 @@ from leveret.broker.connections.proxy_protocol import Ends, Networks, is_trusted
 log = logging.getLogger(__name__)
 
 
+ALERT_LINGER_S: Final = 2.0
+"""How long a client has to read a TLS alert."""
 FIRST_REQUEST_TIMEOUT_S: Final = 10.0
 """The timeout for receiving the headers of the first request, counted from when the client
 connects."""
@@ -108,7 +110,7 @@ class HttpConnection:
                     )
                     try:
                         with self.fail_after(FIRST_REQUEST_TIMEOUT_S):
-                            await self._tls_stream.do_handshake()
+                            await _handshake(self._tls_stream)
                     except (trio.BrokenResourceError, trio.TooSlowError):
                         return
                 self._limit_read_size(stream)
@@ -322,3 +324,17 @@ class _HypercornServer(TCPServer):
                 except trio.Cancelled:
                     await trio.aclose_forcefully(self.stream)  # A part may have been sent.
                     raise
+
+
+async def _handshake(stream: trio.SSLStream[trio.abc.Stream]) -> None:
+    """Run the TLS handshake. If it fails, send the alert that tells the client why."""
+    try:
+        await stream.do_handshake()
+    except trio.BrokenResourceError:
+        if alert := stream._outgoing.read():  # noqa: SLF001 - trio never sends it
+            await stream.transport_stream.send_all(alert)
+            # Closing with unread bytes sends a reset, which may destroy the alert.
+            with trio.move_on_after(ALERT_LINGER_S):
+                async for _ in stream.transport_stream:
+                    pass
+        raise

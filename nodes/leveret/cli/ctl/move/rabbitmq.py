@@ -14,6 +14,7 @@ import click
 
 from leveret.broker.direct_reply_to import RETURN_QUEUE
 from leveret.broker.stream_arguments import OFFSET_ARGUMENT
+from leveret.cli.ctl.tls import describe_server_problem
 from leveret.cli.exits import BadConfiguration, OperationFailed
 from leveret.client import blocking
 from leveret.client.errors import ClientError, NotFound
@@ -101,7 +102,11 @@ class RabbitMq:
                 return json.loads(response.read())
             problem = f"status {response.status}"
         except (OSError, ValueError, http.client.HTTPException) as error:
-            problem = getattr(error, "strerror", None) or "this is not its management port"
+            problem = (
+                describe_server_problem(error, self._host, ca_option="the variable SSL_CERT_FILE")
+                or getattr(error, "strerror", None)
+                or "this is not its management port"
+            )
         finally:
             connection.close()
         raise RabbitMqUnavailable(f"RabbitMQ's API at {self._host} doesn't answer: {problem}")
