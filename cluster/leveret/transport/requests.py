@@ -14,13 +14,14 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 
 import trio
 from msgspec import ValidationError
 
 from .formats import Format
 from .identity import NodeId
+from .legacy.repeats import repeat_delays_s
 from .messages import decode, warn_malformed
 
 if TYPE_CHECKING:
@@ -31,10 +32,6 @@ if TYPE_CHECKING:
 
 Q = TypeVar("Q", bound=tuple[object, ...])
 R = TypeVar("R")
-
-OLD_RELEASE_RETRY_S: Final = 0.5
-"""The first wait for a leader before `Format.ANSWERED_REQUESTS`, which may ignore a request."""
-OLD_RELEASE_RETRY_MAX_S: Final = 8.0
 
 
 class Unreachable(Exception):
@@ -133,7 +130,7 @@ class Requests(Generic[Q, R]):
         changed = trio.lowlevel.ParkingLot()
         replies: list[R] = []
         repeat_at_s: dict[NodeId, float] = {}  # for each node that owes a reply
-        retry_s = OLD_RELEASE_RETRY_S
+        delays_s = repeat_delays_s()
 
         def on_result(node: NodeId, result: R | Unreachable) -> None:
             # A former leader's refusal must not end the wait for the new one.
@@ -152,8 +149,7 @@ class Requests(Generic[Q, R]):
                 if (is_up or leader == self._node) and repeat_at_s.get(leader, now_s) <= now_s:
                     repeat_at_s[leader] = math.inf
                     if is_up and self._peers.newest_format(leader) < Format.ANSWERED_REQUESTS:
-                        repeat_at_s[leader] = now_s + retry_s
-                        retry_s = min(2 * retry_s, OLD_RELEASE_RETRY_MAX_S)
+                        repeat_at_s[leader] = now_s + next(delays_s)
                     stack.callback(self.send(leader, request, partial(on_result, leader)))
                 if not replies:
                     with trio.move_on_at(repeat_at_s.get(leader, math.inf) if is_up else math.inf):
