@@ -28,7 +28,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from leveret.actors import Latch, Pacer
 from leveret.actors.fair_queue import SLICE_S
 from leveret.actors.pacing import STEP_WORK_MAX, Deadline, Steps
-from leveret.transport import Format, NodeId, PeerState
 
 from .pending_changes import PendingChanges
 from .policies.system_queues import declared_kind
@@ -67,7 +66,6 @@ class CatalogGuard(LapseBarrier):
         links: Peers,
         routers: RouterRegistry,
         *,
-        node: int,
         features_of: Callable[[Queue], QueueFeatures],
         system_queues: Container[int],
     ) -> None:
@@ -90,7 +88,6 @@ class CatalogGuard(LapseBarrier):
         self._pending_by_vhost: dict[str, PendingChanges] = {}
         self._pending_key: object = None
         self.reads.on_confirmed = self._on_confirmed
-        self._watch_older_releases(catalog, links, NodeId(node))
 
     # Routing
 
@@ -113,25 +110,6 @@ class CatalogGuard(LapseBarrier):
             self._rerouted = Latch()
             self._continue_rerouting(self._reroute_all(), self._rerouted)
         return self._rerouted
-
-    def _watch_older_releases(self, catalog: Catalog, links: Peers, own: NodeId) -> None:
-        """Guess when a release without leases has gone on without this node."""
-        formats = {node: links.newest_format(node) for node in (own, *links.up_nodes)}
-
-        def suspect(*, is_skipped: bool) -> None:
-            if is_skipped and self._model.format < Format.LEASES:
-                nodes = own, *links.known_nodes
-                if any(formats.get(NodeId(node), 0) < Format.LEASES for node in nodes):
-                    self._lapses.add()
-
-        def on_tick() -> None:
-            if self._model.format < Format.LEASES:
-                answering = links.verdicts.nodes_in(PeerState.HEALTHY, PeerState.SLOW)
-                suspect(is_skipped=not links.up_nodes <= answering or catalog.is_behind)
-
-        links.on_up(lambda node: formats.update({node: links.newest_format(node)}))
-        links.on_tick(on_tick)
-        links.on_down(lambda _: suspect(is_skipped=True))
 
     # Confirming
 

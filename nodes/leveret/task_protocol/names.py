@@ -27,6 +27,8 @@ LEASE_EXCHANGE: Final = "celery.running"
 KEY_QUEUE_PREFIX: Final = "celery.unique."
 BEAT_QUEUE_PREFIX: Final = "celery.beat."
 SCHEDULE_QUEUE_PREFIX: Final = "celery.periodic."
+SCHEDULER_PREFIXES: Final = (BEAT_QUEUE_PREFIX, SCHEDULE_QUEUE_PREFIX)
+"""The prefixes of the scheduler's queues. Unlike task queues, they never have bindings."""
 FRAMEWORK_NAMES: Final = re.compile(
     r"celeryev(\..*)?|.*\.pidbox|amq\.(rabbitmq\.reply-to|leveret).*"
     r"|celery\.(results|revoked|revocations|running|chords"

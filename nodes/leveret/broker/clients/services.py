@@ -20,6 +20,7 @@ from leveret.broker.connection_counts import ConnectionCounts
 from leveret.broker.direct_reply_to import RETURN_QUEUE, ReplyRouter
 from leveret.broker.directory import ActorDirectory
 from leveret.broker.exchange import ExchangeActor, RoutingState
+from leveret.broker.legacy.lapses import guess_lapses
 from leveret.broker.policies.system_queues import declared_kind
 from leveret.broker.queue_traits import ORDINARY, traits_of
 from leveret.broker.queues.drops import RecentDrops
@@ -39,7 +40,7 @@ from leveret.catalog.delay_queues import delaying_exchange
 from leveret.catalog.model import Queue
 from leveret.consensus import ClockCorrections
 from leveret.storage import SyncBarrier
-from leveret.transport import Format, Peers
+from leveret.transport import Format, NodeId, Peers
 
 from .counters import NodeCounters
 from .deletion_notices import DeletionNotices
@@ -202,10 +203,11 @@ class BrokerServices:
             catalog,
             links,
             routers,
-            node=node,
             features_of=self.queue_features,
             system_queues=self.system_queues,
         )
+        if catalog.model.format < Format.LEASES:
+            guess_lapses(catalog, links, NodeId(node))
         self.drops = RecentDrops(wall_clock_ms, self.system_queues, catalog.model)
         self.queue_context = create_queue_context(self)
         self.logs = QueueLogs(

@@ -16,10 +16,11 @@ import msgspec
 from leveret.broker.announcements.event_exchange import EVENT_EXCHANGES
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.patterns import Pattern
-from leveret.broker.settings.table import NO_EFFECT, POLICY_KEYS, PRECEDENCES, QUEUE_TYPES, SETTINGS
-from leveret.catalog.model import CatalogModel, Exchange, Policy, PolicyV2, PolicyV3, Queue
+from leveret.broker.settings.table import POLICY_KEYS, QUEUE_TYPES
+from leveret.catalog.model import CatalogModel, Exchange, Policy, PolicyV2, Queue
 
-from .merge import EMPTY_DEFINITION, apply_policies, merge_policies
+from .legacy import saved_policies
+from .merge import EMPTY_DEFINITION, merge_policies
 from .system_queues import (
     BOUND_SETTINGS,
     SystemQueues,
@@ -42,22 +43,6 @@ _KINDS_BY_APPLY_TO: Final[Mapping[str, frozenset[str]]] = {
 }
 
 _TYPES_BY_KEY: Final = {key: one.applies_to for key, one in POLICY_KEYS.items()}
-_V1_TYPES_BY_KEY: Final = _TYPES_BY_KEY | {
-    "max-in-memory-bytes": QUEUE_TYPES - {"stream"},
-    "max-in-memory-length": QUEUE_TYPES - {"stream"},
-    "queue-leader-locator": QUEUE_TYPES - {"classic"},
-    "target-group-size": QUEUE_TYPES,
-}
-"""The rules for policies that were saved before format 9. A policy that suddenly applied could
-bring a TTL with it, and one that ceased to apply could take a dead-letter exchange away."""
-
-_OVERRIDING_KEYS: Final = frozenset(
-    row.name
-    for row in SETTINGS
-    if row.wins and row.wins.policy_wins_for and row.effect != NO_EFFECT
-)
-"""These override an argument only if their policy was saved in format 10 or later. Otherwise, an
-upgrade could make a queue drop or refuse messages, or let a stream fill the disk."""
 
 
 class TypeConflict(NamedTuple):
@@ -108,19 +93,17 @@ class _CompiledPolicy:
             self.pattern = None
         self.kinds = _KINDS_BY_APPLY_TO[policy.apply_to]
         self.has_bound = not self.definition.keys().isdisjoint(BOUND_SETTINGS)
-        self.is_outdated = not (
-            isinstance(policy, PolicyV3) or _OVERRIDING_KEYS.isdisjoint(self.definition)
-        )
+        self.is_outdated = saved_policies.is_outdated(policy, self.definition)
         self.conflicts = self._find_conflicts(self.definition)
         self._bound_conflicts = self._find_conflicts(self._harmless_definition)
 
     def _find_conflicts(self, checked: Iterable[str]) -> dict[str, TypeConflict]:
-        """Return the conflicts by queue type. Before format 9, all keys were checked."""
+        """Return the conflicts by queue type."""
         found = {}
         for kind in self.kinds & QUEUE_TYPES:
-            keys = keys_once_saved = _unsupported_keys(checked, kind, _TYPES_BY_KEY)
+            keys = keys_once_saved = _unsupported_keys(checked, kind)
             if not isinstance(self.policy, PolicyV2):
-                keys = _unsupported_keys(self.definition, kind, _V1_TYPES_BY_KEY)
+                keys = saved_policies.unsupported_keys(self.definition, kind)
             if keys or keys_once_saved:
                 found[kind] = TypeConflict(self.policy, kind, keys, keys_once_saved)
         return found
@@ -203,15 +186,10 @@ class PolicyResolver:
             return {}
         rules = [self._compile(policy) for policy in self.for_queue(queue) if policy]
         is_system = queue.uid in self.system_queues.kinds
-        sources: dict[str, Policy] = {}
-        for rule in rules:
-            definition = rule.for_system_queue(queue) if is_system else rule.definition
-            for key in _OVERRIDING_KEYS.intersection(definition):
-                # If the lower limit wins, an old policy only caps what a new one asks for.
-                is_cap = PRECEDENCES[key].between_policies == "lower"
-                if not (is_cap and isinstance(sources.get(key), PolicyV3)):
-                    sources[key] = rule.policy
-        return {key: policy for key, policy in sources.items() if not isinstance(policy, PolicyV3)}
+        return saved_policies.outdated_keys(
+            (rule.policy, rule.for_system_queue(queue) if is_system else rule.definition)
+            for rule in rules
+        )
 
     def may_have_conflicts(self, vhost: str) -> bool:
         """Return whether `conflicts` can find anything in a virtual host."""
@@ -235,13 +213,7 @@ class PolicyResolver:
         if not (outdated := self.outdated_keys(queue)):
             return
         arguments = decode_arguments(queue.arguments)
-        definition = self.queue_definition(queue)
-        now = apply_policies(arguments, definition, outdated)
-        once_saved = apply_policies(arguments, definition)
-        changing: dict[Policy, list[str]] = {}
-        for key in sorted(outdated):
-            if now.get(f"x-{key}") != once_saved.get(f"x-{key}"):
-                changing.setdefault(outdated[key], []).append(key)
+        changing = saved_policies.changing_keys(arguments, self.queue_definition(queue), outdated)
         for policy, keys in changing.items():
             yield ArgumentConflict(policy, _queue_type(queue), tuple(keys))
 
@@ -357,10 +329,8 @@ class PolicyResolver:
             self._merged_definitions.clear()
 
 
-def _unsupported_keys(
-    keys: Iterable[str], kind: str, types: Mapping[str, frozenset[str]]
-) -> tuple[str, ...]:
-    return tuple(key for key in keys if kind not in types.get(key, QUEUE_TYPES))
+def _unsupported_keys(keys: Iterable[str], kind: str) -> tuple[str, ...]:
+    return tuple(key for key in keys if kind not in _TYPES_BY_KEY.get(key, QUEUE_TYPES))
 
 
 def _queue_type(queue: Queue) -> str:

@@ -1,8 +1,7 @@
 """Recognizes system queues: the queues in which built-in features keep their state. No I/O.
 
-A feature marks its queue with `SYSTEM_ARGUMENT`. Earlier versions didn't, so a node guesses the
-kind of their queues from names, arguments and related objects. The replicas of a queue stay
-identical even if nodes disagree, because only its leader decides to drop messages.
+A feature marks its queue with `SYSTEM_ARGUMENT`. The replicas of a queue stay identical even if
+nodes disagree about its kind, because only its leader decides to drop messages.
 """
 
 from __future__ import annotations
@@ -18,15 +17,9 @@ from leveret.broker.settings.table import HARMFUL_KEYS
 from leveret.catalog.model import Binding, CatalogModel, Exchange, Queue
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.histories import records
-from leveret.task_protocol.ids import UUID_PATTERN
-from leveret.task_protocol.names import (
-    BEAT_QUEUE_PREFIX,
-    CHORD_STREAM,
-    KEY_QUEUE_PREFIX,
-    RESULT_STREAM,
-    REVOCATION_STREAM,
-    SCHEDULE_QUEUE_PREFIX,
-)
+from leveret.task_protocol.names import RESULT_STREAM, SCHEDULER_PREFIXES
+
+from .legacy import unmarked_queues
 
 LOSS_BY_KIND: Final[Mapping[SystemKind, str]] = {
     "history": "It holds the history of a workflow run. Without it, the run cannot continue, and "
@@ -58,21 +51,9 @@ KINDS_WITH_STATE: Final = frozenset(LOSS_BY_KIND) - {"control", "probe"}
 BOUND_SETTINGS: Final = ("system-max-length", "system-max-length-bytes")
 """The policy settings at which a system queue refuses messages. Other queues ignore them."""
 _KINDS: Final[Mapping[str, SystemKind]] = {kind: kind for kind in LOSS_BY_KIND}
-_STREAM_KINDS: Final[Mapping[str, SystemKind]] = {
-    RESULT_STREAM: "results",
-    REVOCATION_STREAM: "results",
-    CHORD_STREAM: "chord",
-}
-_WORKFLOW_ARGUMENTS: Final = {"x-queue-type": "classic"}
-_LOCK_EXCHANGE: Final = KEY_QUEUE_PREFIX
-_CHORD_ARGUMENTS: Final = frozenset({"x-max-length", "x-overflow", "x-expires"})
-_RETAINED_PREFIX: Final = "mqtt-retained-"
 _EVENTS_PREFIX: Final = "celeryev."
-_PREFIXES: Final = (_RETAINED_PREFIX, records.QUEUE_PREFIX, "celery.", "processor.")
 _ENCODED_MARK: Final = SYSTEM_ARGUMENT.encode()
 _decode_cached: Final = lru_cache(maxsize=16)(decode_arguments)
-SCHEDULER_PREFIXES: Final = (BEAT_QUEUE_PREFIX, SCHEDULE_QUEUE_PREFIX)
-"""The prefixes of the scheduler's queues. Unlike task queues, they never have bindings."""
 
 
 def without_harmful_settings(definition: Mapping[str, object]) -> dict[str, object]:
@@ -113,33 +94,7 @@ def kind_by_declaration(name: str, arguments: Mapping[str, object]) -> SystemKin
     """
     if SYSTEM_ARGUMENT in arguments:
         return marked_kind(name, arguments)
-    if name.startswith(records.QUEUE_PREFIX):
-        if arguments != _WORKFLOW_ARGUMENTS:
-            return None
-        return "history" if records.is_history_queue(name) else "timers"
-    if name == f"processor.{arguments.get('x-processor')}.plan":
-        return "plan"
-    if name.startswith(_RETAINED_PREFIX):
-        return "retained" if arguments.get("x-max-length") == 1 else None
-    if arguments.get("x-queue-type") == "stream":
-        return _STREAM_KINDS.get(name)
-    prefix, _, rest = name.removeprefix("celery.").partition(".")
-    keys = arguments.keys() - {"x-queue-type"}
-    kind: SystemKind | None = None
-    match prefix if rest and name.startswith("celery.") else None:
-        case "unique" | "limit" if arguments.get("x-dead-letter-exchange") == _LOCK_EXCHANGE:
-            kind = "lock"
-        case "limit" if keys == {"x-expires", "x-max-length"}:
-            kind = "permits"
-        case "chord" if keys <= _CHORD_ARGUMENTS and (keys or UUID_PATTERN.fullmatch(rest)):
-            kind = "chord"
-        case "worker" if keys == {"x-expires"} and UUID_PATTERN.fullmatch(rest):
-            kind = "lock"
-        case "failed-calls":
-            kind = "failed"
-        case "beat" | "periodic" if not keys:
-            kind = "lock" if prefix == "beat" else "schedule"
-    return kind
+    return unmarked_queues.guess_kind(name, arguments)
 
 
 class SystemQueues:
@@ -197,38 +152,19 @@ class SystemQueues:
         kind = declared_kind(queue)
         if kind is None:
             return []
-        is_guess = _ENCODED_MARK not in queue.arguments
-        if kind == "history" and not is_guess:
-            timers = model.queue(queue.vhost, queue.name.partition("/")[0])
-            if timers is not None and kinds.get(timers.uid) == "timers":  # as for nearly all runs
-                kinds[queue.uid] = kind
-                return [queue]
-        if (
-            is_guess
-            and queue.name.startswith(SCHEDULER_PREFIXES)
-            and model.bindings_to(queue.vhost, "queue", queue.name)
-        ):
-            return [queue] if kinds.pop(queue.uid, None) else []
-        found = [(queue, kind)]
-        if kind in {"history", "timers"}:
-            # A workflow is genuine if it has both kinds of queues, or a worker has declared its
-            # exchanges.
-            workflow = records.split_history_queue_name(queue.name)[0]
-            timers = model.queue(queue.vhost, records.wakeup_queue_name(workflow))
-            paused = records.listing_exchange_name(workflow, records.STATE_PAUSED)
-            if kind == "history" and timers is not None and declared_kind(timers):
-                found.append((timers, "timers"))
-            elif is_guess and model.exchange(queue.vhost, paused) is None:
-                return []
-        changed = [one for one, _ in found if one.uid not in kinds]
-        kinds.update((one.uid, its_kind) for one, its_kind in found)
+        if kind != "control" and _ENCODED_MARK not in queue.arguments:
+            return unmarked_queues.examine(queue, kind, model, kinds, declared_kind)
+        changed = [] if queue.uid in kinds else [queue]
+        kinds[queue.uid] = kind
+        if kind == "history":
+            changed += unmarked_queues.recognize_timers(queue, model, kinds, declared_kind)
         return changed
 
 
 def declared_kind(queue: Queue) -> SystemKind | None:
     """Return the kind of system queue that a queue looks like."""
     if _ENCODED_MARK not in queue.arguments and not (
-        queue.shard and queue.name.startswith(_PREFIXES)
+        queue.shard and queue.name.startswith(unmarked_queues.PREFIXES)
     ):
         is_control = queue.name.endswith(".pidbox") or queue.name.startswith(_EVENTS_PREFIX)
         return "control" if is_control and queue.auto_delete else None

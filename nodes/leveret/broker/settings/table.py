@@ -46,7 +46,7 @@ class PolicyKey(NamedTuple):
     """RabbitMQ's text after an invalid value."""
     applies_to: frozenset[str]
     """Other queue types skip the whole policy. Stored policies depend on this column, so a change
-    needs a new format: see `policies/resolver.py`."""
+    needs a new format: see `policies/legacy/saved_policies.py`."""
     allowed_in: Literal["ordinary", "both"]
     """With "both", operator policies accept the key, too."""
     risk: Literal["harmless", "disruptive", "lossy"]

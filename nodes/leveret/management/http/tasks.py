@@ -10,7 +10,6 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from leveret.amqp import Properties
 from leveret.amqp.errors import AmqpError
 from leveret.broker.access import ResourceRefused
 from leveret.broker.channels.operations import revoked_calls
@@ -43,13 +42,12 @@ from leveret.task_protocol.ids import new_untagged_id
 from leveret.task_protocol.names import (
     CHORD_QUEUE_PREFIX,
     RESULT_STREAM,
-    REVOCATION_STREAM,
-    REVOCATION_STREAM_ARGUMENTS,
 )
 from leveret.task_protocol.results import revoked_message
 from leveret.task_protocol.revocations import STORED
 from leveret.transport import Format
 
+from .legacy.revocations import revoke_through_stream
 from .result_scans import TASKS_SHOWN_MAX, TaskFilter, TaskTotals
 from .task_watches import TaskWatches, broadcast_command
 
@@ -190,11 +188,7 @@ async def revoke_task(
             revoked = await revoked_calls.serve_revocations(channel.channel, Revoke([id]))
             assert isinstance(revoked, Revoked)
         else:
-            revoked = Revoked([""], is_released=True)
-            await channel.declare_queue(
-                REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS, durable=True
-            )
-            await channel.send("", REVOCATION_STREAM, Properties(), id.encode())
+            revoked = await revoke_through_stream(channel, id)
         (name,) = revoked.names
         if name is not None and context.catalog.model.queue(vhost, RESULT_STREAM) is not None:
             # Store the result, so that callers learn of it now rather than when the task is due.

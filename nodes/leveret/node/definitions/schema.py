@@ -40,7 +40,6 @@ from leveret.broker.global_parameters import CLUSTER_SPECIFIC_NAMES, encode_para
 from leveret.broker.global_parameters import COMPONENT as GLOBAL
 from leveret.broker.passwords import hash_password, hasher_for, import_password_hash, is_known_hash
 from leveret.broker.policies.system_queues import (
-    SCHEDULER_PREFIXES,
     is_listing_exchange,
     kind_by_declaration,
     marked_kind,
@@ -63,6 +62,7 @@ from leveret.catalog.commands import (
 )
 from leveret.catalog.delay_queues import DELAYED_MESSAGE
 from leveret.catalog.model import PasswordHash
+from leveret.task_protocol.names import SCHEDULER_PREFIXES
 
 from .json_tables import import_table
 from .limits import to_catalog_limit, with_limits

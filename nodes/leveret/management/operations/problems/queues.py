@@ -7,7 +7,6 @@ from contextlib import suppress
 from typing import Final
 
 from leveret.actors import paced
-from leveret.broker.policies.system_queues import SCHEDULER_PREFIXES
 from leveret.broker.queues.actions.observe import QueueObservation, observe
 from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.replicated.balance import Balance
@@ -23,6 +22,7 @@ from leveret.management.operations.queues.contents import (
 )
 from leveret.storage import StorageError
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
+from leveret.task_protocol.names import SCHEDULER_PREFIXES
 
 from .drops import note_queue_drops
 from .failure_records import header_text

@@ -1,0 +1,1 @@
+"""What the broker does only while nodes of older releases may be in the cluster."""

@@ -1,0 +1,1 @@
+"""The rules for policies and system queues that earlier releases have stored."""

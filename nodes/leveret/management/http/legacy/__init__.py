@@ -1,0 +1,1 @@
+"""How routes work while the cluster has an older format."""
