@@ -35,7 +35,7 @@ LOOP_ITERATIONS_BETWEEN_SLICES: Final = 12
 """The number of event loop iterations between two slices. It is enough to read, store and confirm a
 message."""
 LIFECYCLE_STEPS_PER_SLICE: Final = 32
-"""The cost of such a step is spread over several tasks, so it is counted instead of timed."""
+"""A login or a close is spread over several tasks, so its steps are counted instead of timed."""
 RESUMED_BETWEEN_CLOCK_READS: Final = 32
 """Costs are only estimates, so a slice also ends when its real time is over."""
 COST_MIN_S: Final = 2e-5
@@ -78,7 +78,7 @@ class Share:
         self.finish_s = 0.0
         """When its latest work has ended, on the parent's clock."""
         self.virtual_s = 0.0
-        """Where a child starts that has been idle."""
+        """The virtual time at which a child starts after it has been idle."""
         self.children: list[tuple[float, int, Share]] = []
         """A heap of the children that have work."""
         self.work: list[_Work] = []
@@ -97,7 +97,7 @@ class _Work(NamedTuple):
 
 
 class _RecentSum:
-    """A sum whose parts fade with the time constant `RECENT_S`."""
+    """A sum that decays exponentially, with the time constant `RECENT_S`."""
 
     __slots__ = ("_at_s", "_value")
 
@@ -197,7 +197,7 @@ class FairQueue:
         self.waiting_counts = [0] * len(Lane)
         """The amount of clients' work in each lane."""
         self.run_resumed: Callable[[], None] = lambda: None
-        """Runs the work that was resumed to share a turn."""
+        """Runs the resumed pieces of work together, in one turn."""
         self._root = Share(None)
         self._own = Share(self._root)
         self._clients = Share(self._root)
@@ -292,7 +292,7 @@ class FairQueue:
         while (parent := share.parent) is not None:
             siblings = parent.children
             # The clock lags behind busy children, so that quiet ones go first. But it never
-            # stands still, or a stream of newcomers would bury the others.
+            # stands still, or a stream of newcomers would starve the others.
             parent.virtual_s = max(
                 parent.virtual_s + cost_s / (2 * len(siblings)), share.finish_s - HEAD_START_S
             )

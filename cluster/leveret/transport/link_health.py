@@ -157,9 +157,9 @@ class LinkHealth:
 
     @property
     def may_be_slow(self) -> bool:
-        """Whether this node's round trips are long, and only the reports of that may be missing.
+        """Whether this node's round trips are long, even if no majority reports it as slow.
 
-        They may be on their way, or have gone with a node that has failed.
+        The reports may still be on their way, or their sender may have failed.
         """
         was_reported = self._released_at_s > self._fast_at_s
         return (

@@ -102,7 +102,7 @@ class Verdicts:
     def is_lost(
         self, node: int, *, after_s: float, boot: int | None = None, since_s: float = -math.inf
     ) -> bool:
-        """Return whether `node` has been missing for `after_s`, while this node could tell.
+        """Return whether `node` has been missing for `after_s` while this node had a majority.
 
         boot: ask about this start of the node, which stays missing once the node has restarted.
         since_s: count no earlier time.
@@ -203,7 +203,7 @@ class Verdicts:
     def _judge(self, peer: _Peer, *, is_slow: bool) -> PeerState:
         if peer.contact is Contact.FLOWING:
             return PeerState.SLOW if is_slow else PeerState.HEALTHY
-        # Nobody has waited for a slow node, and a stall is no reason to begin.
+        # Clients don't wait for a slow node, so it is overdue as soon as it stalls.
         is_late = is_slow or peer.missed_ticks >= TICKS_UNTIL_OVERDUE
         if is_late and peer.can_be_overdue and self.has_majority:
             return PeerState.OVERDUE

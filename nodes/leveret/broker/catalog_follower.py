@@ -181,7 +181,7 @@ class CatalogFollower:
         if state is not None and (state.has_attributes or state.fencing_token):
             return True
         if state is not None and state.sessions is not None and state.sessions.by_key:
-            return True  # Otherwise their grace would begin only with the queue's next use.
+            return True  # The sessions' grace periods begin only when the queue's actor runs.
         if self._services.system_queues.get(queue.uid) == "history":
             return False  # it has no expiry or limit, and there may be very many
         features = self._services.queue_features(queue)

@@ -30,7 +30,7 @@ FIRST_HURRIED_GREETING_S: Final = 2.0
 HURRIED_LOGIN_S: Final = 3.0
 """In a hurried round, the time that an address gets for each later reply of the handshake."""
 URGENT_ROUNDS_MAX: Final = 20
-"""How many patient rounds in a row a client may skip while it has deliveries to resume."""
+"""How many more rounds in a row may be hurried while the client has deliveries to resume."""
 _CLOCK_SLACK_S: Final = 0.05
 """How much too early a timeout may fire, with a coarse clock."""
 _HIDDEN_HOST_TEXT: Final = (

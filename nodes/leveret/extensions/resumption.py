@@ -21,7 +21,7 @@ SESSION_ARGUMENT: Final = "x-leveret-session"
 OFFER_ARGUMENT: Final = "x-leveret-offer-session"
 """The consumer argument that asks to be told once the cluster's format has resumable consumers."""
 OFFER_MARK: Final = "\0resumable"
-"""The suffix for the consumer tag in a basic.cancel that only says so, and cancels nothing."""
+"""The suffix of the consumer tag in a basic.cancel that offers a session, and cancels nothing."""
 TIMED_OUT: Final = "delivery acknowledgement timed out; resume the deliveries that are in progress"
 """The text of the channel error with which a consumer timeout suspends a session."""
 ID_SEPARATOR: Final = "\0"
@@ -193,7 +193,7 @@ Reply = Resumed | Checked | FoundEarlier | Announced | CheckedShared | Extended 
 
 
 def digest_of(correlation_id: str) -> bytes:
-    """Return what stands for a message in `Announce`."""
+    """Return the digest that identifies a message in `Announce`."""
     return blake2b(correlation_id.encode(errors="replace"), digest_size=DIGEST_BYTES).digest()
 
 

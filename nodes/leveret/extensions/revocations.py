@@ -44,7 +44,7 @@ class Revoked(msgspec.Struct, tag="revoked"):
 
 
 class Release(msgspec.Struct, tag="release-revoked"):
-    """Frees what those of the calls hold that are revoked. It waits briefly for their workers."""
+    """Frees the unique keys and queue room of revoked calls. Waits briefly for their workers."""
 
     keys: _Keys
 

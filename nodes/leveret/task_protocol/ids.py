@@ -88,7 +88,7 @@ def new_id() -> str:
 
 
 def _shuffle(count: int, round_tables: list[array[int]]) -> int:
-    """Permute a counter with a secret Feistel network. So few random bits would collide."""
+    """Permute a counter with a secret Feistel network. Random values this short would collide."""
     left = count >> _HALF_BITS & _HALF_MASK
     right = count & _HALF_MASK
     for table in round_tables:

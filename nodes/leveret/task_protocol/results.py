@@ -25,7 +25,7 @@ TIMESTAMP_HEADER: Final = "told-at"
 TASK_NAME_HEADER: Final = "told-task"
 WORKER_HEADER: Final = "told-worker"
 NOT_A_TASK_HEADER: Final = "told-no-task"
-"""Marks what a workflow run tells those who look at it. Tools that list tasks skip it."""
+"""Marks a workflow run's reports and replies, so that tools that list tasks skip them."""
 RUNTIME_HEADER: Final = "told-runtime"
 """The header with the task's run time in seconds. Tools that list results show it."""
 

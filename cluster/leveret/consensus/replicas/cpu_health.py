@@ -24,9 +24,9 @@ DELAY_S: Final = 0.03
 """A tick is delayed if it is this much later than the node's own work explains."""
 WINDOW_S: Final = 4.0
 DELAYS_MIN: Final = 3
-"""With this many delays in a window, the node has got all the CPU time that it could."""
+"""This many delayed ticks in a window show that the node has reached its CPU limit."""
 STARVED_SHARE: Final = 0.2
-"""The node is starved if that was less than this share of a core, in two windows in a row."""
+"""The node is starved if its limit is below this share of a core, in two windows in a row."""
 FASTER_FACTOR: Final = 2
 RECOVERY_S: Final = 30.0
 """For how long a starved node must have no such window. It has less to do without its leaders."""

@@ -153,7 +153,7 @@ class LeaderBalancer:
         )
 
     def _is_faster_on(self, node: NodeId) -> bool:
-        """Return whether `node` has more of what this node lacks. A hanging disk weighs most."""
+        """Return whether `node` has a faster disk, link or CPU, whichever is slow here."""
         if self._disk.is_slow:
             return self._disk.is_faster_on(node)
         if self._links.is_slow_on(self._node):

@@ -22,7 +22,7 @@ SNAPSHOT_BYTES_PER_WORK_UNIT: Final = 64
 """A snapshot counts as cheap if its size is at most this many bytes per work unit that a restart
 would otherwise replay."""
 OCCASIONAL_BYTES_PER_WORK_UNIT: Final = 4096
-"""The same limit for the snapshot that a node takes every few minutes."""
+"""The limit in bytes per work unit for the snapshot that a node takes every few minutes."""
 
 
 class LogRetention:

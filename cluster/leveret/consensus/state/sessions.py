@@ -294,7 +294,7 @@ class CommandOutbox:
         return self.boot, self._newest_sequence + is_new
 
     def hurry(self, sequence: int) -> bool:
-        """Let the batches up to `sequence` wait for nothing. Return False if they were sent."""
+        """Mark the batches up to `sequence` as urgent. Return False if they are sent already."""
         if sequence <= self._sent_sequence:
             return False
         self._hurried_sequence = sequence

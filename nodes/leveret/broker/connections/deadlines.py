@@ -17,7 +17,7 @@ FailAfter = Callable[[float], AbstractContextManager[object]]
 """`fail_after_listening` for one client."""
 
 CHECK_COUNT: Final = 4
-"""A limit runs out in this many parts. A node that was frozen has used up only one of them."""
+"""A limit is split into this many timers in a row, so a freeze of the node uses up only one."""
 
 
 class ClientTimer:

@@ -62,7 +62,7 @@ class ConnectionOutput:
         """The output that waits for the socket or a lease, and so needs `send_rest`."""
         self.is_sending = False
         self.is_interrupted = False
-        """Whether a close goes first. Output then only collects, until the next `send_rest`."""
+        """Whether a close has interrupted sending. Output is then buffered until `send_rest`."""
         self.is_broken = False
         """Whether the client has disconnected or was aborted."""
 

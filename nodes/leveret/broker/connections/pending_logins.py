@@ -29,7 +29,10 @@ class PortLogins:
 
     @property
     def backlog(self) -> int:
-        """The number of logins that new clients should wait for. Guesses don't count."""
+        """The number of logins that new clients should wait for.
+
+        If most logins are refused, somebody may be guessing, so password checks don't count.
+        """
         if self.refusal_rate > 1 / 2:
             return self.waiting_count - self.checking_count
         return self.waiting_count

@@ -361,7 +361,7 @@ class Attach(QueueRequest[None]):
         self.completes_session = consumer.session is not None and not consumer.session.is_resuming
         """Whether `held` is all that a resumable consumer has."""
         self.is_unasked = False
-        """Whether this reattach answers no `LeaderChanged`."""
+        """Whether the channel reattaches by itself, and not in reply to `LeaderChanged`."""
 
     def update_from(self, other: Attach) -> None:
         """Copy the unacknowledged messages and stream position from a later attach request."""

@@ -440,7 +440,7 @@ class QueueActor(Actor[QueueMessage]):
             queue_leader.on_submitted(self._context.node, report.boot, report.counts)
 
     def _report_to_peer(self, leader: int, request: protocol.ToLeader) -> protocol.ToLeader:
-        """Let another node's leader know of them before a request. Return the request to send."""
+        """Report the unapplied publishes to a remote leader. Return the request to send."""
         report = self._batcher.unapplied.report()
         if type(request) is protocol.GetCounts and self._context.format.can_count_submitted:
             return protocol.CountSubmitted(request.request, report.boot, report.counts)

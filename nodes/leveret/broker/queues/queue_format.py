@@ -80,7 +80,7 @@ class QueueFormat:
 
     @property
     def has_filter_index(self) -> bool:
-        """Whether that index can have filter values, too."""
+        """Whether a stream's key index can hold filter values, too."""
         return self._version() >= Format.FILTER_INDEX
 
     @property
@@ -140,7 +140,7 @@ class QueueFormat:
 
     @property
     def can_report_submitted(self) -> bool:
-        """Whether a node can report those messages to a leader without a request for counts."""
+        """Whether a node can report its unapplied publishes without asking for counts."""
         return self._version() >= Format.REPORT_SUBMITTED
 
     @property

@@ -217,7 +217,7 @@ def _split_signal(arguments: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
 
 
 def _print_replies(replies: dict[str, Any], *, as_json: bool, is_brief: bool) -> None:
-    """Print the replies. Scripts read these lines, so what Celery's probes seek is only added."""
+    """Print the replies. Scripts parse them, so Celery's "pong" and "OK" get separate lines."""
     if as_json:
         click.echo(json.dumps(replies, indent=2, default=str))
     if not replies:

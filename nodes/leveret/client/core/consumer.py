@@ -190,7 +190,7 @@ class ConsumerCore:
             self.wake_waiter()
 
     def leave_session(self) -> None:
-        """Let the session go on alone, for the messages that the program still holds."""
+        """Detach from the session, which keeps tracking the messages that the program holds."""
         if self.session is not None:
             self.session.has_consumer = False
             self.session = None

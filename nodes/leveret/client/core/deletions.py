@@ -32,7 +32,7 @@ class RecentDeletions:
         self.entries: dict[Resource, _Deletion] = {}
         self.unused_routes: dict[Route, set[Resource]] = {}
         self._are_all_temporary = False
-        """Whether so many permanent ones have gone that the program must have one for each job."""
+        """Set after many deletions of permanent resources, which suggest one queue per job."""
 
     def __len__(self) -> int:
         return len(self.entries)

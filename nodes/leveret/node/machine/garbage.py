@@ -31,7 +31,7 @@ INTERVAL_S: Final = 0.25
 are freed."""
 IDLE_INTERVAL_S: Final = 0.5
 IDLE_OBJECTS_MAX: Final = 500
-"""After an interval with so few new objects, the next one is longer."""
+"""After an interval with fewer new objects than this, the next one is longer."""
 UNFROZEN_OBJECTS_MAX: Final = 20_000
 """Old objects are collected at this number. If half of them survive, they are frozen."""
 NEW_OBJECTS_MAX: Final = 50_000

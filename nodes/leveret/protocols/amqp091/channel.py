@@ -341,7 +341,7 @@ class Amqp091Channel(Channel):
         raise no_queue_error(self, queue.name)
 
     def _is_never_restored(self, queue: Queue) -> bool:
-        """Return whether the task queue has its client forget this queue at once."""
+        """Return whether `leveret.tasks` never declares this queue again after a reconnect."""
         kind = self.services.system_queues.get(queue.uid)
         return kind in {"history", "chord"} or queue.name.startswith(KEY_QUEUE_PREFIX)
 

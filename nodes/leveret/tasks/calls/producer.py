@@ -78,7 +78,7 @@ def _without_connection(options: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _add_call_times(batch: OutgoingBatch, *, is_in_outbox: bool) -> None:
-    """Date the calls whose IDs may be sent again, for workers that find such an ID revoked."""
+    """Timestamp the calls whose IDs may be reused, so workers can tell if a revocation applies."""
     for outgoing in batch.messages:
         headers = outgoing.properties.headers or {}
         if "task" in headers and (is_in_outbox or not is_generated_id(str(headers.get("id")))):

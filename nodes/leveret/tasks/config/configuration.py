@@ -241,7 +241,7 @@ class Configuration(MutableMapping[str, Any]):
 
     @contextmanager
     def overridden(self, name: str, value: object) -> Iterator[None]:
-        """Change a setting during a block. Afterwards, it follows its sources again if it did."""
+        """Override a setting during a block, and then restore its earlier value or source."""
         self._load()
         previous = {name: self._set[name]} if name in self._set else {}
         self[name] = value

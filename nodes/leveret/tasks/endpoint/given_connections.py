@@ -47,7 +47,7 @@ def urls_of(given: Any) -> list[str]:
 
 
 def _logins(urls: list[str]) -> set[tuple[object, ...]]:
-    """Return who logs in where, and whether with TLS."""
+    """Return what identifies a login: its user, its destination, and whether it uses TLS."""
     target = parse_url(urls, tls=_UNUSED_CONTEXT)
     login = (target.login.user, target.login.vhost, target.tls)
     return {

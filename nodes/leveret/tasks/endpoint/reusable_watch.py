@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 MESSAGES_PER_ACK: Final = RESULT_PREFETCH // 10
 """In a stream, an acknowledgement only gives credit. One for each message would wake the node."""
 IDLE_KEYS_MAX: Final = 100
-"""The removal of so many keys may wait for the next read's request."""
+"""The removal of up to this many keys may wait for the next read's request."""
 
 
 async def start_watch(channel: OperationChannel) -> Deliveries:

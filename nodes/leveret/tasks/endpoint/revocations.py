@@ -80,7 +80,7 @@ def _split_stamps(stamps: Mapping[str, object], bytes_max: int) -> Iterator[dict
 
 
 async def release(channel: OperationChannel, keys: Sequence[str]) -> None:
-    """Free what those of the calls hold that are revoked."""
+    """Free the unique keys and queue room of these calls, if they are revoked."""
     if channel.capabilities.revocations:
         for part in split_keys(channel, keys):
             await channel.request(revocations.Release(part), revocations.Released)
@@ -97,7 +97,7 @@ def is_valid_id(id_: str) -> bool:
 async def _add_to_list(
     channel: OperationChannel, ids: Sequence[str], stamps: Mapping[str, object] | None
 ) -> None:
-    """The fallback for RabbitMQ and older formats: only tell the workers of the next day."""
+    """The fallback for RabbitMQ and older formats: publish to a stream that keeps one day."""
     await channel.declare_queue(REVOCATION_STREAM, arguments=REVOCATION_STREAM_ARGUMENTS)
     for id_ in ids:
         await channel.publish(id_.encode(), REVOCATION_STREAM, properties=Properties())

@@ -352,7 +352,7 @@ def unstorable_result_error(error: Exception, reply_to: str | None) -> Exception
 
 
 def _handle_return(task: AnyTask, request: Request, value: object, started_at: float) -> TaskResult:
-    """Convert a task's return value to a result, and call its hooks and signal handlers."""
+    """Wrap a task's return value in a `TaskResult`, and call its hooks and signal handlers."""
     if type(value) not in _SCALAR_TYPES:
         if isinstance(value, Retry) and value is request.next_attempt:  # retry(throw=False)
             return _handle_exception(task, request, value, started_at)
@@ -409,7 +409,7 @@ def _handle_exception(
     may_autoretry: bool = False,
     is_killed: bool = False,
 ) -> TaskResult:
-    """Convert a task's exception to a result, and call its hooks and signal handlers.
+    """Wrap a task's exception in a `TaskResult`, and call its hooks and signal handlers.
 
     may_autoretry: the exception comes from the task's function, and not from a hook.
     is_killed: the task's own thread or process is gone.

@@ -29,7 +29,7 @@ class Resource(Enum):
 
     ETA = auto()
     ITS_TURN = auto()
-    """Its unique key, its rate limit or a permit."""
+    """The task waits for its unique key, its rate limit or a permit."""
     SLOT = auto()
     POOL = auto()
     """A thread, a greenlet or a child process."""

@@ -30,7 +30,7 @@ SLOT_BYTES: Final = 256 * 1024
 _SLOT_HEADER_BYTES: Final = 5
 """Each slot starts with a state byte and a four-byte length."""
 SESSIONS_MAX: Final = 800
-"""So many fit into a slot. After a crash, earlier ones wait for the end of their grace period."""
+"""How many sessions fit into a slot. After a crash, older ones wait out their grace period."""
 _SESSIONS_OFFSET: Final = (SLOT_COUNT + 1) * SLOT_BYTES
 _STARTING, _LISTENING, _READY, _STOPPED = range(4)
 _FREE, _RUNNING, _REPLIED = range(3)

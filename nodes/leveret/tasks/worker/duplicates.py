@@ -28,7 +28,7 @@ from .batched_lookup import BatchedLookup, lookup_channel
 REMEMBERED_TASKS_MAX: Final = 10_000
 """How many finished tasks the worker remembers. Beyond this, the oldest are dropped."""
 DELIVERY_HEADER: Final = "x-of"
-"""In a state that ends an attempt, the ID of the attempt's delivery."""
+"""The header with the delivery ID, in the state that ends an attempt."""
 RETRIED_ATTEMPT_HEADER: Final = "x-retried-try"
 """In a state, the number of an attempt whose own message has become its retry. If that message
 returns unchanged, the queue has lost the retry, so it must run. Only a sender's second copy is a

@@ -279,7 +279,7 @@ class ResultReporter:
         trace.log_result(request, task, result)
         if self._ownership.is_interrupted(request):
             await self._ownership.confirm(request)  # before monitors hear of the result
-        if result.state == states.FAILURE:  # before the result, which ends all redeliveries
+        if result.state == states.FAILURE:  # first, because a stored result ends redeliveries
             await self._failed_calls.keep(
                 request, result, delivery, has_run=True, is_rejected=is_rejected
             )

@@ -262,7 +262,7 @@ class BranchScheduler:
         """Close the coroutines; another replay will continue the run."""
         self._ready_branches.clear()
         for branch in reversed(self.live_branches):
-            with suppress(Exception):  # a `finally` that wants a step gets none
+            with suppress(Exception):  # raised if a `finally` block awaits a step
                 branch.coroutine.close()
 
     # Methods that the workflow's code calls through `Flow` and `Nursery`

@@ -42,11 +42,11 @@ SHARED_MS: Final = 600_000
 """How long a queue counts as shared after its last consumer without a session, which may restart,
 or still work on a message that it has acknowledged."""
 PAUSE_MS: Final = round(1000 * RECONNECT_DELAY_MAX_S) + 500
-"""How long a consumer that is back too late waits for those that have shared its fault."""
+"""How long a consumer that is back too late waits for others that were cut off along with it."""
 STALL_MS: Final = 2_000
 """A leader whose timer is this late was frozen, so nobody could resume."""
 AWAITED_MAX: Final = 10_000
-"""While a queue waits for so many sessions, further ones get no grace period."""
+"""While a queue waits for this many sessions, further ones get no grace period."""
 
 
 @dataclass(slots=True, eq=False)
@@ -230,7 +230,11 @@ class SessionKeeper:
                 self._shared_until_ms = self._log.now_ms() + SHARED_MS
 
     def _return_unnamed(self, session: _Session) -> None:
-        """Count a return if it happens twice in a row, because the message may break the link."""
+        """Requeue the messages that a resume hasn't named.
+
+        The second time in a row counts toward a message's delivery limit, because the message
+        itself may be what breaks the connection.
+        """
         earlier = session.unnamed
         session.unnamed = set()
 
@@ -357,7 +361,7 @@ class SessionKeeper:
                 self._leader.schedule_flush()
 
     def _end_grace_periods(self, starts: dict[_Session, int], grace_ms: int, now_ms: int) -> float:
-        """End those that are over, and return when the next one is."""
+        """End the grace periods that have run out, and return when the next one does."""
         while starts:
             session, start_ms = next(iter(starts.items()))
             end_ms = self._corrections.end_of_wait(start_ms, grace_ms, now_ms)

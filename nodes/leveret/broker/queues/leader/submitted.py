@@ -45,11 +45,11 @@ class SubmittedMessages:
 
     @property
     def has_uncounted(self) -> bool:
-        """Whether there are others."""
+        """Whether some messages can't be counted in advance."""
         return not all(count for _, _, count in self._unapplied())
 
     def hurry(self, *, only_uncounted: bool = False) -> dict[int, tuple[int, int]]:
-        """Have the messages written now. Return each node's last batch that has some."""
+        """Make the log write the messages now. Return each node's last batch with messages."""
         batches = {
             node: batch
             for node, batch, count in self._unapplied()

@@ -20,7 +20,7 @@ SUBMITTED_WAIT_MAX_MS: Final = 5_000
 PEEK_WAIT_MAX_MS: Final = 500
 """The same for monitoring, which must answer especially when a disk hangs."""
 CHECK_INTERVAL_MS: Final = 20
-"""How often those requests are checked. A refused command has no effect that wakes the leader."""
+"""How often the waits in `_POLLED` are checked, because a refused command wakes no leader."""
 
 
 class Wait(Enum):
@@ -70,7 +70,7 @@ WAITS: Final[Mapping[Kind, tuple[Wait, ...]]] = {
 }
 """What each kind waits for, in this order. Only what was under way at its arrival counts."""
 _POLLED: Final = (Wait.SUBMITTED, Wait.UNCOUNTED, Wait.COMMIT)
-"""A timer checks these, and ends them after a while."""
+"""The waits that a timer polls, and that have a time limit."""
 _AFTER_DELIVERIES: Final = (Kind.NEEDED_CANCEL, Kind.ACTION)
 """These wait for one more flush, so that consumers get the new messages first."""
 

@@ -26,7 +26,7 @@ from .store import RevocationStore, read_newest
 from .waiting_calls import find_calls
 
 RELEASE_WAITS_S: Final = (0, 0.02, 0.08, 0.2, 0.7)
-"""The pauses before each look at a unique key that a worker has. A running call keeps its key."""
+"""The delays between polls of a unique key that a worker holds. A running call keeps its key."""
 RELEASE_TIMEOUT_S: Final = 4.0
 STATES_TIMEOUT_S: Final = 1.0
 RETRY_DELAY_S: Final = 0.1
@@ -88,7 +88,8 @@ async def _revoke(
     await store.add(keys)
     await store.announce(ids, stamps if len(keys) > len(set(ids)) else {})
     found = await find_calls(context, vhost, keys, "release")
-    # A stamp spares much later calls, and not every call says when it was made.
+    # Revoke the matching calls by ID, too. A revoked stamp doesn't apply to calls that are made
+    # much later, and not every call says when it was made.
     await store.add([id_ for id_ in found.names if id_ not in keys])
     names = dict(found.names)
     with suppress(OperationError), trio.move_on_after(STATES_TIMEOUT_S):

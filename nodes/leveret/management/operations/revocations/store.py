@@ -78,7 +78,7 @@ async def start_local_filter_index(context: NodeContext, uid: int) -> int:
 
 
 async def _pass_barrier(context: NodeContext, uid: int) -> None:
-    """Without this, a deposed leader could report that a confirmed message is missing."""
+    """Catch up with a queue's shard, or a deposed leader could miss a confirmed message."""
     if (queue := context.catalog.model.queue_by_uid(uid)) is not None and queue.shard:
         await catch_up(context, queue.shard)
 

@@ -129,7 +129,7 @@ class RunCleaner:
 
 
 class _WorkflowCleaner:
-    """Chooses the runs of one workflow that need a look. Runs are named by their queues."""
+    """Chooses which runs of one workflow to check. Runs are named by their queues."""
 
     def __init__(self, context: NodeContext, queue: Queue, index: WakeupIndex) -> None:
         self.index = index

@@ -43,13 +43,14 @@ MESSAGES_KEY: Final = "leveret_messages"
 DRAFT_KEY: Final = "leveret_draft"
 APP_KEY: Final = "leveret_app"
 ID_KEY: Final = "leveret_id"
-"""The rows of 1.2.0 lack it, and have sent `after_task_publish` already."""
+"""A row without this key is from 1.2.0, which has sent `after_task_publish` for it already."""
 RESERVED_KEY: Final = "leveret_reserved"
 """Names the process that will finish the draft itself, in the context of the call."""
 CONTEXTS_MAX: Final = 1000
 """How many unsent calls keep their context for `after_task_publish`."""
 _TRACERS: Final = frozenset({"ddtrace", "instana", "opentelemetry"})
-"""They end a span in `after_task_publish`. That can't wait: another process may send the call."""
+"""Packages that end a span in `after_task_publish`. Their handlers run at the call, because
+another process may send the row."""
 
 _contexts: Final[OrderedDict[str, tuple[CallerContext, list[Context | None]]]] = OrderedDict()
 own_drafts: Final[WeakValueDictionary[str, Draft]] = WeakValueDictionary()

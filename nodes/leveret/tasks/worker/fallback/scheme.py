@@ -137,7 +137,7 @@ class OwnershipByTaskId(OwnershipScheme):
         """Announce the attempt's end, if another worker may get its message."""
         if not is_sent:
             await self.leases.announce_finished(request)
-        elif is_step(request):  # Other workers can't find its result among the stored results.
+        elif is_step(request):  # Its result goes to its run, where other workers don't look.
             self.leases.announce_if_interrupted(request)
 
     async def on_refused(self, delivery: Message) -> None:
