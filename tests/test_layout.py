@@ -162,6 +162,24 @@ def test_only_the_broker_builds_batches_and_attaches_consumers() -> None:
     assert guilty == []
 
 
+def test_each_legacy_module_is_imported_by_one_module_of_its_own_package() -> None:
+    # See "Keep an old way" in docs/internals/formats.md.
+    legacy_module = re.compile(r"((leveret\..+?\.)(?:legacy|fallback)\.)\w+")
+    modules = set(map(module, PRODUCT))
+    choosers = defaultdict(set)
+    for path in PRODUCT:
+        importer = f"{module(path)}."
+        if path.stem == "__init__" and path.parent.name in {"legacy", "fallback"}:
+            assert () == imports(path, for_types=True), f"{name(path)} would hide importers"
+        for imported in modules.intersection(imports(path, for_types=True)):
+            if (found := legacy_module.match(imported)) and not importer.startswith(found[1]):
+                assert importer.startswith(found[2]), f"{name(path)} imports {imported}"
+                choosers[found[0]].add(name(path))
+
+    assert choosers
+    assert {} == {old: paths for old, paths in choosers.items() if len(paths) > 1}
+
+
 QUEUES = [path for path in PRODUCT if module(path).startswith("leveret.broker.queues.")]
 
 
