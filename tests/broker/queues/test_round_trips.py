@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from array import array
 
+import msgpack
+import pytest
+
 from leveret.actors.pacing import run_at_once
 from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.balance import ACKNOWLEDGED, encode_removal
@@ -85,3 +88,28 @@ def test_an_expiry_has_the_same_effect_on_a_replica_that_never_saw_a_deadline() 
         state.append(2, 0, array("I", [10]))
         state.settle([(2, 2)], encode_removal("expired"))
         assert not state.sessions.is_discarded(2)
+
+
+@pytest.mark.parametrize("block_size", [1, 1024])
+@pytest.mark.parametrize(("reason", "discarded"), [("expired", []), ("purged", [(2, 2)])])
+def test_the_discarded_messages_do_not_depend_on_the_layout_of_blocks(
+    monkeypatch: pytest.MonkeyPatch, block_size: int, reason: str, discarded: list
+) -> None:
+    monkeypatch.setattr(f"{QueueState.__module__}.MESSAGES_PER_BLOCK", block_size)
+    state = QueueState(1)
+    state.sessions = StoredSessions()
+    state.delivery_watermark = 3
+    state.append(1, 0, array("I", [10] * 3))
+    state.set_attribute("deadline", 1, 1000)
+    state.settle([(1, 1)], ACKNOWLEDGED)
+
+    state.settle([(1, 3)], encode_removal(reason))
+
+    assert discarded == state.sessions.discarded
+
+
+def test_an_index_of_filter_values_needs_the_snapshot_version_of_format_10() -> None:
+    machine = ShardMachine()
+    machine.apply(1, 1000, commands.IndexFilterValues(1, 1, []).encode(), 0)
+
+    assert 12 == msgpack.unpackb(machine.snapshot())[0]

@@ -56,10 +56,13 @@ class StoredSessions(msgspec.Struct):
     shared_below: int = UNBOUNDED
     discarded: list[tuple[int, int]] = []
 
-    def add_discarded(self, ranges: Iterable[tuple[int, int]]) -> None:
-        """Record ranges, and forget the lowest."""
+    def add_discarded(self, ranges: Iterable[tuple[int, int]], bound: int) -> None:
+        """Record the parts of ranges that lie below `bound`, and forget the lowest ranges."""
         discarded = self.discarded
-        for low, high in ranges:
+        for low, last in ranges:
+            if low >= bound:
+                continue
+            high = min(last, bound - 1)
             at = bisect_left(discarded, (low, 0))
             if at and discarded[at - 1][1] + 1 == low:
                 discarded[at - 1] = discarded[at - 1][0], high

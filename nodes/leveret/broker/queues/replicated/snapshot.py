@@ -110,6 +110,7 @@ def _required_version(queue: QueueState) -> int:
     """Return the oldest snapshot version that can hold a queue's state."""
     needs = (
         (12, queue.sessions is not None),
+        (12, queue.keys is not None and queue.keys.filter_values_from),
         (12, any(retry.is_ordinary for retry in queue.retries.values())),
         (11, queue.speculation is not None or queue.provisional or queue.owners),
         (11, queue.retries or max(queue.removal_counts, default=0) >= REPLACED),

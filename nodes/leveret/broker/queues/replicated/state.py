@@ -527,8 +527,10 @@ class QueueState:
                     gone, freed = block.remove(start, stop)
                     removed += gone
                     self.size_bytes -= freed
-                    if removal_code in EXPIRED and gone:
-                        had_deadline |= any(block.attributes.get("deadline", ())[start:stop])
+                    if removal_code in EXPIRED and (deadlines := block.attributes.get("deadline")):
+                        # Replicas may differ in which removed rows they still have.
+                        for a, b in gone:
+                            had_deadline |= any(deadlines[a - first : b - first + 1])
                     bodies = block.attributes.get("body")
                     if bodies is not None:
                         self.body_bytes -= sum(
@@ -563,9 +565,8 @@ class QueueState:
             # Without a TTL, it is a consumer that has found the message expired.
             and (removal_code not in EXPIRED or had_deadline)
         ):
-            self.sessions.add_discarded(
-                gone for gone in removed if gone[0] < self.delivery_watermark or self.cleared
-            )
+            bound = self.next_sequence if self.cleared else self.delivery_watermark
+            self.sessions.add_discarded(removed, bound)
         if self.exempt_count:
             # Most settled messages were held, and so exempt. The leader corrects any error.
             self.exempt_count = max(self.exempt_count - count, 0)
