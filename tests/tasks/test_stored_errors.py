@@ -13,6 +13,8 @@ import pydantic
 import pytest
 import trio
 
+from leveret.client import MessageTooLarge, connect
+from leveret.task_protocol.failures import failed_queue_name
 from leveret.tasks import App, chord, group
 from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol.stored_errors import TASK_STATE_SIZE, exception_from_dict
@@ -159,3 +161,51 @@ async def test_a_text_that_the_broker_refuses_is_cut_and_repeats_no_task(
         assert "done" == await (await fail.send("retry"))
         await trio.sleep(30)
     assert ["alone", "chain", "chord", "retry", "retry"] == started
+
+
+@pytest.mark.parametrize("leveret_settings", [{"amqp.max_message_size_bytes": 5_000}])
+@pytest.mark.parametrize("shape", ["chain", "chord"])
+async def test_follow_ups_that_are_too_large_after_a_failure_all_get_an_end(
+    leveret_worker, autojump_clock, shape
+):
+    app = App(backend="rpc://", set_as_current=False, result_extended=True)
+    started = []
+
+    @app.task(shared=False, compression="zlib")  # its result and its errbacks aren't compressed
+    async def fail(text):
+        started.append("fail")
+        raise LookupError(*[text] * 8)
+
+    @app.task(shared=False)
+    async def note(text):
+        started.append(text)
+
+    async with leveret_worker(app):
+        first, last = fail.s("long" * 2_000), note.si("last")
+        large = note.si("long" * 2_000) | note.si("after it").set(reply_to=app.reply_to())
+        unsent = large.freeze()
+        for errback in note.si("small"), large:
+            (first if shape == "chain" else last).link_error(errback)
+        result = await app.call_async(first | last if shape == "chain" else chord([first], last))
+        with trio.fail_after(10):
+            with pytest.raises(LookupError, match="longlong"):
+                await result
+            for errback_result in unsent.parent, unsent:
+                with pytest.raises(MessageTooLarge):
+                    await errback_result
+        await trio.sleep(10)
+        assert "FAILURE" == result.state
+        async with connect(app.conf.broker_url) as connection, connection.channel() as channel:
+            kept = await channel.declare_queue(failed_queue_name("celery"), passive=True)
+    assert (["fail", "small"], 1) == (started, kept.message_count)
+
+
+async def test_the_state_retry_names_an_exception_as_in_celery(app, leveret_worker, autojump_clock):
+    @app.task(bind=True)
+    async def fetch(self):
+        raise self.retry(exc=StatusError("slow down", response=None))
+
+    async with leveret_worker(app):
+        result = await fetch.send()
+        await trio.sleep(1)
+        assert ("RETRY", "StatusError('slow down')") == (result.state, str(result.result))

@@ -56,11 +56,7 @@ from leveret.tasks.execution.runner import (
 )
 from leveret.tasks.execution.step_errors import is_step, step_error_to_dict
 from leveret.tasks.protocol import message, serialization
-from leveret.tasks.protocol.stored_errors import (
-    TASK_STATE_SIZE,
-    with_brief_args,
-    with_smaller_state,
-)
+from leveret.tasks.protocol.stored_errors import TASK_STATE_SIZE, with_smaller_state
 from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature, signature
@@ -68,6 +64,7 @@ from leveret.tasks.workflows.messages import convert_result_for_destination
 from leveret.tasks.workflows.progress import step_reports
 
 from . import follow_ups
+from .brief_results import cut_results, is_call
 from .delays import limit_blocking_delay
 from .duplicates import DELIVERY_HEADER, RETRIED_ATTEMPT_HEADER, attempt_number
 from .held_messages import HeldMessages, RequeueMessage
@@ -89,7 +86,6 @@ if TYPE_CHECKING:
     from .direct_reply import DirectReplySender
     from .task_context import TaskContext
 
-BRIEF_TRACEBACK_LENGTH: Final = 4096
 RETRY_DELAY_S: Final = 0.1
 RETRY_DELAY_MAX_S: Final = 30.0
 """The upper limit of the delay before a refused publish is retried."""
@@ -277,7 +273,9 @@ class TaskFinalizer:
                 result.messages.append(attempt.claim.result)
         elif task_result.state == states.RETRY:
             await self._ownership.confirm(request)  # another worker may have a second copy
-            details = task_result.state, exception_to_dict(task_result.value), task_result.traceback
+            # No caller raises this exception, and a task may retry often, so store no attributes.
+            cause = exception_to_dict(task_result.value, with_state=False)
+            details = task_result.state, cause, task_result.traceback
             if (
                 attempt
                 and ending
@@ -302,7 +300,8 @@ class TaskFinalizer:
         if not result.messages and task_result.state in states.EXCEPTION_STATES:
             await self._direct_replies.trace_result(request, task_result)
         if batch and (batch.messages or batch.queues):
-            await self._send_follow_ups(request, batch)
+            has_failed = task_result.state in states.PROPAGATE_STATES
+            await self._send_follow_ups(request, batch, has_failed=has_failed)
         if (
             request.direct_reply_to is not None
             and result.messages
@@ -373,17 +372,26 @@ class TaskFinalizer:
                 headers[message.CALLED_AT_HEADER] = received[message.CALLED_AT_HEADER]
         return batch
 
-    async def _send_follow_ups(self, request: Request, batch: OutgoingBatch) -> None:
+    async def _send_follow_ups(
+        self, request: Request, batch: OutgoingBatch, *, has_failed: bool = False
+    ) -> None:
         """Send follow-up messages, with their `task-sent` events."""
         if request.delivery_info["redelivered"]:  # an earlier run may have sent them already
             _mark_as_resent(batch)
         add_sent_events(self._app, batch)
-        await self._send_with_retry(request, batch, request.task_context)
+        await self._send_with_retry(request, batch, request.task_context, has_failed=has_failed)
 
     async def _send_with_retry(
-        self, request: Request, batch: OutgoingBatch, context: TaskContext | None = None
+        self,
+        request: Request,
+        batch: OutgoingBatch,
+        context: TaskContext | None = None,
+        *,
+        has_failed: bool = False,
     ) -> None:
         """Send a batch, and retry only the refused messages, with backoff.
+
+        has_failed: a call that is too large can't fail the task any more, so it fails itself.
 
         Raises:
             ClientError: publishing failed for another reason.
@@ -394,13 +402,15 @@ class TaskFinalizer:
             unsent = batch.messages  # an error leaves only one chunk in the batch
             try:
                 await self._transport.send(batch, owner=self._ownership.claim_for(request))
-            except MessageTooLarge:
-                briefer = list(map(_with_brief_error, unsent))
-                if briefer == unsent:
-                    briefer = [_with_brief_error(outgoing, cuts_text=True) for outgoing in unsent]
-                if briefer == unsent:
+            except MessageTooLarge as error:
+                largest = max(unsent, key=lambda outgoing: len(outgoing.body))
+                if has_failed and is_call(largest):
+                    batch.messages = [outgoing for outgoing in unsent if outgoing is not largest]
+                    await self._fail_unsent_errback(batch, request, largest, error)
+                elif briefer := cut_results(unsent):
+                    batch.messages = briefer
+                else:
                     raise
-                batch.messages = briefer
                 _mark_as_resent(batch)
                 continue
             except PublishRefused as error:
@@ -420,6 +430,29 @@ class TaskFinalizer:
             wait_s = min(2 * wait_s, RETRY_DELAY_MAX_S)
             if waited_s > REPLY_RETRY_TIMEOUT_S:
                 batch.messages = [one for one in batch.messages if not _is_reply_queue_result(one)]
+
+    async def _fail_unsent_errback(
+        self, batch: OutgoingBatch, request: Request, outgoing: OutgoingMessage, error: Exception
+    ) -> None:
+        """Add the failure of an errback, and of the tasks that wait for it, to `batch`."""
+        accept = frozenset({str(outgoing.properties.content_type)})
+        errback = message.decode(outgoing.properties, outgoing.body, accept)
+        log.error(
+            "errback %s[%s] of task %s has failed, because it can't be sent: %s",
+            errback.task,
+            errback.id,
+            request.id,
+            error,
+        )
+        if request.reply_to == RESULT_STREAM:  # so the page of tasks shows it
+            errback.reply_to = errback.reply_to or RESULT_STREAM
+        failed = TaskResult(states.FAILURE, error)
+        failures = OutgoingBatch()
+        self._add_result(
+            failures, errback, None, *_failure_details(errback, failed), is_explicit=True
+        )
+        await self._fail_successors(failures, request, errback, failed)
+        batch.messages += failures.messages
 
     async def _submit_chord_part(self, request: Request, result: TaskResult) -> None:
         """Submit a header task's value to its chord. If it is the last one, send the body."""
@@ -456,15 +489,19 @@ class TaskFinalizer:
         """Call a failed task's errbacks, and fail the rest of its chain and its chord."""
         if result.is_failure:  # as in Celery, not for a revoked task
             await self._call_errbacks(batch, request, request.errbacks or (), result)
+        await self._fail_successors(batch, request, request, result)
+
+    async def _fail_successors(
+        self, batch: OutgoingBatch, request: Request, call: Request, result: TaskResult
+    ) -> None:
+        """Fail the rest of the chain and the chord of `call`, which is `request` or its errback."""
         called_errbacks: list[Any] = []
-        for next_step in reversed(request.chain or ()):
+        for next_step in reversed(call.chain or ()):
             await self._fail_skipped_tasks(
                 batch, request, signature(next_step, app=self._app), result, called_errbacks
             )
-        if request.chord is not None:
-            await self._fail_chord(
-                batch, request, request.chord, request.group, result, called_errbacks
-            )
+        if call.chord is not None:
+            await self._fail_chord(batch, request, call.chord, call.group, result, called_errbacks)
 
     async def _fail_skipped_tasks(
         self,
@@ -528,14 +565,14 @@ class TaskFinalizer:
         """
         failed = TaskResult(states.FAILURE, reason)
         # Send the original failure first, because callers of the body look up the cause.
-        await self._send_follow_ups(request, batch)
+        await self._send_follow_ups(request, batch, has_failed=True)
         for one in final_tasks(body):
             errbacks = [errback for errback in errbacks_of(one) if errback not in called_errbacks]
             body_request = message.Request(task=one.task, id=one.id or "", root_id=request.root_id)
             await self._call_errbacks(batch, request, errbacks, failed, body_request)
         called_errbacks.extend(errback for one in final_tasks(body) for errback in errbacks_of(one))
         await self._fail_skipped_tasks(batch, request, body, failed, called_errbacks)
-        await self._send_follow_ups(request, batch)
+        await self._send_follow_ups(request, batch, has_failed=True)
 
     async def _call_errbacks(
         self,
@@ -655,30 +692,6 @@ def _mark_as_resent(batch: OutgoingBatch) -> None:
             headers[message.RESENT_HEADER] = True
 
 
-def _with_brief_error(outgoing: OutgoingMessage, *, cuts_text: bool = False) -> OutgoingMessage:
-    """Cut the attributes of the exception in a result. Return any other message as it is.
-
-    cuts_text: also cut its `args` and its traceback.
-    """
-    content_type = outgoing.properties.content_type
-    if (
-        content_type
-        and b"exc_type" in outgoing.body
-        and "task" not in (outgoing.properties.headers or {})
-    ):
-        match content := serialization.get_serializer(content_type).decode(outgoing.body):
-            case {"status": state, "result": dict(error)} if state in states.EXCEPTION_STATES:
-                content["result"] = with_smaller_state(error)
-                if cuts_text:
-                    content["result"] = with_brief_args(content["result"])
-                    if traceback := content.get("traceback"):
-                        content["traceback"] = traceback[:BRIEF_TRACEBACK_LENGTH]
-                body = serialization.encode(content, content_type).body
-                if len(body) < len(outgoing.body):
-                    return outgoing._replace(body=body)
-    return outgoing
-
-
 def is_plain_success(request: Request, result: TaskResult) -> bool:
     """Return whether a task has succeeded, and has no follow-ups."""
     return result.state == states.SUCCESS and not (
@@ -693,4 +706,4 @@ def _is_reply_queue_result(outgoing: OutgoingMessage) -> bool:
     """
     destination = outgoing.routing_key
     is_kept = destination == RESULT_STREAM or is_history_queue(destination)
-    return not is_kept and "task" not in (outgoing.properties.headers or {})
+    return not is_kept and not is_call(outgoing)

@@ -1,0 +1,64 @@
+"""Cuts the results of failed tasks, step by step, until the broker accepts their size."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from leveret.tasks import states
+from leveret.tasks.endpoint.batch import OutgoingMessage
+from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol.stored_errors import with_brief_args, with_smaller_state
+
+BRIEF_TRACEBACK_LENGTH: Final = 4096
+LAST_TEXT_LENGTH: Final = 100
+
+
+def is_call(outgoing: OutgoingMessage) -> bool:
+    """Return whether a message calls a task."""
+    return "task" in (outgoing.properties.headers or {})
+
+
+def cut_results(messages: list[OutgoingMessage]) -> list[OutgoingMessage] | None:
+    """Apply the mildest cut that has an effect. Return None if there is nothing left to cut."""
+    for cut in _cut_attributes, _cut_text, _cut_details, _cut_all_but_class:
+        if (briefer := [_apply(cut, outgoing) for outgoing in messages]) != messages:
+            return briefer
+    return None
+
+
+def _apply(cut: Callable[[dict[str, Any]], None], outgoing: OutgoingMessage) -> OutgoingMessage:
+    content_type = outgoing.properties.content_type
+    if content_type and b"exc_type" in outgoing.body and not is_call(outgoing):
+        content: Any = serialization.get_serializer(content_type).decode(outgoing.body)
+        match content:
+            case {"status": state, "result": dict()} if state in states.EXCEPTION_STATES:
+                cut(content)
+                body = serialization.encode(content, content_type).body
+                if len(body) < len(outgoing.body):
+                    return outgoing._replace(body=body)
+    return outgoing
+
+
+def _cut_attributes(content: dict[str, Any]) -> None:
+    content["result"] = with_smaller_state(content["result"])
+
+
+def _cut_text(content: dict[str, Any]) -> None:
+    content["result"] = with_brief_args(content["result"])
+    if traceback := content.get("traceback"):
+        content["traceback"] = traceback[:BRIEF_TRACEBACK_LENGTH]
+
+
+def _cut_details(content: dict[str, Any]) -> None:
+    for name in "args", "kwargs":
+        content.pop(name, None)
+    content["children"] = []
+
+
+def _cut_all_but_class(content: dict[str, Any]) -> None:
+    error = content["result"]
+    text = " ".join(map(str, error.get("exc_message", ())))
+    content["result"] = {name: error.get(name) for name in ("exc_type", "exc_module")}
+    content["result"]["exc_message"] = [text[:LAST_TEXT_LENGTH]]
+    content["traceback"] = None
