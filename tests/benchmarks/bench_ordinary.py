@@ -69,6 +69,10 @@ def compare(
     loads: Sequence[str], urls: dict[str, str], *, rounds: int, seconds: float
 ) -> Iterator[tuple[str, Contender, float]]:
     """Run all loads on all contenders in each round, and yield the rates."""
+
+    def rate_of(load: str, name: str, kind: str) -> float:
+        return measure_program(load, urls[name], ARGUMENTS[kind], seconds)[0]
+
     with ExitStack() as stack:
         runs: dict[str, dict[Contender, Callable[[], float]]] = {}
         celery_on_rabbitmq = None
@@ -81,9 +85,7 @@ def compare(
                 runs[load] = {OURS: ours, THEIRS: celery_on_rabbitmq}
             else:
                 runs[load] = {
-                    (name, kind): partial(
-                        measure_program, load, urls[name], ARGUMENTS[kind], seconds
-                    )
+                    (name, kind): partial(rate_of, load, name, kind)
                     for pair in RATIOS.values()
                     for name, kind in pair
                 }

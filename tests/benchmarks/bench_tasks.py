@@ -39,7 +39,9 @@ from typing import TYPE_CHECKING, NamedTuple
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from tests.benchmarks.comparison import (
+    ROOT,
     in_turn,
+    python_of,
     rate_with_spread,
     ratio_with_spread,
     table_head,
@@ -57,7 +59,6 @@ from tests.support.nodes import free_port
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-ROOT = Path(__file__).parents[2]
 TURNS = 7
 """Runs of "one" in each round. Each is short, so a busy moment of the machine could spoil it."""
 
@@ -73,6 +74,8 @@ else:
 
 app = Celery("bench", broker=os.environ["BROKER"], backend=os.environ["BACKEND"])
 app.conf.task_default_queue = os.environ["NAME"]
+if os.environ["CONFIRMS"] == "True":
+    app.conf.broker_transport_options = {"confirm_publish": True}
 
 @app.task
 def noop():
@@ -193,7 +196,7 @@ def cpu_s(pid: int) -> float:
     return total / os.sysconf("SC_CLK_TCK")
 
 
-def start_broker(kind: str, folder: Path, stack: ExitStack) -> Broker | None:
+def start_broker(kind: str, folder: Path, stack: ExitStack, tree: Path = ROOT) -> Broker | None:
     """Start a broker, to be ended by the stack; None if it is not installed."""
     folder /= kind
     folder.mkdir()
@@ -210,6 +213,8 @@ def start_broker(kind: str, folder: Path, stack: ExitStack) -> Broker | None:
     if kind == "rabbitmq" and not is_rabbitmq_installed():
         return None
     target = rabbitmq_target(folder) if kind == "rabbitmq" else node_target(folder)
+    if isinstance(target, Nodes):
+        target.members[0].arguments[0] = python_of(tree)
     stack.callback(target.stop)
     target.start()
     if isinstance(target, RabbitMq):
@@ -220,7 +225,14 @@ def start_broker(kind: str, folder: Path, stack: ExitStack) -> Broker | None:
 
 @contextmanager
 def running(
-    side: str, folder: Path, url: str, backend: str, worker_count: int = 1
+    side: str,
+    folder: Path,
+    url: str,
+    backend: str,
+    worker_count: int = 1,
+    *,
+    tree: Path = ROOT,
+    has_confirms: bool = False,
 ) -> Iterator[tuple[subprocess.Popen[str], int, float]]:
     """A caller, the process of its worker, and seconds from the start to the first results."""
     name = f"{side}-{backend.partition(':')[0]}"
@@ -230,11 +242,12 @@ def running(
         "NAME": name,
         "BROKER": url,
         "BACKEND": backend,
+        "CONFIRMS": str(has_confirms),
         "C_FORCE_ROOT": "1",
         "PYTHONPATH": os.pathsep.join(
             [
                 str(folder),
-                *(str(ROOT / n) for n in ("cluster", "nodes")),
+                *(str(tree / n) for n in ("cluster", "nodes")),
                 *os.environ.get("PYTHONPATH", "").split(os.pathsep),
             ]
         ),
@@ -242,12 +255,12 @@ def running(
     begun = time.perf_counter()
     with (folder / f"{side}.log").open("ab") as log, ExitStack() as stack:
         for number in range(worker_count):
-            command = [sys.executable, "-m", *WORKERS[side], "-n", f"{name}@bench{number}"]
+            command = [python_of(tree), "-m", *WORKERS[side], "-n", f"{name}@bench{number}"]
             worker = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
             stack.callback(worker.wait)
             stack.callback(worker.terminate)
         caller = subprocess.Popen(
-            [sys.executable, "-c", CALLER],
+            [python_of(tree), "-c", CALLER],
             cwd=folder,
             env=environment,
             stdin=subprocess.PIPE,

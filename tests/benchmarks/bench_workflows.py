@@ -20,11 +20,12 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from itertools import product
 from pathlib import Path
+from typing import NamedTuple
 
 sys.path.insert(0, str(Path(__file__).parents[2]))
 
@@ -32,9 +33,11 @@ from leveret.client.blocking import connect
 from leveret.task_protocol.histories.records import wakeup_queue_name
 from leveret.tasks import App
 from tests.benchmarks.bench_lists import Caller
-from tests.benchmarks.bench_tasks import ROOT, cpu_s
+from tests.benchmarks.bench_tasks import cpu_s, start_broker
 from tests.benchmarks.comparison import (
+    ROOT,
     in_turn,
+    python_of,
     rate_with_spread,
     ratio_with_spread,
     table_head,
@@ -103,8 +106,51 @@ for line in sys.stdin:
 DBOS.destroy()
 """
 
-Contender = tuple[Callable[[int, int], None], list[int]]
-"""What does a load, and the processes that work on it."""
+LEVERET_PROGRAM = """
+import sys
+from tests.benchmarks.bench_workflows import count
+
+for line in sys.stdin:
+    runs, steps = map(int, line.split())
+    started = [count.delay(steps) for _ in range(runs)]
+    assert [steps] * runs == [run.result(600) for run in started]
+    print("done", flush=True)
+"""
+WORKER = (
+    "-m",
+    "leveret.cli.main",
+    "worker",
+    "-l",
+    "error",
+    "-A",
+    "tests.benchmarks.bench_workflows",
+)
+PIPES = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+
+
+class Engine(NamedTuple):
+    """A program that starts runs, and the other processes that work on them."""
+
+    caller: subprocess.Popen
+    pids: list[int]
+    versions: tuple[str, ...] = ()
+
+    def run(self, runs: int, steps: int) -> None:
+        print(runs, steps, file=self.caller.stdin, flush=True)
+        assert self.caller.stdout.readline() == "done\n"
+
+    def measure(self, runs: int, steps: int, repeats: int) -> tuple[float, float]:
+        """Return the steps per second, and the CPU ms for each."""
+        pids = [self.caller.pid, *self.pids]
+        before_s = sum(map(cpu_s, pids))
+        began = time.perf_counter()
+        for _ in range(repeats):
+            self.run(runs, steps)
+        took_s = time.perf_counter() - began
+        time.sleep(0.3)  # for the work that follows a result
+        used_s = sum(map(cpu_s, pids)) - before_s
+        total = runs * steps * repeats
+        return total / took_s, 1000 * used_s / total
 
 
 @contextmanager
@@ -122,8 +168,7 @@ def leveret(folder: Path, *settings: str) -> Iterator[tuple[nodes.LeveretProcess
     node = nodes.node(folder, settings=settings)
     node.start()
     app.conf.broker_url = node.urls[0]
-    command = [sys.executable, "-m", "leveret.cli.main", "worker", "-l", "error"]
-    command += ["-A", "tests.benchmarks.bench_workflows"]
+    command = [sys.executable, *WORKER]
     environment = {**os.environ, "BROKER": node.urls[0]}
     try:
         with process(command, cwd=ROOT, env=environment, stdout=subprocess.DEVNULL) as worker:
@@ -134,7 +179,7 @@ def leveret(folder: Path, *settings: str) -> Iterator[tuple[nodes.LeveretProcess
         node.kill()
 
 
-def start_dbos(stack: ExitStack, folder: Path, packages: str) -> tuple[str, Contender] | None:
+def start_dbos(stack: ExitStack, folder: Path, packages: str) -> Engine | None:
     environment = {**os.environ, "PYTHONPATH": packages}
     found = [shutil.which("initdb"), *sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))]
     initdb = next(filter(None, found), None)
@@ -159,43 +204,39 @@ def start_dbos(stack: ExitStack, folder: Path, packages: str) -> tuple[str, Cont
     program = folder / "dbos_program.py"
     program.write_text(DBOS_PROGRAM)
     command = [sys.executable, program, f"postgresql://bench@127.0.0.1:{port}/bench"]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    dbos = stack.enter_context(process(command, env=environment, **pipes))
-
-    def load(runs: int, steps: int) -> None:
-        print(runs, steps, file=dbos.stdin, flush=True)
-        assert dbos.stdout.readline() == "done\n"
-
-    print("DBOS", dbos.stdout.readline().strip())
-    print(subprocess.check_output([programs / "postgres", "-V"], text=True))
-    load(20, 10)  # opens its connections
-    return "DBOS", (load, [dbos.pid, postgres.pid])
+    dbos = stack.enter_context(process(command, env=environment, **PIPES))
+    versions = (
+        f"DBOS {dbos.stdout.readline().strip()}",
+        f"PostgreSQL {(data / 'PG_VERSION').read_text().strip()}",
+    )
+    engine = Engine(dbos, [postgres.pid], versions)
+    engine.run(20, 10)  # opens its connections
+    return engine
 
 
-def load_leveret(runs: int, steps: int) -> None:
-    started = [count.delay(steps) for _ in range(runs)]
-    assert [steps] * runs == [run.result(600) for run in started]
+def start_leveret(stack: ExitStack, folder: Path, tree: Path = ROOT) -> Engine:
+    """Start the node, the worker and the caller of a checkout."""
+    node = start_broker("leveret", folder, stack, tree)
+    python = python_of(tree)
+    options = {"cwd": tree, "env": {**os.environ, "BROKER": node.url}}
+    worker = stack.enter_context(process([python, *WORKER], stdout=subprocess.DEVNULL, **options))
+    caller = stack.enter_context(process([python, "-c", LEVERET_PROGRAM], **PIPES, **options))
+    engine = Engine(caller, [worker.pid, node.pid])
+    engine.run(20, 10)
+    return engine
 
 
 def compare(folder: Path, options: argparse.Namespace) -> None:
     with ExitStack() as stack:
-        node, worker = stack.enter_context(leveret(folder))
-        contenders = {"Leveret": (load_leveret, [node.pid, worker])}
-        contenders.update(filter(None, [start_dbos(stack, folder, options.dbos)]))
+        contenders = {"Leveret": start_leveret(stack, folder)}
+        if dbos := start_dbos(stack, folder, options.dbos):
+            contenders["DBOS"] = dbos
+            print(*dbos.versions, sep=", ")
         loads = [one for one in LOADS if one[1] <= options.steps]
         found = {(runs, steps): {name: [] for name in contenders} for runs, steps, _ in loads}
         for number, (runs, steps, repeats) in product(range(options.rounds), loads):
             for name in in_turn(contenders, number):
-                load, pids = contenders[name]
-                before_s = sum(map(cpu_s, pids)) + time.process_time()
-                began = time.perf_counter()
-                for _ in range(repeats):
-                    load(runs, steps)
-                took_s = time.perf_counter() - began
-                time.sleep(0.3)  # for the work that follows a result
-                used_s = sum(map(cpu_s, pids)) + time.process_time() - before_s
-                total = runs * steps * repeats
-                found[runs, steps][name].append((total / took_s, 1000 * used_s / total))
+                found[runs, steps][name].append(contenders[name].measure(runs, steps, repeats))
         print(table_of(found))
 
 

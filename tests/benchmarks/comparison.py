@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Callable, Iterable, Sequence
 from itertools import accumulate
 from pathlib import Path
@@ -14,6 +15,7 @@ from leveret.perf.svg import SvgCanvas, log_axis
 
 T = TypeVar("T")
 
+ROOT = Path(__file__).parents[2]
 LEVERET, RABBITMQ, NATS = "Leveret", "RabbitMQ", "NATS"
 COLORS = {LEVERET: "#0072b2", RABBITMQ: "#e69f00", NATS: "#009e73"}
 BAR = 11
@@ -182,6 +184,11 @@ def table_of(rows: Sequence[Row]) -> str:
             ]
             lines.append(f"| | ÷ | {' | '.join(cells)} |")
     return "\n".join(lines)
+
+
+def python_of(tree: Path) -> str:
+    """Return the Python that runs the Leveret of a checkout."""
+    return sys.executable if tree == ROOT else str(tree / ".venv/bin/python")
 
 
 def in_turn(names: Iterable[T], round_number: int) -> list[T]:

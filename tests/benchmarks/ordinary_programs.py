@@ -8,11 +8,13 @@ from __future__ import annotations
 import multiprocessing
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from multiprocessing.synchronize import Event
 
 import pika
+
+from tests.benchmarks.traffic import cpu_seconds
 
 BODY = bytes(500)
 PERSISTENT = pika.BasicProperties(delivery_mode=2)
@@ -120,16 +122,20 @@ PROGRAMS = {
 }
 
 
-def measure_program(name: str, url: str, arguments: dict[str, str], seconds: float) -> float:
-    """Return a program's steps per second, on a queue with these arguments."""
+def measure_program(
+    name: str, url: str, arguments: dict[str, str], seconds: float, pids: Sequence[int] = ()
+) -> tuple[float, float]:
+    """Return a program's steps per second, and the CPU µs that `pids` need for each."""
     client = Client(url, arguments)
     with contextmanager(PROGRAMS[name])(client) as step:
         for _ in range(WARM_UP_STEPS):
             step()
+        cpu_before_s = cpu_seconds(pids)
         began_s, count = time.monotonic(), 0
         while time.monotonic() < began_s + seconds and count < BACKLOG - WARM_UP_STEPS:
             step()
             count += 1
         rate = count / (time.monotonic() - began_s)
+        cpu_us = (cpu_seconds(pids) - cpu_before_s) / count * 1e6
     client.close()
-    return rate
+    return rate, cpu_us
