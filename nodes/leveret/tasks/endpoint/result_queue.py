@@ -7,16 +7,13 @@ results go to a queue of the calling process, and can be read only once.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
 from typing import Any, Final
 from uuid import uuid4
 
 from leveret.amqp.system_queues import system_mark
 from leveret.client import Properties
-from leveret.client.core.message import BaseMessage
-from leveret.task_protocol.ids import new_id, process_tag, process_tags, timestamp_of
+from leveret.task_protocol.ids import process_tag, process_tags
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import (
     FILTER_VALUE_HEADER,
@@ -35,10 +32,6 @@ RESULT_PREFETCH: Final = 1000
 """The prefetch count of the result consumer."""
 DELETE_HEADER: Final = "x-stream-delete"
 """The header of a tombstone: an empty message that deletes the earlier messages of its key."""
-CLOCK_SKEW_MARGIN_S: Final = 60.0
-"""How long before a task's call time a read of the result stream starts, to allow for clock skew.
-With more skew, the read is repeated from the start of the stream."""
-_END_MARKER_ID: Final = "last"
 
 
 @dataclass(frozen=True)
@@ -104,55 +97,3 @@ def probe_properties() -> Properties:
 def filter_arguments(*values: str) -> dict[str, Any]:
     """Return the arguments of a consumer that reads the messages with these filter values."""
     return {FILTER_ARGUMENT: list(values), MATCH_UNFILTERED_ARGUMENT: True}
-
-
-class StreamReadMarkers:
-    """A start and an end marker that delimit one scan of a stream that has no index.
-
-    The reader publishes the start marker before it subscribes, and the end marker afterwards.
-
-    If a read sees only the end marker, it started too late, because the caller's or the reader's
-    clock is ahead of the broker's. The next attempt then reads from the stream's first message.
-    """
-
-    def __init__(self, *ids: str) -> None:
-        self._ids = ids
-        self._filter_value = new_id()
-        self._saw_start = False
-        self.start_properties = Properties(headers={FILTER_VALUE_HEADER: self._filter_value})
-        self.end_properties = Properties(
-            headers={FILTER_VALUE_HEADER: self._filter_value}, correlation_id=_END_MARKER_ID
-        )
-
-    def read_attempts(self) -> Iterator[dict[str, Any]]:
-        """Yield the consume options for each attempt to read the stream.
-
-        The first attempt starts near the tasks' call time. If it misses the start marker, a second
-        attempt starts at the beginning of the stream.
-        """
-        yield _consume_options_since(*self._ids, self._filter_value)
-        if not self._saw_start:
-            yield {
-                "offset": "first",
-                "arguments": filter_arguments(*self._ids, self._filter_value),
-            }
-
-    def is_end(self, message: BaseMessage) -> bool:
-        """Return whether `message` is the end marker. Remember if it is the start marker."""
-        if message.headers.get(FILTER_VALUE_HEADER) != self._filter_value:
-            return False
-        is_last = message.properties.correlation_id == _END_MARKER_ID
-        self._saw_start |= not is_last
-        return is_last
-
-
-def _consume_options_since(*ids: str) -> dict[str, Any]:
-    """Return the consume options to read the given tasks' states since they were called."""
-    times = [timestamp_of(id_) for id_ in ids]
-    offset: object = "first"
-    known_times = [at for at in times if at is not None]
-    if len(known_times) == len(ids):
-        offset = datetime.fromtimestamp(min(known_times), UTC) - timedelta(
-            seconds=CLOCK_SKEW_MARGIN_S
-        )
-    return {"offset": offset, "arguments": filter_arguments(*ids)}

@@ -1,7 +1,6 @@
 """Reads, watches and deletes stored results. Leveret's and Celery's processes share this code.
 
-A result's key is its task ID, and the broker finds it in the stream's index. Older nodes have no
-index, so the stream is scanned instead.
+A result's key is its task ID, and the broker finds it in the stream's index.
 """
 
 from __future__ import annotations
@@ -17,13 +16,20 @@ from leveret.amqp.fields import SHORTSTR_MAX
 from leveret.client import PreconditionFailed, Properties, TimedOut
 from leveret.client.core.message import BaseMessage
 from leveret.task_protocol import clock
+from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import RESULT_STREAM
-from leveret.task_protocol.results import FINISHED_ATTEMPT_HEADER, STATE_HEADER, result_headers
+from leveret.task_protocol.results import (
+    FILTER_VALUE_HEADER,
+    FINISHED_ATTEMPT_HEADER,
+    STATE_HEADER,
+    result_headers,
+)
 from leveret.task_protocol.states import FAILURE
 from leveret.tasks import states
 
+from .legacy.scan import scan
 from .operations import AnyDeliveries, OperationChannel
-from .result_queue import DELETE_HEADER, RESULT_PREFETCH, StreamReadMarkers
+from .result_queue import DELETE_HEADER, RESULT_PREFETCH
 
 KEY_ARGUMENT: Final = "x-stream-key"
 NEWEST_ARGUMENT: Final = "x-stream-newest"
@@ -59,7 +65,7 @@ class StoredMessages:
         expires_at = message.headers.get(EXPIRY_HEADER)
         has_expired = isinstance(expires_at, float) and expires_at < clock.now().timestamp()
         if has_expired or DELETE_HEADER in message.headers:
-            self.by_key.pop(key, None)
+            self.forget(key)
         elif message.body:
             kept = self.by_key.setdefault(key, [])
             if kept and (attempt := finished_attempt_of(message)) >= 0:
@@ -71,6 +77,10 @@ class StoredMessages:
                     or finished_attempt_of(one) >= attempt
                 ]
             kept.append(message)
+
+    def forget(self, key: str) -> None:
+        """Drop a key's messages."""
+        self.by_key.pop(key, None)
 
     def pass_to(self, take: Callable[[BaseMessage], None]) -> None:
         """Give all messages to `take`, and don't keep them."""
@@ -117,7 +127,9 @@ async def read_stored(
             except PreconditionFailed:  # the cluster still has older nodes
                 has_index = False
         if not has_index:
-            deliveries = await _scan(channel, stored, stream, chunk)
+            deliveries = await scan(
+                channel, stream, chunk, receive=_receive, add=stored.add, forget=stored.forget
+            )
         if cancels:
             await channel.cancel(deliveries)
         else:
@@ -183,26 +195,6 @@ async def _look_up(
     return deliveries
 
 
-async def _scan(
-    channel: OperationChannel, stored: StoredMessages, stream: str, keys: list[str]
-) -> AnyDeliveries:
-    markers, wanted = StreamReadMarkers(*keys), set(keys)
-    await _publish_empty(channel, stream, markers.start_properties)
-    deliveries = None
-    for options in markers.read_attempts():
-        if deliveries is not None:
-            await channel.cancel(deliveries)
-        for key in keys:
-            stored.by_key.pop(key, None)
-        deliveries = await channel.consume(stream, prefetch=RESULT_PREFETCH, **options)
-        await _publish_empty(channel, stream, markers.end_properties)
-        while not markers.is_end(message := await _receive(channel, deliveries)):
-            if (found := message.properties.correlation_id) in wanted:
-                stored.add(found, message)
-    assert deliveries is not None
-    return deliveries
-
-
 async def _receive(
     channel: OperationChannel, deliveries: AnyDeliveries, timeout_s: float = READ_TIMEOUT_S
 ) -> BaseMessage:
@@ -247,7 +239,9 @@ async def start_index(channel: OperationChannel, stream: str = RESULT_STREAM) ->
 
 async def await_earlier_results(channel: OperationChannel) -> None:
     """Wait until the results that have already reached the broker can be read."""
-    await _publish_empty(channel, RESULT_STREAM, StreamReadMarkers().start_properties)
+    await _publish_empty(
+        channel, RESULT_STREAM, Properties(headers={FILTER_VALUE_HEADER: new_id()})
+    )
 
 
 async def delete_key(channel: OperationChannel, key: str, stream: str = RESULT_STREAM) -> None:

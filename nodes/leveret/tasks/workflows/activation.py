@@ -194,9 +194,9 @@ class WorkflowActivation:
 
     async def _release(self) -> None:
         """Release the run, unless the next worker must assume that a worker has died."""
-        reader, history, ownership = self.reader, self._history, self._lock.ownership
+        reader, history = self.reader, self._history
         if not reader.is_loaded:
-            if ownership is not None and not ownership.takeovers:
+            if not self._lock.takeovers:
                 self._lock.release()
         elif self._is_end_reported and not self._lock.is_lost:
             is_open = history.start is not None and history.end_record is None
@@ -205,7 +205,7 @@ class WorkflowActivation:
                     if self._replay.direct_sends.unstored:
                         await self._store_direct_sends()
                     await self._record_release()
-                await reader.markers.remove(keep_own=is_open and ownership is not None)
+                await reader.markers.remove(is_run_open=is_open)
                 self._lock.release()
 
     async def _record_release(self) -> None:
@@ -217,10 +217,8 @@ class WorkflowActivation:
         if reader.has_unrecorded_work:
             begun = self._replay.scheduler.record_number
         if begun != self._history.released_position:
-            written = [Record(records.RELEASED, after=int(begun) + 1)]
-            if self._lock.ownership is not None and reader.markers.own_id is None:
-                written.append(reader.markers.create(is_shared=True))  # saves the next owner a sync
-            await self._writer.write(*written)
+            released = Record(records.RELEASED, after=int(begun) + 1)
+            await self._writer.write(released, *reader.markers.for_release())
 
     async def _continue_run(self) -> list[DeliveredRecord]:
         history = self._history
@@ -375,7 +373,7 @@ class WorkflowActivation:
             is_forced = self._history.forced_cancel is not None
             if is_forced and (handled_wakeups is None or not steps.is_cleaning_up):
                 steps.abandon_functions()
-            if handled_wakeups is not None and self._lock.ownership and self._lock.is_lost:
+            if handled_wakeups is not None and self._lock.is_exact and self._lock.is_lost:
                 # The run must not wait for a former owner's functions, which may hang.
                 await self._worker.postpone_wakeups(self._wakeups)
             # Functions may take long. Without them, the answers wait for the run's end.
@@ -458,7 +456,7 @@ class WorkflowActivation:
         return (
             self._is_waiting_for_only_step
             and not self._workflow.has_sent_directly
-            and self._lock.ownership is not None
+            and self._lock.is_exact
             and len(result.body) <= SMALL_RESULT_BYTES_MAX
             and not (reader.unread_messages or reader.is_behind or reader.must_release_run)
             and not (reader.has_signals or self._history.forced_cancel or self.replays_every_step)

@@ -1,15 +1,15 @@
 """Makes one worker the owner of a workflow run, and the exclusive consumer of its history.
 
 The broker refuses the writes of a former owner, and an owner that reconnects in time keeps its run.
-Below format 9, a run has no owner. The consumer is then the only lock, and a reconnect loses it.
 """
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import Final
+from typing import ClassVar, Final
 
 from leveret.amqp import Method, Properties
 from leveret.client import (
@@ -24,17 +24,21 @@ from leveret.client import (
 )
 from leveret.client.deliveries import Deliveries
 from leveret.client.loops import current_loop
+from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import new_id
 
 NO_TIMEOUT_CONSUMER_ARGUMENTS: Final = {"x-consumer-timeout": 0}
 """Turns off the consumer timeout, because a worker holds a run for as long as its steps take."""
 OWNER_GRACE_S: Final = 3.0
 """How long a worker waits for a run's disconnected owner, before it takes the run over."""
+WriteRecord = Callable[[Record], Awaitable[None]]
 
 
-class RunLock:
+class RunLock(ABC):
     """One worker's lock on the run whose history is the queue `run`."""
 
+    is_exact: ClassVar[bool]
+    """Whether the broker counts the history's records for the holder, and checks its writes."""
     _channel: Channel
     _deliveries: Deliveries
 
@@ -61,7 +65,7 @@ class RunLock:
                 prefetch=0,
                 exclusive=True,
                 arguments=NO_TIMEOUT_CONSUMER_ARGUMENTS,
-                owner=new_id() if self._connection.supports_owners else "",
+                owner=self._new_owner_name(),
                 grace_s=OWNER_GRACE_S,
             )
             await lowlevel.start_consumer(self._deliveries)
@@ -95,27 +99,10 @@ class RunLock:
             raise
 
     @property
-    def owner(self) -> Ownership | Claim | None:
-        """The `owner` for records. A lock from before format 9 yields to any later owner."""
-        if self.ownership is None and self.first_delivery is not None:
-            return Claim(self._run, "", "", self.first_delivery)
-        return self.ownership
-
-    @property
     def is_held(self) -> bool:
         """Whether the lock is neither lost nor waits for a reconnect. Any thread may ask."""
         first = self.first_delivery
         return not self._has_consumer_ended and (first is None or not first.is_stale)
-
-    @property
-    def is_lost(self) -> bool:
-        """Whether this worker won't get the lock back."""
-        return self._has_consumer_ended or (self.ownership is None and not self.is_held)
-
-    def release(self) -> None:
-        """Let the next worker take the run at once, and trust that its history shows all work."""
-        if self.ownership is not None and not self.is_lost:
-            self._channel.release_ownership(self.ownership)
 
     def start_request(self, method: Method, reply: type[Method]) -> Callable[[], Awaitable[object]]:
         """Send a request about the run's queue. Return a function that waits for the reply.
@@ -138,3 +125,88 @@ class RunLock:
         if self.is_held and not self._connection.blocked:
             header = properties.encode(len(body))
             lowlevel.channel_core(self._channel).publish("", queue, header, body, mandatory=False)
+
+    @abstractmethod
+    def _new_owner_name(self) -> str:
+        """Return the consumer's `owner`."""
+
+    @property
+    @abstractmethod
+    def record_owner(self) -> Ownership | Claim | None:
+        """The `owner` for the history's records."""
+
+    @property
+    @abstractmethod
+    def task_owner(self) -> Ownership | None:
+        """The `owner` for a step's task, which the broker checks only after a reconnect."""
+
+    @property
+    @abstractmethod
+    def record_count(self) -> int:
+        """How many records the broker has counted when the consumer started or resumed."""
+
+    @property
+    @abstractmethod
+    def takeovers(self) -> int:
+        """How many owners in a row before this worker didn't release the run."""
+
+    @property
+    @abstractmethod
+    def recent_takeovers(self) -> int:
+        """How many of those came recently, and after an owner's last record."""
+
+    @property
+    @abstractmethod
+    def is_lost(self) -> bool:
+        """Whether this worker won't get the lock back."""
+
+    @abstractmethod
+    async def write_fenced(self, record: Record, write: WriteRecord) -> None:
+        """Append a stamped record, so that it doesn't arrive once another worker has the run."""
+
+    @abstractmethod
+    def release(self) -> None:
+        """Let the next worker take the run at once, and trust that its history shows all work."""
+
+
+class OwnerLock(RunLock):
+    """A lock whose owner the broker records in the log of the history's queue."""
+
+    is_exact = True
+
+    def _new_owner_name(self) -> str:
+        return new_id()
+
+    @property
+    def record_owner(self) -> Ownership:
+        assert self.ownership is not None, "the consumer has started"
+        return self.ownership
+
+    @property
+    def task_owner(self) -> Ownership:
+        if self.is_held:
+            return self.record_owner._replace(delivery=self.first_delivery)
+        return self.record_owner
+
+    @property
+    def record_count(self) -> int:
+        return self.record_owner.message_count
+
+    @property
+    def takeovers(self) -> int:
+        return self.record_owner.takeovers
+
+    @property
+    def recent_takeovers(self) -> int:
+        return self.record_owner.recent_takeovers
+
+    @property
+    def is_lost(self) -> bool:
+        return self._has_consumer_ended
+
+    async def write_fenced(self, record: Record, write: WriteRecord) -> None:
+        await write(record)
+
+    def release(self) -> None:
+        if not self.is_lost:
+            self._channel.release_ownership(self.record_owner)

@@ -22,8 +22,8 @@ from leveret.task_protocol.histories.records import Record
 
 from . import messages
 from .delivered import DeliveredRecord
+from .legacy.markers import Markers
 from .lock import RunLock
-from .markers import Markers
 from .writer import RunWriter
 
 RECORDS_PER_CHECKPOINT: Final = 500
@@ -50,7 +50,7 @@ class HistoryReader:
         self.error: ClientError | None = None
         self.unread_messages: deque[Message] = deque()
         self.queries: list[DeliveredRecord] = []
-        self.markers = Markers()
+        self.markers = Markers(is_shared=lock.is_exact)
         self.is_loaded = self.has_signals = False
         self.has_unrecorded_work = False
         """Whether this worker may have begun a function whose result it couldn't record."""
@@ -97,8 +97,7 @@ class HistoryReader:
 
     def _has_all_records(self) -> bool:
         """Return whether the records that the broker has counted for an owner have arrived."""
-        ownership = self.lock.ownership
-        return self._delivery_count >= max(ownership.message_count if ownership else 0, 1)
+        return self._delivery_count >= max(self.lock.record_count, 1)
 
     def notify(self) -> None:
         """Wake up a pending `wait`."""
@@ -115,14 +114,14 @@ class HistoryReader:
 
     async def load(self, writer: RunWriter, wakeups: list[DeliveredRecord]) -> bool:
         """Read the whole history. Return False if the worker must release the run before that."""
-        markers, is_owner = self.markers, self.lock.ownership is not None
-        if is_owner or _is_new_start(wakeups):
+        markers = self.markers
+        if self.lock.is_exact or _is_new_start(wakeups):
             await self._read_until(self._has_all_records, NEXT_RECORD_TIMEOUT_S)
         is_first = self._is_first_worker(wakeups)
-        is_complete = is_owner and self._has_all_records()
+        is_complete = self.lock.is_exact and self._has_all_records()
         is_marked = is_complete and (markers.share(writer.versions) or self.history.end_record)
         if not (is_first or is_marked or self.must_release_run):
-            await writer.write(markers.create(wakeups, is_shared=is_owner))
+            await writer.write(markers.create(wakeups))
             await self._read_until(lambda: markers.own_id in markers.delivered)
             self._delivery_count = math.inf
         if self.must_release_run:
@@ -147,19 +146,18 @@ class HistoryReader:
                 await self.wait(remaining_s)
 
     def _find_lost_workers(self) -> None:
-        history, ownership = self.history, self.lock.ownership
-        has_owner_died = ownership is not None and ownership.takeovers > 0
+        history = self.history
+        has_owner_died = self.lock.takeovers > 0
         history.lost_workers = self.markers.of_lost_workers(has_owner_died=has_owner_died)
         self.follows_crash = has_owner_died or bool(history.lost_workers)
         if history.released_position is None:  # the first worker leaves no marker
             written = (one for one in history.events if one.epoch)
             history.lost_workers.append(next(written, Record("")))
         self.recent_crash_count = self.markers.count_crashes(self._read_records)
-        if ownership is not None:
-            self.recent_crash_count += ownership.recent_takeovers
-            if not any(one.epoch for one, _ in self._read_records):
-                # The second worker's marker has restarted the broker's count, but is no progress.
-                self.recent_crash_count += ownership.takeovers > ownership.recent_takeovers
+        self.recent_crash_count += self.lock.recent_takeovers
+        if not any(record.epoch for record, _ in self._read_records):
+            # The second worker's marker has restarted the broker's count, but is no progress.
+            self.recent_crash_count += self.lock.takeovers > self.lock.recent_takeovers
 
     def _is_first_worker(self, wakeups: list[DeliveredRecord]) -> bool:
         """Return whether no other worker has had this run yet.

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from contextlib import contextmanager
-from operator import attrgetter
 from threading import get_ident
 from typing import Any, Final
 
@@ -25,17 +24,11 @@ from leveret.tasks.runtime.send_guard import send_guard
 from .diagnostics import running_code
 from .direct_sends import DirectSends
 from .errors import Mismatch, is_outdated
+from .legacy import histories
 from .scheduler import RULES, BranchScheduler, Step
 
 RETIRED_VERSION: Final = "retired"
 """The flag of a version record that may be ignored once the code no longer calls `flow.version`."""
-OWN_KEYS_VERSION: Final = "leveret: own keys"
-"""The name of a version record that Leveret itself writes, when a run first uses keys that earlier
-releases derive differently. Their workers then leave the run to a newer one."""
-SET_ASIDE_VERSION: Final = "leveret: wrong signals are set aside"
-"""Likewise, when a run first survives a signal that would fail it in an earlier release."""
-RULES_FORMAT: Final = 3
-"""The first format of records whose writers know the scheduler's `RULES`."""
 UNSENT_PROGRESS_MAX: Final = 100
 WARNINGS_MAX: Final = 10
 """The number of steps with changed arguments that are reported for one run."""
@@ -71,7 +64,6 @@ class Replay:
         self._set_aside: dict[str, Record] = {}
         self._conf = conf
         self._is_strict = is_strict
-        self._own_keys_record: Record | None = None
         self._versions: dict[str, bool] = {}
         self._accept = serialization.content_types(
             [*conf.accept_content, *(conf.result_accept_content or ())]
@@ -97,7 +89,7 @@ class Replay:
         start_record, events = self.history.latest_start, self.history.events
         assert start_record is not None
         self.now_ms = start_record.at_ms
-        self._own_keys_record = self.history.versions.get(OWN_KEYS_VERSION)
+        self._key_version = histories.KeyVersion(self.history, self._store_version)
         self._last_used_position = max(
             (_used_position(event) for event in events if event.epoch), default=-1
         )
@@ -164,7 +156,7 @@ class Replay:
 
     def _is_overtaken(self, version: Record) -> bool:
         """Return whether another worker went on without this record, which a node held back."""
-        return version.format >= RULES_FORMAT and any(
+        return histories.knows_rules(version) and any(
             version.after <= step.after and step.position < version.position
             for step in self.history.steps.values()
         )
@@ -177,10 +169,8 @@ class Replay:
 
     def _follows_rule(self, name: str) -> bool:
         """Return whether one of the scheduler's rules applies. It is a version of Leveret's own."""
-        if name not in self._versions:
-            written = (self.history.latest_start, *filter(attrgetter("epoch"), self.history.events))
-            if all(one is not None and one.format >= RULES_FORMAT for one in written):
-                self._decide(name, is_new=True)
+        if name not in self._versions and histories.all_know_rules(self.history):
+            self._decide(name, is_new=True)
         return self.version(name, is_retired=False)
 
     @property
@@ -195,16 +185,8 @@ class Replay:
         return bool(self._unread_versions)
 
     def uses_own_keys(self) -> bool:
-        """Return whether branches that start here get keys of their own.
-
-        Earlier releases gave them one key. They keep it if such a worker may have used it.
-        """
-        position = self.scheduler.record_number
-        if self._own_keys_record is None and not (
-            self.history.has_old_records and position <= self.history.delivered_position
-        ):
-            self._own_keys_record = self._store_version(OWN_KEYS_VERSION)
-        return self._own_keys_record is not None and self._own_keys_record.after <= position
+        """Return whether branches that start here get keys of their own."""
+        return self._key_version.applies_at(self.scheduler.record_number)
 
     @property
     def may_set_aside(self) -> bool:
@@ -234,7 +216,7 @@ class Replay:
 
     def exclude_older_workers(self) -> None:
         """Keep the run from workers that would use the signals that are set aside."""
-        name = SET_ASIDE_VERSION
+        name = histories.SET_ASIDE_VERSION
         if name not in self.history.versions and name not in self._unread_versions:
             self._store_version(name)
 
@@ -277,7 +259,7 @@ class Replay:
                 scheduler.changed_steps.update(dict.fromkeys(cancelled))
         elif kind == records.VERSION:
             self._unread_versions.discard(record.name)
-            is_own = record.name in {OWN_KEYS_VERSION, SET_ASIDE_VERSION, *RULES}
+            is_own = record.name in histories.OWN_VERSIONS
             is_needed = record.step != RETIRED_VERSION and not is_own
             if is_needed and record.name not in self._versions and not self._is_overtaken(record):
                 raise Mismatch(
@@ -351,5 +333,5 @@ def _used_position(written: Record) -> int:
 def _has_version(written: Record, name: str) -> bool:
     """Return whether the writer of a record is known to have the code of a version."""
     if name in RULES:
-        return written.format >= RULES_FORMAT
+        return histories.knows_rules(written)
     return bool(written.versions) and name in written.versions.split("\n")

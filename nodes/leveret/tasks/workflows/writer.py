@@ -10,6 +10,7 @@ from typing import Final
 from leveret.client import (
     AccessRefused,
     ClientError,
+    Connection,
     MessageTooLarge,
     NotFound,
     Ownership,
@@ -47,7 +48,8 @@ from leveret.tasks.signature import SignatureApp
 from . import messages
 from .delivered import DeliveredRecord
 from .errors import NoAnswer
-from .lock import RunLock
+from .legacy.consumer_lock import ConsumerLock
+from .lock import OwnerLock, RunLock
 from .options import WAIT_MAX_S
 
 UNSTORABLE_ERRORS: Final = (TypeError, ValueError, RecursionError, MessageTooLarge)
@@ -77,6 +79,12 @@ async def publish_confirmed(
     await transport.send(batch, owner=owner)
 
 
+def _choose_lock(connection: Connection, run: str) -> RunLock:
+    if connection.supports_owners:
+        return OwnerLock(connection, run)
+    return ConsumerLock(connection, run)
+
+
 class RunWriter:
     """Publishes the messages of one run.
 
@@ -93,7 +101,7 @@ class RunWriter:
         self._versions = versions
         self.app = app
         self.run = run
-        self.lock = RunLock(transport.connection, run)
+        self.lock = _choose_lock(transport.connection, run)
         self._transport = transport
         self.start_id: str | None = None
         self.epoch = ""
@@ -114,26 +122,20 @@ class RunWriter:
 
         The next owner sends the same task in any case, with the same ID.
         """
-        owner = self.lock.ownership
-        if owner is not None and self.lock.is_held:
-            owner = owner._replace(delivery=self.lock.first_delivery)
-        await publish_confirmed(self._transport, task, owner=owner)
+        await publish_confirmed(self._transport, task, owner=self.lock.task_owner)
 
     async def write(self, *written: Record) -> None:
         """Append records to the history, with one sync."""
         errors = await self._transport.channel.publish_all(
             [("", self.run, self._properties(one), one.body, True) for one in written],
-            owner=self.lock.owner,
+            owner=self.lock.record_owner,
         )
         for error in filter(None, errors):
             raise error
 
     async def write_version(self, record: Record) -> None:
         """Append a record that must not arrive once another worker has the run. It may get lost."""
-        if self.lock.ownership is None:
-            self.lock.try_publish(record.body, self.run, self._properties(record))
-        else:
-            await self.write(record)
+        await self.lock.write_fenced(self.stamp(record), self.write)
 
     def stamp(self, record: Record) -> Record:
         """Fill in the fields that say when, and by which code, a record was written."""

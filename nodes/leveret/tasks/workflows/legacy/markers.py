@@ -15,9 +15,8 @@ from typing import Final
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import new_id
-
-from . import messages
-from .delivered import DeliveredRecord
+from leveret.tasks.workflows import messages
+from leveret.tasks.workflows.delivered import DeliveredRecord
 
 CRASH_WINDOW_MS: Final = 600_000
 """The maximum age of a leftover marker record that counts as a worker crash. Older markers are
@@ -25,21 +24,28 @@ ignored, because nodes and networks fail occasionally."""
 
 
 class Markers:
-    """The markers in one run's history."""
+    """The markers in one run's history. An owner's marker `is_shared`."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_shared: bool) -> None:
+        self._is_shared = is_shared
         self.own_id: str | None = None
         """The ID of the marker that this worker has written, or shares."""
         self._written_id: str | None = None
         self.delivered: dict[str, DeliveredRecord] = {}
 
-    def create(self, wakeups: Sequence[DeliveredRecord] = (), *, is_shared: bool) -> Record:
+    def create(self, wakeups: Sequence[DeliveredRecord] = ()) -> Record:
         """Return a new marker for this worker to write."""
-        name = records.SHARED_MARKER if is_shared else ""
+        name = records.SHARED_MARKER if self._is_shared else ""
         starts = (message for record, message in wakeups if record.kind == records.START)
         has_first_worker_died = any(message.redelivered for message in starts)
         id_ = self.own_id = self._written_id = new_id()
         return Record(records.WORKER_MARKER, id_, name=name, after=int(has_first_worker_died))
+
+    def for_release(self) -> list[Record]:
+        """Return the marker, if any, that saves the next owner a sync if it is written now."""
+        if self._is_shared and self.own_id is None:
+            return [self.create()]
+        return []
 
     def share(self, versions: str) -> bool:
         """Use the shared marker of workers with these versions. Return False if there is none."""
@@ -69,8 +75,8 @@ class Markers:
         since_ms = messages.now_ms() - CRASH_WINDOW_MS
         return count + sum(one in lost and one.at_ms > since_ms for one in recent)
 
-    async def remove(self, *, keep_own: bool) -> None:
+    async def remove(self, *, is_run_open: bool) -> None:
         """Remove the markers, to show that this worker has released the run cleanly."""
         for id_, marker in list(self.delivered.items()):
-            if not (keep_own and id_ == self.own_id):
+            if not (is_run_open and self._is_shared and id_ == self.own_id):
                 await marker.ack()

@@ -1,0 +1,52 @@
+"""Decides where a run must go on as in the earlier release that wrote a part of its history.
+
+Those releases derived keys differently, failed on a wrong signal, and lacked the scheduler's rules
+for cancels and signals. Each change is a version of Leveret's own, like those of `flow.version`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from operator import attrgetter
+from typing import Final
+
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record
+from leveret.tasks.workflows.scheduler import RULES
+
+OWN_KEYS_VERSION: Final = "leveret: own keys"
+"""The name of a version record that Leveret itself writes, when a run first uses keys that earlier
+releases derive differently. Their workers then leave the run to a newer one."""
+SET_ASIDE_VERSION: Final = "leveret: wrong signals are set aside"
+"""Likewise, when a run first survives a signal that would fail it in an earlier release."""
+RULES_FORMAT: Final = 3
+"""The first format of records whose writers know the scheduler's `RULES`."""
+OWN_VERSIONS: Final = frozenset({OWN_KEYS_VERSION, SET_ASIDE_VERSION, *RULES})
+
+
+def knows_rules(written: Record) -> bool:
+    """Return whether the writer of a record has the scheduler's rules."""
+    return written.format >= RULES_FORMAT
+
+
+def all_know_rules(history: History) -> bool:
+    """Return whether a run's caller and all its workers so far have the scheduler's rules."""
+    written = (history.latest_start, *filter(attrgetter("epoch"), history.events))
+    return all(record is not None and knows_rules(record) for record in written)
+
+
+class KeyVersion:
+    """Finds the position from which a run's branches have keys of their own."""
+
+    def __init__(self, history: History, store_version: Callable[[str], Record]) -> None:
+        self._history = history
+        self._store_version = store_version
+        self._record = history.versions.get(OWN_KEYS_VERSION)
+
+    def applies_at(self, position: int) -> bool:
+        """Return False if an older worker may have used one key for the branches from here."""
+        history = self._history
+        may_be_used = history.has_old_records and position <= history.delivered_position
+        if self._record is None and not may_be_used:
+            self._record = self._store_version(OWN_KEYS_VERSION)
+        return self._record is not None and self._record.after <= position
