@@ -2,6 +2,8 @@
 
 import pytest
 
+from tests.support.waiting import WITHIN_S
+
 APP = """
     os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
     import asyncio, threading, django
@@ -234,6 +236,19 @@ def test_an_async_task_fails_if_its_tenant_cannot_be_selected(project):
 
     assert "the schema 'north' can't be selected" in " ".join(error)
     assert [] == project.notes()
+
+
+def test_only_a_worker_with_async_tasks_refuses_an_unknown_asyncio(project):
+    change = "del asyncio._enter_task"
+    project.define(APP, change, "@app.task\nasync def job(): pass")
+    assert 0 != project.start("worker", "-P", "threads").wait(WITHIN_S)
+    log = (project.folder / "0.log").read_text()
+    assert "asyncio:_enter_task. Upgrade Leveret" in log
+    assert "Traceback" not in log
+
+    project.define(APP, change, "@app.task\ndef job(): return 'done'")
+    project.start("worker", "-P", "threads")
+    assert ["done"] == project.call("print(job.delay().get(50))")
 
 
 def test_a_command_sends_its_calls_at_exit_and_a_worker_sends_those_of_a_crash(project):

@@ -34,8 +34,11 @@ def current_loop() -> Loop:
     """
     if trio.lowlevel.in_trio_task():
         return TrioLoop()
-    asyncio = sys.modules.get("asyncio")
-    if asyncio is not None and asyncio._get_running_loop() is not None:
+    try:
+        sys.modules["asyncio"].get_running_loop()
+    except (KeyError, RuntimeError):
+        pass
+    else:
         from .asyncio_loop import AsyncioLoop  # noqa: PLC0415 - other programs start faster
 
         return AsyncioLoop()

@@ -203,7 +203,11 @@ class AsyncioLoop:
         self._loop = asyncio.get_running_loop()
 
     def check_thread(self) -> None:
-        if asyncio._get_running_loop() is not self._loop:
+        try:
+            running = asyncio.get_running_loop()
+        except RuntimeError:
+            running = None
+        if running is not self._loop:
             raise Misuse(
                 "this connection was opened in another thread or another event loop. Call it "
                 "through asyncio.run_coroutine_threadsafe(), or use leveret.client.blocking, which "

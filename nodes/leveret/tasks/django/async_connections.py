@@ -13,16 +13,16 @@ import re
 import time
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import Any, Final
 
 import django.utils.asyncio
-from asgiref.sync import SyncToAsync
 from django.db import close_old_connections, connections
 from django.db.backends.signals import connection_created
 from django.utils.connection import ConnectionProxy
 
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.runtime import hook_thread, loop_bridge, tenants
+from leveret.tasks.runtime import hook_thread, tenants
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.database import Connections, Database
 
@@ -57,7 +57,7 @@ class DjangoDatabase(Database):
             )
         if self._sharing_tasks and (now := time.monotonic()) >= self._next_ping_at:
             self._next_ping_at = now + PING_INTERVAL_S
-            SyncToAsync.single_thread_executor.submit(close_broken_connections, always_ping=True)
+            hook_thread.submit_shared_query(partial(close_broken_connections, always_ping=True))
         else:
             self._check_shared_connections()
         self._sharing_tasks.add(token := object())
@@ -70,7 +70,7 @@ class DjangoDatabase(Database):
     def _check_shared_connections(self) -> None:
         # Another task may be reading from a cursor. Later queries run after the check.
         check = close_broken_connections if self._sharing_tasks else close_old_connections
-        SyncToAsync.single_thread_executor.submit(check)
+        hook_thread.submit_shared_query(check)
 
     def current(self) -> Connections:
         return {one.alias: one for one in connections.all(initialized_only=True)}
@@ -95,7 +95,7 @@ class DjangoDatabase(Database):
 
 
 def _release_and_get_running_loop() -> asyncio.AbstractEventLoop:
-    if (bridge := loop_bridge.holding()) and not os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
+    if (bridge := hook_thread.holding_bridge()) and not os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE"):
         bridge.release_loop()
     return asyncio.get_running_loop()
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import os
 from datetime import timedelta
@@ -10,7 +9,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 import trio
-from asgiref.sync import SyncToAsync
 from django.apps import apps
 from django.core.cache import close_caches
 from django.core.checks import run_checks
@@ -20,9 +18,10 @@ from django.db.models.functions import Now
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import signals, states
 from leveret.tasks.config.task_options import resolve_option
+from leveret.tasks.endpoint.shared_loop import running_loop
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.execution.runner import exception_to_dict
-from leveret.tasks.runtime import hook_thread, loop_bridge
+from leveret.tasks.runtime import hook_thread
 
 from . import outbox, tables
 from .async_connections import DjangoDatabase, close_broken_connections
@@ -80,7 +79,7 @@ def _close_before_fork(**_: object) -> None:
 
 def _close_stale_connections(sender: object, **_: object) -> None:
     """Close broken or expired database connections, before and after each task."""
-    if asyncio._get_running_loop():  # no query runs here
+    if running_loop():  # no query runs here
         return
     request = getattr(sender, "request", None)
     if request is None or not request.is_eager:  # an eager task shares its caller's connection
@@ -179,13 +178,13 @@ class _ResultTableWriter:
 
 def _write_row(fields: dict[str, Any], *, has_failed: bool) -> None:
     """Store a row from a thread that may query."""
-    if bridge := loop_bridge.holding():
+    if bridge := hook_thread.holding_bridge():
         bridge.after_release.append(partial(_write_row, fields, has_failed=has_failed))
-    elif trio.lowlevel.in_trio_run() or asyncio._get_running_loop():
-        loop_bridge.submit_query(_store_row, fields)
+    elif trio.lowlevel.in_trio_run() or running_loop():
+        hook_thread.submit_query(partial(_store_row, fields))
     elif hook_thread.is_current() and not connections.all(initialized_only=True):
         # A connection for each async task would be too many.
-        SyncToAsync.single_thread_executor.submit(_store_row, fields).result()
+        hook_thread.submit_shared_query(partial(_store_row, fields)).result()
     else:
         if has_failed:
             close_broken_connections(always_ping=True)  # that may be why the task has failed

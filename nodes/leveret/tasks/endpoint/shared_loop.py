@@ -90,12 +90,19 @@ def call_soon(callback: Callable[[], None]) -> bool:
     return loop is not None and bool(loop.call_soon_threadsafe(callback))
 
 
+def running_loop() -> asyncio.AbstractEventLoop | None:
+    """Return the asyncio loop that runs in the current thread, without importing asyncio."""
+    try:
+        loop: asyncio.AbstractEventLoop = sys.modules["asyncio"].get_running_loop()
+    except (KeyError, RuntimeError):
+        return None
+    return loop
+
+
 def holds_up_loop() -> bool:
     """Return whether the shared loop can't run while the current thread is blocked."""
     loop = _loops_by_pid.get(os.getpid())
-    return loop is not None and (
-        is_loop_blocked.get() or sys.modules["asyncio"]._get_running_loop() is loop
-    )
+    return loop is not None and (is_loop_blocked.get() or running_loop() is loop)
 
 
 class _Job:

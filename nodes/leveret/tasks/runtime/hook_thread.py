@@ -9,20 +9,25 @@ from __future__ import annotations
 
 import sys
 import threading
-from collections.abc import Awaitable, Callable
-from contextvars import Context, copy_context
+from collections.abc import Awaitable, Callable, Iterable
+from concurrent.futures import Future
+from contextvars import Context, ContextVar, copy_context
 from functools import cache, partial
 from importlib.util import find_spec
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from outcome import Outcome
 
 from leveret.tasks import signals
+from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.endpoint import shared_loop
 from leveret.tasks.support import hooks
 
 from .async_library import ASYNCIO
 from .database import Database
+
+if TYPE_CHECKING:
+    from leveret.tasks.compat.async_hooks.loop_bridge import LoopBridge
 
 T = TypeVar("T")
 
@@ -35,6 +40,31 @@ _SIGNALS: Final = (
 
 database = Database()
 """Django's worker set-up replaces it."""
+current_bridge: Final[ContextVar[LoopBridge | None]] = ContextVar("loop_bridge", default=None)
+
+
+@cache
+def _bridge_class() -> Callable[..., LoopBridge]:
+    # Imported by name, so that other apps need neither asgiref nor private functions.
+    found: type[LoopBridge] = import_by_name(
+        "leveret.tasks.compat.async_hooks.loop_bridge:LoopBridge"
+    )
+    return found
+
+
+@cache
+def _submit_function() -> Any:
+    return import_by_name("leveret.tasks.compat.async_hooks.private_api:submit_to_shared_thread")
+
+
+def check_support(tasks: Iterable[Any], *, is_traced: bool) -> None:
+    """Load what the async tasks will need, so that a worker fails before it takes their calls.
+
+    Raises:
+        ImproperlyConfigured: this version of Python or asgiref isn't supported.
+    """
+    if (database.is_used or is_traced) and any(task.is_async for task in tasks) and _is_available():
+        _bridge_class()
 
 
 def is_needed(task: Any, library: str, *, is_traced: bool = False) -> bool:
@@ -62,9 +92,7 @@ def is_current() -> bool:
 
 async def run(function: Callable[[], T]) -> T:
     """Call a function in a new hook thread. Call this from asyncio."""
-    from .loop_bridge import LoopBridge  # noqa: PLC0415 - it needs asgiref
-
-    bridge = LoopBridge(sys.modules["asyncio"].get_running_loop(), database)
+    bridge = _bridge_class()(sys.modules["asyncio"].get_running_loop(), database)
     outcomes: list[Outcome[T]] = []
 
     def main() -> None:
@@ -78,16 +106,12 @@ async def run(function: Callable[[], T]) -> T:
 
 def wait_for(function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any) -> T:
     """Run the coroutine of this hook thread's task, with what the hooks have set up."""
-    from .loop_bridge import current  # noqa: PLC0415 - likewise
-
-    return current().wait_for(partial(function, *args, **kwargs))
+    return _own_bridge().wait_for(partial(function, *args, **kwargs))
 
 
 def wait_for_errback(function: Callable[[], Awaitable[object]]) -> None:
     """Run an async errback on the loop, with the tenant of the current thread, whichever it is."""
-    from .loop_bridge import LoopBridge  # noqa: PLC0415 - likewise
-
-    bridge = LoopBridge(loop := shared_loop.get_loop(), database)
+    bridge = _bridge_class()(loop := shared_loop.get_loop(), database)
     outcomes: list[Outcome[object]] = []
     loop.call_soon_threadsafe(loop.create_task, bridge.serve(), context=Context())
     copy_context().run(bridge.run, partial(bridge.wait_for, function), outcomes.append)
@@ -96,6 +120,30 @@ def wait_for_errback(function: Callable[[], Awaitable[object]]) -> None:
 
 def detach_background_work() -> None:
     """Keep later hooks from changing the tenant of the asyncio tasks that hooks have started."""
-    from .loop_bridge import current  # noqa: PLC0415 - likewise
+    _own_bridge().queries.detach()
 
-    current().queries.detach()
+
+def _own_bridge() -> LoopBridge:
+    bridge = current_bridge.get()
+    assert bridge is not None, "this is a hook thread"
+    return bridge
+
+
+def holding_bridge() -> LoopBridge | None:
+    """Return the bridge through which the current thread holds the loop, if it does."""
+    bridge = current_bridge.get()
+    return bridge if bridge and bridge.is_held_here else None
+
+
+def submit_query(function: Callable[[], object]) -> None:
+    """Call a function in the thread in which the current coroutine's queries run."""
+    if bridge := current_bridge.get():
+        bridge.queries.submit(function)
+    else:
+        submit_shared_query(function)
+
+
+def submit_shared_query(function: Callable[[], T]) -> Future[T]:
+    """Call a function in the thread whose database connections the coroutines share."""
+    future: Future[T] = _submit_function()(function)
+    return future

@@ -10,16 +10,18 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 from leveret.client import ChannelClosed
+from leveret.tasks.app.trace import has_tracer
 from leveret.tasks.bootsteps import Blueprint, Consumer, ConsumerStep, Delivery
-from leveret.tasks.compat.moved_tasks import warn_of_moved_tasks
 from leveret.tasks.compat.worker_internals import check_worker_internals
 from leveret.tasks.endpoint.async_transport import declare_bound_queue
 from leveret.tasks.endpoint.failed_messages import give_up
 from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError
 from leveret.tasks.protocol import serialization
 from leveret.tasks.routing import from_kombu
+from leveret.tasks.runtime import hook_thread
 from leveret.tasks.support.unused_keywords import check_unused
 
+from .legacy.moved_tasks import warn_of_moved_tasks
 from .pools import thread_pool
 
 if TYPE_CHECKING:
@@ -40,6 +42,7 @@ class BootstepRunner:
     def __init__(self, app: App, worker: object, options: Mapping[str, object]) -> None:
         self._app = app
         check_worker_internals(app)
+        hook_thread.check_support(app.tasks.values(), is_traced=has_tracer())
         warn_of_moved_tasks(app)
         self._worker = worker
         self._options = options

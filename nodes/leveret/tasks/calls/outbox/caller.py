@@ -9,7 +9,7 @@ from contextvars import copy_context
 from threading import get_ident
 from typing import Any, TypeVar
 
-from leveret.tasks.runtime import thread_locals
+from leveret.tasks.compat import thread_locals
 
 T = TypeVar("T")
 

@@ -14,10 +14,10 @@ from copy import copy
 from functools import partial
 from typing import Any, TypeVar
 
-from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+from leveret.tasks.compat import thread_locals
+from leveret.tasks.runtime.database import Connections, Database
 
-from . import thread_locals
-from .database import Connections, Database
+from .private_api import submit_to_shared_thread
 
 T = TypeVar("T")
 
@@ -33,18 +33,12 @@ class QueryExecutor(Executor):
         self._jobs: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
         self._lock = threading.Lock()
 
-    def make_current(self) -> None:
-        """Receive the calls of the current context."""
-        key = ThreadSensitiveContext()
-        SyncToAsync.context_to_thread_executor[key] = self
-        SyncToAsync.thread_sensitive_context.set(key)
-
     def submit(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
         """Schedule a call."""
         call = partial(function, *args, **kwargs)
         with self._lock:
             if self.is_detached:
-                return SyncToAsync.single_thread_executor.submit(self._call, call)
+                return submit_to_shared_thread(self._call, call)
             future: Future[T] = Future()
             self._jobs.put(partial(self._complete, future, call))
             return future
@@ -90,4 +84,4 @@ class QueryExecutor(Executor):
             self.is_detached = True
             while not self._jobs.empty():
                 if job := self._jobs.get():
-                    SyncToAsync.single_thread_executor.submit(job)
+                    submit_to_shared_thread(job)

@@ -13,22 +13,21 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextlib import ExitStack, contextmanager, nullcontext
-from contextvars import Context, ContextVar, copy_context
+from contextvars import Context, copy_context
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
-from asgiref.sync import SyncToAsync, _restore_context
 from outcome import Outcome, acapture, capture
 
+from leveret.tasks.compat import thread_locals
+from leveret.tasks.runtime.database import Database
+from leveret.tasks.runtime.hook_thread import current_bridge
 from leveret.tasks.support import hooks
 
-from . import thread_locals
-from .database import Database
+from . import private_api
 from .query_executor import QueryExecutor
 
 T = TypeVar("T")
-
-_current: Final[ContextVar[LoopBridge | None]] = ContextVar("loop_bridge", default=None)
 
 
 class LoopBridge:
@@ -44,6 +43,11 @@ class LoopBridge:
         self._hold = ExitStack()
         self._holder: int | None = None
 
+    @property
+    def is_held_here(self) -> bool:
+        """Whether the current thread holds the loop."""
+        return self._holder == threading.get_ident()
+
     # On the loop
 
     async def serve(self) -> None:
@@ -58,7 +62,7 @@ class LoopBridge:
 
     def wrap_child(self, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         """Make a new asyncio task see what the hooks have set up."""
-        is_from_hook = self._holder == threading.get_ident()
+        is_from_hook = self.is_held_here
         if is_from_hook:
             self.queries.read_thread_state()
 
@@ -70,15 +74,15 @@ class LoopBridge:
         return run() if is_from_hook or self.queries.values else work
 
     def _enter(self, context: Context) -> None:
-        _restore_context(context)  # asgiref hides its locals from other threads until then
+        private_api.restore_context(context)  # or else asgiref hides another thread's locals
         self._database.follow(self.queries.connections)
 
     # In the thread
 
     def run(self, function: Callable[[], T], report: Callable[[Outcome[T]], None]) -> None:
         """Call a function that may call hooks and, once, `wait_for`."""
-        _current.set(self)
-        self.queries.make_current()
+        current_bridge.set(self)
+        private_api.use_executor(self.queries)
         earlier, hooks.this_thread.scope = hooks.this_thread.scope, self._holding_loop
         try:
             report(capture(function))
@@ -124,7 +128,7 @@ class LoopBridge:
         queries.serve()
         hooks.this_thread.scope = self._holding_loop
         queries.detach()
-        _restore_context(context)
+        private_api.restore_context(context)
         return outcomes.pop().unwrap()
 
     @contextmanager
@@ -149,15 +153,15 @@ class LoopBridge:
             self._hold.callback(self._set_running_loop, None)
             self._set_running_loop(self._loop)
             if task and not asyncio.current_task():  # since Python 3.14, each thread has its own
-                asyncio._enter_task(self._loop, task)
-                self._hold.callback(asyncio._leave_task, self._loop, task)
+                private_api.enter_task(self._loop, task)
+                self._hold.callback(private_api.leave_task, self._loop, task)
             yield
         finally:
             self.release_loop()
 
     def _set_running_loop(self, loop: asyncio.AbstractEventLoop | None) -> None:
         used = self._database.current()  # Django has separate ones while a loop runs
-        asyncio._set_running_loop(loop)
+        private_api.set_running_loop(loop)
         self._holder = threading.get_ident() if loop else None
         self._database.use(used)
 
@@ -168,31 +172,12 @@ class LoopBridge:
             self.after_release.pop(0)()
 
 
-def current() -> LoopBridge:
-    """Return the bridge of the current hook thread."""
-    bridge = _current.get()
-    assert bridge is not None
-    return bridge
-
-
-def holding() -> LoopBridge | None:
-    """Return the bridge through which the current thread holds the loop, if it does."""
-    bridge = _current.get()
-    return bridge if bridge and bridge._holder == threading.get_ident() else None
-
-
-def submit_query(function: Callable[..., object], *args: object) -> None:
-    """Call a function in the thread in which the current coroutine's queries run."""
-    bridge = _current.get()
-    (bridge.queries if bridge else SyncToAsync.single_thread_executor).submit(function, *args)
-
-
 @lru_cache(maxsize=1)
 def _install_task_factory(loop: Any) -> None:
     earlier = loop.get_task_factory()
 
     def create(loop: Any, work: Coroutine[Any, Any, Any], **options: Any) -> Any:
-        bridge = _current.get()
+        bridge = current_bridge.get()
         wrapped = bridge.wrap_child(work) if bridge and asyncio.iscoroutine(work) else work
         if earlier is not None:
             task = earlier(loop, wrapped, **options)

@@ -1,0 +1,69 @@
+"""Everything that Leveret uses of asyncio and asgiref beyond their public interfaces.
+
+Any release of those may change these names, so importing this module checks them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import platform
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from pkgutil import resolve_name
+from typing import Any, Final, TypeVar
+
+import asgiref.sync
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+
+from leveret.tasks.exceptions import ImproperlyConfigured
+
+T = TypeVar("T")
+
+TESTED_PYTHON: Final = "3.14"
+TESTED_ASGIREF: Final = "3.14.0"
+_ARGUMENT_COUNTS: Final = {
+    "asyncio:_enter_task": 2,
+    "asyncio:_leave_task": 2,
+    "asyncio:_set_running_loop": 1,
+    "asgiref.sync:_restore_context": 1,
+    "asgiref.sync:SyncToAsync.context_to_thread_executor.__setitem__": 2,
+    "asgiref.sync:SyncToAsync.single_thread_executor.submit": 1,
+    "asgiref.sync:SyncToAsync.thread_sensitive_context.set": 1,
+}
+
+
+def _can_call(name: str, argument_count: int) -> bool:
+    try:
+        inspect.signature(resolve_name(name)).bind(*range(argument_count))
+    except (AttributeError, TypeError):
+        return False
+    except ValueError:  # a compiled function may have no signature
+        pass
+    return True
+
+
+if _changed := [name for name, count in _ARGUMENT_COUNTS.items() if not _can_call(name, count)]:
+    raise ImproperlyConfigured(
+        "Leveret can't run `async def` tasks and steps with Django or a tracer on Python "
+        f"{platform.python_version()} and asgiref {asgiref.__version__}, where these functions are "
+        f"missing or have changed: {', '.join(_changed)}. Upgrade Leveret, or use Python "
+        f"{TESTED_PYTHON} and asgiref {TESTED_ASGIREF}, or write them with a plain def"
+    )
+
+enter_task: Final = asyncio._enter_task
+leave_task: Final = asyncio._leave_task
+set_running_loop: Final = asyncio._set_running_loop
+restore_context: Final = asgiref.sync._restore_context
+
+
+def submit_to_shared_thread(function: Callable[..., T], /, *args: Any) -> Future[T]:
+    """Call a function in the thread that `sync_to_async` uses by default."""
+    return SyncToAsync.single_thread_executor.submit(function, *args)
+
+
+def use_executor(executor: Executor) -> None:
+    """Send the `sync_to_async` calls of the current context to `executor`."""
+    key = ThreadSensitiveContext()
+    SyncToAsync.context_to_thread_executor[key] = executor
+    SyncToAsync.thread_sensitive_context.set(key)
