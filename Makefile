@@ -30,6 +30,10 @@ BASE := main
 NEWER := 3.12 3.13 3.14
 # A Python is missing if it isn't on the PATH, or is only a shim that doesn't run.
 MISSING = $(shell for version in $(NEWER); do python$$version -c '' 2> /dev/null || echo $$version; done)
+# The hooks of async tasks need private functions of asyncio, so CI tries them on the newest Python.
+NEWEST_PYTHON ?= python$(lastword $(NEWER))
+NEWEST_STAGE = $(shell $(NEWEST_PYTHON) -c '' 2> /dev/null && echo ,hooks-newest)
+NEWEST_NOTE = $(if $(NEWEST_STAGE),,--note 'NOT TESTED because $(NEWEST_PYTHON) is missing: make hooks-newest')
 # Tests that newer Pythons skip: real processes, third-party clients and long simulations.
 NOT_NEWER := tests/conformance tests/cluster tests/foreign tests/chaos/test_real_cluster.py \
 	tests/chaos/test_simulation.py tests/chaos/test_mutations.py tests/chaos/test_model.py \
@@ -46,7 +50,7 @@ CLIENTS := $(VENV)/.proton $(NODE:%=%/node_modules/.installed)
 .DEFAULT_GOAL := help
 .PHONY: help cluster unit test test-changed test-slow ci costs soak soak-tests soak-simulated \
 	check chaos bench docs site release upgrade lint unit-tests not-slow changed slow \
-	coverage quick quick-oldest slow-oldest client-oldest
+	coverage quick quick-oldest slow-oldest client-oldest hooks-newest
 
 help: ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{ printf "  make %-12s %s\n", $$1, $$2 }'
@@ -65,13 +69,14 @@ test: $(VENV)/.installed ## in four minutes: check, the quick tests, some seeds,
 test-changed: $(VENV)/.installed ## the same, and the slow tests that cover what has changed since BASE=main
 	@$(BIN)/python .ci/stages.py --background check changed
 
-test-slow: $(VENV)/.installed ## the slow tests, the site, and old dependencies
-	@$(BIN)/python .ci/stages.py --background site,quick-oldest,client-oldest slow
+test-slow: $(VENV)/.installed ## the slow tests, the site, old dependencies, and async hooks on the newest Python
+	@$(BIN)/python .ci/stages.py --background site,quick-oldest,client-oldest$(NEWEST_STAGE) slow \
+		$(NEWEST_NOTE)
 
 # CI=true seeds all randomness, so that results are reproducible; see tests/conftest.py.
 ci: $(VENV)/.installed ## in 45 minutes: test and then test-slow, measuring each test
 	@rm -rf $(MEASUREMENTS)
-	@CI=true MEASURE=--measure=$(MEASUREMENTS) $(BIN)/python .ci/stages.py test test-slow
+	@CI=true MEASURE=--measure=$(MEASUREMENTS) $(BIN)/python .ci/stages.py test test-slow $(NEWEST_NOTE)
 
 costs: $(VENV)/.installed ## record the last measurements in tests/costs.toml; or measure TESTS="PATH..."
 ifdef TESTS
@@ -180,6 +185,11 @@ sed -n '/^dependencies/,/^]/s/^ *"\([^>"]*\)>=\([0-9.]*\).*/\1==\2/p' $< > $(@D)
 $(BIN)/python -m pip install --quiet --no-compile --no-deps --target $(@D) --requirement $(@D).txt
 touch $@
 endef
+
+hooks-newest:
+	.ci/prepare --hooks .venv-newest $(NEWEST_PYTHON)
+	.venv-newest/bin/python $(PYTEST) tests/tasks/test_private_api.py tests/tasks/test_django_worker.py \
+		-k 'not outbox and not at_exit'
 
 unit-3.%:
 	.ci/prepare .venv-3.$* python3.$*

@@ -31,3 +31,15 @@ jobs:
           fetch-depth: 0 # the upgrade tests run earlier releases
           persist-credentials: false
       - run: .ci/run
+
+  hooks-newest:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.14"
+      - run: make hooks-newest
