@@ -373,6 +373,17 @@ async def test_a_held_format_has_only_the_list(
             await (await erase.s().set(task_id="order-7").send())
 
 
+async def test_the_http_api_revokes_while_the_format_is_held(
+    app, erase, autojump_clock, monkeypatch
+):
+    monkeypatch.setattr(Format, "REVOCATIONS", 99)
+    async with managed() as here:
+        await here.api.call("POST", "/api/tasks/%2F/order-7/revoke")
+        async with worker(app, here.cluster.url):
+            with pytest.raises(TaskRevokedError):
+                await (await erase.s().set(task_id="order-7").send())
+
+
 async def test_requests_need_valid_stamps_and_permissions(autojump_clock):
     async with managed() as here:
         send = partial(ask, here.cluster.url)
