@@ -110,6 +110,12 @@ def test_status_fails_with_a_hint_if_no_worker_runs(farm):
     assert "no worker answered: check that one is running" in found.output
 
 
+def test_a_script_can_revoke_a_call_while_no_worker_runs(farm):
+    found = run("control", "revoke", "order-7", "-A", "farm", "--json", "-t", 0.1)
+
+    assert (0, "{}\n") == (found.exit_code, found.stdout)
+
+
 def test_a_probe_needs_only_a_broker_and_fails_without_a_worker(farm, leveret_blocking_broker):
     found = run("-b", leveret_blocking_broker.url, "inspect", "ping", "--json", "-t", 0.1)
     current_app.close()

@@ -194,7 +194,16 @@ def _broadcast(
     if command_name == "shutdown":
         return
     by_worker = flatten_reply(replies)
-    _print_replies(by_worker, as_json=as_json, is_brief=is_brief)
+    if as_json:
+        click.echo(json.dumps(by_worker, indent=2, default=str))
+    is_stored = command_name in {"revoke", "revoke_by_stamped_headers", "terminate"}
+    if not by_worker and not (as_json and is_stored):
+        raise NoWorkers(
+            "no worker answered: check that one is running on the same broker, or wait longer"
+            " with -t"
+        )
+    if not as_json:
+        _print_replies(by_worker, is_brief=is_brief)
     unknown = {"error": f"no such command: {command_name!r}"}
     celery_refuses = runs_as_celery() and command_name not in COMMANDS
     if celery_refuses and all(reply == unknown for reply in by_worker.values()):
@@ -216,17 +225,8 @@ def _split_signal(arguments: tuple[str, ...]) -> tuple[str, tuple[str, ...]]:
     return name, arguments[1:]
 
 
-def _print_replies(replies: dict[str, Any], *, as_json: bool, is_brief: bool) -> None:
+def _print_replies(replies: dict[str, Any], *, is_brief: bool) -> None:
     """Print the replies. Scripts parse them, so Celery's "pong" and "OK" get separate lines."""
-    if as_json:
-        click.echo(json.dumps(replies, indent=2, default=str))
-    if not replies:
-        raise NoWorkers(
-            "no worker answered: check that one is running on the same broker, or wait longer"
-            " with -t"
-        )
-    if as_json:
-        return
     for name, value in sorted(replies.items()):
         text = value.get("ok", value.get("error")) if isinstance(value, dict) else None
         if text is None:
