@@ -426,7 +426,7 @@ class ClusterLimiter:
 
 
 def _pools_of(task: Task[..., Any, Any], request: Request) -> Iterator[PermitPool]:
-    """Yield a pool for each limit that applies to a call. The rate comes last, at the start."""
+    """Yield a pool for each limit that applies to a call. The rate is last, to space out starts."""
     for limit in limits_of(task):
         key_option = limit_key_option(task, limit.option)
         key = key_of(task, key_option, request)

@@ -33,7 +33,7 @@ class Receipt(Struct):
     early_ack: Callable[[], Awaitable[bool | None]] | None = None
     """Waits for the acknowledgement that was sent as the task started."""
     may_be_acknowledged: bool = False
-    """Whether that may have removed the message. Then a refused result would be lost."""
+    """Whether an early ack may have removed the message, so a refused result would be lost."""
 
     @property
     def is_interrupted(self) -> bool:
@@ -54,7 +54,7 @@ class OwnershipScheme(Protocol):
     # Before a redelivered or resent task starts
 
     async def wait_for_news(self, request: Request, facts: DeliveryFacts) -> None:
-        """Wait for what the previous worker, or its successor, has to say."""
+        """Wait for the previous worker's lease, or for the report of its crash."""
 
     async def has_finished(self, request: Request, receipt: Receipt) -> bool:
         """Return whether the attempt has finished. Wait while it is running somewhere."""
@@ -77,4 +77,4 @@ class OwnershipScheme(Protocol):
         """Keep a finished attempt from running again, in case its acknowledgement is lost."""
 
     async def on_refused(self, delivery: Message) -> None:
-        """Wait until a message may be requeued whose result the broker has refused."""
+        """After the broker has refused a result, wait until its message may be requeued."""

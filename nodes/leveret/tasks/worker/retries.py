@@ -44,7 +44,7 @@ async def retry_in_place(
     if len(messages) != 1 or attempt.request.earlier_retries:
         return False
     if KEY_HEADER in delivery.headers:
-        return False  # A purge would remove it unseen, and its key would block new calls.
+        return False  # A purge would remove the retry, but leave its unique key locked.
     [successor] = messages
     headers: dict[str, Any] = successor.properties.headers or {}
     try:

@@ -73,7 +73,7 @@ async def follow(worker: WorkerState, mailbox: WorkerMailbox, channel: Channel) 
 
 
 async def _read_unstored(mailbox: WorkerMailbox, channel: Channel, marker: str) -> int:
-    """Apply what only this stream has, and return the marker's offset."""
+    """Apply the announcements that aren't stored by key, and return the marker's offset."""
     deliveries = channel.consume(REVOCATION_STREAM, offset="first", arguments=_WITHOUT_STORED)
     async with deliveries:
         async for message in deliveries:

@@ -15,7 +15,7 @@ failure is reported without a check, so a quicker takeover only repeats a report
 NEWS_TIMEOUT_S: Final = 1.0
 """The longest wait for the crash report or lease of a redelivered task's previous worker."""
 POLL_INTERVAL_S: Final = 5.0
-"""The longest time between two questions about a call that runs elsewhere."""
+"""The longest interval between polls for a call that runs elsewhere."""
 
 # Only for the fallback
 

@@ -135,7 +135,7 @@ class RunStates:
         return self._change_status(answer.status)
 
     def _on_error(self, error: Exception) -> None:
-        """Go on through an outage. A run that wasn't kept has left its result to its starter."""
+        """Keep following through an outage. If the run is deleted, use its stored result."""
         if not self._status or (isinstance(error, UnknownRun) and not self._start_id):
             raise error
         self._must_ask = False
