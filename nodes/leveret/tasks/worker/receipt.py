@@ -33,7 +33,7 @@ class Receipt(Struct):
     early_ack: Callable[[], Awaitable[bool | None]] | None = None
     """Waits for the acknowledgement that was sent as the task started."""
     may_be_acknowledged: bool = False
-    """Whether an early ack may have removed the message, so a refused result would be lost."""
+    """Whether an early ack may have removed the message. A refused result is then lost."""
 
     @property
     def is_interrupted(self) -> bool:

@@ -72,7 +72,7 @@ KEY_CHECK_DELAY_MIN_MS: Final = 500
 KEY_CHECK_DELAY_MAX_MS: Final = 60_000
 """The bounds of the time after which a worker checks whether a run still needs its ordered key."""
 SHORT_RUN_MS: Final = 1_000
-"""The end of a shorter run costs no report, because new followers ask the broker often."""
+"""A run that ends sooner doesn't report its end, because new followers poll the broker often."""
 SMALL_RESULT_BYTES_MAX: Final = 4096
 """The maximum size of a result that shares an append with another record, or is also sent as a
 direct reply. A larger one gains little, and the broker may refuse it."""

@@ -215,7 +215,7 @@ class Replay:
             self.unstored_refusals.append((report, error))
 
     def exclude_older_workers(self) -> None:
-        """Keep the run from workers that would use the signals that are set aside."""
+        """Keep older workers from this run, because they would use the signals set aside."""
         name = histories.SET_ASIDE_VERSION
         if name not in self.history.versions and name not in self._unread_versions:
             self._store_version(name)
