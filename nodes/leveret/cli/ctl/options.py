@@ -5,10 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import click
 
+from leveret.cli.ctl import variables
 from leveret.cli.exits import BadConfiguration
 
 if TYPE_CHECKING:
@@ -16,26 +17,20 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., object])
 
-URL_VARIABLE: Final = "LEVERET_CTL_URL"
-CA_FILE_VARIABLE: Final = "LEVERET_CTL_CA_FILE"
-CERT_FILE_VARIABLE: Final = "LEVERET_CTL_CERT_FILE"
-KEY_FILE_VARIABLE: Final = "LEVERET_CTL_KEY_FILE"
-TOKEN_FILE_VARIABLE: Final = "LEVERET_CTL_TOKEN_FILE"  # noqa: S105 - only its name
-
 
 def url_options(command: F) -> F:
     """Add `--url` and its credentials, which may come before or after the command's name."""
     text = "Ask a node over HTTP, as in https://USER@HOST:15671"
-    return _add_option(credential_options(command), "--url", URL_VARIABLE, "URL", text)
+    return _add_option(credential_options(command), "--url", variables.URL, "URL", text)
 
 
 def credential_options(command: F) -> F:
     """Add the options for the files that `RemoteNode` reads."""
     for flag, variable, text in (
-        ("--token-file", TOKEN_FILE_VARIABLE, "OAuth 2 token for --url, instead of a password"),
-        ("--key-file", KEY_FILE_VARIABLE, "Key of the client certificate"),
-        ("--cert-file", CERT_FILE_VARIABLE, "Client certificate for --url"),
-        ("--ca-file", CA_FILE_VARIABLE, "CA that signed the certificate of --url"),
+        ("--token-file", variables.TOKEN_FILE, "OAuth 2 token for --url, instead of a password"),
+        ("--key-file", variables.KEY_FILE, "Key of the client certificate"),
+        ("--cert-file", variables.CERT_FILE, "Client certificate for --url"),
+        ("--ca-file", variables.CA_FILE, "CA that signed the certificate of --url"),
     ):
         command = _add_option(command, flag, variable, "FILE", text)
     return command
@@ -91,11 +86,11 @@ def quiet_options(command: F) -> F:
 def chosen_remote(data_dir: Path | None, node_name: str | None) -> RemoteNode | None:
     """Return the node that a URL names, or None for a node on this machine."""
     given = click.get_current_context().meta
-    url = given.get(URL_VARIABLE, os.environ.get(URL_VARIABLE) or None)
+    url = given.get(variables.URL, os.environ.get(variables.URL) or None)
     if url is None:
         return None
     if data_dir is not None or node_name is not None:
-        if URL_VARIABLE in given:
+        if variables.URL in given:
             raise BadConfiguration("--url cannot be used together with --data-dir or --node")
         return None
     from leveret.cli.ctl.remote import RemoteNode  # noqa: PLC0415 - TLS is slow to import
@@ -108,5 +103,5 @@ def require_local(remote: RemoteNode | None) -> None:
     if remote is not None:
         raise BadConfiguration(
             f"this command needs the node's data folder, so it doesn't work with --url or "
-            f"{URL_VARIABLE}. Run it on the node's machine, with --data-dir"
+            f"{variables.URL}. Run it on the node's machine, with --data-dir"
         )

@@ -19,7 +19,7 @@ from urllib.parse import quote, unquote, urlsplit
 
 import click
 
-from leveret.cli.ctl import options, tls
+from leveret.cli.ctl import tls, variables
 from leveret.cli.exits import (
     BadConfiguration,
     CommandError,
@@ -30,12 +30,9 @@ from leveret.cli.exits import (
 from leveret.cli.reply_limits import REPLY_BYTES_MAX, REPLY_TIMEOUT_S
 from leveret.node.configuration.text_files import read_secret
 
-PASSWORD_VARIABLE: Final = "LEVERET_CTL_PASSWORD"  # noqa: S105 - only its name
-KEY_PASSWORD_VARIABLE: Final = "LEVERET_CTL_KEY_PASSWORD"  # noqa: S105
-TOKEN_VARIABLE: Final = "LEVERET_CTL_TOKEN"  # noqa: S105
 _URL_ADVICE: Final = (
     "--url must be the address of a management page, such as https://USER@HOST:15671. "
-    f"Put the password into {PASSWORD_VARIABLE}"
+    f"Put the password into {variables.PASSWORD}"
 )
 
 
@@ -79,7 +76,7 @@ class RemoteNode:
         self._opener.add_handler(urllib.request.UnknownHandler())
         if parts.scheme == "https":
             self._opener.add_handler(urllib.request.HTTPSHandler(context=self._make_tls_context()))
-        elif options.CERT_FILE_VARIABLE in flags:
+        elif variables.CERT_FILE in flags:
             raise BadConfiguration("--cert-file needs a URL that begins with https://")
         if uses_proxy:
             self._opener.add_handler(urllib.request.ProxyHandler())
@@ -88,11 +85,11 @@ class RemoteNode:
         return self._flags.get(variable) or os.environ.get(variable) or None
 
     def _make_tls_context(self) -> ssl.SSLContext:
-        context = tls.make_context(self._option(options.CA_FILE_VARIABLE))
-        key_file = self._option(options.KEY_FILE_VARIABLE)
-        if cert_file := self._option(options.CERT_FILE_VARIABLE):
+        context = tls.make_context(self._option(variables.CA_FILE))
+        key_file = self._option(variables.KEY_FILE)
+        if cert_file := self._option(variables.CERT_FILE):
             key_file = key_file or cert_file
-            read_password = partial(_ask_for_password, key_file, KEY_PASSWORD_VARIABLE)
+            read_password = partial(_ask_for_password, key_file, variables.KEY_PASSWORD)
             tls.load_client_certificate(context, cert_file, key_file, read_password)
         elif key_file:
             raise BadConfiguration("--key-file needs the key's certificate in --cert-file")
@@ -100,15 +97,15 @@ class RemoteNode:
 
     def _read_token(self) -> str | None:
         """Return the token, if any. No error shows a value, because it may be the secret."""
-        if "@" in self._url.netloc and options.TOKEN_FILE_VARIABLE not in self._flags:
+        if "@" in self._url.netloc and variables.TOKEN_FILE not in self._flags:
             return None  # A login in the URL overrides the variables.
-        if path := self._option(options.TOKEN_FILE_VARIABLE):
+        if path := self._option(variables.TOKEN_FILE):
             try:
                 token = read_secret(Path(path))
             except (OSError, ValueError) as error:
                 reason = error.strerror if isinstance(error, OSError) else error
                 raise BadConfiguration(f"cannot read the token file: {reason}") from None
-        elif not (token := os.environ.get(TOKEN_VARIABLE, "")):
+        elif not (token := os.environ.get(variables.TOKEN, "")):
             return None
         token = token.removeprefix("\N{BYTE ORDER MARK}").strip()
         if not re.fullmatch(r"[!-~]+", token):
@@ -140,7 +137,7 @@ class RemoteNode:
         if self._url.scheme == "https":
             if text := tls.describe_server_problem(error, self._address, ca_option="--ca-file"):
                 return text
-            has_certificate = bool(self._option(options.CERT_FILE_VARIABLE))
+            has_certificate = bool(self._option(variables.CERT_FILE))
             if text := tls.describe_refusal(error, self._address, has_certificate=has_certificate):
                 return text
         return (
@@ -159,10 +156,10 @@ class RemoteNode:
         if self._url.password is not None:
             return unquote(self._url.password)
         if not self._url.username:
-            return self._default_password or os.environ.get(PASSWORD_VARIABLE, "guest")
+            return self._default_password or os.environ.get(variables.PASSWORD, "guest")
         if self._default_password:
-            return os.environ.get(PASSWORD_VARIABLE, self._default_password)
-        return _ask_for_password(self._user, PASSWORD_VARIABLE)
+            return os.environ.get(variables.PASSWORD, self._default_password)
+        return _ask_for_password(self._user, variables.PASSWORD)
 
     def _error(self, status: int, data: bytes) -> CommandError:
         if 300 <= status < 400:
