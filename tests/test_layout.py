@@ -91,6 +91,12 @@ def test_each_folder_of_the_namespace_is_a_package_with_its_own_types_marker() -
     assert [] == [name(package) for package in PACKAGES if not (package / "py.typed").is_file()]
 
 
+def test_the_import_rules_see_every_folder() -> None:
+    """import-linter skips a folder without `__init__.py`."""
+    skipped = {path.parent.name for path in PRODUCT if not path.with_name("__init__.py").exists()}
+    assert {"leveret", "celery_names"} == skipped
+
+
 def test_no_package_stands_in_both_roots() -> None:
     names = [package.name for package in PACKAGES]
     assert len(names) == len(set(names))

@@ -1,0 +1,1 @@
+"""The format of task messages, and the serializers."""

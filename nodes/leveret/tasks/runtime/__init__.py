@@ -1,0 +1,1 @@
+"""The current app and task, and the worker's side of a task."""
