@@ -156,3 +156,14 @@ def test_a_lone_consumer_gets_the_same_without_taking_turns(limit, own, steps) -
         seen.append(states)
 
     assert seen[0] == seen[1]
+
+
+def test_a_sole_consumer_that_is_always_full_stays_on_the_fast_path() -> None:
+    allocator, busy = PrefetchAllocator(8), consumer(0)
+    allocator.add_consumer(busy, 0, is_auto_ack=False)
+    assert allocator.allocate_to_sole_consumer(busy, 8)
+    for _ in range(3):
+        assert not allocator.allocate_to_sole_consumer(busy, 1)
+        allocator.on_settled(busy)
+        assert [] == list(allocator.rebalance())
+        assert allocator.allocate_to_sole_consumer(busy, 1)

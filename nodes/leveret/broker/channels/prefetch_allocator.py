@@ -123,11 +123,12 @@ class PrefetchAllocator:
             or consumer_share.is_waiting
         ):
             return False
-        if (
-            self._used_slots + count > self.limit
-            or consumer_share.unacked_count + count >= consumer.prefetch
-        ):
+        channel_room = self.limit - self._used_slots - count
+        own_room = consumer.prefetch - consumer_share.unacked_count - count
+        # A used-up share needs a `rebalance`, unless the channel has no slot left to give.
+        if channel_room < 0 or own_room < 0 or (channel_room and not own_room):
             return False
+        consumer_share.is_waiting = not own_room
         consumer_share.granted_count = max(consumer_share.granted_count - count, 0)
         consumer_share.unacked_count += count
         self._used_slots += count
