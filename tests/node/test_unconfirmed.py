@@ -222,6 +222,31 @@ def test_publishes_share_log_entries_for_10_ms_unless_a_consumer_waits(nodes) ->
     play(main, nodes=nodes)
 
 
+@pytest.mark.parametrize(("backlog", "is_deferred"), [(20, False), (40, False), (100, True)])
+def test_publishes_share_log_entries_if_the_backlog_lasts_for_50_ms(backlog, is_deferred) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        (node,) = await start(world)
+        client, consumer = await connect(world, node), await connect(world, node)
+        set_syncs(world, 0.0001)
+        await consumer.call(spec.BasicQos(prefetch_count=4), spec.BasicQosOk)
+        await consumer.call(spec.BasicConsume(queue=QUEUE), spec.BasicConsumeOk)
+        for _ in range(4 + backlog):
+            await publish(client)
+        await trio.sleep(0.02)
+
+        indexes = []
+        for tag in range(1, 201):
+            await publish(client)
+            await consumer.send(spec.BasicAck(delivery_tag=tag))
+            await trio.sleep(0.001)
+            indexes.append(last_index(world, node))
+        entry_count = indexes[-1] - indexes[-101]
+        # The simulation adds an entry for the watermark after every seventh delivery.
+        assert entry_count in (range(10, 30) if is_deferred else range(80, 120))
+
+    play(main, nodes=1)
+
+
 @pytest.mark.parametrize("sync_s", [0.0001, 1])
 def test_a_close_waits_for_the_sync_but_not_for_the_deferral(sync_s, monkeypatch) -> None:
     monkeypatch.setattr(disk, "SYNC_PENDING_PROBABILITY", 1)  # No sync is cut short.

@@ -22,7 +22,7 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
-from leveret.actors import tell
+from leveret.actors import current_turn, tell
 from leveret.broker.publishing.lag import BACKLOG_MAX, ConsumerLag
 from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
@@ -36,6 +36,7 @@ from leveret.broker.queues.replicated.ranges import split_for_peer_message, to_r
 from leveret.broker.queues.replicated.state import QueueState, RetryState
 
 from .auto_delete import GRACE_PERIOD_MS, AutoDeleter
+from .backlog import ALWAYS_LASTING_COUNT, LASTING_COUNT_MIN, Backlog
 from .base import Leader
 from .consumer import Consumer, ConsumerKey
 from .consumer_timeouts import ConsumerTimeouts
@@ -65,8 +66,6 @@ if TYPE_CHECKING:
     from .incremental import BackgroundPart, TimedPart
 
 
-DEFERRING_BACKLOG_MIN: Final = 1_000
-"""With so many ready messages, consumers won't need a new one while it is deferred."""
 POLLING_MS: Final = 1_000
 """How long after a basic.get its client counts as a consumer that may wait for messages."""
 
@@ -84,6 +83,7 @@ class QueueLeader(Leader):
     __slots__ = (
         "_annotations",
         "_background_parts",
+        "_backlog",
         "_body_measurer",
         "_claimed_sequences",
         "_deliverer",
@@ -134,6 +134,7 @@ class QueueLeader(Leader):
         self.lag = ConsumerLag()
         self.requeue_sample = RequeueSample()
         self.polled_ms = 0
+        self._backlog: Backlog | None = None
         self._read_ahead = ReadAhead(self.dispatcher, self._sender)
         self._may_read_ahead = False
         """Whether any remote consumer has asked for read-ahead. If not, its bookkeeping is
@@ -271,7 +272,20 @@ class QueueLeader(Leader):
             return False
         is_polled = self.polled_ms and self._log.now_ms() < self.polled_ms + POLLING_MS
         has_consumer = is_polled or self.dispatcher.subscribed_count
-        return not has_consumer or messages.ready.count >= DEFERRING_BACKLOG_MIN
+        return not has_consumer or self._will_backlog_last()
+
+    def _will_backlog_last(self) -> bool:
+        state = self._state
+        ready_count = self.messages.ready.count if state.live_count >= LASTING_COUNT_MIN else 0
+        if ready_count < LASTING_COUNT_MIN:
+            self._backlog = None
+            return False
+        if ready_count >= ALWAYS_LASTING_COUNT:
+            return True
+        taken_count = state.next_sequence - ready_count
+        now_s = current_turn().now_s()
+        self._backlog = self._backlog or Backlog(taken_count, now_s)
+        return self._backlog.will_last(ready_count, taken_count, now_s)
 
     @property
     def is_idle(self) -> bool:
