@@ -251,6 +251,25 @@ def test_only_a_worker_with_async_tasks_refuses_an_unknown_asyncio(project):
     assert ["done"] == project.call("print(job.delay().get(50))")
 
 
+def test_what_needs_no_hook_thread_works_on_an_unknown_asyncio(project):
+    project.define(
+        APP,
+        """
+        del asyncio._enter_task
+
+        async def count():
+            return await TaskResult.objects.acount()
+
+        @app.workflow
+        async def report(flow):
+            return await flow.call(count)
+        """,
+    )
+    project.start("worker", "-P", "threads")
+
+    assert ["0"] == project.call("print(report.delay().result(timeout=50))")
+
+
 def test_a_command_sends_its_calls_at_exit_and_a_worker_sends_those_of_a_crash(project):
     project.define(APP, 'remind = app.task(name="remind")(note)')
     project.call("""

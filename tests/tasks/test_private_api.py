@@ -38,7 +38,7 @@ def test_the_error_names_a_changed_function_and_says_what_to_do(name, replacemen
     monkeypatch.setattr(name, replacement)
 
     with pytest.raises(ImproperlyConfigured, match=f"{name.split('.')[-1]}.* Upgrade Leveret"):
-        runpy.run_path(private_api.__file__)
+        runpy.run_path(private_api.__file__)["check_for_hook_threads"]()
 
 
 def test_the_error_recommends_the_python_on_which_ci_runs_these_tests():

@@ -63,8 +63,11 @@ def check_support(tasks: Iterable[Any], *, is_traced: bool) -> None:
     Raises:
         ImproperlyConfigured: this version of Python or asgiref isn't supported.
     """
-    if (database.is_used or is_traced) and any(task.is_async for task in tasks) and _is_available():
-        _bridge_class()
+    if (database.is_used or is_traced) and any(task.is_async for task in tasks):
+        if _is_available():
+            _bridge_class()
+        elif database.is_used:
+            _submit_function()
 
 
 def is_needed(task: Any, library: str, *, is_traced: bool = False) -> bool:

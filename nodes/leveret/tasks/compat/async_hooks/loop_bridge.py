@@ -29,6 +29,8 @@ from .query_executor import QueryExecutor
 
 T = TypeVar("T")
 
+private_api.check_for_hook_threads()
+
 
 class LoopBridge:
     """Serves the requests of one thread in one asyncio task."""

@@ -1,6 +1,7 @@
 """Everything that Leveret uses of asyncio and asgiref beyond their public interfaces.
 
-Any release of those may change these names, so importing this module checks them.
+Any release of those may change these names. Importing this module checks only the shared thread,
+because work without a hook thread needs nothing else.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import platform
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Executor, Future
 from pkgutil import resolve_name
 from typing import Any, Final, TypeVar
@@ -22,13 +23,14 @@ T = TypeVar("T")
 
 TESTED_PYTHON: Final = "3.14"
 TESTED_ASGIREF: Final = "3.14.0"
+_SHARED_THREAD: Final = "asgiref.sync:SyncToAsync.single_thread_executor.submit"
 _ARGUMENT_COUNTS: Final = {
     "asyncio:_enter_task": 2,
     "asyncio:_leave_task": 2,
     "asyncio:_set_running_loop": 1,
     "asgiref.sync:_restore_context": 1,
     "asgiref.sync:SyncToAsync.context_to_thread_executor.__setitem__": 2,
-    "asgiref.sync:SyncToAsync.single_thread_executor.submit": 1,
+    _SHARED_THREAD: 1,
     "asgiref.sync:SyncToAsync.thread_sensitive_context.set": 1,
 }
 
@@ -43,18 +45,27 @@ def _can_call(name: str, argument_count: int) -> bool:
     return True
 
 
-if _changed := [name for name, count in _ARGUMENT_COUNTS.items() if not _can_call(name, count)]:
-    raise ImproperlyConfigured(
-        "Leveret can't run `async def` tasks and steps with Django or a tracer on Python "
-        f"{platform.python_version()} and asgiref {asgiref.__version__}, where these functions are "
-        f"missing or have changed: {', '.join(_changed)}. Upgrade Leveret, or use Python "
-        f"{TESTED_PYTHON} and asgiref {TESTED_ASGIREF}, or write them with a plain def"
-    )
+def _check(names: Iterable[str]) -> None:
+    if changed := [name for name in names if not _can_call(name, _ARGUMENT_COUNTS[name])]:
+        raise ImproperlyConfigured(
+            "Leveret can't run `async def` tasks and steps with Django or a tracer on Python "
+            f"{platform.python_version()} and asgiref {asgiref.__version__}, where these functions "
+            f"are missing or have changed: {', '.join(changed)}. Upgrade Leveret, or use Python "
+            f"{TESTED_PYTHON} and asgiref {TESTED_ASGIREF}, or write them with a plain def"
+        )
 
-enter_task: Final = asyncio._enter_task
-leave_task: Final = asyncio._leave_task
-set_running_loop: Final = asyncio._set_running_loop
-restore_context: Final = asgiref.sync._restore_context
+
+def check_for_hook_threads() -> None:
+    """Raise `ImproperlyConfigured` unless everything in this module works."""
+    _check(_ARGUMENT_COUNTS)
+
+
+_check([_SHARED_THREAD])
+
+enter_task: Final[Any] = getattr(asyncio, "_enter_task", None)
+leave_task: Final[Any] = getattr(asyncio, "_leave_task", None)
+set_running_loop: Final[Any] = getattr(asyncio, "_set_running_loop", None)
+restore_context: Final[Any] = getattr(asgiref.sync, "_restore_context", None)
 
 
 def submit_to_shared_thread(function: Callable[..., T], /, *args: Any) -> Future[T]:
