@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
     from .will_publisher import UnstoredWillPublisher
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("leveret.protocols.mqtt.will_copies")  # as in earlier releases
 
 CHANNEL: Final = "mqtt wills"
 """The channel on the links between nodes that is used to exchange Will Messages."""

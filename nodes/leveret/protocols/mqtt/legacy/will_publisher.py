@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from leveret.broker.clients.services import BrokerServices
     from leveret.protocols.mqtt.retained import RetainedStore
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("leveret.protocols.mqtt.will_publisher")  # as in earlier releases
 
 
 class UnstoredWillPublisher:
