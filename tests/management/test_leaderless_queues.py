@@ -65,6 +65,7 @@ async def test_the_check_selects_quorum_queues_without_a_majority(autojump_clock
         await api.call("PUT", "/api/queues/%2F/orders", {"durable": True, "arguments": QUORUM})
         await api.call("PUT", "/api/queues/%2F/classic", {"durable": True})
         await api.call("PUT", "/api/users/ada", {"password": "ada", "tags": "monitoring"})
+        await api.call("PUT", "/api/users/bob", {"password": "bob", "tags": "management"})
         await here.cluster.kill(2)
         await here.cluster.kill(3)
         await trio.sleep(5)
@@ -81,6 +82,10 @@ async def test_the_check_selects_quorum_queues_without_a_majority(autojump_clock
         outsider = api.as_user("ada")
         for path in "all-vhosts", "all-vhosts/pattern/der":
             assert FAILED | {"queues": []} == (await outsider.call("GET", f"{CHECK}/{path}")).json
+        assert PASSED == await outsider.get(f"{CHECK}/all-vhosts/pattern/wrong")
+        for guess in "der", "wrong":
+            answer = await api.as_user("bob").call("GET", f"{CHECK}/all-vhosts/pattern/{guess}")
+            assert FAILED | {"queues": []} == answer.json
 
 
 @pytest.mark.parametrize(

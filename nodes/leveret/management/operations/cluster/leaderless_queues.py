@@ -13,7 +13,7 @@ from leveret.management.operations.access_rules import MANAGEMENT, has_tag
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import ApiCall
 from leveret.management.operations.operation import operation
-from leveret.management.operations.table import OperationError
+from leveret.management.operations.table import SUPERUSER, OperationError, current_principal
 
 from .node import CHECK_PASSED, CHECKS_ENDPOINT, failed_check_reply
 from .status import collect_statuses, merge_group_statuses
@@ -50,8 +50,16 @@ async def find_leaderless_queues(
         async for queue in paced(list(context.catalog.model.queues_in_shard(shard.group)))
         if vhost in {None, queue.vhost}
         and decode_arguments(queue.arguments).get("x-queue-type") == "quorum"
-        and names.matches(queue.name)
+        and (not _may_match_names(context, queue.vhost) or names.matches(queue.name))
     ]
+
+
+def _may_match_names(context: NodeContext, vhost: str) -> bool:
+    """With patterns, a user could guess the names of other users' queues letter by letter."""
+    principal = current_principal.get()
+    if principal is SUPERUSER or has_tag(principal, "monitoring"):
+        return True
+    return context.access.may_open(principal.subject, vhost)
 
 
 @find_leaderless_queues.route(
