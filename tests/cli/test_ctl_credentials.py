@@ -16,6 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 
 from leveret.cli.ctl import tls
+from leveret.cli.ctl.remote import RemoteNode
 from leveret.cli.main import cli
 from leveret.testing import broker
 
@@ -92,6 +93,8 @@ async def test_a_client_certificate_is_sent_and_each_failure_names_its_cause() -
             "--key-file good": "needs the key's certificate",
             locked: "set LEVERET_CTL_KEY_PASSWORD",
             "--ca-file foreign": "Its CA is unknown",
+            "--ca-file locked": "a certificate in PEM format",
+            "--token-file=": "needs the name of a file",
             "--ca-file lax-ca": "Since Python 3.13",
         }.items():
             assert expected in ping(url, flags)
@@ -99,6 +102,7 @@ async def test_a_client_certificate_is_sent_and_each_failure_names_its_cause() -
         assert "is wrong" in ping(url, locked, key_password="s3cret2")
         assert "Put a host name" in ping(url.replace("127.0.0.1", "localhost"))
         assert "doesn't use TLS" in ping(plain_url.replace("http", "https"))
+        assert "If this port uses TLS" in ping(url.replace("https", "http"))
         assert "begins with https" in ping(plain_url, "--cert-file good")
         assert "refused the token" in ping(plain_url, token="s3cret")
 
@@ -111,6 +115,18 @@ async def test_an_expired_server_certificate_is_named() -> None:
         assert "has expired). Renew" in await trio.to_thread.run_sync(
             ping, max(here.management_urls)
         )
+
+
+async def test_only_ctl_lets_its_variable_replace_the_cas_of_the_system(monkeypatch) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", "ca")
+    monkeypatch.setenv("LEVERET_CTL_CA_FILE", "foreign")
+    monkeypatch.setenv("LEVERET_CTL_CERT_FILE", "good")
+    async with broker(settings=settings("good")) as here:
+        url = max(here.management_urls)
+        node = RemoteNode(url, {}, keeps_system_cas=True)
+
+        assert b"guest" in await trio.to_thread.run_sync(node.request, "GET", "whoami")
+        assert "Its CA is unknown" in await trio.to_thread.run_sync(ping, url)
 
 
 def answer_with(
@@ -145,6 +161,7 @@ def test_no_error_shows_the_token(monkeypatch) -> None:
 
     assert "has expired" in ping(URL, token="s3cret")
     assert "one word" in ping(URL, token="s3cret\nmore")
+    assert "without quotes" in ping(URL, token='"s3cret"')
     assert "No such file" in ping(URL, "--token-file s3cret")
 
 

@@ -45,6 +45,7 @@ class RemoteNode:
 
     flags: the options on the command line, by the names of their variables.
     uses_proxy: whether variables such as `https_proxy` apply.
+    keeps_system_cas: whether the CA in the variable adds to the system's, or replaces them.
     default_password: the password to use instead of asking for one.
     """
 
@@ -54,6 +55,7 @@ class RemoteNode:
         flags: Mapping[str, str],
         *,
         uses_proxy: bool = False,
+        keeps_system_cas: bool = False,
         default_password: str | None = None,
     ) -> None:
         self._flags = flags
@@ -75,7 +77,10 @@ class RemoteNode:
         self._opener.add_handler(urllib.request.HTTPHandler())
         self._opener.add_handler(urllib.request.UnknownHandler())
         if parts.scheme == "https":
-            self._opener.add_handler(urllib.request.HTTPSHandler(context=self._make_tls_context()))
+            context = self._make_tls_context()
+            if keeps_system_cas and variables.CA_FILE not in flags:
+                context.load_default_certs()
+            self._opener.add_handler(urllib.request.HTTPSHandler(context=context))
         elif variables.CERT_FILE in flags:
             raise BadConfiguration("--cert-file needs a URL that begins with https://")
         if uses_proxy:
@@ -99,6 +104,8 @@ class RemoteNode:
         """Return the token, if any. No error shows a value, because it may be the secret."""
         if "@" in self._url.netloc and variables.TOKEN_FILE not in self._flags:
             return None  # A login in the URL overrides the variables.
+        if self._flags.get(variables.TOKEN_FILE) == "":
+            raise BadConfiguration("--token-file needs the name of a file")
         if path := self._option(variables.TOKEN_FILE):
             try:
                 token = read_secret(Path(path))
@@ -110,6 +117,8 @@ class RemoteNode:
         token = token.removeprefix("\N{BYTE ORDER MARK}").strip()
         if not re.fullmatch(r"[!-~]+", token):
             raise BadConfiguration('the token must be one word in ASCII, without "Bearer"')
+        if token.startswith(('"', "'", "{")):
+            raise BadConfiguration("pass only the access token, without quotes or JSON around it")
         return token
 
     def run(self, operation_name: str, arguments: bytes) -> bytes:
@@ -140,9 +149,12 @@ class RemoteNode:
             has_certificate = bool(self._option(variables.CERT_FILE))
             if text := tls.describe_refusal(error, self._address, has_certificate=has_certificate):
                 return text
+        advice = ""
+        if self._url.scheme == "http" and isinstance(error, ConnectionResetError):
+            advice = ". If this port uses TLS, begin the URL with https://"
         return (
             f"{self._address} did not answer ({str(error)[:200]}). Check that the node is "
-            f"running, and that its management page uses {self._url.scheme} at this address"
+            f"running, and that its management page uses {self._url.scheme} at this address{advice}"
         )
 
     @cached_property

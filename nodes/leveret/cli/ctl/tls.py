@@ -35,7 +35,7 @@ _CERTIFICATE_ALERTS: Final = {
     "UNSUPPORTED_CERTIFICATE": "it isn't meant for clients. Get one with the usage clientAuth",
     **dict.fromkeys(
         ("BAD_CERTIFICATE", "CERTIFICATE_UNKNOWN"),
-        "it isn't valid. Check it with: openssl verify -x509_strict -CAfile CA FILE",
+        "it isn't valid, or not yet. Check it with: openssl verify -x509_strict -CAfile CA FILE",
     ),
 }
 
@@ -45,7 +45,8 @@ def make_context(ca_file: str | None) -> ssl.SSLContext:
     try:
         return ssl.create_default_context(cafile=ca_file)
     except OSError as error:
-        raise BadConfiguration(f"cannot read the CA file {ca_file}: {error}") from None
+        advice = ". It needs a certificate in PEM format" if isinstance(error, ssl.SSLError) else ""
+        raise BadConfiguration(f"cannot read the CA file {ca_file}: {error}{advice}") from None
 
 
 def load_client_certificate(

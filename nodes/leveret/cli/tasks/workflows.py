@@ -114,7 +114,8 @@ def _socket_caller(data_dir: Path | None) -> OperationCaller:
 
 def _http_caller(url: str) -> OperationCaller:
     flags = click.get_current_context().meta
-    node = RemoteNode(url, flags, uses_proxy=True, default_password="guest")  # noqa: S106
+    # The CA in the variable of `ctl` may be meant for another cluster.
+    node = RemoteNode(url, flags, uses_proxy=True, keeps_system_cas=True, default_password="guest")  # noqa: S106
     return partial(_call_over_http, node)
 
 
