@@ -133,11 +133,10 @@ chaos: ## faults against a cluster; pass options by ARGS="..."
 	$(BIN)/python -m chaos $(ARGS)
 
 # Use the system's Python, as users do. Other Pythons are often built without optimisations.
-bench: ## measure Leveret beside RabbitMQ in about 27 minutes, and save tables and plot in the docs
+bench: ## measure Leveret beside RabbitMQ in about 27 minutes, and save the tables in the docs
 	.ci/prepare .venv-system $(or $(wildcard /usr/bin/python3),python3)
 	.venv-system/bin/python tests/benchmarks/bench_brokers.py --save docs/reference/figures.md $(ARGS)
 	$(if $(ARGS),,.venv-system/bin/python tests/benchmarks/bench_ordinary.py --save)
-	.venv-system/bin/python -m tests.support.write_readme
 
 # Without Debian's chromium, the screenshots aren't updated.
 docs: $(VENV)/.installed $(NODE:%=%/node_modules/.installed) ## write the reference's tables, take the pictures, record the demo, check the pages, run their examples

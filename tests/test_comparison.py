@@ -1,11 +1,11 @@
-"""The benchmarks' tables, and the README's summary of them."""
+"""The benchmarks' tables, and the README's chart."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
-from tests.benchmarks import bench_ordinary, bench_streams, bench_tasks, bench_workflows
+from tests.benchmarks import bench_ordinary, bench_workflows
 from tests.benchmarks.comparison import (
     LEVERET,
     LOADS,
@@ -17,6 +17,8 @@ from tests.benchmarks.comparison import (
     save,
     table_of,
 )
+from tests.benchmarks.overview import plan
+from tests.benchmarks.overview.baseline import describe_change
 from tests.support import write_readme
 
 OURS = Measured(2_000.4, 1_999, 40, 3, (1.25, 30), (2.5, 1_600))
@@ -46,7 +48,7 @@ def test_the_table_shows_medians_ratios_and_spread_for_each_load() -> None:
     ] == table_of(ROWS).splitlines()[2:6]
 
 
-def test_the_page_gets_table_and_plot_and_keeps_its_other_sections(tmp_path: Path) -> None:
+def test_the_page_gets_the_table_and_keeps_its_other_sections(tmp_path: Path) -> None:
     page = tmp_path / "figures.md"
     page.write_text("# Figures\n\n## Messages a second\n\nold\n\n## Memory\n\nkept\n\n## Disk\n")
 
@@ -56,81 +58,40 @@ def test_the_page_gets_table_and_plot_and_keeps_its_other_sections(tmp_path: Pat
 
     assert once == page.read_text()
     assert "old" not in once
-    assert once.startswith("# Figures\n\n## Messages a second\n\nMeasured with `make bench`")
+    assert once.startswith("# Figures\n\n## Messages a second\n\nMeasured for ")
     assert once.endswith("\n\n## Memory\n\nkept\n\n## Disk\n")
     assert table_of(ROWS) in once
-    plot = ET.fromstring((tmp_path / "images" / "brokers.svg").read_text())
-    texts = [element.text for element in plot.iter("{http://www.w3.org/2000/svg}text")]
-    assert "one node, window 1" in texts
 
 
-def test_the_readme_shows_the_weakest_load_with_its_spread(tmp_path: Path) -> None:
-    page = tmp_path / "figures.md"
-    page.write_text(write_readme.FIGURES.read_text())
-    slow = {**ROUNDS, LEVERET: [OURS._replace(consumed=400)] * 3}
-    rows = [Row(load, slow if load.name == "one node, fanout" else ROUNDS) for load in LOADS]
+def test_the_chart_adds_the_weakest_load_of_a_group() -> None:
+    loads = {
+        name: {contender: [plan.Sample(100, (7,))] * 3 for contender in load.contenders}
+        for name, load in plan.LOADS.items()
+    }
+    loads["confirm"]["leveret-quorum"] = [plan.Sample(rate, (7,)) for rate in (90, 30, 40)]
+    data = {"loads": loads, "source": {"release": "1.0.0", "commit": "abc"}}
 
-    save(page, rows, seconds=6, sync_ms=0.25)
-
-    assert (
-        "| Each message to five queues, one node | RabbitMQ | **0.40 times** "
-        "| median of 3 rounds (0.36 to 0.50) |"
-    ) in write_readme.table(page.read_text()).splitlines()
+    assert "0.40" in ET.fromstring(write_readme.picture(data)).itertext()
+    assert "each confirm, slow disk, 0.40 times RabbitMQ, quorum." in write_readme.alt_text(data)
+    assert "| 40 (30 to 90) | 7 |  | 0.40 (0.30 to 0.90) |" in write_readme.table(data, "programs")
 
 
-def test_the_readme_shows_ordinary_programs_beside_both_kinds_of_queue(tmp_path: Path) -> None:
-    page, before = tmp_path / "figures.md", write_readme.FIGURES.read_text()
-    page.write_text(before)
-    classic = {bench_ordinary.OURS: [500, 600, 700], bench_ordinary.THEIRS: [1000] * 3}
-    both = {**classic, (LEVERET, "quorum"): [400] * 3, (RABBITMQ, "quorum"): [200] * 3}
-    rates = {f"{load}, one node": both for load in bench_ordinary.PROGRAMS}
-    rates |= {f"{load}, one node": classic for load in bench_ordinary.CELERY_LOADS}
-    rates["Weakest, three nodes"] = {**both, bench_ordinary.OURS: [100] * 3}
+def test_the_charts_loads_are_those_of_the_other_benchmarks() -> None:
+    known = {*(load.name for load in LOADS), *bench_ordinary.PROGRAMS, *bench_workflows.LOADS}
 
-    bench_ordinary.save(page, rates, version="4.2.5", seconds=1, sync_ms=2)
+    assert known >= {load.source for load in plan.LOADS.values() if "tasks" not in load.setup}
 
-    after = page.read_text()
-    table = write_readme.table(after)
-    for load in write_readme.ORDINARY_HEADLINES:
-        assert f"{load} | RabbitMQ's classic queues | **0.60 times** | median of 3 rounds" in table
-    assert "reply, one node, slow disk | RabbitMQ's quorum queues | 2.00 times" in table
-    assert "Weakest, three nodes, slow disk | RabbitMQ's classic queues | **0.10 times**" in table
-    old, new = (write_readme.section_of(one, write_readme.ORDINARY) for one in (before, after))
-    assert before.replace(old, new) == after
+
+def test_a_change_is_judged_only_if_its_rounds_agree() -> None:
+    def describe(*rates: int) -> str:
+        new = [plan.Sample(rate, (5, 6)) for rate in rates]
+        return describe_change(new, [plan.Sample(100, (5, 5))] * len(rates))
+
+    assert describe(99, 100, 101).endswith("(0.98 to 1.03), CPU 1.100 (1.10 to 1.10): passes")
+    assert describe(89, 90, 91).endswith("SLOWER")
+    assert describe(80, 100, 120).endswith("unclear")
+    assert describe(200).endswith("unclear")
 
 
 def test_each_round_reverses_the_order_of_the_contenders() -> None:
     assert ["abc", "cba", "abc"] == ["".join(in_turn("abc", number)) for number in range(3)]
-
-
-def test_the_readme_gets_the_spread_of_tasks_workflows_and_streams() -> None:
-    ours, theirs = (9_000, 2_000, 4_000), (3_000, 2_000, 1_000)
-    tasks = {
-        (what, name): [bench_tasks.Figures(rate, 1, 1, 1, 1, 1) for rate in rates]
-        for what in ("many", "one")
-        for name, rates in (("Leveret, threads", ours), (bench_tasks.PEER, theirs))
-    }
-    engines = {LEVERET: [(rate, 1) for rate in ours], "DBOS": [(rate, 1) for rate in theirs]}
-    brokers = {
-        "synced": [(rate, 1, rate / 2, 1) for rate in ours],
-        "written": [(1, 1, 1, 1)] * 3,
-        RABBITMQ: [(rate, 1, rate, 1) for rate in theirs],
-    }
-    streams = bench_streams.lines_of(1, bench_streams.LOADS[0], brokers)
-    figures = "".join(
-        f"\n## {heading}\nThese are medians of three rounds.\n\n{table}\n"
-        for heading, table in (
-            ("Tasks", bench_tasks.table_of(tasks)),
-            ("Workflows", bench_workflows.table_of({(20, 100): engines})),
-            ("Stream protocol", "\n".join([bench_streams.HEAD, *streams])),
-        )
-    )
-
-    [task] = write_readme.compare_tasks(figures)
-    [workflow] = write_readme.compare_workflows(figures)
-    writing, reading = write_readme.compare_streams(figures)
-
-    assert figures.count("| 4,000 (2,000 to 9,000) |") == 3
-    for one in task, workflow, writing:
-        assert (2, "median of 3 rounds (1.00 to 4.00)") == (one.speed, one.method)
-    assert (1, "median of 3 rounds (0.50 to 2.00)") == (reading.speed, reading.method)

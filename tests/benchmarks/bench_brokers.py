@@ -4,7 +4,7 @@
     PATH=/opt/rabbitmq/bin:$PATH make bench
 
 starts both brokers, with one node and then with three, and runs each load on both in turn, for
-three rounds. It prints the medians and their spread, and saves them with a plot in
+three rounds. It prints the medians and their spread, and saves them in
 `docs/reference/figures.md`. It needs a C compiler.
 If Debian's `nats-server` is installed, some loads also run on NATS JetStream.
 
@@ -71,6 +71,7 @@ from tests.benchmarks.comparison import (
     save,
     table_of,
 )
+from tests.benchmarks.overview.plan import CHART_SOURCES
 from tests.benchmarks.single_requests import measure_requests
 from tests.benchmarks.slow_disk import measure_sync_ms
 from tests.benchmarks.traffic import SILENCE_S, Client, cpu_seconds, measure
@@ -242,7 +243,7 @@ def parse_options(arguments: Sequence[str] | None = None) -> argparse.Namespace:
     add("--profile", action="store_true", help="print where Leveret spends its CPU time")
     add("--declares", type=int, help="declare so many replicated queues instead")
     add("--idle", action="store_true", help="measure the CPU time of empty nodes instead")
-    add("--save", type=Path, help="the page that gets the table and its plot")
+    add("--save", type=Path, help="the page that gets the table")
     add("--rabbitmq", type=Path, default=PROGRAM.parent, help="the folder of its rabbitmq-server")
     options = parser.parse_args(arguments)
     if options.rounds < (SAVED_ROUNDS_MIN if options.save else 1):
@@ -297,6 +298,7 @@ def main() -> None:
         rows = compare(loads, options)
         print(table_of(rows))
         if options.save and len(loads) == len(LOADS) and not (options.broker or options.baseline):
+            rows = [row for row in rows if row.load.name not in CHART_SOURCES]
             save(options.save, rows, seconds=options.seconds, sync_ms=sync_ms)
             print(f"saved in {options.save}")
 

@@ -1,8 +1,8 @@
 """Measures ordinary programs on slow disks, beside RabbitMQ's classic and quorum queues.
 
-    python tests/benchmarks/bench_ordinary.py [--nodes 1] [--load Celery] [--save]
+    python tests/benchmarks/bench_ordinary.py [--nodes 1] [--load confirm] [--save]
 
-This is the second part of `make bench`, and takes about five minutes. If it may not mount its
+This is the second part of `make bench`, and takes about four minutes. If it may not mount its
 disks, it uses the temporary folder, and saves nothing.
 """
 
@@ -11,10 +11,10 @@ from __future__ import annotations
 import argparse
 import signal
 import sys
-import tempfile
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager
-from functools import partial
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from importlib import metadata
+from itertools import product
 from pathlib import Path
 from statistics import median
 
@@ -22,7 +22,7 @@ sys.path.insert(0, str(Path(__file__).parents[2]))
 
 from chaos.machine.hosts import CommandFailed
 from leveret.client.blocking import connect
-from tests.benchmarks import bench_brokers, bench_tasks
+from tests.benchmarks import bench_brokers
 from tests.benchmarks.comparison import (
     LEVERET,
     RABBITMQ,
@@ -34,6 +34,7 @@ from tests.benchmarks.comparison import (
     table_line,
 )
 from tests.benchmarks.ordinary_programs import BACKLOG, BODY, PROGRAMS, measure_program
+from tests.benchmarks.overview.plan import CHART_SOURCES
 from tests.benchmarks.slow_disk import measure_sync_ms, slow_disk
 from tests.support import write_readme
 
@@ -50,58 +51,25 @@ RATIOS = {
     "With `written`, ÷ classic": ((LEVERET, "written"), THEIRS),
     "÷ quorum": ((LEVERET, "quorum"), (RABBITMQ, "quorum")),
 }
-CELERY_LOADS = {f"Unchanged Celery with `{url}`": url for url in ("rpc://", "leveret://")}
-TASKS = 1_000
 Rates = dict[str, dict[Contender, list[float]]]
 """The rate in each round, by load and contender."""
-
-
-@contextmanager
-def celery_program(url: str, backend: str) -> Iterator[Callable[[], float]]:
-    """Start a worker and a caller. Yield a function that measures their tasks per second."""
-    with tempfile.TemporaryDirectory() as folder:
-        Path(folder, "bench_app.py").write_text(bench_tasks.APP)
-        with bench_tasks.running(bench_tasks.CELERY, Path(folder), url, backend) as (caller, *_):
-            yield lambda: TASKS / bench_tasks.call(caller, "many", TASKS)[0]
 
 
 def compare(
     loads: Sequence[str], urls: dict[str, str], *, rounds: int, seconds: float
 ) -> Iterator[tuple[str, Contender, float]]:
     """Run all loads on all contenders in each round, and yield the rates."""
-
-    def rate_of(load: str, name: str, kind: str) -> float:
-        return measure_program(load, urls[name], ARGUMENTS[kind], seconds)[0]
-
-    with ExitStack() as stack:
-        runs: dict[str, dict[Contender, Callable[[], float]]] = {}
-        celery_on_rabbitmq = None
-        for load in loads:
-            if backend := CELERY_LOADS.get(load):
-                celery_on_rabbitmq = celery_on_rabbitmq or stack.enter_context(
-                    celery_program(urls[RABBITMQ], bench_tasks.RPC)
-                )
-                ours = stack.enter_context(celery_program(urls[LEVERET], backend))
-                runs[load] = {OURS: ours, THEIRS: celery_on_rabbitmq}
-            else:
-                runs[load] = {
-                    (name, kind): partial(rate_of, load, name, kind)
-                    for pair in RATIOS.values()
-                    for name, kind in pair
-                }
-        for number in range(rounds):
-            for load, by_contender in runs.items():
-                for contender in in_turn(by_contender, number):
-                    yield load, contender, by_contender[contender]()
+    contenders = dict.fromkeys(contender for pair in RATIOS.values() for contender in pair)
+    for number, load in product(range(rounds), loads):
+        for name, kind in in_turn(contenders, number):
+            rate, _ = measure_program(load, urls[name], ARGUMENTS[kind], seconds)
+            yield load, (name, kind), rate
 
 
 def table_of(rates: Rates) -> str:
     lines = [table_head("Program", "Leveret, a second", "Classic queue, a second", *RATIOS)]
     for load, found in rates.items():
-        ratios = (
-            ratio_with_spread(found[ours], found[theirs]) if ours in found else "-"
-            for ours, theirs in RATIOS.values()
-        )
+        ratios = (ratio_with_spread(found[ours], found[theirs]) for ours, theirs in RATIOS.values())
         medians = (f"{median(found[one]):,.0f}" for one in (OURS, THEIRS))
         lines.append(table_line(load, *medians, *ratios))
     return "\n".join(lines)
@@ -111,22 +79,23 @@ def save(page: Path, rates: Rates, *, version: str, seconds: float, sync_ms: flo
     """Replace the page's section on ordinary programs."""
     rounds = len(next(iter(rates.values()))[OURS])
     text = f"""\
-Measured with `make bench` (`bench_ordinary.py`) against RabbitMQ {version}, on \
+Measured for {metadata.version("leveret")} \
+with `make bench` (`bench_ordinary.py`) against RabbitMQ {version}, on \
 {describe_machine()}. Each node had an emulated disk with ext4, which took {sync_ms:.1f} ms for a \
-sync. The figures are medians of {rounds} rounds, each of {seconds:g} s or {TASKS:,} tasks.
+sync. The figures are medians of {rounds} rounds, each of {seconds:g} s.
 The programs use pika as RabbitMQ's tutorials do, with a new durable queue in each round, and \
 connect to the first node. Messages have {len(BODY)} bytes, and are persistent, except for \
 requests and replies. Only "waiting for each confirm" uses confirms. The two programs that \
 consume a backlog of {BACKLOG:,} messages have a prefetch of 1, and the publisher beside one of \
-them sends to another queue every 2 ms. Celery runs [these tasks](#tasks), on RabbitMQ always \
-with `rpc://`.
+them sends to another queue every 2 ms. On three nodes, two of the programs are among \
+[the chart's loads](#messages-on-three-nodes).
 
 {table_of(rates)}
 
 A classic queue lives on one node, and confirms before it syncs. Leveret replicates the same \
 queue, and [waits for the disk](../internals/costs.md#syncs-in-a-row) unless it is \
 [`written`](amqp.md#durability). For the last column, both brokers got `x-queue-type: quorum`."""
-    replace_section(page, f"## {write_readme.ORDINARY}", text)
+    replace_section(page, "## Ordinary programs on a slow disk", text)
 
 
 def parse_options() -> argparse.Namespace:
@@ -136,7 +105,7 @@ def parse_options() -> argparse.Namespace:
     add("--nodes", type=int, choices=(1, 3), help="run only with so many nodes")
     add("--seconds", type=float, default=0.8, help="the duration of each load")
     add("--rounds", type=int, default=bench_brokers.SAVED_ROUNDS_MIN)
-    add("--save", action="store_true", help="write the table to the figures and the README")
+    add("--save", action="store_true", help="write the table to the figures")
     options = parser.parse_args()
     is_partial = options.load or options.nodes or options.rounds < bench_brokers.SAVED_ROUNDS_MIN
     if options.save and is_partial:
@@ -158,8 +127,8 @@ def main() -> None:
         sync_ms = measure_sync_ms(*disks[:1])
         print(f"the disk takes {sync_ms:.2f} ms for a sync", flush=True)
         for count, nodes, loads in (
-            (1, "one node", [*PROGRAMS, *CELERY_LOADS]),
-            (3, "three nodes", PROGRAMS),
+            (1, "one node", PROGRAMS),
+            (3, "three nodes", [load for load in PROGRAMS if load not in CHART_SOURCES]),
         ):
             chosen = [load for load in loads if options.load in load]
             if not chosen or options.nodes not in {None, count}:
@@ -176,7 +145,6 @@ def main() -> None:
     print(table_of(rates))
     if options.save and disks:
         save(write_readme.FIGURES, rates, version=version, seconds=options.seconds, sync_ms=sync_ms)
-        write_readme.write()
 
 
 if __name__ == "__main__":

@@ -8,8 +8,7 @@ the worker with its processes, and of the broker, from /proc. The last column is
 takes from its start to its first result. The contenders take turns, and each figure is the median
 of the rounds. Celery has its default pool, prefork, and two processes; it runs on RabbitMQ and on
 Redis, if their servers and the package redis are installed, and on a Leveret node. "Leveret,
-prefork" runs the same program after `install_as_celery()`. The output ends with the table for
-`docs/reference/figures.md`.
+prefork" runs the same program after `install_as_celery()`.
 
 "chords" calls one chord of three tasks at a time, and its figures are for a whole chord. The last
 two contenders get their tasks from a Leveret node, and store their results in it or in Redis.
@@ -42,10 +41,6 @@ from tests.benchmarks.comparison import (
     ROOT,
     in_turn,
     python_of,
-    rate_with_spread,
-    ratio_with_spread,
-    table_head,
-    table_line,
 )
 from tests.client.brokers import (
     Nodes,
@@ -150,11 +145,10 @@ WORKERS = {
     CELERY: ["celery", "-A", "bench_app", "worker", "-c", "2", "-P", "prefork"],
 }
 RPC = "rpc://"
-PEER = "Celery on RabbitMQ"
 CONTENDERS = {
     "Leveret, threads": (LEVERET, "leveret", RPC),
     "Leveret, prefork": (AS_CELERY, "leveret", RPC),
-    PEER: (CELERY, "rabbitmq", RPC),
+    "Celery on RabbitMQ": (CELERY, "rabbitmq", RPC),
     "Celery on Redis": (CELERY, "redis", "redis"),
     "Celery on Leveret": (CELERY, "leveret", RPC),
     "Celery on Leveret, with `leveret://`": (CELERY, "leveret", "leveret://"),
@@ -321,19 +315,6 @@ def medians_of(runs: list[Figures]) -> Figures:
     return Figures(*map(statistics.median, zip(*runs, strict=True)))
 
 
-def table_of(found: dict[tuple[str, str], list[Figures]]) -> str:
-    """Return the table in Markdown, given the rounds of each load and contender."""
-    rates = {name: [one.rate for one in found["many", name]] for _, name in found}
-    head = ["", "Tasks per second, with results", "CPU µs per task: caller / worker / broker"]
-    lines = [table_head(*head, "From call to result, ms: p50 / p99", f"Rate ÷ {PEER}")]
-    for name, own in rates.items():
-        many, one = medians_of(found["many", name]), medians_of(found["one", name])
-        cpu = f"{many.caller:,.0f} / {many.worker:,.0f} / {many.broker:,.0f}"
-        latency, ratio = f"{one.p50:.1f} / {one.p99:.1f}", ratio_with_spread(own, rates.get(PEER))
-        lines.append(table_line(name, rate_with_spread(own), cpu, latency, ratio))
-    return "\n".join(lines)
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.split("\n", 1)[0])
     parser.add_argument("--count", type=int, default=2000)
@@ -383,7 +364,6 @@ def main() -> None:
     for (what, name), rounds in sorted(found.items()):
         values = (*medians_of(rounds), statistics.median(starts[name]))
         print(f"{what:8}{name:42}" + "".join(f"{value:11,.1f}" for value in values))
-    print(f"\n{table_of(found)}")
 
 
 if __name__ == "__main__":

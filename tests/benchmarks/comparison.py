@@ -1,28 +1,21 @@
-"""Brokers side by side: what is measured, as a table and a plot for the page of figures."""
+"""Brokers side by side: what is measured, as a table for the page of figures."""
 
 from __future__ import annotations
 
 import os
 import re
 import sys
-from collections.abc import Callable, Iterable, Sequence
-from itertools import accumulate
+from collections.abc import Iterable, Sequence
+from importlib.metadata import version
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple, TypeVar
-
-from leveret.perf.svg import SvgCanvas, log_axis
 
 T = TypeVar("T")
 
 ROOT = Path(__file__).parents[2]
 LEVERET, RABBITMQ, NATS = "Leveret", "RabbitMQ", "NATS"
-COLORS = {LEVERET: "#0072b2", RABBITMQ: "#e69f00", NATS: "#009e73"}
-BAR = 11
-"""Height of a bar."""
 HEADING = "## Messages a second"
-PLOT = "images/brokers.svg"
-"""Beside the page."""
 LEGEND = """\
 | Load | What the clients do |
 |---|---|
@@ -245,39 +238,8 @@ def _parts(ours: tuple[float, float], theirs: tuple[float, float]) -> str:
     return " / ".join(_part(one, other) for one, other in zip(ours, theirs, strict=True))
 
 
-def plot_of(rows: Sequence[Row]) -> str:
-    """Return the plot: bars of each load for what a user feels first, on scales of equal ratios."""
-    charts: list[tuple[str, Callable[[Measured], float]]] = [
-        ("messages a second", lambda one: one.rate),
-        ("delivery p50, ms", lambda one: one.delivery_ms[0]),
-    ]
-    picture = SvgCanvas(960)
-    left, gap, top, bar = 340, 40, 70, 13
-    width = (picture.width - left - gap - 24) / 2
-    tops = list(accumulate((len(row.figures) * bar + 14 for row in rows), initial=top))
-    height = tops[-1] + 30
-    for place, (broker, color) in enumerate(COLORS.items()):
-        picture.draw_rectangle(24 + 100 * place, 20, 14, BAR, color)
-        picture.draw_text(44 + 100 * place, 31, broker)
-    for place, (title, value) in enumerate(charts):
-        begin = left + place * (width + gap)
-        axis = log_axis([value(one) for row in rows for one in row.figures.values()])
-        picture.draw_text(begin, 31, title, weight="bold")
-        for tick in axis.ticks:
-            x = begin + axis.position(tick) * width
-            picture.draw_line((x, top - 8), (x, height - 24))
-            picture.draw_text(x, height - 8, f"{tick:,g}", anchor="middle", size=10)
-        for y, row in zip(tops, rows, strict=False):
-            if not place:
-                picture.draw_text(left - 10, y + bar + 4, row.load.name, anchor="end")
-            for line, (broker, one) in enumerate(row.figures.items()):
-                length = max(axis.position(value(one)) * width, 1)
-                picture.draw_rectangle(begin, y + line * bar, length, BAR, COLORS[broker])
-    return picture.to_svg(height)
-
-
 def save(page: Path, rows: Sequence[Row], *, seconds: float, sync_ms: float) -> None:
-    """Put table and plot in the place of the page's section, and leave its other ones."""
+    """Put the table in the place of the page's section, and leave its other ones."""
     peers = {
         f"{name} {one.version}": None
         for row in rows
@@ -286,7 +248,8 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float, sync_ms: float) -> 
     }
     against = f" against {' and '.join(peers)}" if peers else ""
     about = (
-        f"Measured with `make bench`{against}, on {describe_machine()}, "
+        f"Measured for {version('leveret')} with `make bench`{against}, "
+        f"on {describe_machine()}, "
         f"whose disk takes {sync_ms:.2f} ms for a sync. "
         "All brokers were running during the whole measurement. "
         f"The figures are medians of {len(rows[0].rounds[LEVERET])} rounds. In a round, each load "
@@ -305,13 +268,10 @@ def save(page: Path, rows: Sequence[Row], *, seconds: float, sync_ms: float) -> 
         "[`x-durability: written`](amqp.md#durability).\n"
         "NATS used JetStream with three replicas. It confirms without waiting for the disk, and by "
         "default syncs only every two minutes.\n"
-        "The rows with ÷ show Leveret's figure divided by that of the row above."
+        "The rows with ÷ show Leveret's figure divided by that of the row above. "
+        "[The chart's loads](#messages-on-three-nodes) aren't repeated here."
     )
-    alternative = "Bars for each load: messages a second, and the median time to a delivery"
-    replace_section(page, HEADING, f"{about}\n\n![{alternative}]({PLOT})\n\n{table_of(rows)}")
-    plot = page.parent / PLOT
-    plot.parent.mkdir(exist_ok=True)
-    plot.write_text(plot_of(rows))
+    replace_section(page, HEADING, f"{about}\n\n{table_of(rows)}")
 
 
 def describe_machine() -> str:

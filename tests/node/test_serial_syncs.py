@@ -3,13 +3,15 @@
 import pytest
 
 from tests.support.node.serial_syncs import PROGRAMS, count_syncs
-from tests.support.write_readme import ROOT, rows_of
+from tests.support.write_readme import ROOT
 
 
 def documented_counts(node_count):
     page = (ROOT / "docs/internals/costs.md").read_text(encoding="utf-8")
+    table = page.partition("\n| Protocol | Request |")[2].partition("\n\n")[0]
     counts = {}
-    for protocol, request, one, three, reason in rows_of(page, "Syncs in a row"):
+    for line in table.splitlines()[2:]:
+        protocol, request, one, three, reason = (cell.strip() for cell in line.split("|")[1:-1])
         if protocol:
             requests = counts[protocol] = {}
         requests[request] = int(one if node_count == 1 else three)

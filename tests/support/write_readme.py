@@ -1,231 +1,176 @@
-"""Writes the README's comparison, and the opening of the figures, from `docs/reference/figures.md`.
+"""Writes the README's chart and its table from the data of `python -m tests.benchmarks.overview`.
 
-    python -m tests.support.write_readme
-
-It shows the loads in HEADLINES and ORDINARY_HEADLINES, and the weakest everyday load against
-each peer.
+python -m tests.support.write_readme
 """
 
 from __future__ import annotations
 
+import json
 import re
-from collections.abc import Iterator
-from itertools import pairwise
+import sys
 from math import log
 from pathlib import Path
-from typing import NamedTuple
+from statistics import median
+from typing import Any
 
-ROOT = Path(__file__).parents[2]
+from leveret.perf.svg import TEXT_COLOR, SvgCanvas
+from tests.benchmarks.comparison import (
+    ROOT,
+    rate_with_spread,
+    ratio_with_spread,
+    table_head,
+    table_line,
+)
+from tests.benchmarks.overview.plan import BARS, DATA, GROUPS, LOADS, OURS, PEERS, Bar, Sample
+
 README = ROOT / "README.md"
 FIGURES = ROOT / "docs/reference/figures.md"
-TABLE = re.compile(r"^\| Load \| Compared with \|.*?\n\n", re.MULTILINE | re.DOTALL)
 PICTURE = FIGURES.parent / "images/summary.svg"
-SUMMARY = re.compile(r"^\| Compared with \| Leveret's weakest .*?\n\n", re.MULTILINE | re.DOTALL)
-EVERYDAY_LOADS = {
-    "one queue": "One busy queue",
-    "window 1, no headers": "One message at a time",
-    "50 publishers, 10 consumers": "50 publishers and 10 consumers",
-    "8 consumers with prefetch 1": "Consumers that take one message at a time",
-    "256 KiB": "Large messages",
-    "topic": "Routing by topic",
-    "fanout": "Each message to five queues",
-    "single requests, declare and publish": "Declaring the queue before each message",
-    "single requests, empty get": "Polling an empty queue",
-    "single requests, request and reply": "Request and reply",
-}
-"""The loads of `make bench` in a user's words, except for the bulk loads and fixed rates."""
-TASK_LOADS = {
-    "Leveret, threads": "Short tasks in Leveret's worker, with threads",
-    "Leveret, prefork": "Short tasks in Leveret's worker, with processes",
-    "Celery on Leveret": "Unchanged Celery, with Leveret as its broker",
-}
-HEADLINES = {
-    ("One busy queue, three nodes", "RabbitMQ"),
-    ("One message at a time, three nodes", "RabbitMQ"),
-    (TASK_LOADS["Leveret, threads"], "Celery on RabbitMQ"),
-    (TASK_LOADS["Celery on Leveret"], "Celery on RabbitMQ"),
-    ("Workflows of 100 steps, 20 at a time", "DBOS on PostgreSQL"),
-}
-ORDINARY = "Ordinary programs on a slow disk"
-ORDINARY_HEADLINES = {
-    "Request and reply, one node, slow disk",
-    "Waiting for each confirm, one node, slow disk",
-    "Unchanged Celery with `rpc://`, one node, slow disk",
-}
-"""These are shown beside both kinds of queue."""
+WIDTH = 440
+"""So narrow that a phone can show its text."""
+MARGIN = 14
+BARS_LEFT = 170
+BARS_RIGHT = 385
+FASTER_COLOR = "#0072b2"
+SLOWER_COLOR = "#d55e00"
+NOTE_COLOR = "#59636e"
+Data = dict[str, Any]
 
 
-class Comparison(NamedTuple):
-    load: str
-    peer: str
-    speed: float
-    """Leveret's rate divided by the peer's."""
-    method: str
+def rates_of(data: Data, load: str, contender: str) -> list[float]:
+    return [Sample(*values).rate for values in data["loads"][load][contender]]
 
 
-def section_of(figures: str, heading: str) -> str:
-    return figures.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+def choose_bars(data: Data, group: str) -> dict[Bar, float]:
+    """Return a group's fixed bars and its weakest comparison, with their ratios, the best first."""
+    ratios = {
+        Bar(name, ours, peer): median(rates_of(data, name, ours))
+        / median(rates_of(data, name, peer))
+        for name, load in LOADS.items()
+        for ours, peers in load.peers.items()
+        for peer in peers
+        if peer in GROUPS[group]
+    }
+    ranked = sorted(ratios, key=ratios.get, reverse=True)
+    return {bar: ratios[bar] for bar in ranked if bar in {*BARS, ranked[-1]}}
 
 
-def method_of(figures: str, heading: str) -> str:
-    """Return how often a section's loads ran, according to its text."""
-    found = re.search(r"medians? of (\w+) (?:\w+ )?(rounds|runs)", section_of(figures, heading))
-    return f"median of {found[1].replace('three', '3')} {found[2]}" if found else "one run"
+def label_of(bar: Bar) -> str:
+    title = LOADS[bar.load].title
+    if bar.ours in {"leveret", "leveret-quorum"}:
+        return title
+    return f"{title}: {OURS[bar.ours]}".replace("`", "")
 
 
-def with_spread(method: str, cell: str) -> str:
-    spread = re.search(r"[\d.]+ to [\d.]+", cell)[0]
-    return f"{method} ({spread})"
+def picture(data: Data) -> str:
+    """Draw the bars on a log scale, so that half and double the speed are equally long."""
+    groups = {group: choose_bars(data, group) for group in GROUPS}
+    logs = [0, *(log(ratio) for bars in groups.values() for ratio in bars.values())]
+    scale = (BARS_RIGHT - BARS_LEFT) / (max(logs) - min(logs))
+    axis = BARS_LEFT - scale * min(logs)
+    canvas = SvgCanvas(WIDTH)
+    canvas.draw_text(MARGIN, 26, "Leveret's speed ÷ the other product's", size=16, weight="bold")
+    canvas.draw_text(axis - 8, 48, "← slower", anchor="end", size=13, color=SLOWER_COLOR)
+    canvas.draw_text(axis + 8, 48, "faster →", size=13, color=FASTER_COLOR)
+    y = 58
+    for group, bars in groups.items():
+        canvas.draw_rectangle(0, y, WIDTH, 26, "#eef1f4")
+        canvas.draw_text(MARGIN, y + 18, group, size=14, weight="bold")
+        y += 30
+        for bar, ratio in bars.items():
+            left, right = sorted((axis, axis + scale * log(ratio)))
+            color = SLOWER_COLOR if ratio < 1 else FASTER_COLOR
+            label = label_of(bar)
+            canvas.draw_text(MARGIN, y + 15, label, size=min(14, 780 // len(label)))
+            canvas.draw_text(MARGIN, y + 33, f"vs. {PEERS[bar.peer]}", color=NOTE_COLOR)
+            canvas.draw_rectangle(left, y + 22, right - left, 14, color)
+            canvas.draw_line((axis, y + 20), (axis, y + 38), TEXT_COLOR)
+            canvas.draw_text(right + 5, y + 34, f"{ratio:.2f}", size=14, weight="bold")
+            y += 42
+        y += 6
+    note = "Leveret {release}, commit {commit}. Medians, on a log scale.".format(**data["source"])
+    canvas.draw_text(MARGIN, y + 12, note, color=NOTE_COLOR)
+    return canvas.to_svg(y + 24)
 
 
-def rows_of(figures: str, heading: str) -> list[list[str]]:
-    """Return the cells of the widest table in a section, without its head."""
-    tables = re.findall(r"(?:^\|.*\n)+", section_of(figures, heading), re.MULTILINE)
-    lines = max(
-        tables, key=lambda table: table.partition("\n")[0].count("|"), default=""
-    ).splitlines()
-    return [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[2:]]
+def alt_text(data: Data) -> str:
+    sentences = ["Bars of Leveret's speed, divided by the other product's."]
+    for group in GROUPS:
+        sentences.append(f"{group}.")
+        for bar, ratio in choose_bars(data, group).items():
+            sentences.append(f"{label_of(bar)}, {ratio:.2f} times {PEERS[bar.peer]}.")
+    return " ".join(sentences)
 
 
-def number(cell: str) -> float:
-    """Return the first number in a cell, which is the median in `p50 / p99`."""
-    return float(re.search(r"[\d,.]+", cell)[0].replace(",", ""))
+def table(data: Data, *setups: str) -> str:
+    """Return a line for each contender in these setups' loads, and a column for each peer."""
+    loads = {name: load for name, load in LOADS.items() if load.setup in setups}
+    peers = [peer for peer in PEERS if any(peer in load.contenders for load in loads.values())]
+    rows = []
+    for name, load in loads.items():
+        title = load.title
+        for contender in load.contenders:
+            rates, cpu_us, latency_ms = zip(*data["loads"][name][contender], strict=True)
+            row = {
+                "Load": title,
+                "Product": (OURS | PEERS)[contender],
+                "Per second": rate_with_spread(rates),
+                "CPU µs": _medians(cpu_us, digits=0),
+                "Latency ms: p50 / p99": _medians(latency_ms, digits=1),
+            }
+            for peer in load.peers.get(contender, ()):
+                row[f"÷ {PEERS[peer]}"] = ratio_with_spread(rates, rates_of(data, name, peer))
+            rows.append(row)
+            title = ""
+    columns = dict.fromkeys([*rows[0], *(f"÷ {PEERS[peer]}" for peer in peers)])
+    head = [column for column in columns if any(row.get(column) for row in rows)]
+    lines = (table_line(*(row.get(column, "") for column in head)) for row in rows)
+    return "\n".join([table_head(*head), *lines])
 
 
-def compare_brokers(figures: str) -> Iterator[Comparison]:
-    method = method_of(figures, "Messages a second")
-    nodes = load = ""
-    for (name, peer, *_), ratios in pairwise(rows_of(figures, "Messages a second")):
-        if name:
-            nodes, _, load = name.partition(", ")
-        if ratios[1] == "÷" and load in EVERYDAY_LOADS:
-            yield Comparison(
-                f"{EVERYDAY_LOADS[load]}, {nodes}",
-                "NATS JetStream" if peer == "NATS" else peer,
-                number(ratios[3]),
-                with_spread(method, ratios[8]),
-            )
+def _medians(rounds: tuple[list[float], ...], *, digits: int) -> str:
+    return " / ".join(f"{median(values):,.{digits}f}" for values in zip(*rounds, strict=True))
 
 
-def compare_ordinary(figures: str) -> Iterator[Comparison]:
-    method = method_of(figures, ORDINARY)
-    for load, _, _, classic, _, quorum in rows_of(figures, ORDINARY):
-        for peer, cell in (
-            ("RabbitMQ's classic queues", classic),
-            ("RabbitMQ's quorum queues", quorum),
-        ):
-            if cell != "-":
-                yield Comparison(
-                    f"{load}, slow disk", peer, number(cell), with_spread(method, cell)
-                )
+def describe_run(data: Data) -> str:
+    counts = {len(rounds) for load in data["loads"].values() for rounds in load.values()}
+    return (
+        "Leveret {release} (commit {commit}) ran with CPython {python} on {machine}. "
+        "A sync took {fast:.2f} ms, or {slow:.1f} ms on the slow disk. "
+        "The other products were {versions}. The figures are medians of {rounds} rounds."
+    ).format(
+        **data["source"],
+        **data["sync_ms"],
+        versions=", ".join(data["versions"]),
+        rounds=" or ".join(map(str, sorted(counts))),
+    )
 
 
-def compare_tasks(figures: str) -> Iterator[Comparison]:
-    rows = {row[0]: row for row in rows_of(figures, "Tasks")}
-    peer, method = "Celery on RabbitMQ", method_of(figures, "Tasks")
-    for name, load in TASK_LOADS.items():
-        if row := rows.get(name):
-            speed = number(row[1]) / number(rows[peer][1])
-            yield Comparison(load, peer, speed, with_spread(method, row[4]))
-
-
-def compare_workflows(figures: str) -> Iterator[Comparison]:
-    method = method_of(figures, "Workflows")
-    for runs, steps, ours, _, theirs, _, ratio in rows_of(figures, "Workflows"):
-        load = f"Workflows of {steps} step{'s' * (steps != '1')}, {runs} at a time"
-        speed = number(ours) / number(theirs)
-        yield Comparison(load, "DBOS on PostgreSQL", speed, with_spread(method, ratio))
-
-
-def compare_streams(figures: str) -> Iterator[Comparison]:
-    rows, method = rows_of(figures, "Stream protocol"), method_of(figures, "Stream protocol")
-    for ours, theirs in zip(rows[::3], rows[2::3], strict=True):
-        nodes = "one node" if ours[1] == "1" else "three nodes"
-        for verb, column, ratio in (("Writing", 3, ours[7]), ("Reading", 5, ours[8])):
-            load = f"{verb} a stream{' in batches' * (ours[2] == 'batches')}, {nodes}"
-            speed = number(ours[column]) / number(theirs[column])
-            yield Comparison(load, "RabbitMQ's streams", speed, with_spread(method, ratio))
-
-
-def compare_all(figures: str) -> list[Comparison]:
-    """Return the comparisons of all everyday loads, Leveret's best first."""
-    comparisons = [
-        comparison
-        for compare in (
-            compare_brokers,
-            compare_ordinary,
-            compare_tasks,
-            compare_workflows,
-            compare_streams,
-        )
-        for comparison in compare(figures)
-    ]
-    assert HEADLINES <= {(one.load, one.peer) for one in comparisons}
-    return sorted(comparisons, key=lambda one: -one.speed)
-
-
-def headlines(figures: str) -> list[Comparison]:
-    comparisons = compare_all(figures)
-    weakest = {one.peer: one.load for one in comparisons}
-    return [
-        one
-        for one in comparisons
-        if (one.load, one.peer) in HEADLINES or one.load in {*ORDINARY_HEADLINES, weakest[one.peer]}
-    ]
-
-
-def table(figures: str) -> str:
-    lines = ["| Load | Compared with | Leveret's speed | Measured as |", "|---|---|---|---|"]
-    for load, peer, speed, method in headlines(figures):
-        shown = f"**{speed:.2f} times**" if speed < 1 else f"{speed:.2f} times"
-        lines.append(f"| {load} | {peer} | {shown} | {method} |")
-    return "\n".join(lines) + "\n\n"
-
-
-def summary(figures: str) -> str:
-    cells: dict[str, list[str]] = {}
-    for load, peer, speed, _ in compare_all(figures):
-        cells.setdefault(peer, []).append(f"{load}: **{speed:.2f}**")
-    lines = ["| Compared with | Leveret's weakest everyday load | Its best |", "|---|---|---|"]
-    lines += [f"| {peer} | {loads[-1]} | {loads[0]} |" for peer, loads in sorted(cells.items())]
-    return "\n".join(lines) + "\n\n"
-
-
-def picture(figures: str) -> str:
-    """Draw the headlines on a log scale, so that half and double the speed get equal bars."""
-    rows = headlines(figures)
-    axis, height = 760, 50 + 24 * len(rows)
-    scale = 150 / max(abs(log(one.speed)) for one in rows)
-    lines = [
-        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 960 {height}" width="960"',
-        ' font-family="sans-serif" font-size="13">',
-        f'<rect width="960" height="{height}" fill="#ffffff"/>',
-        '<g font-weight="bold"><text x="12" y="24">Load</text>',
-        '<text x="410" y="24">Compared with</text>',
-        f'<text x="{axis}" y="24" text-anchor="middle">Speed of Leveret (log scale)</text></g>',
-    ]
-    for index, (load, peer, speed, _) in enumerate(rows):
-        y = 52 + 24 * index
-        left, right = sorted((axis, axis + round(scale * log(speed))))
-        color = "#e69f00" if speed < 1 else "#0072b2"
-        lines += [
-            f'<text x="12" y="{y}">{load.replace("`", "")}</text>',
-            f'<text x="410" y="{y}">{peer}</text>',
-            f'<rect x="{left}" y="{y - 12}" width="{right - left}" height="15" fill="{color}"/>',
-            f'<text x="{right + 6}" y="{y}">{speed:.2f}</text>',
-        ]
-    return "\n".join([*lines, f'<path d="M{axis} 34V{height - 12}" stroke="#555"/>', "</svg>\n"])
+def fill(page: Path, **parts: str) -> str:
+    """Return a page's text, with each part between its two comments."""
+    text = page.read_text(encoding="utf-8")
+    for name, part in parts.items():
+        start = f"<!-- generated: {name} -->"
+        before, after = re.split(rf"(?s){start}.*?<!-- end -->", text)
+        text = f"{before}{start}\n\n{part}\n\n<!-- end -->{after}"
+    return text
 
 
 def files() -> dict[Path, str]:
-    """Return the text that each file should have, according to the measured tables."""
-    figures = FIGURES.read_text(encoding="utf-8")
-    before, after = TABLE.split(README.read_text(encoding="utf-8"))
-    opening, details = SUMMARY.split(figures)
+    """Return the text that each file should have."""
+    data = json.loads(DATA.read_text())
+    if missing := [name for name in LOADS if name not in data["loads"]]:
+        sys.exit(f"Measure these loads first, with --save and --load: {', '.join(missing)}")
     return {
-        README: before + table(figures) + after,
-        FIGURES: opening + summary(figures) + details,
-        PICTURE: picture(figures),
+        README: fill(README, chart=f"![{alt_text(data)}]({PICTURE.relative_to(ROOT)})"),
+        FIGURES: fill(
+            FIGURES,
+            run=describe_run(data),
+            tasks=table(data, "tasks", "tasks, slow disk"),
+            workflows=table(data, "workflows"),
+            messages=table(data, "messages", "programs"),
+        ),
+        PICTURE: picture(data),
     }
 
 

@@ -34,6 +34,7 @@ from tests.benchmarks.overview.baseline import describe_change
 from tests.benchmarks.overview.plan import BARS, DATA, LOADS, Sample
 from tests.benchmarks.overview.setups import Contender, Measure, Setup
 from tests.benchmarks.slow_disk import measure_sync_ms
+from tests.support import write_readme
 
 START_TIMEOUT_S = 300
 ROUND_TIMEOUT_S = 90
@@ -191,6 +192,8 @@ def main() -> None:
         print("\nNew ÷ old, with 95 % confidence intervals:", *changes, sep="\n")
     if pending:
         sys.exit("Some loads failed. Repeat them with --load " + " --load ".join(pending))
+    if options.save:
+        write_readme.write()
 
 
 if __name__ == "__main__":

@@ -58,7 +58,7 @@ _CLUSTERS = {"leveret": ("quorum", "nats")}
 _QUEUES = {"leveret": ("classic",), "leveret-written": ("classic",), "leveret-quorum": ("quorum",)}
 LOADS = {
     "tasks": Load("Short tasks", "tasks", ("many", 1_000), _WORKERS),
-    "single-tasks": Load("One task at a time", "tasks", ("one", 200), _WORKERS),
+    "single-tasks": Load("One task at a time", "tasks", ("one", 100), _WORKERS),
     "slow-tasks": Load("Short tasks, slow disk", "tasks, slow disk", ("many", 1_000), _CELERY),
     "long-runs": Load("Workflows of 100 steps, 20 at a time", "workflows", (20, 100, 1), _DBOS),
     "short-runs": Load("Workflows of one step, one at a time", "workflows", (1, 1, 200), _DBOS),
@@ -84,6 +84,8 @@ LOADS = {
         "Waiting for each confirm, slow disk", "programs", "Waiting for each confirm", _QUEUES
     ),
 }
+CHART_SOURCES = {load.source for load in LOADS.values()}
+"""The other benchmarks don't save these, so that each has one figure."""
 
 
 class Bar(NamedTuple):
@@ -107,7 +109,7 @@ BARS = (
     Bar("single-messages", "leveret", "nats"),
     Bar("confirm", "leveret", "classic"),
 )
-MESSAGE_SECONDS = 2.0
+MESSAGE_SECONDS = 1.5
 PROGRAM_SECONDS = 0.8
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
 import subprocess
 import tempfile
 from collections.abc import Callable, Sequence
@@ -57,6 +59,7 @@ class Setup:
         self._stack = stack
         self._name = name
         self._dbos_folder = dbos_folder
+        self._worker_pids: list[int] = []
         self.versions: set[str] = set()
         self.sync_ms: dict[str, float] = {}
 
@@ -64,7 +67,10 @@ class Setup:
         if self._name in {"messages", "programs"}:
             return self._start_clusters(contenders)
         start = self._start_workflows if self._name == "workflows" else self._start_tasks
-        return {contender: start(contender) for contender in contenders}
+        measures = {contender: start(contender) for contender in contenders}
+        for pid in self._worker_pids:  # each takes seconds to stop, so let them stop together
+            self._stack.callback(os.kill, pid, signal.SIGTERM)
+        return measures
 
     def _new_folder(self) -> Path:
         return Path(self._stack.enter_context(tempfile.TemporaryDirectory(prefix="leveret-bench-")))
@@ -109,6 +115,7 @@ class Setup:
                 has_confirms=contender.name == "celery",
             )
         )
+        self._worker_pids.append(worker)
         self.versions.add(f"Celery {version('celery')}")
 
         def measure(source: tuple[str, int]) -> Sample:
