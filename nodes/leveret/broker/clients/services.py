@@ -22,7 +22,7 @@ from leveret.broker.directory import ActorDirectory
 from leveret.broker.exchange import ExchangeActor, RoutingState
 from leveret.broker.legacy.lapses import guess_lapses
 from leveret.broker.policies.system_queues import declared_kind
-from leveret.broker.queue_traits import ORDINARY, traits_of
+from leveret.broker.queue_traits import traits_of
 from leveret.broker.queues.drops import RecentDrops
 from leveret.broker.queues.expiry_override import effective_arguments
 from leveret.broker.queues.features import as_delay_queue, resolve_features
@@ -273,13 +273,12 @@ class BrokerServices:
             default_delivery_limit=self.default_delivery_limit,
             system_kind=self.system_queues.get(queue.uid),
             outdated_keys=self.policies.outdated_keys(queue),
+            traits=traits_of(queue),
         )
         if features.subpriorities > 1 and not self.supports_format(Format.SUBPRIORITIES):
             features = replace(features, subpriorities=1)
         if not self._negates_delay:
             features = replace(features, negates_delay=False)
-        if (traits := traits_of(queue)) is not ORDINARY:
-            features = replace(features, traits=traits)
         exchange = delaying_exchange(queue)
         return features if exchange is None else as_delay_queue(features, exchange)
 

@@ -190,6 +190,7 @@ def resolve_features(
     system_kind: SystemKind | None = None,
     default_delivery_limit: int = -1,
     outdated_keys: Collection[str] = (),
+    traits: QueueTraits = ORDINARY,
 ) -> QueueFeatures:
     """Return the features of a queue that was declared with the validated `arguments`.
 
@@ -209,6 +210,7 @@ def resolve_features(
             durability=Durability.parse(durability),
             syncs_transient=syncs_transient,
             ignores_deadlines=ignores_deadlines,
+            traits=traits,
         )
 
     arguments = apply_policies(arguments, definition, outdated_keys)
@@ -225,6 +227,7 @@ def resolve_features(
             durability=Durability.parse(text("x-durability") or durability),
             has_lossy_policy=has_lossy_policy,
             bound=bound,
+            traits=traits,
             stream=Retention(
                 max_age_ms=parse_duration_ms(text("x-max-age") or ""),
                 max_bytes=number("x-max-length-bytes"),
@@ -268,6 +271,7 @@ def resolve_features(
         or arguments.get("x-queue-type") == "quorum",
         consumer_timeout_ms=number("x-consumer-timeout"),
         ignores_deadlines=ignores_deadlines,
+        traits=traits,
         groups=_group_settings(
             text("x-group-by"), number("x-group-limit"), arguments.get("x-group-rate")
         ),

@@ -281,6 +281,8 @@ class QueueActor(Actor[QueueMessage]):
                         while self._actor_state.pending_removals:  # They precede its report.
                             self._batcher.submit_removals(self._leader)
                     self._proxy.forward_request(message)
+            case ResumeWork():
+                pass  # It only asks for a flush, and is too frequent to try all other cases.
             case ConfirmedSettle():
                 self._settle_confirmed(message)
             case RecoveryTick():

@@ -87,4 +87,4 @@ def _values_in(header: bytes) -> tuple[str, ...]:
     except AmqpError:
         return ()
     values = value if isinstance(value, list) else [value]
-    return tuple(one for one in values if one and isinstance(one, str))
+    return tuple([text for text in values if text and isinstance(text, str)])

@@ -794,6 +794,9 @@ class QueueLeader(Leader):
                     self.dispatcher.on_written(consumer, message.count, message.size_bytes)
                     if node != self._context.node:
                         consumer.scale_window(message.count, message.size_bytes, self._log.now_ms())
+            case protocol.SessionRequest():
+                reply = partial(self._sender.send_reply, node, message.request)
+                self._sessions.handle_request(message, reply)
             case protocol.RequeueInOrder() if consumer:
                 consumer.deferred_requeues += message.sequences
                 self._read_ahead.recall_before_requeue(consumer, message)
@@ -863,9 +866,6 @@ class QueueLeader(Leader):
             case protocol.SessionReported() if consumer:
                 if consumer.attachment == message.attachment:
                     self._sessions.on_reported(consumer)
-            case protocol.SessionRequest():
-                reply = partial(self._sender.send_reply, node, message.request)
-                self._sessions.handle_request(message, reply)
 
     def _handle_outcome(
         self,
