@@ -108,6 +108,8 @@ def id_upper_bound() -> str:
 
 def is_generated_id(id_: str) -> bool:
     """Return whether an ID is a random or time-based UUID, which no other call can have."""
+    if _UUID7_PATTERN.fullmatch(id_):  # much faster, and nearly every call has such an ID
+        return True
     try:
         return UUID(id_).version in {4, 7}
     except ValueError:

@@ -527,7 +527,7 @@ class ResultSet(ResultBase, Generic[T]):
                 on_interval()
             # Fail fast, without waiting for slow tasks.
             for later in self.results if propagate else ():
-                if self.app.replies.meta(later.id).status in states.PROPAGATE_STATES:
+                if self.app.replies.status(later.id) in states.PROPAGATE_STATES:
                     later.maybe_throw()
 
         for result in self.results:

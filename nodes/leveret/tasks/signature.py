@@ -439,9 +439,9 @@ def _deep_copy(value: Any) -> Any:
         copy.is_through, copy.is_from_send_task = value.is_through, value.is_from_send_task
         return copy
     if type(value) is dict:
-        return {name: _deep_copy(inner) for name, inner in value.items()}
+        return {name: _deep_copy(inner) for name, inner in value.items()} if value else {}
     if type(value) in {list, tuple}:
-        return type(value)(_deep_copy(inner) for inner in value)
+        return type(value)(map(_deep_copy, value))
     return value
 
 

@@ -124,7 +124,9 @@ class TaskRegistry(dict[str, Task[..., Any, Any]]):
 
     def find(self, name: str) -> Task[..., Any, Any] | None:
         """Return the task of that name, or None."""
-        if (import_modules := self._pending_import) is not None and name not in self:
+        if name in self:
+            return self[name]
+        if (import_modules := self._pending_import) is not None:
             import_modules()
         return self[name] if name in self else self.get(self.former_names.get(name, name))
 

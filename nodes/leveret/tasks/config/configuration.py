@@ -175,7 +175,7 @@ class Configuration(MutableMapping[str, Any]):
             self._defaults.insert(0, SettingsSource(self._unread_defaults.popleft()()))
 
     def _lookup_in_sources(self, name: str) -> object:
-        found = self._source.get(name)
+        found = _MISSING if self._source is _EMPTY_SOURCE else self._source.get(name)
         for source in self._defaults:
             if found is _MISSING:
                 found = source.get(name)

@@ -272,6 +272,12 @@ class ResultCache:
         with self._lock:
             return self._metas.get(task_id) or TaskMeta(task_id)
 
+    def status(self, task_id: str) -> str:
+        """Return `meta(task_id).status`, without building a state for a pending task."""
+        with self._lock:
+            meta = self._metas.get(task_id)
+        return states.PENDING if meta is None else meta.status
+
     def when_ready(
         self, task_id: str, listener: Callable[[dict[str, Any]], object] | None = None
     ) -> Future[TaskMeta]:

@@ -77,8 +77,9 @@ class RequestTracker:
 
     @property
     def active(self) -> list[Attempt]:
-        """The attempts that are running."""
-        return [one for one in self if one.phase is Phase.ACTIVE]
+        """The attempts that are running. Most attempts wait, so a cheap test comes first."""
+        started = [attempt for attempt in self if attempt.claim.started_at is not None]
+        return [attempt for attempt in started if attempt.phase is Phase.ACTIVE]
 
     def running_work(self) -> Iterator[RunningWork]:
         """Describe the running attempts."""
