@@ -58,7 +58,12 @@ PROFILES: Final = {
     ),
     # The test suite uses this profile. It needs neither root, nor extra tools, nor an idle machine.
     "short": Profile(
-        30.0, 40.0, ("kill", "stop", "restart", "wipe"), BUSY_LIMITS, settings=SMALL_STORAGE
+        30.0,
+        40.0,
+        ("kill", "stop", "restart", "wipe"),
+        BUSY_LIMITS,
+        opening=("kill", "stop"),
+        settings=SMALL_STORAGE,
     ),
     # Each disk is a process too, and a restarting node needs a free core.
     "all": Profile(1800.0, 60.0, tuple(FAULT_KINDS), LENIENT_LIMITS, is_exhaustive=True, cores=5),
