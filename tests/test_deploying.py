@@ -55,6 +55,7 @@ def test_the_service_starts_anew_on_reload_unless_the_settings_are_wrong(tmp_pat
     settings = tmp_path / "leveret.toml"
     # Whoever runs the tests with nohup ignores the signal, and so would the node.
     before = signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    node.may_fork = False  # The fork server would still ignore it.
     node.start()
     signal.signal(signal.SIGHUP, before)
 
