@@ -40,7 +40,7 @@ class Load(NamedTuple):
     setup: str
     """Loads with the same setup share their running brokers."""
     source: object
-    """What the load's own benchmark calls it."""
+    """The load's name or parameters in its own benchmark."""
     peers: dict[str, tuple[str, ...]]
     """Each way to run it on Leveret, and what that is compared with."""
 

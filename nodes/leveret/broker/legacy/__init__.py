@@ -1,1 +1,1 @@
-"""What the broker does only while nodes of older releases may be in the cluster."""
+"""Support for clusters that may still have nodes of older releases."""

@@ -21,7 +21,7 @@ from .errors import UnknownRun
 
 
 class StoredState(NamedTuple):
-    """What `Run.status` returns, the ID of the run's start, its end, and its latest input."""
+    """A run's status, the ID of its start, its end, and its latest input."""
 
     status: str
     start_id: str

@@ -70,7 +70,8 @@ def _may_match_names(context: NodeContext, vhost: str) -> bool:
 )
 async def check_leaders(call: ApiCall, reply: list[LeaderlessQueue]) -> object:
     """Check that each queue of the type `quorum` has a leader that answers. The pattern is a
-    regular expression for their names. A failure names only the queues that you may see.
+    regular expression for their names. A failure names only the queues that you may see. Without
+    the tag `monitoring`, the other queues count regardless of the pattern.
     """  # noqa: D205 - the reference shows it as one paragraph
     if not reply:
         return CHECK_PASSED

@@ -1,1 +1,1 @@
-"""What an app needs only on the nodes of earlier releases."""
+"""Support for the nodes of earlier releases."""

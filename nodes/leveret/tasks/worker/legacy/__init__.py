@@ -1,1 +1,1 @@
-"""What a worker does only for the projects of earlier releases."""
+"""Support for projects that were written for earlier releases."""

@@ -1,1 +1,1 @@
-"""What runs need beside the workers, nodes and histories of earlier releases."""
+"""Support for the workers, nodes and histories of earlier releases."""
