@@ -145,7 +145,9 @@ def table_offset(header: bytes) -> int:
     """Return where a content header payload has its headers table, or would have it."""
     property_flags = flags(header)
     at = HEADER_BYTES_MIN
-    for _ in range((property_flags & CONTENT_TYPE > 0) + (property_flags & CONTENT_ENCODING > 0)):
+    if property_flags & CONTENT_TYPE:
+        at += 1 + header[at]
+    if property_flags & CONTENT_ENCODING:
         at += 1 + header[at]
     return at
 

@@ -431,6 +431,11 @@ class Signature(dict[str, Any]):
 
 def _deep_copy(value: Any) -> Any:
     """Copy a signature recursively. A signature that appears twice becomes two copies."""
+    kind = type(value)
+    if kind is dict:
+        return {name: _deep_copy(inner) for name, inner in value.items()} if value else {}
+    if kind is list or kind is tuple:
+        return kind(map(_deep_copy, value))
     if isinstance(value, Signature):
         copied_items = {name: _deep_copy(inner) for name, inner in value.items()}
         copy = type(value).__new__(type(value))
@@ -438,10 +443,6 @@ def _deep_copy(value: Any) -> Any:
         copy._app = value._app
         copy.is_through, copy.is_from_send_task = value.is_through, value.is_from_send_task
         return copy
-    if type(value) is dict:
-        return {name: _deep_copy(inner) for name, inner in value.items()} if value else {}
-    if type(value) in {list, tuple}:
-        return type(value)(map(_deep_copy, value))
     return value
 
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from hashlib import blake2b
+from itertools import compress
+from operator import attrgetter
 from typing import Final
 from uuid import UUID
 
@@ -122,6 +124,8 @@ _STRING_HEADERS: Final = (
     *("qualname", "arguments", "key", "child", "reason", "ordered_group", "versions", "types"),
 )
 _INTEGER_HEADERS: Final = ("at_ms", "after", "due_ms", "tries", "format")
+_HEADER_TYPES: Final = dict.fromkeys(_STRING_HEADERS, str) | dict.fromkeys(_INTEGER_HEADERS, int)
+_get_header_values: Final = attrgetter(*_HEADER_TYPES)
 
 
 @dataclass(eq=False, slots=True)
@@ -202,19 +206,14 @@ class Record:
             body=body,
         )
         for name, value in (properties.headers or {}).items():
-            if isinstance(value, str) and name in _STRING_HEADERS:
-                setattr(record, name, value)
-            elif isinstance(value, int) and name in _INTEGER_HEADERS:
-                setattr(record, name, int(value))
+            if isinstance(value, _HEADER_TYPES.get(name, ())):
+                setattr(record, name, int(value) if isinstance(value, int) else value)
         return record
 
     def properties(self, now_ms: int, **extra_headers: Value) -> Properties:
         """Return the properties of the record's message."""
-        headers = {
-            name: value
-            for name in _STRING_HEADERS + _INTEGER_HEADERS
-            if (value := getattr(self, name))
-        }
+        values = _get_header_values(self)
+        headers = dict(compress(zip(_HEADER_TYPES, values, strict=True), values))
         return Properties(
             content_type=self.content_type,
             headers={"at_ms": now_ms, **headers, **extra_headers},

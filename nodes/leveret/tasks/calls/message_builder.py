@@ -35,9 +35,6 @@ from .options import (
 )
 from .planner import capturing_batch, unsent_call
 
-_COMMON_OPTIONS: Final = frozenset(
-    {"task_id", "reply_to", "ignore_result", "priority", "queue", "serializer"}
-)
 _COPIED_OPTIONS: Final = frozenset(
     {
         "shadow",
@@ -53,6 +50,10 @@ _COPIED_OPTIONS: Final = frozenset(
     }
 )
 """The options that are copied to the request attribute of the same name."""
+_COMMON_OPTIONS: Final = (_COPIED_OPTIONS - {"stamped_headers"}).union(
+    ("task_id", "group_id", "reply_to", "ignore_result", "priority", "queue", "serializer")
+)
+"""The options that need no `_apply_uncommon_options`."""
 _UNSUPPORTED_OPTIONS: Final = frozenset(
     {"confirm_timeout", "declare", "expiration", "immediate", "result_cls", "timeout"}
 )
@@ -108,6 +109,9 @@ def build_message(
     request.origin = _origin_name(os.getpid())
     request.ignore_result = bool(options.get("ignore_result"))
     request.reply_to = options.get("reply_to")
+    request.group = options.get("group_id")
+    for name in _COPIED_OPTIONS.intersection(options):
+        setattr(request, name, options[name])
     default_priority = 0 if routes.as_celery else int(conf.task_default_priority or 0)
     request.priority = options.get("priority", default_priority)
     request.chain = [dict(one) for one in chain] if chain else None
@@ -177,7 +181,6 @@ def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: d
     request.eta = message.parse_time_option(*due, now)
     request.expires = message.parse_time_option("expires", options.get("expires"), now)
     request.origin = str(options.get("origin") or request.origin)
-    request.group = options.get("group_id")
     request.callbacks = as_list(options.get("link")) or None
     request.errbacks = as_list(options.get("link_error")) or None
     request.headers = dict(options.get("headers") or {})
@@ -185,8 +188,6 @@ def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: d
     for name in _UNSUPPORTED_OPTIONS.intersection(options):
         if options[name]:
             warn_once("apply_async", name)
-    for name in _COPIED_OPTIONS & options.keys():
-        setattr(request, name, options[name])
 
 
 @cache

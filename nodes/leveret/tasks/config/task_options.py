@@ -139,7 +139,7 @@ def resolve_option(task: object, name: str, conf: Configuration) -> Any:
     value = getattr(task, name, None)
     check, setting = TASK_OPTIONS[name]
     is_set = value is not None if check is _FLAG else value
-    return value if is_set or setting is None else conf[setting]
+    return value if is_set or setting is None else getattr(conf, setting)
 
 
 def warn_about_options(task_name: str, options: Mapping[str, object], base: type) -> None:

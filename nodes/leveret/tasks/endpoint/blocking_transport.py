@@ -337,8 +337,9 @@ class BlockingTransport:
         try:
             timeout_s = min(self._timeout_s, threading.TIMEOUT_MAX)
             return [confirm.exception(timeout_s) for _, confirm in sent]
-        finally:
+        except BaseException:
             _cancel_unconfirmed(sent)
+            raise
 
     async def _publish_and_await(self, batch: OutgoingBatch) -> list[BaseException | None]:
         sent = self._publish(batch)

@@ -11,12 +11,12 @@ import time
 import traceback
 from collections.abc import Callable
 from contextvars import ContextVar
-from dataclasses import dataclass
 from functools import partial
 from types import CoroutineType
 from typing import Any, Final, NoReturn, cast
 
 import trio
+from msgspec import Struct
 
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.tasks import signals, states
@@ -64,8 +64,7 @@ class TaskKilled(BaseException):
     """Raised in a task to end it. Its hooks don't run, because the worker reports the reason."""
 
 
-@dataclass(frozen=True)
-class TaskResult:
+class TaskResult(Struct, frozen=True):
     """The result of one run of a task. `value` is the return value or the exception."""
 
     state: str

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
+from copy import copy
 from typing import TYPE_CHECKING, Any
 
 from leveret.client import Message, lowlevel
@@ -142,7 +142,7 @@ class Admission:
         Raises:
             RequeueMessage: the worker is shutting down.
         """
-        request, delivery, facts = attempt.request, attempt.delivery, replace(attempt.facts)
+        request, delivery, facts = attempt.request, attempt.delivery, copy(attempt.facts)
         scheme = self._ownership.previous_scheme(delivery)
         if action is Action.WAIT:
             await scheme.wait_for_news(request, facts)

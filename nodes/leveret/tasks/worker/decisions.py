@@ -5,9 +5,10 @@ Both are pure functions. The executor gathers their facts, and acts on their ans
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
+
+from msgspec import Struct
 
 from leveret.tasks import states
 from leveret.tasks.exceptions import Reject, TimeLimitExceeded
@@ -43,8 +44,7 @@ class Action(Enum):
     RUN = auto()
 
 
-@dataclass(slots=True)
-class DeliveryFacts:
+class DeliveryFacts(Struct, gc=False):
     """What a worker knows about a delivery. The defaults describe an ordinary first delivery."""
 
     acks_late: bool = True
@@ -109,8 +109,7 @@ class Settlement(Enum):
     REQUEUE = auto()
 
 
-@dataclass(frozen=True, slots=True)
-class SettlementFacts:
+class SettlementFacts(Struct, frozen=True):
     """The options of a task that has ended, and the state of its message."""
 
     is_acknowledged: bool = False

@@ -109,12 +109,13 @@ async def watch_slots(
     long as others take them.
     """
     stalled_s, batch_size = 0.0, prefetch.concurrency
+    slot = Resource.SLOT  # Looking it up would be most of the work for each attempt.
     while True:
         await attempts.wait_for_any()
-        waiting = [one for one in attempts if one.claim.waits_for is Resource.SLOT]
+        waiting = [one for one in attempts if one.claim.waits_for is slot]
         interval_s = SLOT_CHECK_INTERVAL_S if stalled_s < STALL_MAX_S else CHECK_INTERVAL_S
         await trio.sleep(interval_s)
-        left_count = len([one for one in waiting if one.claim.waits_for is Resource.SLOT])
+        left_count = len([one for one in waiting if one.claim.waits_for is slot])
         started_count = len(waiting) - left_count
         waiting.clear()  # An idle worker must not keep their arguments in memory.
         if left_count * interval_s <= started_count * BACKLOG_MAX_S:

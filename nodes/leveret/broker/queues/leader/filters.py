@@ -83,7 +83,7 @@ def _values_in(header: bytes) -> tuple[str, ...]:
     if not flags(header) & HEADERS or _VALUE_HEADER_BYTES not in header:
         return ()
     try:
-        value = (Properties.decode(header).headers or {}).get(FILTER_VALUE_HEADER)
+        value = (Properties.read(header).headers or {}).get(FILTER_VALUE_HEADER)
     except AmqpError:
         return ()
     values = value if isinstance(value, list) else [value]

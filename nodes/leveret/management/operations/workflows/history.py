@@ -44,7 +44,7 @@ class HistoryMessage(msgspec.Struct, frozen=True):
     def to_record(self) -> Record:
         """Decode the message to a history record; a malformed message gives an empty record."""
         try:
-            return Record.from_message(Properties.decode(self.header), self.body)
+            return Record.from_message(Properties.read(self.header), self.body)
         except AmqpError:
             return Record("")
 
