@@ -13,6 +13,7 @@ import trio
 from chaos.simulation.client import ChannelClosed, ConnectionLost
 from chaos.simulation.world import SMALL_TRANSPORT_CONFIG, SimulatedCluster, run_simulated_cluster
 from leveret.amqp import Ack, ContentReceived, MethodReceived, spec
+from leveret.amqp.properties import Properties
 from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX
 from leveret.management.operations.configuration.policies import set_policy
 from leveret.transport import NodeId
@@ -175,6 +176,31 @@ def test_no_confirm_depends_on_the_waits_for_leases(seed: int) -> None:
     assert [] == [
         one for one in stale_routes(seed, waits_for_leases=False) if one.endswith(": ack 0")
     ]
+
+
+@pytest.mark.parametrize("header", ["CC", "BCC"])
+@pytest.mark.smoke
+def test_a_node_that_is_behind_routes_a_copy_by_a_new_binding(header: str) -> None:
+    async def main(world: SimulatedCluster) -> int:
+        await start(world)
+        healthy = world.leader(0)
+        victim = next(node for node in world.nodes if node != healthy)
+        operator, publisher = await client_of(world, healthy), await client_of(world, victim)
+        declare = spec.QueueDeclare(queue="copies", durable=True)
+        bind = partial(spec.QueueBind, exchange="amq.direct")
+        await call_all(
+            publisher, [spec.ConfirmSelect(), declare, bind(queue="synced", routing_key="old")]
+        )
+        heal = FAULTS["behind"](world, victim)
+        await call_all(operator, [bind(queue="copies", routing_key="new")])
+        await publisher.publish("amq.direct", "old", b"", Properties(headers={header: ["new"]}))
+        await trio.sleep(0.3)
+        heal()
+        assert await outcome(publisher) == "ack"
+        return (await operator.call(declare, spec.QueueDeclareOk)).message_count
+
+    config = replace(SMALL_TRANSPORT_CONFIG, waits_for_leases=False)
+    assert run_simulated_cluster(1, main, transport_config=config)[0] == 1
 
 
 def test_a_change_that_waits_for_a_held_message_ends_without_a_majority() -> None:
