@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import subprocess
-from pathlib import Path
 
 import pytest
 
@@ -19,13 +18,17 @@ from tests.support.imports import ROOT
         ("nodes/leveret/broker/queues/parking.py", "tests/cluster/test_parking.py"),
         ("tests/cli/fake_node.py", "tests/cli/test_node.py"),
         ("CHANGELOG.md", "tests/test_docs.py"),
+        ("docs/guides/mqtt.md", "tests/protocols/mqtt/test_clients.py"),
+        ("docs/guides/other-clients.md", "tests/conformance/test_failover_guides.py"),
+        ("docs/examples/fastapi/exports.py", "tests/tasks/test_fastapi_example.py"),
+        ("nodes/leveret/pytest_plugin/__init__.py", "tests/testing/test_plugin.py"),
         ("tests/cluster/conftest.py", "tests/cluster/test_upgrade.py"),
         ("tests/cluster/test_upgrade.py", "tests/cluster/test_upgrade.py"),
         ("tests/support/programs.py", "tests/test_public_api.py"),
     ],
 )
 def test_a_change_selects_the_tests_that_cover_it_and_no_others(changed, test) -> None:
-    assert covering([changed], [ROOT / test, Path(__file__)]) == {ROOT / test}
+    assert covering([changed], [ROOT / test, ROOT / "tests/test_stages.py"]) == {ROOT / test}
 
 
 def test_the_listed_paths_exist() -> None:

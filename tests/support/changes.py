@@ -6,6 +6,7 @@ traced run of all tests in each clone, and don't see what nodes and workers run 
 
 from __future__ import annotations
 
+import re
 import subprocess
 from collections.abc import Collection
 from pathlib import Path
@@ -22,18 +23,29 @@ ALSO_TESTED_BY = {
     "cluster/leveret/storage/": ("tests/consensus",),
     "cluster/leveret/transport/formats.py": (UPGRADES,),
     "nodes/leveret-client/": ("tests/test_package.py",),
+    "nodes/leveret/__main__.py": ("tests/cli",),
     "nodes/leveret/amqp/": ("tests/conformance", "tests/fuzz"),
     "nodes/leveret/broker/": (*SIMULATIONS, "tests/conformance", "tests/node"),
     "nodes/leveret/broker/queues/actions/": ("tests/management",),
     "nodes/leveret/broker/queues/replicated/": (UPGRADES,),
+    "nodes/leveret/broker/tracing/": ("tests/tracing",),
+    "nodes/leveret/management/operations/tracing/": ("tests/tracing",),
+    "nodes/leveret/node/auth_backends/": ("tests/logins",),
+    "nodes/leveret/node/auth_rules/": ("tests/logins",),
     "nodes/leveret/protocols/amqp091/": (*SIMULATIONS, "tests/broker", "tests/conformance"),
+    "nodes/leveret/pytest_plugin/": ("tests/testing",),
     "nodes/leveret/server/": ("tests/cluster", "tests/node"),
     "nodes/leveret/extensions/": ("tests/broker", "tests/client"),
     "nodes/leveret/task_protocol/": ("tests/tasks",),
     "docs/": ("tests/test_docs.py",),
     "docs/examples/": ("tests/conformance/test_examples.py", "tests/test_deploying.py"),
+    "docs/examples/amqplib/": ("tests/conformance/test_clients.py", "tests/foreign"),
+    "docs/examples/fastapi/": ("tests/tasks/test_fastapi_example.py",),
+    "docs/examples/sensors/": ("tests/foreign/test_sensors.py",),
+    "docs/examples/tasks/": ("tests/foreign/test_tasks.py",),
     ".ci/": ("tests/test_package.py",),
     ".ci/requirements.txt": ("tests",),
+    "Makefile": ("tests/test_docs.py", "tests/test_stages.py"),
     "pyproject.toml": ("tests/test_package.py",),
 }
 """Tests that use files through a whole node, or without importing them."""
@@ -86,15 +98,24 @@ def _used_modules(test: Path) -> set[str]:
     return used
 
 
+def _named_pages(test: Path) -> set[str]:
+    """Return the file names of the pages that a test file reads, mostly to run their examples."""
+    return set(re.findall(r'["/]([\w-]+\.md)"', test.read_text(encoding="utf-8")))
+
+
 def covering(changed: Collection[str], tests: Collection[Path]) -> set[Path]:
     """Return those of the test files that cover one of the changed files."""
     places = {place for file in changed for place in _places_of_tests(file)}
     modules = {module(ROOT / file) for file in changed if file.endswith(".py")}
     names = {f"test_{Path(file).name}" for file in changed}
+    pages = {Path(file).name for file in changed if file.endswith(".md")}
     return {
         test
         for test in tests
-        if test.name in names or places & {test, *test.parents} or modules & _used_modules(test)
+        if test.name in names
+        or places & {test, *test.parents}
+        or modules & _used_modules(test)
+        or (pages and pages & _named_pages(test))
     }
 
 
