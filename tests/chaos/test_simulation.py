@@ -41,7 +41,14 @@ def test_one_degraded_node_does_not_slow_down_the_others(kind: str) -> None:
 
 
 def test_different_seeds_give_different_traces() -> None:
-    assert run_job(SeedJob(13)).trace_hash != run_job(SeedJob(15)).trace_hash
+    """These two also have the kinds of clients that CI's first ten seeds lack."""
+    first, second = (
+        run_job(SeedJob(next(seed for seed in range(100) if getattr(generate_plan(seed), clients))))
+        for clients in ("has_outcomes", "has_sessions")
+    )
+
+    assert first.problems == second.problems == ()
+    assert first.trace_hash != second.trace_hash
 
 
 def test_the_plans_of_the_seeds_draw_every_kind_of_fault() -> None:
