@@ -41,14 +41,21 @@ def test_one_degraded_node_does_not_slow_down_the_others(kind: str) -> None:
 
 
 def test_different_seeds_give_different_traces() -> None:
-    """These two also have the kinds of clients that CI's first ten seeds lack."""
-    first, second = (
-        run_job(SeedJob(next(seed for seed in range(100) if getattr(generate_plan(seed), clients))))
-        for clients in ("has_outcomes", "has_sessions")
-    )
+    """These seeds also have what CI's first ten lack."""
+    seeds = {
+        next(seed for seed in range(100) if getattr(generate_plan(seed), feature))
+        for feature in (
+            "has_outcomes",
+            "has_sessions",
+            "has_address_changes",
+            "elects_within_lease",
+        )
+    }
 
-    assert first.problems == second.problems == ()
-    assert first.trace_hash != second.trace_hash
+    results = [run_job(SeedJob(seed)) for seed in sorted(seeds)]
+
+    assert [problem for result in results for problem in result.problems] == []
+    assert len({result.trace_hash for result in results}) == len(seeds) > 1
 
 
 def test_the_plans_of_the_seeds_draw_every_kind_of_fault() -> None:
