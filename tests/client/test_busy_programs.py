@@ -61,7 +61,7 @@ async def test_a_damaged_tls_record_is_reported_after_the_data_before_it() -> No
 
     assert await client.receive(4096) == b"intact"
     # The reason depends on OpenSSL's version.
-    with pytest.raises(ssl.SSLError, match=r"BAD_RECORD_MAC|RECORD_LAYER_FAILURE"):
+    with pytest.raises(ssl.SSLError, match=r"(?i)bad.record.mac|record.layer.failure"):
         await client.receive(4096)
 
 
