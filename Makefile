@@ -74,7 +74,7 @@ test-slow: $(VENV)/.installed ## the slow tests, the site, old dependencies, and
 		$(NEWEST_NOTE)
 
 # CI=true seeds all randomness, so that results are reproducible; see tests/conftest.py.
-ci: $(VENV)/.installed ## in 45 minutes: test and then test-slow, measuring each test
+ci: $(VENV)/.installed ## test and then test-slow, measuring each test
 	@rm -rf $(MEASUREMENTS)
 	@CI=true MEASURE=--measure=$(MEASUREMENTS) $(BIN)/python .ci/stages.py test test-slow $(NEWEST_NOTE)
 
