@@ -55,7 +55,11 @@ async def run_gray_failure(clients: SimulatedClients, kind: str) -> list[str]:
 
 
 async def limit_cpu(
-    world: SimulatedCluster, node: NodeId, share: float, is_busy: Callable[[], bool] = lambda: True
+    world: SimulatedCluster,
+    node: NodeId,
+    share: float,
+    is_busy: Callable[[], bool] = lambda: True,
+    pause_range_s: tuple[float, float] = (0.08, 0.11),
 ) -> None:
     """Let a busy node serve its sockets only ten times a second, until cancelled.
 
@@ -64,7 +68,7 @@ async def limit_cpu(
     rng, process = world.rng(f"cpu {node}"), world.hosts[node].process
     assert process is not None
     while True:
-        period_s = rng.uniform(0.08, 0.11)
+        period_s = rng.uniform(*pause_range_s)
         if is_busy():
             process.pause()
             process.cpu_time_s += share * period_s

@@ -34,6 +34,19 @@ def test_a_starved_node_hands_over_its_leaders_and_takes_them_back_only_later() 
     play(main)
 
 
+def test_a_quota_with_the_period_of_the_ticks_is_noticed() -> None:
+    """By default, containers get their quota every 100 ms."""
+
+    async def main(world: SimulatedCluster) -> None:
+        starved, *_ = await start(world)
+        world.nursery.start_soon(limit_cpu, world, starved, 0.05, lambda: True, (0.095, 0.095))
+
+        assert await wait_until(lambda: world.leader(SHARD) != starved, within_s=12)
+        assert world.replicas(starved).cpu_health.is_starved
+
+    play(main)
+
+
 def test_equally_starved_nodes_move_no_leader() -> None:
     async def main(world: SimulatedCluster) -> None:
         for node in await start(world):

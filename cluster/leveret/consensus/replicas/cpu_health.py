@@ -1,7 +1,7 @@
 """Detects that this node is starved of CPU time, and tracks other nodes' reports.
 
 A busy node's ticks are late because it works. A starved node's ticks are late although it has
-hardly run. A node whose ticks are on time measures nothing, and sends nothing.
+hardly run. A node whose ticks are on time sends nothing.
 
 Spec: docs/decisions/0031-slow-disks-give-up-leaders-and-links-are-relayed.md.
 """
@@ -25,6 +25,9 @@ DELAY_S: Final = 0.03
 WINDOW_S: Final = 4.0
 DELAYS_MIN: Final = 3
 """This many delayed ticks in a window show that the node has reached its CPU limit."""
+PROBE_INTERVAL_S: Final = 0.35
+PROBED_SHARE_MIN: Final = 0.005
+"""A node that uses less of a core than this has reached no quota."""
 STARVED_SHARE: Final = 0.2
 """The node is starved if its limit is below this share of a core, in two windows in a row."""
 FASTER_FACTOR: Final = 2
@@ -68,6 +71,8 @@ class CpuHealth:
         self._cpu_time_s = cpu_time_s
         self._blocked_s = blocked_s
         self._window: _Window | None = None
+        self._probe_at_s = -math.inf
+        self._probe_cpu_s = 0.0
         self._was_short = False
         self._starved_at_s = -math.inf
         self._peer_limits: dict[NodeId, float] = {}
@@ -91,8 +96,19 @@ class CpuHealth:
         """Return whether both nodes have run into a low limit, so that a move would gain little."""
         return max(self.limit, self._peer_limits.get(node, math.inf)) < STARVED_SHARE
 
+    def is_probe_due(self, now_s: float) -> bool:
+        """Return whether to also wake up before the next tick, to see how late that happens.
+
+        Ticks lock onto a CPU quota that has the same period, and then none of them is late.
+        """
+        if now_s < self._probe_at_s or self._cpu_time_s is None:
+            return False
+        before_s, self._probe_cpu_s = self._probe_cpu_s, self._cpu_time_s()
+        self._probe_at_s = now_s + PROBE_INTERVAL_S
+        return self._probe_cpu_s - before_s >= PROBED_SHARE_MIN * PROBE_INTERVAL_S
+
     def on_tick(self, now_s: float, late_s: float) -> None:
-        """Record by how much a tick has come too late."""
+        """Record by how much a tick, or the probe before it, has come too late."""
         window = self._window
         if (window is None and late_s < DELAY_S) or self._cpu_time_s is None:
             return

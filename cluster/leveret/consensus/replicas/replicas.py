@@ -511,10 +511,16 @@ class Replicas:
                 self._idle_sleep = None
                 self.cpu_health.on_tick(trio.current_time(), late_s=0.0)
                 continue
-            await trio.sleep(self._config.tick_s)
+            due_s = trio.current_time() + self._config.tick_s
+            probe_late_s = 0.0
+            if self.cpu_health.is_probe_due(now_s):
+                probe_s = now_s + self._config.tick_s / 3
+                await trio.sleep_until(probe_s)
+                probe_late_s = trio.current_time() - probe_s
+            await trio.sleep_until(due_s)
             woken_s = trio.current_time()
             late_s = woken_s - now_s - self._config.tick_s
-            self.cpu_health.on_tick(woken_s, late_s)
+            self.cpu_health.on_tick(woken_s, max(late_s, probe_late_s))
             if late_s > self._config.tick_s:
                 # This node was held up, so it must read its links before it blames its peers.
                 for _ in range(READ_ITERATIONS):
