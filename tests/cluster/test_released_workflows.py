@@ -203,7 +203,7 @@ print(started)
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("format_", [4, 6, 7, 8, 9])
+@pytest.mark.parametrize("format_", [4, 6, 7, 8, 9, 10])
 def test_old_and_new_workers_take_turns_with_a_run(single, tmp_path, format_):
     (tmp_path / "shop.py").write_text(SIDE_BY_SIDE)
     old = released.environment(tmp_path / "old", released.COMMITS[format_])

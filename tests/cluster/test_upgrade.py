@@ -204,7 +204,7 @@ def test_delayed_messages_survive_an_upgrade(
     assert delayed == {QUEUE: 3, "amq.delayed.later": 1}
 
 
-@pytest.mark.parametrize("old_format", [9, 8, 1, 3, 4, 5, 6, 7])
+@pytest.mark.parametrize("old_format", [10, 9, 8, 1, 3, 4, 5, 6, 7])
 @pytest.mark.sample(cases=3)
 def test_a_rolling_upgrade_with_one_rollback_loses_nothing_under_load(
     members: list[LeveretProcess],
@@ -338,7 +338,7 @@ def add_messages(connection: pika.BlockingConnection, stage: int) -> None:
     assert sorted(int(next(came)[2]) for _ in expected) == expected
 
 
-@pytest.mark.parametrize("old_format", [NEWEST_FORMAT - 1, 8, 7])
+@pytest.mark.parametrize("old_format", [NEWEST_FORMAT - 1, 9, 8, 7])
 @pytest.mark.parametrize("count", [3, 1])
 @pytest.mark.sample(cases=1)
 def test_a_held_format_allows_a_rollback_before_the_final_upgrade(

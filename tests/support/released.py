@@ -29,6 +29,7 @@ COMMITS = {
     7: "de5609d2",
     8: "992a322c",
     9: "1c757f98",
+    10: "a1a688f5",
 }
 """The versions from which clusters must be able to upgrade, by their formats."""
 WORKER = "import os; os.setsid(); from leveret.cli.main import main; main()"

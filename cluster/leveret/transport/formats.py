@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-NEWEST_FORMAT: Final = 10
+NEWEST_FORMAT: Final = 11
 """The newest format version that this release supports."""
 
 

@@ -4,7 +4,7 @@ replicas: 3
 #   kubectl exec leveret-0 -- leveret ctl set_global_parameter hold_format true
 # Later, either go back with `helm rollback leveret`, or finish the upgrade for good:
 #   kubectl exec leveret-0 -- leveret ctl clear_global_parameter hold_format
-image: leveret:1.3.0
+image: leveret:1.4.0
 # For a private registry, such as [{ name: registry-login }].
 imagePullSecrets: []
 
