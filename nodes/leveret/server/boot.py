@@ -53,17 +53,17 @@ from leveret.management.operations.operation import register_operations
 from leveret.management.operations.problem_state import ProblemState
 from leveret.management.operations.problems.listing import watch_problems
 from leveret.management.operations.registry import OPERATIONS
-from leveret.management.operations.revocations.confirmation import report_when_confirmed
-from leveret.management.operations.revocations.requests import serve_revocations
 from leveret.management.operations.sampling.depths import local_depths
 from leveret.management.operations.sampling.queue_history import QueueStatsHistory
 from leveret.management.operations.sampling.rates import NodeRateMeter, RateTracker
 from leveret.management.operations.table import OperationTable
 from leveret.management.operations.task_index import StepTaskIndex
-from leveret.management.operations.workflows.cleaner import RunCleaner
-from leveret.management.operations.workflows.expiry import is_replaceable_run
-from leveret.management.operations.workflows.run_states import RunStateReader
-from leveret.management.operations.workflows.watchdog import RunWatchdog
+from leveret.management.task_services.revocations.confirmation import report_when_confirmed
+from leveret.management.task_services.revocations.requests import serve_revocations
+from leveret.management.task_services.workflows.cleaner import RunCleaner
+from leveret.management.task_services.workflows.expiry import is_replaceable_run
+from leveret.management.task_services.workflows.run_states import RunStateReader
+from leveret.management.task_services.workflows.watchdog import RunWatchdog
 from leveret.node.alarms import Alarms
 from leveret.node.auth_backends.chain import AuthChain
 from leveret.node.certificates import CertificateWatcher

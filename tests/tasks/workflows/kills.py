@@ -24,7 +24,7 @@ from trio.testing import MockClock
 
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
 from leveret.client import Connection
-from leveret.management.operations.workflows.watchdog import RunWatchdog
+from leveret.management.task_services.workflows.watchdog import RunWatchdog
 from leveret.testing import cluster
 from tests.tasks.kills import EPOCH, kill_nodes
 from tests.tasks.workflows.lives import Life, at_each_write

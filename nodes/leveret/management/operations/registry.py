@@ -35,5 +35,8 @@ def operations_in(package: str) -> dict[str, Operation[..., Any]]:
     return {one.name: one for module, one in found if one.function.__module__ == module.__name__}
 
 
-OPERATIONS: Final = operations_in("leveret.management.operations")
+OPERATIONS: Final = {
+    **operations_in("leveret.management.operations"),
+    **operations_in("leveret.management.task_services"),
+}
 """The operations that every node offers, by name."""

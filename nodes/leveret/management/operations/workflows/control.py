@@ -25,6 +25,7 @@ from leveret.management.operations.operation import (
     operation,
 )
 from leveret.management.operations.table import OperationError
+from leveret.management.task_services.workflows.step_revocation import revoke_steps
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.histories.timeline import failure_reason
@@ -33,7 +34,6 @@ from .history import PREVIEW_BYTES, find_run, load_history, read_history_message
 from .publishing import publish_records
 from .runs import listed_run_state
 from .step_failure import find_step_failure, plan_retries
-from .step_revocation import revoke_steps
 
 SUBJECT: Final = "Workflows"
 RUN_ENDPOINT: Final = "POST /api/workflow-runs/{vhost}/{workflow}/{run}"

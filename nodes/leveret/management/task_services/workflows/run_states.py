@@ -23,11 +23,11 @@ from leveret.management.operations.context import KnownRunState, NodeContext
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import call_queue_leader
 from leveret.management.operations.table import OperationError
+from leveret.management.operations.workflows.history import read_local_record
+from leveret.management.operations.workflows.runs import listed_run_state
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History, end_state
 
-from .history import read_local_record
-from .runs import listed_run_state
 from .step_revocation import revoke_steps
 
 TAIL_RECORDS: Final = 8

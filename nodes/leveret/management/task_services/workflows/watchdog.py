@@ -37,14 +37,14 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.queues.leaders import ask_queue_actor, call_queue_leader
 from leveret.management.operations.queues.message_groups import GROUPS_LISTED_MAX, list_local_groups
 from leveret.management.operations.table import OperationError
+from leveret.management.operations.workflows.history import is_run, read_local_record
+from leveret.management.operations.workflows.publishing import publish_records
+from leveret.management.operations.workflows.runs import listed_run_state
+from leveret.management.operations.workflows.step_tasks import missing_tasks
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 
-from .history import is_run, read_local_record
-from .publishing import publish_records
-from .runs import listed_run_state
-from .step_tasks import missing_tasks
 from .waits import NO_WAITS, Waits, waits_of
 
 log = logging.getLogger(__name__)

@@ -11,10 +11,10 @@ from leveret.catalog.model import Queue
 from leveret.management.operations.catalog_access import read_catalog
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.queues.leaders import call_queue_leader
+from leveret.management.operations.workflows.history import is_run, read_local_record
 from leveret.task_protocol.histories import records
 
 from .expiry import renew_expiry
-from .history import is_run, read_local_record
 from .wakeup_index import WakeupIndex
 
 RUNS_PER_SWEEP: Final = 250

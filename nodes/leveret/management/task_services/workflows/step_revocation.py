@@ -15,15 +15,14 @@ from leveret.amqp.errors import AmqpError
 from leveret.catalog.model import Queue
 from leveret.extensions.revocations import KEYS_MAX, Revoke
 from leveret.management.operations.context import NodeContext
-from leveret.management.operations.revocations.requests import serve_revocations
 from leveret.management.operations.table import OperationError
+from leveret.management.operations.workflows.history import is_run, load_history
+from leveret.management.operations.workflows.publishing import publish_records
+from leveret.management.task_services.revocations.requests import serve_revocations
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 from leveret.transport import Format
-
-from .history import is_run, load_history
-from .publishing import publish_records
 
 TIMEOUT_S: Final = 5.0
 

@@ -27,9 +27,12 @@ from leveret.management.operations.queues.leaders import (
     call_queue_leader,
     run_as_leader,
 )
-from leveret.management.operations.revocations.requests import close_revocations
-from leveret.management.operations.revocations.store import read_newest
 from leveret.management.operations.table import OperationError
+from leveret.management.operations.workflows.history import HistoryMessage, is_run
+from leveret.management.operations.workflows.publishing import publish_messages
+from leveret.management.operations.workflows.runs import listed_run_state
+from leveret.management.task_services.revocations.requests import close_revocations
+from leveret.management.task_services.revocations.store import read_newest
 from leveret.task_protocol import results, states
 from leveret.task_protocol.failures import FAILED_KEEP_MS
 from leveret.task_protocol.histories import records, retention
@@ -37,9 +40,6 @@ from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.names import RESULT_STREAM
 
 from .expiry import expire_run, find_obsolete_wakeups
-from .history import HistoryMessage, is_run
-from .publishing import publish_messages
-from .runs import listed_run_state
 from .wakeup_index import WARNING_MS, WakeupIndex
 
 T = TypeVar("T")

@@ -15,11 +15,10 @@ from leveret.broker.queues.interfaces import QueueLog
 from leveret.broker.queues.leader.header_reader import read_heads
 from leveret.broker.queues.replicated.key_index import KeyIndex, hash_key
 from leveret.broker.queues.replicated.state import QueueState
+from leveret.management.operations.workflows.history import HistoryMessage
 from leveret.task_protocol.failures import FAILED_KEEP_MS
 from leveret.task_protocol.histories import records, retention
 from leveret.task_protocol.histories.records import Record
-
-from .history import HistoryMessage
 
 STEP_MESSAGES: Final = 32
 WARNING_MS: Final = FAILED_KEEP_MS // 10

@@ -20,14 +20,14 @@ from leveret.catalog.commands import Created, Deleted, Event, Restored
 from leveret.catalog.model import Binding, Queue
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.table import OperationError
+from leveret.management.operations.workflows.history import read_local_record
+from leveret.management.operations.workflows.runs import listed_run_state
 from leveret.storage import StorageError
 from leveret.task_protocol.histories import records
 from leveret.transport import Format
 
-from .history import read_local_record
 from .leftovers import Leftovers
 from .lost_expiries import LostExpiries
-from .runs import listed_run_state
 from .wakeup_index import STEP_MESSAGES, WakeupIndex
 
 log = logging.getLogger(__name__)

@@ -16,15 +16,14 @@ from leveret.management.operations.catalog_access import change_catalog
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import RETRY_DELAY_S, call_queue_leader
-from leveret.management.operations.revocations.store import catch_up
 from leveret.management.operations.table import OperationError
+from leveret.management.operations.workflows.history import HistoryMessage, load_history
+from leveret.management.operations.workflows.publishing import publish_records
+from leveret.management.operations.workflows.runs import listed_run_state
+from leveret.management.task_services.revocations.store import catch_up
 from leveret.task_protocol.histories import records, retention
 from leveret.task_protocol.histories.history import History
 from leveret.transport import Format
-
-from .history import HistoryMessage, load_history
-from .publishing import publish_records
-from .runs import listed_run_state
 
 log = logging.getLogger(__name__)
 

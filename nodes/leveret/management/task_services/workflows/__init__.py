@@ -1,0 +1,1 @@
+"""Watches, wakes and expires workflow runs, and reports their states to clients."""
