@@ -4,7 +4,7 @@ A session is *awaited* from the loss of its consumer until its node has reported
 holds, or its grace period ends. Its messages stay held meanwhile, by consumers that are *away*.
 A new leader doesn't know who has what. So it holds, as *unclaimed*, what its sessions may have.
 
-Spec: docs/decisions/0022-tasks-need-nothing-of-the-broker-but-amqp.md.
+Spec: docs/decisions/0022-tasks-use-ordinary-messaging.md.
 """
 
 from __future__ import annotations
