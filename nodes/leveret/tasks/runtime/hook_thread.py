@@ -11,7 +11,7 @@ import sys
 import threading
 from collections.abc import Awaitable, Callable, Iterable
 from concurrent.futures import Future
-from contextvars import Context, ContextVar, copy_context
+from contextvars import Context, copy_context
 from functools import cache, partial
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -24,6 +24,7 @@ from leveret.tasks.endpoint import shared_loop
 from leveret.tasks.support import hooks
 
 from .async_library import ASYNCIO
+from .bridge_context import current_bridge
 from .database import Database
 
 if TYPE_CHECKING:
@@ -40,7 +41,6 @@ _SIGNALS: Final = (
 
 database = Database()
 """Django's worker set-up replaces it."""
-current_bridge: Final[ContextVar[LoopBridge | None]] = ContextVar("loop_bridge", default=None)
 
 
 @cache
@@ -127,14 +127,14 @@ def detach_background_work() -> None:
 
 
 def _own_bridge() -> LoopBridge:
-    bridge = current_bridge.get()
+    bridge: LoopBridge | None = current_bridge.get()
     assert bridge is not None, "this is a hook thread"
     return bridge
 
 
 def holding_bridge() -> LoopBridge | None:
     """Return the bridge through which the current thread holds the loop, if it does."""
-    bridge = current_bridge.get()
+    bridge: LoopBridge | None = current_bridge.get()
     return bridge if bridge and bridge.is_held_here else None
 
 

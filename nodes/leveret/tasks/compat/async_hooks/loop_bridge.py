@@ -20,8 +20,8 @@ from typing import Any, TypeVar
 from outcome import Outcome, acapture, capture
 
 from leveret.tasks.compat import thread_locals
+from leveret.tasks.runtime.bridge_context import current_bridge
 from leveret.tasks.runtime.database import Database
-from leveret.tasks.runtime.hook_thread import current_bridge
 from leveret.tasks.support import hooks
 
 from . import private_api
@@ -179,7 +179,7 @@ def _install_task_factory(loop: Any) -> None:
     earlier = loop.get_task_factory()
 
     def create(loop: Any, work: Coroutine[Any, Any, Any], **options: Any) -> Any:
-        bridge = current_bridge.get()
+        bridge: LoopBridge | None = current_bridge.get()
         wrapped = bridge.wrap_child(work) if bridge and asyncio.iscoroutine(work) else work
         if earlier is not None:
             task = earlier(loop, wrapped, **options)
