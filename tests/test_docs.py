@@ -8,6 +8,7 @@ behind it is what it prints; in `console` the lines with `$` are commands; `bash
 from __future__ import annotations
 
 import ast
+import dataclasses
 import io
 import json
 import re
@@ -25,6 +26,7 @@ from leveret.amqp.definitions import REPLY_CODES
 from leveret.cli.config import reference_page
 from leveret.cli.main import cli
 from leveret.node.configuration.sources import load_config
+from leveret.tasks.config.dialects import Dialect
 from leveret.tasks.config.settings import SETTINGS
 from tests.support import draw_architecture, nodes, write_readme, write_reference
 from tests.support.cluster.ctl import ctl
@@ -249,6 +251,14 @@ def test_the_settings_of_tasks_are_listed_with_their_defaults() -> None:
     listed = dict(re.findall(r"^\| `(\w+)` \| `(.+?)` \|", text, re.MULTILINE))
 
     assert {name: repr(one.default) for name, one in SETTINGS.items() if one.is_used} == listed
+
+
+def test_each_rule_of_a_dialect_has_one_row_in_the_reference() -> None:
+    page = (ROOT / "docs/reference/celery.md").read_text(encoding="utf-8")
+    rows = page.partition("\n## Under Celery's name\n")[2].partition("---|\n")[2].splitlines()
+    described = [re.findall(r"<!-- (\w+) -->", row) for row in rows]
+
+    assert sorted([field.name] for field in dataclasses.fields(Dialect)) == sorted(described)
 
 
 def test_the_reply_codes_are_those_of_the_protocol() -> None:

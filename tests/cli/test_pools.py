@@ -13,6 +13,7 @@ import pytest
 
 from leveret.cli.tasks.pool_choice import choose_pool
 from leveret.tasks import App, chain
+from leveret.tasks.config import dialects
 from leveret.tasks.exceptions import (
     SoftTimeLimitExceeded,
     TaskRevokedError,
@@ -407,7 +408,7 @@ def test_a_project_that_gevent_patches_works_in_every_pool(mill, pool):
 def test_the_pool_option_overrides_the_setting_and_the_default(
     monkeypatch, is_celery, option, setting, expected
 ):
-    monkeypatch.setattr("leveret.cli.tasks.pool_choice.runs_as_celery", lambda: is_celery)
+    monkeypatch.setattr(dialects, "current", dialects.CELERY if is_celery else dialects.LEVERET)
     app = App("mill", worker_pool=setting, set_as_current=False)
 
     assert expected == choose_pool(app, option)[1:]

@@ -8,6 +8,7 @@ import trio
 from leveret.actors import Latch
 from leveret.protocols.amqp091 import confirmed_acks, handshake
 from leveret.tasks import App
+from leveret.tasks.config import dialects
 from leveret.tasks.config.settings import DEFAULTS
 from leveret.tasks.worker.early_acks import COLLECT_S, EarlyAckBatcher
 from leveret.tasks.worker.pools import ExecutionPools
@@ -34,6 +35,7 @@ async def call(app, count):
 
 def act_as_prefork(monkeypatch):
     monkeypatch.setitem(DEFAULTS, "task_acks_late", value=False)
+    monkeypatch.setattr(dialects, "current", dialects.CELERY)
     monkeypatch.setattr(ExecutionPools, "runs_in_child", lambda *_: True)
 
 

@@ -5,7 +5,7 @@ import inspect
 import pytest
 
 from leveret.tasks import Task
-from leveret.tasks.config import task_options
+from leveret.tasks.config import dialects, task_options
 from leveret.tasks.config.settings import SETTINGS
 from leveret.tasks.config.task_options import TASK_OPTIONS, resolve_option
 from leveret.tasks.runtime.runnable import RunnableTask
@@ -87,7 +87,7 @@ def test_options_next_to_the_function_warn(app, caplog):
 
 
 def test_options_passed_with_the_function_apply_when_running_as_celery(app, monkeypatch):
-    monkeypatch.setattr("leveret.tasks.app.base.runs_as_celery", lambda: True)
+    monkeypatch.setattr(dialects, "current", dialects.CELERY)
 
     def pour():
         pass

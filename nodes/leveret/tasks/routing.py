@@ -21,7 +21,7 @@ from uuid import uuid4
 from leveret.tasks.support.introspection import is_from_kombu
 from leveret.tasks.support.unused_keywords import check_unused, warn_of_unknown
 
-from .config.settings import runs_as_celery
+from .config import dialects
 from .exceptions import ImproperlyConfigured, QueueNotFound
 
 if TYPE_CHECKING:
@@ -351,10 +351,9 @@ def _with_types(queue: Queue, queue_type: str | None, exchange_type: str | None 
 class Routes:
     """An app's queues, and the rules that route tasks to them."""
 
-    def __init__(self, conf: Configuration, *, as_celery: bool | None = None) -> None:
+    def __init__(self, conf: Configuration, dialect: dialects.Dialect | None = None) -> None:
         self._conf = conf
-        self.as_celery = runs_as_celery() if as_celery is None else as_celery
-        """Whether Celery's rules apply where those of `leveret.tasks` differ."""
+        self.dialect = dialect or dialects.current
         self.default = self._make_queue(
             conf.task_default_queue,
             exchange=_exchange_name(conf.task_default_exchange),
@@ -363,7 +362,7 @@ class Routes:
         )
         if not conf.task_queues:
             self.default = _with_types(self.default, conf.task_default_queue_type)
-        elif self.as_celery:
+        elif self.dialect.makes_default_queue_like_missing:
             self.default = self._make_missing_queue(self.default.name)
         else:
             self.default = _with_types(self.default, conf.task_create_missing_queue_type)
@@ -399,7 +398,8 @@ class Routes:
                     routing_key=options.get("routing_key") or options.get("binding_key"),
                     arguments=options.get("queue_arguments"),
                 )
-                if self.as_celery:  # an earlier release may have declared it without its options
+                if self.dialect.takes_all_queue_options:
+                    # An earlier release may have declared it without its options.
                     full = Queue.from_dict(name, **{**options, "routing_key": queue.routing_key})
                     full = self._with_defaults(full)
                     queue = queue if full == queue else replace(full, fallback=queue)
@@ -522,14 +522,18 @@ class Routes:
         """
         given = dict(given)  # a router may change them
         if (queue := given.pop("queue", None)) not in (None, ""):
-            is_expanded = self.as_celery and self._routers and isinstance(queue, str)
+            is_expanded = (
+                self.dialect.routers_see_queue_objects and self._routers and isinstance(queue, str)
+            )
             given["queue"] = self.queue(queue) if is_expanded else queue
         route = self.find(name, args, kwargs, given, task=task) if self._routers else None
         if not route:
-            if self.as_celery and given.get("exchange"):
+            if self.dialect.exchange_needs_routing_key and given.get("exchange"):
                 given.setdefault("queue", self.default)
             return given
-        if not self.as_celery and (queue or given.get("exchange") is not None):
+        if not self.dialect.route_applies_to_named_queue and (
+            queue or given.get("exchange") is not None
+        ):
             route = {key: one for key, one in route.items() if key not in DESTINATION_OPTIONS}
         return route | {key: value for key, value in given.items() if value is not None}
 
@@ -546,7 +550,7 @@ class Routes:
                         f"dictionary such as {{'queue': 'feeds'}}, not {found!r}"
                     )
                 return {"queue": found} if isinstance(found, str) else dict(found)
-            if found is not None and self.as_celery:
+            if found is not None and self.dialect.empty_route_ends_search:
                 break
         return {}
 
@@ -560,7 +564,7 @@ class Routes:
         queue = self.default if requested_queue is None else self.queue(requested_queue)
         assert queue.exchange is not None, "every queue has been given an exchange"
         exchange_type, is_addressed = queue.exchange.type, exchange is not None
-        if self.as_celery:
+        if self.dialect.exchange_needs_routing_key:
             if not _exchange_name(getattr(requested_queue, "exchange", queue.exchange)):
                 exchange_type = "direct"  # only `task_queues` get the default exchange
             exchange_type = options.get("exchange_type") or exchange_type

@@ -25,7 +25,7 @@ from typing import (
 
 from .calls.options import check_time_limits
 from .canvas import chain, chunks, ends_in_group, xmap, xstarmap
-from .config.settings import runs_as_celery
+from .config import dialects
 from .config.task_options import warn_about_options
 from .endpoint.async_bridge import run_in_thread
 from .exceptions import ImproperlyConfigured
@@ -250,7 +250,7 @@ class Task(RunnableTask[P, R, T]):
         if producer is not None:
             options["producer"] = producer
         if self.app.has_own_send_task:
-            if runs_as_celery():
+            if dialects.current.checks_only_own_time_limits:
                 check_time_limits(self.time_limit, self.soft_time_limit)
             options.setdefault("ignore_result", self.ignores_result(self.app.conf))
             return self.app.send_task(self.name, args, kwargs, **options)
@@ -539,7 +539,7 @@ def task_from_function(
     task.__module__ = function.__module__
     task.__name__ = task.__qualname__ = function.__name__
     task.__wrapped__ = function
-    if is_bound and runs_as_celery():
+    if is_bound and dialects.current.binds_wrapped_function:
         task.__wrapped__ = BoundFunction(MethodType(function, task))
     for option, value in options.items():
         if callable(value):

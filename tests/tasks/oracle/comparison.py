@@ -8,7 +8,7 @@ from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
 
-GUIDE = Path(__file__).parents[3] / "docs/guides/from-celery.md"
+DOCS = Path(__file__).parents[3] / "docs"
 CELERY, LEVERET = "celery", "leveret.tasks"
 
 
@@ -29,7 +29,7 @@ class Comparison:
     generate: returns a case.
     observe: takes a library's module name and a case, and returns its decision by aspect.
         If the aspect "error" differs, the others are not compared.
-    intended: maps the first cell of a row of "What differs" to a test for that difference.
+    intended: maps the first cell of a row in the manual to a test for that difference.
     """
 
     generate: Callable[[Random], Any]
@@ -55,6 +55,8 @@ class Comparison:
 
 
 def listed_rows() -> set[str]:
-    """Return the first cell of each row of "What differs"."""
-    section = GUIDE.read_text().partition("\n## What differs\n")[2].partition("\n## ")[0]
-    return {line.split("|")[1].strip() for line in section.splitlines() if line.startswith("| ")}
+    """Return the first cell of each row that lists a difference from Celery."""
+    common = (DOCS / "guides/from-celery.md").read_text().partition("\n## What differs\n")[2]
+    others = (DOCS / "reference/celery.md").read_text().partition("\n## Under Celery's name\n")[0]
+    lines = (common + others).splitlines()
+    return {line.split("|")[1].strip() for line in lines if line.startswith("| ")}

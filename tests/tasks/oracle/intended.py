@@ -1,4 +1,4 @@
-"""Compares two answers, apart from the differences that docs/guides/from-celery.md lists."""
+"""Compares two answers, apart from the differences that the manual lists."""
 
 from __future__ import annotations
 

@@ -16,6 +16,7 @@ from kombu import compression, serialization
 
 from leveret.client import Properties
 from leveret.task_protocol import clock
+from leveret.tasks.config import dialects
 from leveret.tasks.config.settings import CELERY_DEFAULTS, DEFAULTS
 from leveret.tasks.endpoint.endpoint import Endpoint
 from leveret.tasks.exceptions import Retry
@@ -112,6 +113,7 @@ class LeveretApp:
 
     def patches(self):
         yield patch.dict(DEFAULTS, CELERY_DEFAULTS)
+        yield patch.object(dialects, "current", dialects.CELERY)
         yield patch.object(Endpoint, "_send", self._publish)
         yield patch.object(self.app, "reply_to", lambda: "replies")
         yield patch.object(clock, "now", lambda: NOW)

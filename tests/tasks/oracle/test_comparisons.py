@@ -1,4 +1,4 @@
-"""Leveret decides as Celery does, apart from the rows of "What differs"."""
+"""Leveret decides as Celery does, apart from the differences that the manual lists."""
 
 from importlib import import_module
 

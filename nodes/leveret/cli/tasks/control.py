@@ -23,7 +23,7 @@ from leveret.cli.tasks.app import (
 )
 from leveret.node.plurals import Count
 from leveret.tasks import App
-from leveret.tasks.config.settings import runs_as_celery
+from leveret.tasks.config import dialects
 from leveret.tasks.control import flatten_reply
 from leveret.tasks.worker.control import COMMANDS, CUSTOM_COMMANDS
 
@@ -205,7 +205,7 @@ def _broadcast(
     if not as_json:
         _print_replies(by_worker, is_brief=is_brief)
     unknown = {"error": f"no such command: {command_name!r}"}
-    celery_refuses = runs_as_celery() and command_name not in COMMANDS
+    celery_refuses = dialects.current.fails_on_unknown_command and command_name not in COMMANDS
     if celery_refuses and all(reply == unknown for reply in by_worker.values()):
         raise BadConfiguration(f"no worker has the command {command_name!r}; see --list")
 
@@ -240,7 +240,7 @@ def _print_replies(replies: dict[str, Any], *, is_brief: bool) -> None:
             echo_escaped(f"->  {name}: {'OK' if text == 'pong' else text}")
         if text == "pong" and not is_brief:
             click.echo("        pong")
-        elif text != "pong" and runs_as_celery():
+        elif text != "pong" and dialects.current.prints_reply_status:
             has_failed = isinstance(value, dict) and "error" in value and "ok" not in value
             click.echo("        ERROR" if has_failed else "        OK")
     click.echo(f"\n{Count(len(replies), 'nodes')} online.")

@@ -15,7 +15,7 @@ from leveret.cli.tasks.app import translate_project_errors
 from leveret.node.logs import set_up_logging
 from leveret.tasks import App, signals
 from leveret.tasks.app.log import ConfiguredFormatter, has_handler
-from leveret.tasks.config.settings import runs_as_celery
+from leveret.tasks.config import dialects
 from leveret.tasks.utils.log import get_logger, task_logger
 
 LEVEL_NAMES: Final = frozenset({"DEBUG", "INFO", "WARN", "WARNING", "ERROR", "CRITICAL", "FATAL"})
@@ -28,7 +28,7 @@ def setting_up_logging(level: str, file: Path | None, app: App) -> Iterator[None
     A Celery project expects that after its imports, which may add handlers or connect to the
     logging signals. For other apps, it comes first.
     """
-    if not runs_as_celery():
+    if not dialects.current.imports_before_logging:
         set_up_worker_logging(level, file, app)
         yield
         return

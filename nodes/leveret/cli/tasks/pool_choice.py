@@ -6,7 +6,7 @@ import logging
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from leveret.tasks.compat.worker_internals import KEEP_CELERYS_WORKER
-from leveret.tasks.config.settings import runs_as_celery
+from leveret.tasks.config import dialects
 from leveret.tasks.worker.pools import GEVENT, PREFORK, PROCESSES, SOLO, THREADS, greenlets
 
 if TYPE_CHECKING:
@@ -29,7 +29,7 @@ class PoolChoice(NamedTuple):
 
 def choose_pool(app: App, option: str | None) -> PoolChoice:
     """Return the pool for a worker of `app`. `option` is the value of `-P`."""
-    is_celery = runs_as_celery()
+    is_celery = dialects.current.uses_celery_pools
     name = pool_name(option or app.conf.worker_pool or (PREFORK if is_celery else THREADS))
     if name == PREFORK or (name == PROCESSES and is_celery):
         return PoolChoice(name, celery_pool=PREFORK)

@@ -43,7 +43,7 @@ from leveret.tasks.app import INCLUDE_ENV_VARIABLE, URL_ENV_VARIABLES
 from leveret.tasks.app.loader import import_path_of
 from leveret.tasks.beat import Beat
 from leveret.tasks.compat.celery_alias import AS_CELERY_ENV_VARIABLE
-from leveret.tasks.config.settings import runs_as_celery
+from leveret.tasks.config import dialects
 from leveret.tasks.endpoint.async_transport import connect_with_retry
 from leveret.tasks.endpoint.urls import DJANGO_DB, broker_urls, external_backend, results_enabled
 from leveret.tasks.worker import Worker
@@ -277,7 +277,7 @@ def worker(
             with translate_project_errors():
                 app.import_modules()
             options = {**click.get_current_context().params, **own_options}
-            if runs_as_celery():
+            if dialects.current.splits_list_options:
                 options |= {name: split_names(options[name]) or None for name in LIST_OPTIONS}
             starting = SimpleNamespace(app=app, hostname=name)  # the worker needs final settings
             signals.celeryd_init.send(name, instance=starting, conf=app.conf, options=options)
@@ -302,7 +302,7 @@ def worker(
                 lost=None if child is None else child.crash_report,
             )
             instance.options = own_options
-            if runs_as_celery():
+            if dialects.current.sends_worker_init_early:
                 instance._send_init_signal()  # noqa: SLF001 - Celery sends it before logging starts
         has_own_logging = signals.setup_logging.has_listeners()
         signals.celeryd_after_setup.send(name, instance=instance, conf=app.conf)

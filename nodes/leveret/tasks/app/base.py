@@ -37,9 +37,9 @@ from leveret.tasks.bootsteps import Step
 from leveret.tasks.calls import Producer
 from leveret.tasks.calls.dynamic_schedule import DynamicSchedule
 from leveret.tasks.calls.message_builder import prepare_message
+from leveret.tasks.config import dialects
 from leveret.tasks.config.annotations import find_annotations
 from leveret.tasks.config.configuration import Configuration, config_module_from_env, import_by_name
-from leveret.tasks.config.settings import runs_as_celery
 from leveret.tasks.config.task_options import warn_about_dropped_options, warn_about_options
 from leveret.tasks.config.timezones import app_timezone
 from leveret.tasks.control import Control
@@ -520,7 +520,7 @@ class App(Producer):
         In a Django project, `packages` defaults to the installed apps.
         """
         search = discovery.Discovery(packages, related_name)
-        if force and (self._is_importing or runs_as_celery()):
+        if force and (self._is_importing or dialects.current.forced_discovery_defers_includes):
             search.run()
             if not self._is_importing:  # `include` may need the module that is calling us
                 self.tasks._pending_import = self.import_modules
@@ -528,7 +528,8 @@ class App(Producer):
         self._discoveries.append(search)
         if force:
             self.import_modules()
-        elif runs_as_celery():  # handlers that are connected later expect the tasks
+        elif dialects.current.discovers_in_import_signal:
+            # Handlers that are connected later expect the tasks.
             signals.import_modules.connect(search.run, sender=self)
 
     def import_modules(self) -> None:
@@ -551,13 +552,14 @@ class App(Producer):
         if discovery.has_django():
             discovery.set_up_django()
             import_by_name("leveret.tasks.django.worker:prepare")(self)
-        if runs_as_celery():
+        if dialects.current.configures_before_imports:
             self.on_configure.send(self)
             self._send_after_configure()
         responses = signals.import_modules.send(self)
         names = [*self.conf.include, *self.conf.imports]
-        if runs_as_celery():
+        if dialects.current.imports_precede_include:
             names = [*self.conf.imports, *self.conf.include]
+        if dialects.current.discovers_in_import_signal:
             for _, response in responses:
                 if isinstance(response, Exception) and discovery.has_raised(response):
                     raise response  # or the worker would lack tasks
@@ -604,7 +606,7 @@ class App(Producer):
         """
         if function is None:
             return partial(self._add_task, options=options)
-        if not runs_as_celery():
+        if not dialects.current.applies_function_options:
             warn_about_dropped_options(function.__name__, options)
             return self._add_task(function, options={})
         if "name" in options:
@@ -783,7 +785,7 @@ class App(Producer):
     def _apply_annotations(self, task: Task[..., Any, Any]) -> None:
         """Apply `task_annotations` to a task. A key such as `@run` decorates that method."""
         setting = self.conf.task_annotations
-        for options in find_annotations(setting, task, as_celery=runs_as_celery()):
+        for options in find_annotations(setting, task, dialects.current):
             for option, value in options.items():
                 name = option.removeprefix("@")
                 if name == option:

@@ -13,8 +13,8 @@ from typing import Any
 from leveret.tasks.calls import Producer
 from leveret.tasks.calls.memory_broker import is_memory_url
 from leveret.tasks.compat.installed import has_real_kombu
+from leveret.tasks.config import dialects
 from leveret.tasks.config.configuration import import_by_name
-from leveret.tasks.config.settings import runs_as_celery
 from leveret.tasks.endpoint.urls import (
     LOGIN_KEYWORDS,
     configured_urls,
@@ -28,7 +28,7 @@ from leveret.tasks.support.unused_keywords import check_unused
 
 def uses_real_kombu() -> bool:
     """Return whether apps give out the objects of the installed kombu."""
-    return runs_as_celery() and has_real_kombu()
+    return dialects.current.uses_installed_kombu and has_real_kombu()
 
 
 def kombu_module() -> Any:
@@ -63,7 +63,7 @@ class Connections:
             if not all(map(is_amqp_url, split_urls(url))):
                 return kombu_module().Connection(url, **options)
             own = app.conf.broker_url, app.conf.broker_read_url, app.conf.broker_write_url
-            if url in own or runs_as_celery():
+            if url in own or dialects.current.configures_every_url:
                 url = configured_urls(app.conf, url)
                 if options.get("ssl") is None:
                     options["ssl"] = app.conf.broker_use_ssl

@@ -112,7 +112,9 @@ def build_message(
     request.group = options.get("group_id")
     for name in _COPIED_OPTIONS.intersection(options):
         setattr(request, name, options[name])
-    default_priority = 0 if routes.as_celery else int(conf.task_default_priority or 0)
+    default_priority = (
+        0 if routes.dialect.settings_override_routes else int(conf.task_default_priority or 0)
+    )
     request.priority = options.get("priority", default_priority)
     request.chain = [dict(one) for one in chain] if chain else None
     extra_properties: dict[str, Any] | None = None
@@ -147,15 +149,18 @@ def _merge_options(app: SignatureApp, call: Signature, task: Any, routes: Routes
     """Return the valid options of a call: its own, or else its task's, or else its route's."""
     options, args, kwargs = dict(call.options), call.args, call.kwargs
     if task is not None:
-        if routes.as_celery and not call.is_from_send_task:  # Celery checks only the task's own
+        if routes.dialect.checks_only_own_time_limits and not call.is_from_send_task:
             check_time_limits(task.time_limit, task.soft_time_limit)
         for name, value in zip(TASK_ATTRIBUTE_OPTIONS, _get_task_options(task), strict=True):
-            if routes.as_celery:  # a call's None counts, and routers see every option
-                setting = _SETTING_BY_OPTION.get(name) if value is None else None
+            if routes.dialect.none_clears_option:  # routers then see every option
+                takes_setting = value is None and routes.dialect.settings_override_routes
+                setting = _SETTING_BY_OPTION.get(name) if takes_setting else None
                 options.setdefault(name, getattr(app.conf, setting) if setting else value)
             elif value is not None and options.get(name) is None:
                 options[name] = value
-    route_name = (routes.as_celery and options.get("route_name")) or call.task
+    route_name = (
+        routes.dialect.routes_maps_as_their_task and options.get("route_name")
+    ) or call.task
     if "router" in options and (router := options.pop("router")):
         options = router.route(options, route_name, args, kwargs, task)
     else:
@@ -165,7 +170,7 @@ def _merge_options(app: SignatureApp, call: Signature, task: Any, routes: Routes
     if "parent_priority" in options and options.get("priority") is None:
         options["priority"] = options["parent_priority"]
     options = validate_options(options)
-    if not routes.as_celery:
+    if not routes.dialect.checks_only_own_time_limits:
         check_time_limits(options.get("time_limit"), options.get("soft_time_limit"))
     return options
 

@@ -355,7 +355,7 @@ def plan_chord(
     members, body = list(flatten_group(task.tasks)), task.body
     for_last, others = split_options(options, LAST_STEP_OPTIONS)
     for_all, for_first = split_options(others, EVERY_STEP_OPTIONS)
-    if app.routes.as_celery:
+    if app.routes.dialect.chord_options_reach_body:
         add_options(body, split_options(for_first, _CHORD_BODY_OPTIONS)[0])
     if next_steps:
         body = body | _remaining_chain(next_steps)

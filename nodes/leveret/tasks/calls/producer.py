@@ -199,7 +199,7 @@ class Producer(SignatureApp):
         batch = OutgoingBatch() if outer_batch is None else outer_batch
         if not task.is_through:  # otherwise the signature is already a private copy
             task = deepcopy(task.group() if isinstance(task, chunks) else task)
-        elif self.routes.as_celery:  # None switches off the task's own option
+        elif self.routes.dialect.none_clears_option:
             task.options.update(dict.fromkeys(options.keys() & TASK_ATTRIBUTE_OPTIONS))
         task.options.update({**validate_options(reject_misspelled(options)), **task.stamps})
         if outer_batch is not None and (unsent := unsent_call.get()):
@@ -241,7 +241,10 @@ class Producer(SignatureApp):
     def _inherited_options(self, parent: Request, options: Mapping[str, Any]) -> dict[str, Any]:
         """Return the options that a child task inherits from its parent."""
         inherited: dict[str, Any] = {"root_id": parent.root_id, "parent_id": parent.id}
-        if self.conf.task_inherit_parent_priority and self.routes.as_celery:
+        if (
+            self.conf.task_inherit_parent_priority
+            and self.routes.dialect.inherits_priority_as_default
+        ):
             inherited["parent_priority"] = parent.priority  # the task's and its route's come first
         elif self.conf.task_inherit_parent_priority:
             inherited["priority"] = options.get("priority", parent.priority)

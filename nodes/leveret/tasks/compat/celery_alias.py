@@ -16,6 +16,7 @@ from importlib.util import find_spec
 from types import ModuleType
 from typing import Any, Final
 
+from leveret.tasks.config import dialects
 from leveret.tasks.config.configuration import import_by_name
 from leveret.tasks.config.settings import use_celery_defaults
 from leveret.tasks.execution.runner import ExceptionInfo
@@ -185,6 +186,7 @@ def _install_finder(names: frozenset[str]) -> None:
         return
     sys.meta_path[:] = [one for one in sys.meta_path if not isinstance(one, _AliasFinder)]
     use_celery_defaults()
+    dialects.current = dialects.CELERY
     _alias_billiard()
     sys.meta_path.insert(0, _AliasFinder(names))
     imported_names = [name for name in sys.modules if name.partition(".")[0] in names]

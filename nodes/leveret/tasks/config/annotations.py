@@ -8,18 +8,16 @@ from typing import Any
 from leveret.tasks.exceptions import ImproperlyConfigured
 
 from .configuration import import_by_name
+from .dialects import Dialect
 
 
-def find_annotations(setting: Any, task: Any, *, as_celery: bool) -> list[Mapping[str, Any]]:
-    """Return a task's annotations, in the order in which to apply them.
-
-    as_celery: take only the first match for the task, and then the first for all tasks.
-    """
+def find_annotations(setting: Any, task: Any, dialect: Dialect) -> list[Mapping[str, Any]]:
+    """Return a task's annotations, in the order in which to apply them."""
     if not setting:
         return []
     entries = setting if isinstance(setting, list | tuple) else [setting]
     matches = [_match(one, task) for one in entries]
-    if as_celery:
+    if dialect.takes_first_annotation:  # for the task, and then for all tasks
         kinds = zip(*matches, strict=True)
         return [next((one for one in kind if one is not None), {}) for kind in kinds]
     return [{**(for_all or {}), **(for_task or {})} for for_task, for_all in matches]

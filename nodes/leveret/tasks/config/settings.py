@@ -444,11 +444,6 @@ def use_celery_defaults() -> None:
     DEFAULTS.update(CELERY_DEFAULTS)
 
 
-def runs_as_celery() -> bool:
-    """Return whether Celery's defaults are in effect, and so its rules where ours differ."""
-    return DEFAULTS["task_acks_late"] is CELERY_DEFAULTS["task_acks_late"]
-
-
 _IRREGULAR_OLD_NAMES: Final = {
     "celery_always_eager": "task_always_eager",
     "celery_eager_propagates_exceptions": "task_eager_propagates",

@@ -22,7 +22,7 @@ from leveret.client.typed_values import ValidationError
 from leveret.task_protocol import clock
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import signals, states
-from leveret.tasks.config.settings import runs_as_celery
+from leveret.tasks.config import dialects
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.exceptions import (
     MaxRetriesExceededError,
@@ -213,7 +213,7 @@ class RunnableTask(Generic[P, R, T]):
             return None if has_context else TypeConverter(self.run, only_sent_types=True)
         if self.convert_values:
             return TypeConverter(self.run, strict=True)
-        return TypeConverter(self.run, only_sent_types=runs_as_celery())
+        return TypeConverter(self.run, only_sent_types=dialects.current.keeps_plain_data)
 
     def _convert_arguments(
         self, args: Sequence[Any], kwargs: Mapping[str, Any]
@@ -436,15 +436,21 @@ class RunnableTask(Generic[P, R, T]):
                     task_args=request.args if args is None else args,
                     task_kwargs=request.kwargs if kwargs is None else kwargs,
                 )
-            if max_retries is not None and isinstance(exc, Exception) and runs_as_celery():
-                request.final_error = exc  # this limit also applies to `autoretry_for`
+            if (
+                max_retries is not None
+                and isinstance(exc, Exception)
+                and dialects.current.retry_limit_stops_autoretry
+            ):
+                request.final_error = exc
             raise exc
         now = clock.now()
         if not eta and countdown is None:
             countdown = self.default_retry_delay
         when = eta or countdown
         due = parse_time_option(
-            "the delay of a retry", (runs_as_celery() and countdown) or when or 0, now
+            "the delay of a retry",
+            (dialects.current.countdown_overrides_eta and countdown) or when or 0,
+            now,
         )
         if (args is None) != (kwargs is None):
             args, kwargs = _replace_arguments(self.run, request, args, kwargs)
@@ -479,7 +485,9 @@ class RunnableTask(Generic[P, R, T]):
             options.get("time_limit", hard),
             options.get("soft_time_limit", soft),
         )
-        if options.get("expires") is not None or ("expires" in options and runs_as_celery()):
+        if options.get("expires") is not None or (
+            "expires" in options and dialects.current.none_clears_option
+        ):
             retry_request.expires = parse_time_option("expires", options["expires"], now)
         retry_error = Retry(exc=exc, when=when, is_eager=request.is_eager, sig=retry_request)
         retry_error.options = options
@@ -533,10 +541,10 @@ class RunnableTask(Generic[P, R, T]):
             return self.default_retry_delay
         factor = float(self.retry_backoff)
         maximum = math.inf if self.retry_backoff_max is None else float(self.retry_backoff_max)
-        if runs_as_celery():  # Celery counts whole seconds
+        if dialects.current.backs_off_whole_seconds:
             factor = max(factor // 1, 1.0)
         limit = max(min(factor * 2.0 ** min(retries, _DOUBLINGS_MAX), maximum), 0.0)
-        if runs_as_celery():
+        if dialects.current.backs_off_whole_seconds:
             limit //= 1
         return float(_rng.randrange(int(limit) + 1)) if self.retry_jitter else limit
 

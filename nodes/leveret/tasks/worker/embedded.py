@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import trio
 
-from leveret.tasks.config.settings import runs_as_celery
+from leveret.tasks.config import dialects
 from leveret.tasks.runtime.current import app_or_default
 from leveret.tasks.support.unused_keywords import check_unused
 from leveret.tasks.utils.nodenames import anon_nodename
@@ -49,7 +49,7 @@ class WorkController:
     def start(self) -> None:
         """Run the worker until `stop` is called."""
         try:
-            if runs_as_celery():
+            if dialects.current.embedded_worker_imports_modules:
                 self._import_modules()
             trio.run(self._run)
         except BaseException as error:

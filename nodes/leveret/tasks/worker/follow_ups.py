@@ -89,7 +89,9 @@ def _lineage(request: Request) -> dict[str, Any]:
 
 
 def _inherited_priority(app: App, request: Request, option: str) -> dict[str, Any]:
-    is_inherited = app.conf.task_inherit_parent_priority and app.routes.as_celery
+    is_inherited = (
+        app.conf.task_inherit_parent_priority and app.routes.dialect.inherits_priority_as_default
+    )
     return {option: request.priority} if is_inherited and request.priority else {}
 
 
@@ -239,7 +241,8 @@ def _add_retry(app: App, batch: OutgoingBatch, request: Request, retry: Retry) -
     if order_headers and eta is not None and retry_request.expires is not None:
         eta = min(eta, retry_request.expires)  # An expired retry must not hold up its key.
     headers = retry_request.headers
-    if app.routes.as_celery:  # a broker may take the old history for a dead-letter cycle
+    if app.routes.dialect.retry_drops_death_headers:
+        # A broker may take the old history for a dead-letter cycle.
         headers = {
             name: one for name, one in headers.items() if not name.startswith(_DEATH_HEADERS)
         }

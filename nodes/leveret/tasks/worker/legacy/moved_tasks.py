@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from leveret.tasks.config.annotations import find_annotations
+from leveret.tasks.config.dialects import LEVERET
 from leveret.tasks.routing import DESTINATION_OPTIONS, Route, Routes
 
 if TYPE_CHECKING:
@@ -19,7 +20,8 @@ log = logging.getLogger("leveret.tasks")
 def warn_of_moved_tasks(app: App) -> None:
     """Log each task whose plain calls have a new destination, which may lack a worker."""
     # Don't use the app's routes: they would gain these queues, and the worker would consume them.
-    routes, former_routes = Routes(app.conf), Routes(app.conf, as_celery=False)
+    routes = Routes(app.conf)
+    former_routes = Routes(app.conf, LEVERET)
     setting = app.conf.task_routes or {}
     routers = setting if isinstance(setting, list | tuple) else [setting]
     has_only_tables = all(isinstance(one, Mapping | list | tuple) for one in routers)
@@ -28,7 +30,7 @@ def warn_of_moved_tasks(app: App) -> None:
         with suppress(Exception):  # a router may need the arguments of a real call
             own = {option: getattr(task, option) for option in DESTINATION_OPTIONS}
             former = dict(own)
-            for options in find_annotations(app.conf.task_annotations, task, as_celery=False):
+            for options in find_annotations(app.conf.task_annotations, task, LEVERET):
                 former |= options
             if not (has_only_tables or any(map(former.get, DESTINATION_OPTIONS))):
                 continue

@@ -1,0 +1,67 @@
+"""The rules that change when Leveret runs under Celery's name.
+
+Read `dialects.current` when you need a rule, because `install_as_celery()` replaces it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, fields
+from typing import Final
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Dialect:
+    """One field for each rule. docs/reference/celery.md describes them, and names them in comments.
+
+    A field is true if Celery's rule applies.
+    """
+
+    # Routing
+    settings_override_routes: bool
+    none_clears_option: bool
+    route_applies_to_named_queue: bool
+    exchange_needs_routing_key: bool
+    routers_see_queue_objects: bool
+    empty_route_ends_search: bool
+    takes_all_queue_options: bool
+    makes_default_queue_like_missing: bool
+    routes_maps_as_their_task: bool
+    chord_options_reach_body: bool
+    inherits_priority_as_default: bool
+
+    # Tasks and retries
+    keeps_plain_data: bool
+    takes_first_annotation: bool
+    applies_function_options: bool
+    binds_wrapped_function: bool
+    checks_only_own_time_limits: bool
+    backs_off_whole_seconds: bool
+    countdown_overrides_eta: bool
+    retry_limit_stops_autoretry: bool
+    retry_drops_death_headers: bool
+
+    # Imports
+    forced_discovery_defers_includes: bool
+    discovers_in_import_signal: bool
+    configures_before_imports: bool
+    imports_precede_include: bool
+    embedded_worker_imports_modules: bool
+
+    # Workers and commands
+    uses_celery_pools: bool
+    imports_before_logging: bool
+    sends_worker_init_early: bool
+    splits_list_options: bool
+    fails_on_unknown_command: bool
+    prints_reply_status: bool
+
+    # Connections
+    uses_installed_kombu: bool
+    configures_every_url: bool
+
+
+LEVERET: Final = Dialect(**{field.name: False for field in fields(Dialect)})
+CELERY: Final = Dialect(**{field.name: True for field in fields(Dialect)})
+
+current = LEVERET
+"""The dialect of every app in this process."""
