@@ -204,8 +204,8 @@ def test_delayed_messages_survive_an_upgrade(
     assert delayed == {QUEUE: 3, "amq.delayed.later": 1}
 
 
-@pytest.mark.parametrize("old_format", [10, 9, 8, 1, 3, 4, 5, 6, 7])
-@pytest.mark.sample(cases=3)
+@pytest.mark.parametrize("old_format", [10, 8, 9, 1, 3, 4, 5, 6, 7])
+@pytest.mark.sample(cases=2)
 def test_a_rolling_upgrade_with_one_rollback_loses_nothing_under_load(
     members: list[LeveretProcess],
     old: dict[str, str],

@@ -39,6 +39,14 @@ import leveret.client, pika
 """
 
 
+class ForkableEnvironment(dict[str, str]):
+    """An environment in which a node can be forked from a server that has run `imports`."""
+
+    def __init__(self, variables: Mapping[str, str], imports: str) -> None:
+        super().__init__(variables)
+        self.imports = imports
+
+
 class ForkServer:
     """A process that forks and reaps children on request. They all end with the tests."""
 

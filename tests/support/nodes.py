@@ -19,7 +19,7 @@ from functools import partial
 from itertools import pairwise
 from pathlib import Path
 
-from tests.support.forking import NODE, ForkedProcess, fork_server
+from tests.support.forking import NODE, ForkableEnvironment, ForkedProcess, fork_server
 
 COMMAND = (sys.executable, "-m", "leveret.cli.main")
 START_WITHIN_S = 90.0
@@ -126,10 +126,13 @@ class LeveretProcess:
         environment = self.environment or {**os.environ, "LEVERET_MANAGEMENT_LISTEN": ""}
         start: Callable[..., subprocess.Popen[str] | ForkedProcess]
         start = partial(subprocess.Popen, stdin=subprocess.DEVNULL, text=True)
-        if self.may_fork and self.environment is None and self.arguments[:4] == [*COMMAND, "node"]:
-            # Members must agree although their sets have different orders, so each has its server.
-            node_id = dict(pairwise(self.arguments)).get("--id", "1")
-            start = partial(ForkedProcess, fork_server(NODE, node_id))
+        if self.may_fork and self.arguments[:4] == [*COMMAND, "node"]:
+            if self.environment is None:
+                # Members must agree although their sets have different orders: each has its server.
+                node_id = dict(pairwise(self.arguments)).get("--id", "1")
+                start = partial(ForkedProcess, fork_server(NODE, node_id))
+            elif isinstance(self.environment, ForkableEnvironment):
+                start = partial(ForkedProcess, fork_server(self.environment.imports))
         with self.log.open("ab") as log:
             self._process = start(self.arguments, stdout=log, stderr=log, env=environment)
 

@@ -15,6 +15,7 @@ from zipfile import ZipFile
 
 import pytest
 
+from tests.support.forking import NODE, ForkableEnvironment
 from tests.support.programs import Program
 
 ROOT = Path(__file__).parents[2]
@@ -55,7 +56,12 @@ def environment(folder: Path, commit: str = COMMIT) -> dict[str, str]:
     for root in ("cluster", "nodes"):
         (folder / root).symlink_to(shared / root)
     # Before the installed package, whose path is the same for all else.
-    return {**os.environ, "PYTHONPATH": f"{folder / 'cluster'}{os.pathsep}{folder / 'nodes'}"}
+    path = f"{folder / 'cluster'}{os.pathsep}{folder / 'nodes'}"
+    variables = {**os.environ, "PYTHONPATH": path}
+    if not (shared / "nodes/leveret/server/environment.py").exists():
+        return variables  # The first releases had other modules.
+    roots = [str(shared / "cluster"), str(shared / "nodes")]
+    return ForkableEnvironment(variables, f"import sys; sys.path[:0] = {roots}{NODE}")
 
 
 def _unpack(commit: str, folder: Path) -> None:
