@@ -8,6 +8,7 @@ import logging
 from collections import Counter, defaultdict
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
+from itertools import product
 from random import Random
 from uuid import uuid4
 
@@ -41,6 +42,8 @@ KINDS = (
 )
 MOMENTS = ("just before", "during", "after")
 """When a call ends, relative to the first outage."""
+REPORT_TURNS = 96
+"""The calls that end just before the outage are spread over this many turns of the loop."""
 WORKER_COUNT = 3
 QUIET_S = 13
 """Longer than any grace, so that a delivery that nobody has resumed comes again."""
@@ -72,7 +75,7 @@ class Shop:
         self.starts[kind, number] += 1
         await self.has_come[self.moments[number]].wait()
         if self.moments[number] == "just before":  # The outage finds reports at every stage.
-            await pass_turns(number)
+            await pass_turns(REPORT_TURNS * number // len(self.moments))
         self.ends[kind, number] += 1
         return number
 
@@ -237,8 +240,17 @@ DISTURBANCES = {
     "links broken": (3, break_links),
     "links silent": (3, silence_links),
 }
-LOADS = {"one of each kind": (("after",), 0), "a thousand": (MOMENTS * 32, 5)}
+LOADS = {
+    "one of each kind": (("after",), 0),
+    "a hundred": (MOMENTS * 4, 3),
+    "a thousand": (MOMENTS * 32, 5),
+}
 """For each kind, when its calls end, and how many of them are sent just as the outage begins."""
+IN_CI = {
+    ("each node stopped", "one of each kind"),
+    ("each node killed", "a thousand"),
+    *((disturbance, "a hundred") for disturbance in DISTURBANCES.keys() - {"each node killed"}),
+}
 
 
 @pytest.fixture
@@ -262,8 +274,13 @@ def wrong_counts(counts, kinds, call_count):
     return dict(Counter(f"{kind}: {count} times" for kind, count in found if count != 1))
 
 
-@pytest.mark.parametrize("load", LOADS)
-@pytest.mark.parametrize("disturbance", DISTURBANCES)
+@pytest.mark.parametrize(
+    ("disturbance", "load"),
+    [
+        pytest.param(*case, marks=() if case in IN_CI else pytest.mark.soak)
+        for case in product(DISTURBANCES, LOADS)
+    ],
+)
 async def test_each_call_starts_once(autojump_clock, processes, caplog, disturbance, load):
     caplog.set_level(logging.WARNING, "leveret")
     node_count, disturb = DISTURBANCES[disturbance]
