@@ -10,10 +10,16 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 
 
-def chaos(*arguments: str, hash_seed: str = "random") -> tuple[int, str]:
-    """Return its exit code and what it printed."""
+def chaos(*arguments: str, hash_seed: str = "random", preamble: str = "") -> tuple[int, str]:
+    """Return its exit code and what it printed.
+
+    preamble: code that runs first.
+    """
+    program = ["-m", "chaos"]
+    if preamble:
+        program = ["-c", f"{preamble}\nfrom chaos.__main__ import chaos; chaos()"]
     done = subprocess.run(
-        [sys.executable, "-m", "chaos", *arguments],
+        [sys.executable, *program, *arguments],
         cwd=ROOT,
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
         stdout=subprocess.PIPE,

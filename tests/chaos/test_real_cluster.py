@@ -114,6 +114,8 @@ def test_a_mistake_in_the_nodes_fails_the_run_and_all_is_kept(tmp_path: Path) ->
     code, text = chaos(
         *("run", "--profile", "short", "--seconds", "5", "--seed", "1", "--faults", "stop"),
         *("--mistake", "settled-beside-the-log", "--keep", str(tmp_path)),
+        # With this mistake, the ordered queue never drains.
+        preamble="import chaos.runner; chaos.runner.DRAIN_STALL_TIMEOUT_S = 10",
     )
     [folder] = tmp_path.iterdir()
 
