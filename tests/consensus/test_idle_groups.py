@@ -13,14 +13,14 @@ import trio.testing
 from leveret.transport import NodeId
 from tests.consensus.replicas_world import until, world
 
-NODES = tuple(map(NodeId, range(1, 10)))
+NODES = tuple(map(NodeId, range(1, 6)))
 SECONDS = 4
 PACKAGES = ("/cluster/leveret/", "/pysyncobj/")
 
 
 async def idle(groups: int) -> Counter[str]:
     """Return what a second costs all nodes together: calls, octets and messages."""
-    placed = {n: tuple(NODES[(n + i) % 9] for i in range(3)) for n in range(groups)}
+    placed = {n: tuple(NODES[(n + i) % len(NODES)] for i in range(3)) for n in range(groups)}
     costs: Counter[str] = Counter()
 
     def profile(frame: FrameType, event: str, _: object) -> None:

@@ -106,7 +106,8 @@ async def test_each_route_runs_the_operation_that_describes_it(autojump_clock, m
                 await call_route(api.as_user(user), route, **names)
             if (user, operations[route].name) not in ran:
                 wrong.append(route)
-            await make_objects(api)
+            if not route.startswith("GET"):
+                await make_objects(api)
 
     assert [] == wrong
 

@@ -557,6 +557,9 @@ AXE = Path(__file__).parent / "node_modules" / "axe-core" / "axe.min.js"
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 async def test_no_page_has_what_axe_calls_a_barrier(driver, scheme: str) -> None:
     found = {}
+    options: dict[str, object] = {"resultTypes": ["violations"]}
+    if scheme == "dark":  # Only the colours differ.
+        options["runOnly"] = ["color-contrast", "link-in-text-block"]
 
     def steps(visitor: Visitor) -> None:
         prefers = [
@@ -566,6 +569,7 @@ async def test_no_page_has_what_axe_calls_a_barrier(driver, scheme: str) -> None
         driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": prefers})
         visitor.log_in()
         visitor.see("1 node running")
+        driver.execute_script(AXE.read_text())
         links = driver.find_elements("xpath", "//nav//a")
         places = ["/queues/%2F/work", *(link.get_attribute("hash")[1:] for link in links)]
         for place in places:
@@ -573,9 +577,8 @@ async def test_no_page_has_what_axe_calls_a_barrier(driver, scheme: str) -> None
             visitor.go(place)
             visitor.find(f"//head/title[. != '{before}']")
             visitor.find("//main[normalize-space() and not(contains(., 'Loading'))]")
-            driver.execute_script(AXE.read_text())
             for violation in driver.execute_async_script(
-                "axe.run().then((found) => arguments[arguments.length - 1](found.violations))"
+                "axe.run(arguments[0]).then((found) => arguments[1](found.violations))", options
             ):
                 found[place, violation["id"]] = [node["html"] for node in violation["nodes"]]
         driver.execute_cdp_cmd("Emulation.setEmulatedMedia", {"features": []})
