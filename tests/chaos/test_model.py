@@ -42,7 +42,7 @@ QUEUES = "leveret.broker.queues."
 
 
 @pytest.mark.parametrize("first", range(0, 3000, CHUNK))
-@pytest.mark.sample(cases=3)
+@pytest.mark.sample(cases=2)
 @pytest.mark.smoke
 def test_no_script_contradicts_the_model(first: int) -> None:
     outcomes = {seed: run_seed(seed) for seed in range(first, first + CHUNK)}

@@ -229,6 +229,7 @@ OTHER_KINDS = (owner_of_an_exclusive_queue, owner_of_an_auto_delete_queue, beat)
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize("kind", EXACT_KINDS + CONSUMER_KINDS + OTHER_KINDS)
 @pytest.mark.drops("deleted", "mine")
+@pytest.mark.sample(cases=11)
 async def test_work_resumes_within_five_seconds(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, kind: Kind, fault: str, node: int
 ) -> None:
@@ -275,6 +276,7 @@ async def test_a_redelivered_task_starts_in_time_if_the_node_fails_while_the_wor
 
 @pytest.mark.parametrize("phase_s", [0, 0.125, 0.25, 0.375])
 @pytest.mark.parametrize("node", NODES)
+@pytest.mark.sample(cases=4)
 async def test_another_worker_starts_a_held_task_in_time_if_the_node_fails_during_the_hold(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch, node: int, phase_s: float
 ) -> None:

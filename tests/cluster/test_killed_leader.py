@@ -16,6 +16,7 @@ from tests.support.waiting import WITHIN_S
 @pytest.mark.parametrize("publishes_at", [1, 2], ids=["next", "next but one"])
 @pytest.mark.parametrize("window", [1, 2000])
 @pytest.mark.smoke
+@pytest.mark.sample(cases=2)
 def test_what_was_in_flight_to_a_killed_leader_is_stored_once_and_in_order(
     publishes_at: int,
     window: int,

@@ -88,6 +88,7 @@ def run(request: pytest.FixtureRequest, broker: Broker) -> Iterator[Run]:
 
 @pytest.mark.parametrize("end", [signal.SIGINT, signal.SIGTERM])
 @pytest.mark.sample(cases=6)
+@pytest.mark.sample(cases=3)
 def test_hello_is_received_and_the_receiver_ends_cleanly(run: Run, end: signal.Signals) -> None:
     receiver = run("receive")
     receiver.wait_for(READY)
@@ -99,6 +100,7 @@ def test_hello_is_received_and_the_receiver_ends_cleanly(run: Run, end: signal.S
     assert receiver.lines[-1] == "stopped"
 
 
+@pytest.mark.sample(cases=3)
 def test_hello_waits_for_a_receiver_that_comes_later(run: Run) -> None:
     assert run("send", "early").end() == 0
 
@@ -112,6 +114,7 @@ def test_a_url_on_the_command_line_wins_over_the_environment(run: Run) -> None:
     assert not any("sent" in line for line in program.lines)
 
 
+@pytest.mark.sample(cases=3)
 def test_tasks_are_shared_and_none_is_lost_with_its_worker(run: Run) -> None:
     first = run("worker")
     first.wait_for(READY)
@@ -128,6 +131,7 @@ def test_tasks_are_shared_and_none_is_lost_with_its_worker(run: Run) -> None:
     second.wait_for("started long")
 
 
+@pytest.mark.sample(cases=3)
 def test_a_worker_ends_after_the_task_under_way(run: Run) -> None:
     worker = run("worker")
     worker.wait_for(READY)
@@ -139,6 +143,7 @@ def test_a_worker_ends_after_the_task_under_way(run: Run) -> None:
     assert worker.lines[-2:] == ["finished task.....", "stopped"]
 
 
+@pytest.mark.sample(cases=3)
 def test_every_listener_gets_a_log_line(run: Run) -> None:
     listeners = [run("receive_logs"), run("receive_logs")]
     for listener in listeners:
@@ -151,10 +156,12 @@ def test_every_listener_gets_a_log_line(run: Run) -> None:
         assert listener.interrupt(signal.SIGTERM) == 0
 
 
+@pytest.mark.sample(cases=3)
 def test_a_log_line_without_listeners_is_no_error(run: Run) -> None:
     assert run("emit_log", "to", "none").end() == 0
 
 
+@pytest.mark.sample(cases=3)
 def test_direct_logs_come_by_severity(run: Run) -> None:
     errors = run("receive_logs_direct", "error")
     both = run("receive_logs_direct", "error", "info")
@@ -173,6 +180,7 @@ def test_direct_logs_come_by_severity(run: Run) -> None:
     ]
 
 
+@pytest.mark.sample(cases=3)
 def test_topic_logs_come_by_pattern_and_once(run: Run) -> None:
     listener = run("receive_logs_topic", "kernel.*", "*.critical")
     listener.wait_for(READY)
@@ -187,6 +195,7 @@ def test_topic_logs_come_by_pattern_and_once(run: Run) -> None:
     ]
 
 
+@pytest.mark.sample(cases=3)
 def test_a_request_is_answered(run: Run) -> None:
     server = run("rpc_server")
     server.wait_for(READY)
@@ -206,6 +215,7 @@ def test_a_request_without_a_server_gives_up(run: Run) -> None:
     assert client.end() == 1
 
 
+@pytest.mark.sample(cases=3)
 def test_published_messages_are_confirmed(run: Run) -> None:
     publisher = run("publish_confirmed", "50")
 
@@ -214,6 +224,7 @@ def test_published_messages_are_confirmed(run: Run) -> None:
     assert publisher.end() == 0
 
 
+@pytest.mark.sample(cases=3)
 def test_a_message_that_fits_no_queue_comes_back(run: Run) -> None:
     publisher = run("publish_confirmed", "1", "--queue", "t-nobody")
 

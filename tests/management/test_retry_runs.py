@@ -131,6 +131,7 @@ WORK = {
 
 @pytest.mark.parametrize("shape", WORK)
 @pytest.mark.parametrize("early_retries", [0, 1])
+@pytest.mark.sample(cases=10)
 async def test_a_retry_completes_the_run_and_repeats_no_completed_step(shape, early_retries):
     async with outage_of(shape) as outage:
         for _ in range(early_retries):

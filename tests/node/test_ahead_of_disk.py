@@ -170,6 +170,7 @@ def test_who_wants_it_hears_of_a_message_that_is_written(
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.sample(cases=1)
 def test_a_dead_process_takes_nothing_that_was_written(seed: int) -> None:
     async def main(world: SimulatedCluster) -> int:
         rng, confirmed, numbers = world.rng("kills"), set(), [0]

@@ -213,6 +213,7 @@ async def start_two_that_disagree(here, machines, error_ms, down_ms=0) -> None:
 
 @pytest.mark.parametrize("error_ms", [DAY_MS, -DAY_MS])
 @pytest.mark.parametrize("remedy", ["third node", "correction", "restart"])
+@pytest.mark.sample(cases=3)
 async def test_two_starting_nodes_that_disagree_serve_and_end_no_wait_early(
     remedy, error_ms, machines, autojump_clock
 ) -> None:

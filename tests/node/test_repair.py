@@ -211,8 +211,8 @@ def test_a_node_that_lost_its_end_votes_only_after_it_has_asked_all_others() -> 
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-@pytest.mark.parametrize("count", range(1, 25))
-@pytest.mark.sample(cases=24)
+@pytest.mark.parametrize("count", [*range(1, 25, 3), *range(2, 25, 3), *range(3, 25, 3)])
+@pytest.mark.sample(cases=8)
 def test_a_node_starts_at_once_however_many_records_its_journal_has_lost(
     count: int, nodes: int
 ) -> None:

@@ -103,6 +103,7 @@ async def test_a_length_limit_bounds_what_it_pushes_out(
 @pytest.mark.parametrize("nodes", [1, 3])
 @pytest.mark.parametrize("limit", [{"x-max-length": 7}, {"x-max-length-bytes": 150}])
 @pytest.mark.parametrize("sender", ["processor", "shovel"])
+@pytest.mark.sample(cases=4)
 async def test_no_message_overtakes_a_refused_one(sender, limit, nodes, autojump_clock) -> None:
     bodies = [b"%d" % number + b" " * (number * 17 % 50) for number in range(60)]
     async with lab(nodes, queues=("in",)) as here, here.client.channel() as channel:

@@ -230,6 +230,7 @@ async def wrong_after(seed: int, *, slow_s: float) -> list[str]:
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.sample(cases=2)
 async def test_what_was_confirmed_is_there_once_and_in_order(
     seed, autojump_clock, monkeypatch
 ) -> None:

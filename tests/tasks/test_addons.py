@@ -91,6 +91,7 @@ def test_the_guide_names_exactly_the_add_ons_that_have_a_test():
 
 
 @pytest.mark.addon("django-guid", "django-structlog")
+@pytest.mark.sample(cases=1)
 def test_the_id_of_a_web_request_reaches_all_its_tasks(project, canvas):
     project.write(
         "settings.py",
@@ -225,6 +226,7 @@ def sentry():
 
 
 @pytest.mark.addon("Sentry")
+@pytest.mark.sample(cases=1)
 def test_sentry_gets_one_trace_with_its_errors_and_the_runs_of_periodic_tasks(
     sentry, project, canvas
 ):

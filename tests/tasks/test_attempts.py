@@ -45,6 +45,7 @@ async def test_only_the_last_attempt_has_a_result_and_follow_ups(app, leveret_wo
 @pytest.mark.parametrize("throw", [False, True])
 @pytest.mark.parametrize("is_resent", [False, True])
 @pytest.mark.parametrize("options", [{}, {"ordered_by": lambda _: "all"}], ids=["plain", "ordered"])
+@pytest.mark.sample(cases=4)
 async def test_each_retry_of_one_attempt_runs(
     app, leveret_worker, autojump_clock, throw, is_resent, options
 ):

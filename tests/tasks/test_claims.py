@@ -54,6 +54,7 @@ async def left(url):
 
 
 @pytest.mark.parametrize("backend", ["rpc://", None])
+@pytest.mark.sample(cases=2)
 async def test_a_task_runs_once_although_its_node_is_killed(autojump_clock, backend):
     runs = []
     first, second = (Process(name, runs, backend=backend) for name in ("first", "second"))
@@ -69,6 +70,7 @@ async def test_a_task_runs_once_although_its_node_is_killed(autojump_clock, back
 
 
 @pytest.mark.parametrize("after_s", [0.1, 3])
+@pytest.mark.sample(cases=2)
 async def test_a_task_that_has_just_begun_goes_on_when_its_node_stops(autojump_clock, after_s):
     runs = []
     first, second = Process("first", runs), Process("second", runs)

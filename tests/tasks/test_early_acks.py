@@ -63,6 +63,7 @@ async def test_a_prefork_task_s_caller_does_not_wait_for_the_acknowledgement(
 
 @pytest.mark.parametrize("is_celery_default", [False, True])
 @pytest.mark.parametrize("node", [1, 2, 3])
+@pytest.mark.sample(cases=3)
 async def test_a_task_starts_once_even_if_its_node_fails_at_its_start(
     autojump_clock, monkeypatch, node, is_celery_default
 ):

@@ -7,6 +7,7 @@ from tests.tasks.kills import in_new_process, run, run_absence
 
 
 @pytest.mark.parametrize(("seed", "victim"), [(4, "worker"), (1, "node"), (6, "node")])
+@pytest.mark.sample(cases=2)
 def test_a_kill_loses_no_task_and_repeats_no_finished_one(seed, victim):
     assert [] == run(seed, victim)
 

@@ -62,6 +62,7 @@ async def watching(channel, start=0, prefetch=100):
 
 
 @pytest.mark.parametrize("seed", range(3))
+@pytest.mark.sample(cases=1)
 async def test_no_message_is_missed_or_repeated_while_nodes_are_killed(seed):
     random = Random(seed)
     published = {key: [] for key in ("a", "b", *COLLIDING)}

@@ -68,6 +68,7 @@ def purge(lab: GroupLab) -> None:
 @pytest.mark.parametrize("has_groups", [False, True])
 @pytest.mark.parametrize("max_priority", [0, 2])
 @pytest.mark.parametrize("churn", [acknowledge, requeue, expire_unread, cancel_delayed, purge])
+@pytest.mark.sample(cases=10)
 def test_a_leaders_memory_does_not_grow_with_removed_messages(
     churn: Callable[[GroupLab], None], max_priority: int, has_groups: bool
 ) -> None:

@@ -77,6 +77,7 @@ def test_what_is_read_ahead_comes_back_as_if_it_had_never_left() -> None:
 
 @pytest.mark.usefixtures("_far_ahead")
 @pytest.mark.parametrize("seed", range(20))
+@pytest.mark.sample(cases=8)
 def test_what_is_read_ahead_is_neither_lost_nor_doubled_whatever_fails(seed: int) -> None:
     check(FewConsumers(seed, is_calm=False))
 
@@ -136,5 +137,6 @@ def test_messages_come_again_if_their_acks_are_lost_with_a_node() -> None:
 
 @pytest.mark.parametrize("seed", range(60))
 @pytest.mark.smoke(cases=3)
+@pytest.mark.sample(cases=30)
 def test_nothing_is_lost_stuck_or_doubled_unmarked_whatever_fails(seed: int) -> None:
     check(Chaos(seed, is_calm=False))

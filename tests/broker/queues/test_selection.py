@@ -153,6 +153,7 @@ def test_nothing_is_searched_for_a_consumer_without_room() -> None:
 
 @pytest.mark.parametrize("max_priority", [0, 3])
 @pytest.mark.parametrize("seed", range(12))
+@pytest.mark.sample(cases=12)
 def test_random_histories_follow_the_model(
     seed: int, max_priority: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -141,6 +141,7 @@ async def test_a_resume_keeps_settles_and_returns_deliveries(queue):
 
 @pytest.mark.parametrize("node", [1, 2, 3])
 @pytest.mark.parametrize("fault", ["kill", "stop", "restart all", "none"])
+@pytest.mark.sample(cases=4)
 async def test_deliveries_wait_through_the_loss_of_nodes_while_new_work_flows(node, fault):
     async with testing.cluster(3) as c:
         other = c.urls[node % 3]

@@ -97,6 +97,7 @@ async def test_a_cancel_revokes_a_queued_task(app, leveret_broker, autojump_cloc
 @pytest.mark.parametrize(
     "what", ["hangs", "cleans up", "loops", "restarts", "has a child", "pauses"]
 )
+@pytest.mark.sample(cases=6)
 async def test_a_forced_cancel_ends_any_run(app, leveret_worker, autojump_clock, note, what, kill):
     @app.task(name="unserved", queue="nobody")
     def unserved(): ...

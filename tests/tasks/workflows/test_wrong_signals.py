@@ -69,6 +69,7 @@ async def decide_in_a_handler(flow, _):
 @pytest.mark.parametrize(
     "wait", [decide, decide_later, decide_and_clean_up, decide_beside_a_step, decide_in_a_handler]
 )
+@pytest.mark.sample(cases=5)
 async def test_a_run_outlives_wrong_signals(app, leveret_worker, done, wait, kill):
     async def note(text):
         done.append(text)
