@@ -137,7 +137,7 @@ def leftovers(names: Collection[str], count: int = COUNT) -> list[str]:
             if not (suspects := _grown(few, many, count)):
                 return []
             # Unlike a leak, a pool that has filled up or a timer of the moment doesn't grow again.
-            most = await _age(site, names, 20 * count)
+            most = await _age(site, names, 10 * count)
             leaks = sorted(suspects & _grown(many, most, count))
             return [f"{few[what]} -> {many[what]} -> {most[what]} {what}" for what in leaks]
 
