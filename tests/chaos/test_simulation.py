@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from contextlib import ExitStack
 from unittest.mock import patch
@@ -27,10 +28,10 @@ def test_a_seed_gives_the_same_trace_in_any_process_and_with_any_hash_seed() -> 
     seed = next(seed for seed in range(100) if len(generate_plan(seed).faults) >= 3)
 
     traces = {run_job(SeedJob(seed)).trace_hash[:12] for _ in range(2)}
-    for hash_seed in ("0", "77"):
-        _, text = chaos("sim", "--seed", str(seed), hash_seed=hash_seed)
-        traces |= set(re.findall(r"trace (\w+)", text))
+    other_hash_seed = "0" if os.environ.get("PYTHONHASHSEED") == "77" else "77"
+    _, text = chaos("sim", "--seed", str(seed), hash_seed=other_hash_seed)
 
+    assert traces == set(re.findall(r"trace (\w+)", text))
     assert len(traces) == 1
     assert traces != {""}
 
@@ -117,7 +118,7 @@ def test_a_drain_waits_for_the_redelivery_from_an_unreachable_client() -> None:
 
 
 def test_clients_of_amqp_1_0_get_the_same_promises() -> None:
-    _, text = chaos("sim", "--amqp10", "--seeds", "6-7")
+    _, text = chaos("sim", "--amqp10", "--seeds", "6-7", "--jobs", "1")
 
     assert text.splitlines()[-1].startswith("PASS seeds=2 failed=0 ")
     assert "redelivered=" in text

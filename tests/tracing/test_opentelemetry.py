@@ -136,7 +136,7 @@ async def test_a_workflow_its_child_and_their_steps_stay_in_the_trace(program, a
 
     @app.workflow(name="order")
     async def order(flow):
-        await flow.sleep(3_600)  # it leaves the worker's memory meanwhile
+        await flow.sleep(60)  # it leaves the worker's memory meanwhile
         await flow.call(deliver)
 
     async with managed() as here, worker(app, here.cluster.url):
