@@ -34,6 +34,8 @@ needs_browser = pytest.mark.skipif(
 FLAGS = (
     *("--headless", "--disable-gpu", "--disable-quic", "--no-first-run", "--disable-sync"),
     *("--disable-background-networking", "--disable-component-update", "--window-size=1300,900"),
+    # Even without a window, these hidden pages cost each browser two CPU seconds.
+    "--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,WebUIOmniboxFullPopup",
 )
 
 
