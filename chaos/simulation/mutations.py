@@ -795,8 +795,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a snapshot doesn't say that a header has turned message groups on",
         SourceEdit(
             _REPLICATED_PACKAGE + "state:QueueState.from_wire",
-            "len(wire) > _PAUSED_GROUPS_POSITION",
-            "False",
+            "if stored is not None:",
+            "if stored is not None and field is not _OPTIONAL_FIELDS[0]:",
         ),
         simulator=SCRIPTED,
     ),
@@ -995,9 +995,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "snapshot-forgets-balance": Mutation(
         "a snapshot forgets why messages have left",
-        SourceEdit(
-            _REPLICATED_PACKAGE + "state:QueueState.from_wire", "dict(removal_counts)", "{}"
-        ),
+        SourceEdit(_REPLICATED_PACKAGE + "state:_balance_from_wire", "dict(removal_counts)", "{}"),
     ),
     "repeated-ack-counted": Mutation(
         "the balance counts the acknowledgement of a message that has already left",

@@ -13,8 +13,6 @@ from typing import TYPE_CHECKING, Final, cast
 
 import msgpack
 
-from .balance import REPLACED
-
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping
 
@@ -55,7 +53,7 @@ class SnapshotWriter:
         queue = self._unsaved.pop(uid, None)
         if queue is not None:
             if self._encodes:
-                self._version = max(self._version, _required_version(queue))
+                self._version = max(self._version, queue.required_version())
                 wire = queue.to_wire()
                 pack, header = self._packer.pack, self._packer.pack_array_header
                 blocks = cast("list[object]", wire[3])
@@ -104,27 +102,3 @@ class SnapshotWriter:
             yield
             entries.fromlist(sorted(set(buckets.pop(bucket))))
         return entries
-
-
-def _required_version(queue: QueueState) -> int:
-    """Return the oldest snapshot version that can hold a queue's state."""
-    needs = (
-        (12, queue.sessions is not None),
-        (12, queue.keys is not None and queue.keys.filter_values_from),
-        (12, any(retry.is_ordinary for retry in queue.retries.values())),
-        (11, queue.speculation is not None or queue.provisional or queue.owners),
-        (11, queue.retries or max(queue.removal_counts, default=0) >= REPLACED),
-        (10, queue.removal_counts or queue.vhost or queue.intake),
-        (9, queue.has_format_7_state),
-        (8, queue.paused_groups is not None or queue.cleared),
-        (7, queue.keys is not None),
-        (6, queue.stream is not None or queue.notes),
-        (5, queue.arrivals is not None),
-        (4, queue.has_operator_state),
-        (3, queue.has_attributes or queue.requeue_counts or queue.exempt_count),
-        (2, queue.deduplication is not None),
-    )
-    for version, is_needed in needs:
-        if is_needed:
-            return version
-    return 1

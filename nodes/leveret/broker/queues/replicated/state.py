@@ -26,7 +26,7 @@ from msgspec.structs import astuple
 
 from .admission import Intake, Presumed
 from .arrivals import ArrivalTimes
-from .balance import RETRIED_IN_PLACE, Totals
+from .balance import REPLACED, RETRIED_IN_PLACE, Totals
 from .deduplication import DeduplicationTable
 from .key_index import KeyIndex
 from .owners import Owners
@@ -43,18 +43,8 @@ ROWS_PER_SURVIVOR_MAX: Final = 64
 """A block with this many rows for each live message is split, and loses its removed rows. A small
 block takes as much memory as about 30 rows."""
 
-_PAUSED_GROUPS_POSITION: Final = 7
-"""The position of the paused groups in a queue's snapshot, after the other optional fields."""
-_CLEARED_POSITION: Final = 8
-_LABELS_POSITION: Final = 9
-_FORMAT_7_POSITION: Final = 10
-_PURGE_COUNTS_POSITION: Final = 11
-_BALANCE_POSITION: Final = 12
-_SPECULATION_POSITION: Final = 13
-_PROVISIONAL_POSITION: Final = 14
-_OWNERS_POSITION: Final = 15
-_RETRIES_POSITION: Final = 16
-_SESSIONS_POSITION: Final = 17
+_FIRST_OPTIONAL_POSITION: Final = 7
+"""Where `_OPTIONAL_FIELDS` begin in a queue's snapshot. The positions before are irregular."""
 
 _INVERTED_FLAGS: Final = b"\x01".ljust(256, b"\x00")
 
@@ -78,7 +68,7 @@ due: when a delayed message becomes ready (ms).
 body: the body size, if the queue has a byte limit."""
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator, Mapping, Sequence
+    from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
     from collections.abc import Set as AbstractSet
     from weakref import ReferenceType
 
@@ -632,14 +622,6 @@ class QueueState:
         """Whether the queue is paused or has ever been fenced for an operator action."""
         return self.is_paused or self.last_fencing_token > 0
 
-    @property
-    def has_format_7_state(self) -> bool:
-        """Whether a snapshot of this queue needs version 9."""
-        move_label = self.move_intent and self.move_intent[3:]
-        return any(
-            (self.labels, move_label, self.presumed, self.due_watermark_ms, self.purge_counts)
-        )
-
     def purge_count(self, purge_id: str) -> int:
         """Return how many messages a recent purge has removed so far, under any leader."""
         return dict(self.purge_counts).get(purge_id, 0)
@@ -942,41 +924,30 @@ class QueueState:
             wire.append(extras)
         if self.notes:
             wire += [sorted(self.notes.items())] if extras else [None, sorted(self.notes.items())]
-        if self.paused_groups is not None:
-            wire += [*[None] * (_PAUSED_GROUPS_POSITION - len(wire)), sorted(self.paused_groups)]
-        if self.cleared:
-            wire += [*[None] * (_CLEARED_POSITION - len(wire)), sorted(self.cleared)]
-        if self.labels:
-            wire += [*[None] * (_LABELS_POSITION - len(wire)), self.labels]
-        if self.presumed is not None or self.due_watermark_ms:
-            fields = [
-                self.due_watermark_ms,
-                self.credit,
-                self.presumed,
-                self.exempt_bytes,
-                self.credit_term,
-            ]
-            wire += [*[None] * (_FORMAT_7_POSITION - len(wire)), fields]
-        if self.purge_counts:
-            wire += [*[None] * (_PURGE_COUNTS_POSITION - len(wire)), self.purge_counts]
-        if self.removal_counts or self.vhost or self.intake:
-            balance = self.vhost, sorted(self.removal_counts.items()), self.intake
-            wire += [*[None] * (_BALANCE_POSITION - len(wire)), balance]
-        if self.speculation is not None:
-            wire += [*[None] * (_SPECULATION_POSITION - len(wire)), astuple(self.speculation)]
-        if self.provisional:
-            wire += [*[None] * (_PROVISIONAL_POSITION - len(wire)), self.provisional.copy()]
-        if self.owners is not None:
-            wire += [*[None] * (_OWNERS_POSITION - len(wire)), self.owners.to_wire()]
-        if self.retries:
-            retries = sorted(
-                (sequence, retry if retry.is_ordinary else retry.in_format_9())
-                for sequence, retry in self.retries.items()
-            )
-            wire += [*[None] * (_RETRIES_POSITION - len(wire)), retries]
-        if self.sessions is not None:
-            wire += [*[None] * (_SESSIONS_POSITION - len(wire)), self.sessions.to_wire()]
+        for position, field in enumerate(_OPTIONAL_FIELDS, _FIRST_OPTIONAL_POSITION):
+            if field.is_present(self):
+                wire += [*[None] * (position - len(wire)), field.encode(self)]
         return wire
+
+    def required_version(self) -> int:
+        """Return the oldest snapshot version that can hold this state."""
+        irregular = (
+            (12, self.keys is not None and self.keys.filter_values_from),
+            (9, self.move_intent and self.move_intent[3:]),  # the move has a label
+            (7, self.keys is not None),
+            (6, self.stream is not None or self.notes),
+            (5, self.arrivals is not None),
+            (4, self.has_operator_state),
+            (3, self.has_attributes or self.requeue_counts or self.exempt_count),
+            (2, self.deduplication is not None),
+        )
+        versions = [version for version, is_needed in irregular if is_needed]
+        versions += [
+            field.version if isinstance(field.version, int) else field.version(self)
+            for field in _OPTIONAL_FIELDS
+            if field.is_present(self)
+        ]
+        return max(versions, default=1)
 
     @classmethod
     def from_wire(cls, wire: Sequence[object]) -> Steps[QueueState]:
@@ -986,41 +957,12 @@ class QueueState:
             None,
             None,
             None,
-        )[:7]
+        )[:_FIRST_OPTIONAL_POSITION]
         state = cls(cast("int", uid))
-        if len(wire) > _SESSIONS_POSITION and (sessions := wire[_SESSIONS_POSITION]) is not None:
-            state.sessions = StoredSessions.from_wire(cast("Sequence[Any]", sessions))
-        if len(wire) > _OWNERS_POSITION and wire[_OWNERS_POSITION] is not None:
-            state.owners = Owners.from_wire(cast("Sequence[Any]", wire[_OWNERS_POSITION]))
-        if len(wire) > _PROVISIONAL_POSITION and wire[_PROVISIONAL_POSITION] is not None:
-            stored_by_id = cast("Mapping[bytes, Sequence[int]]", wire[_PROVISIONAL_POSITION])
-            state.provisional = {k: ProvisionalDeadline(*v) for k, v in stored_by_id.items()}
-        if len(wire) > _RETRIES_POSITION and wire[_RETRIES_POSITION] is not None:
-            retries = cast("Sequence[tuple[int, tuple[int, bytes, bool]]]", wire[_RETRIES_POSITION])
-            state.retries = {sequence: RetryState(*one) for sequence, one in retries}
-        if len(wire) > _SPECULATION_POSITION and wire[_SPECULATION_POSITION] is not None:
-            state.speculation = Speculation(*cast("Sequence[Any]", wire[_SPECULATION_POSITION]))
-        if len(wire) > _BALANCE_POSITION and wire[_BALANCE_POSITION] is not None:
-            state.vhost, removal_counts, intake = cast("Sequence[Any]", wire[_BALANCE_POSITION])
-            state.removal_counts, state.intake = dict(removal_counts), Intake(intake)
-        if len(wire) > _PURGE_COUNTS_POSITION and wire[_PURGE_COUNTS_POSITION] is not None:
-            state.purge_counts = cast("tuple[tuple[str, int], ...]", wire[_PURGE_COUNTS_POSITION])
-        if len(wire) > _FORMAT_7_POSITION and wire[_FORMAT_7_POSITION] is not None:
-            fields = cast("Sequence[Any]", wire[_FORMAT_7_POSITION])
-            (
-                state.due_watermark_ms,
-                state.credit,
-                presumed,
-                state.exempt_bytes,
-                state.credit_term,
-            ) = fields
-            state.presumed = None if presumed is None else Presumed(*presumed)
-        if len(wire) > _LABELS_POSITION and wire[_LABELS_POSITION] is not None:
-            state.labels = list(cast("Sequence[tuple[int, str]]", wire[_LABELS_POSITION]))
-        if len(wire) > _CLEARED_POSITION and wire[_CLEARED_POSITION] is not None:
-            state.cleared = set(cast("Sequence[int]", wire[_CLEARED_POSITION]))
-        if len(wire) > _PAUSED_GROUPS_POSITION and wire[_PAUSED_GROUPS_POSITION] is not None:
-            state.paused_groups = set(cast("Sequence[bytes]", wire[_PAUSED_GROUPS_POSITION]))
+        for field, stored in zip(_OPTIONAL_FIELDS, wire[_FIRST_OPTIONAL_POSITION:], strict=False):
+            if stored is not None:
+                for name, value in field.decode(stored).items():
+                    setattr(state, name, value)
         state.notes = dict(cast("Sequence[tuple[int, bytes]]", notes or ()))
         if publishers is not None:
             state.deduplication = DeduplicationTable.from_wire(
@@ -1061,6 +1003,123 @@ class QueueState:
                     state.size_bytes += stored.size
                     yield
         return state
+
+
+class _OptionalField(NamedTuple):
+    """One position of a queue's snapshot. If absent, it is None, or the list ends before it."""
+
+    is_present: Callable[[QueueState], object]
+    version: int | Callable[[QueueState], int]
+    """The oldest snapshot version that can hold it."""
+    encode: Callable[[QueueState], object]
+    decode: Callable[[Any], dict[str, object]]
+    """Returns the state's attributes, by name."""
+
+
+def _admission_to_wire(state: QueueState) -> list[object]:
+    return [
+        state.due_watermark_ms,
+        state.credit,
+        state.presumed,
+        state.exempt_bytes,
+        state.credit_term,
+    ]
+
+
+def _admission_from_wire(wire: Sequence[Any]) -> dict[str, object]:
+    due_watermark_ms, credit, presumed, exempt_bytes, credit_term = wire
+    return {
+        "due_watermark_ms": due_watermark_ms,
+        "credit": credit,
+        "presumed": None if presumed is None else Presumed(*presumed),
+        "exempt_bytes": exempt_bytes,
+        "credit_term": credit_term,
+    }
+
+
+def _balance_from_wire(wire: Sequence[Any]) -> dict[str, object]:
+    vhost, removal_counts, intake = wire
+    return {"vhost": vhost, "removal_counts": dict(removal_counts), "intake": Intake(intake)}
+
+
+# The order is that of the snapshot, so add new rows at the end.
+_OPTIONAL_FIELDS: Final = (
+    _OptionalField(
+        is_present=lambda state: state.paused_groups is not None,
+        version=8,
+        encode=lambda state: sorted(state.paused_groups or ()),
+        decode=lambda wire: {"paused_groups": set(wire)},
+    ),
+    _OptionalField(
+        is_present=attrgetter("cleared"),
+        version=8,
+        encode=lambda state: sorted(state.cleared),
+        decode=lambda wire: {"cleared": set(wire)},
+    ),
+    _OptionalField(
+        is_present=attrgetter("labels"),
+        version=9,
+        encode=attrgetter("labels"),
+        decode=lambda wire: {"labels": list(wire)},
+    ),
+    _OptionalField(
+        is_present=lambda state: state.presumed is not None or state.due_watermark_ms,
+        version=9,
+        encode=_admission_to_wire,
+        decode=_admission_from_wire,
+    ),
+    _OptionalField(
+        is_present=attrgetter("purge_counts"),
+        version=9,
+        encode=attrgetter("purge_counts"),
+        decode=lambda wire: {"purge_counts": wire},
+    ),
+    _OptionalField(
+        is_present=lambda state: state.removal_counts or state.vhost or state.intake,
+        version=lambda state: 11 if max(state.removal_counts, default=0) >= REPLACED else 10,
+        encode=lambda state: (state.vhost, sorted(state.removal_counts.items()), state.intake),
+        decode=_balance_from_wire,
+    ),
+    _OptionalField(
+        is_present=attrgetter("speculation"),
+        version=11,
+        encode=lambda state: state.speculation and astuple(state.speculation),
+        decode=lambda wire: {"speculation": Speculation(*wire)},
+    ),
+    _OptionalField(
+        is_present=attrgetter("provisional"),
+        version=11,
+        encode=lambda state: state.provisional.copy(),
+        decode=lambda wire: {
+            "provisional": {key: ProvisionalDeadline(*fields) for key, fields in wire.items()}
+        },
+    ),
+    _OptionalField(
+        is_present=attrgetter("owners"),
+        version=11,
+        encode=lambda state: state.owners and state.owners.to_wire(),
+        decode=lambda wire: {"owners": Owners.from_wire(wire)},
+    ),
+    _OptionalField(
+        is_present=attrgetter("retries"),
+        version=lambda state: (
+            12 if any(retry.is_ordinary for retry in state.retries.values()) else 11
+        ),
+        encode=lambda state: sorted(
+            (sequence, retry if retry.is_ordinary else retry.in_format_9())
+            for sequence, retry in state.retries.items()
+        ),
+        decode=lambda wire: {
+            "retries": {sequence: RetryState(*fields) for sequence, fields in wire}
+        },
+    ),
+    _OptionalField(
+        is_present=attrgetter("sessions"),
+        version=12,
+        encode=lambda state: state.sessions and state.sessions.to_wire(),
+        decode=lambda wire: {"sessions": StoredSessions.from_wire(wire)},
+    ),
+)
 
 
 def _block_to_wire(block: MessageBlock) -> list[object]:
