@@ -1,6 +1,7 @@
 """Builds the manual as a searchable site in build/site, with Zensical. A broken link is an error.
 
 The README is the front page. The menu has the sections and the order of docs/README.md.
+For assistants, the site also has its pages as Markdown, and lists them in llms.txt (llmstxt.org).
 """
 
 from __future__ import annotations
@@ -25,13 +26,47 @@ def page_title(page: str) -> str:
     return (ROOT / page).read_text(encoding="utf-8").partition("\n")[0].removeprefix("# ")
 
 
-def build_menu() -> list[object]:
-    """Return a section for each heading of the index, with the pages that it links to."""
-    sections: list[object] = [{"Leveret": "README.md"}, {"All pages": "docs/README.md"}]
+def index_sections() -> dict[str, list[str]]:
+    """Return each heading of the index, with the pages that it links to."""
+    sections = {}
     for section in (ROOT / "docs/README.md").read_text(encoding="utf-8").split("\n## ")[1:]:
         pages = dict.fromkeys(f"docs/{link}" for link in PAGE_LINK.findall(section))
-        sections.append({section.partition("\n")[0]: [{page_title(page): page} for page in pages]})
+        sections[section.partition("\n")[0]] = list(pages)
+    return sections
+
+
+def build_menu() -> list[object]:
+    """Return the site's menu, as Zensical's setting `nav`."""
+    sections: list[object] = [{"Leveret": "README.md"}, {"All pages": "docs/README.md"}]
+    for heading, pages in index_sections().items():
+        sections.append({heading: [{page_title(page): page} for page in pages]})
     return [*sections, *({page_title(page): page} for page in PROJECT_PAGES)]
+
+
+def write_llms_txt(site: Path) -> None:
+    """Add llms.txt and the Markdown pages to a site."""
+    for source in [
+        ROOT / "README.md",
+        *map(ROOT.joinpath, PROJECT_PAGES),
+        *ROOT.glob("docs/**/*.md"),
+    ]:
+        if "node_modules" not in source.parts:
+            copy = site / source.relative_to(ROOT)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(source, copy)
+    title, summary, *_ = (ROOT / "README.md").read_text(encoding="utf-8").split("\n\n")
+    lines = [title, "", "> " + summary.replace("\n", " ")]
+    sections = {"Overview": ["README.md"], **index_sections(), "Optional": list(PROJECT_PAGES)}
+    for heading, pages in sections.items():
+        lines += ["", f"## {heading}", ""]
+        lines += [f"- [{page_title(page)}]({readable_address(page)})" for page in pages]
+    (site / "llms.txt").write_text("\n".join(lines) + "\n", encoding="utf-8")
+
+
+def readable_address(page: str) -> str:
+    """Return where a page's text is. Only the HTML of an API page has the docstrings."""
+    is_generated = "\n::: " in (ROOT / page).read_text(encoding="utf-8")
+    return page.removesuffix(".md") + "/index.html" if is_generated else page
 
 
 def main() -> int:
@@ -50,7 +85,10 @@ def main() -> int:
         f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"  # ruff formats signatures
     )
     environment = {**os.environ, "PATH": path}
-    return subprocess.run(command, cwd=BUILD, env=environment, check=False).returncode
+    exit_code = subprocess.run(command, cwd=BUILD, env=environment, check=False).returncode
+    if exit_code == 0:
+        write_llms_txt(BUILD / settings["site_dir"])
+    return exit_code
 
 
 if __name__ == "__main__":

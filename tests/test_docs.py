@@ -12,6 +12,7 @@ import dataclasses
 import io
 import json
 import re
+import runpy
 import shlex
 import subprocess
 import sys
@@ -104,6 +105,19 @@ def test_a_page_has_no_broken_links(page: Path) -> None:
             dead.append(f"{target}#{anchor}")
 
     assert [] == dead
+
+
+def test_llms_txt_lists_the_manual_and_its_links_reach_markdown_pages(tmp_path: Path) -> None:
+    runpy.run_path(str(ROOT / ".ci/build_site.py"))["write_llms_txt"](tmp_path)
+    text = (tmp_path / "llms.txt").read_text(encoding="utf-8")
+    targets = {target for target, _ in LINK.findall(text)}
+    generated = {f"{name(page)[:-3]}/index.html" for page in PAGES if page.parent.name == "api"}
+    copies = {path.relative_to(tmp_path).as_posix() for path in tmp_path.rglob("*.md")}
+
+    assert re.fullmatch(r"# Leveret\n\n> .+\n(\n## .+\n\n(- \[.+\]\(\S+\)\n)+)+", text)
+    assert {name(page) for page in PAGES if page.parent.name == "guides"} <= targets
+    assert generated == targets - copies
+    assert set(map(name, PAGES)) == copies
 
 
 def test_every_page_is_reachable_from_the_readme() -> None:
