@@ -2,7 +2,11 @@
 
 import gc
 import sys
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from types import FrameType
+from typing import Any
 
 
 def calls_of(work: Callable[[], object]) -> int:
@@ -23,3 +27,23 @@ def calls_of(work: Callable[[], object]) -> int:
         if was_collecting:
             gc.enable()
     return count
+
+
+@contextmanager
+def counting_lines(*paths: str) -> Iterator[Counter[str]]:
+    """Count the executed lines of each function in the files whose path contains one of `paths`."""
+    lines: Counter[str] = Counter()
+
+    def note(frame: FrameType, _event: str, _: object) -> Any:
+        lines[frame.f_code.co_qualname] += 1
+        return note
+
+    def enter(frame: FrameType, _event: str, _: object) -> Any:
+        return note if any(map(frame.f_code.co_filename.__contains__, paths)) else None
+
+    before = sys.gettrace()
+    sys.settrace(enter)
+    try:
+        yield lines
+    finally:
+        sys.settrace(before)

@@ -29,6 +29,7 @@ from leveret.broker.stream_arguments import not_supported_error
 from leveret.broker.tracing.archive import EventKind
 
 from .consumer_entry import ConsumerEntry
+from .held_index import HeldIndex
 from .interfaces import Connection
 from .notifications import send_to_queue
 from .shared_prefetch import SharedPrefetch
@@ -80,13 +81,17 @@ class AckHandler:
         self.client_identity = ChannelIdentity(session.vhost, session.name, channel, session.user)
         """The client's identity, for message traces."""
         self.unacked = UnackedMessages()
-        self._held_cache: tuple[int, dict[LocalConsumer, list[int]]] | None = None
+        self.held = HeldIndex(self.unacked)
         self.shared_prefetch: SharedPrefetch | None = None
         """Divides the channel-wide prefetch limit among the consumers. None if there is no such
         limit."""
         self.cancelled_consumers: dict[LocalConsumer, int] = {}
         """The cancelled consumers that still have unacknowledged messages, mapped to their queue
         uids."""
+        self._may_be_idle: list[LocalConsumer] = []
+        """The cancelled consumers that the next flush may detach."""
+        self.session_consumers: dict[tuple[int, bytes, int], LocalConsumer] = {}
+        """The resumable consumers until they are detached, by queue uid, session and epoch."""
         self._pending_auto_acks: dict[int, list[int]] = {}
         self._pending_acks: dict[int, list[int]] = {}
         self._pending_stream_acks: dict[LocalConsumer, tuple[int, list[int]]] = {}
@@ -101,22 +106,21 @@ class AckHandler:
         in_transaction = map(itemgetter(1), self._transaction.settled_messages())
         return chain(self.unacked.values(), in_transaction)
 
-    def held_by(self, consumer: LocalConsumer, last_tag: int) -> Sequence[int]:
-        """Return the sequence numbers of a consumer's unsettled messages, unless they were revoked.
+    def held_by(self, consumer: LocalConsumer) -> list[int]:
+        """Return the sequence numbers of a consumer's unsettled messages, except revoked ones."""
+        tags = self.held.tags_of(consumer)
+        return list(map(_sequence_of, sorted(filter(_uid_of, tags), key=tags.__getitem__)))
 
-        A new leader asks for all consumers, so they share one pass over the messages.
-
-        last_tag: the channel's newest delivery tag.
-        """
-        if self._held_cache is None or self._held_cache[0] != last_tag:
-            self._held_cache = last_tag, _by_consumer(filter(_uid_of, self.unsettled()))
-        return self._held_cache[1].get(consumer, ())
+    def add_session(self, consumer: LocalConsumer, uid: int) -> None:
+        """Let requests find a consumer by its session, if it has one."""
+        if (session := consumer.session) is not None:
+            self.session_consumers.setdefault((uid, session.key, session.epoch), consumer)
 
     def revoke(self, consumer: LocalConsumer, sequences: Iterable[int]) -> None:
         """Let the client's acks for these messages have no effect."""
-        self._held_cache, lost = None, set(sequences)
-        for unacked in self.unsettled():
-            if unacked.consumer is consumer and unacked.sequence in lost:
+        lost = set(sequences)
+        for unacked in self.held.tags_of(consumer):
+            if unacked.sequence in lost:
                 unacked.uid = REVOKED_UID
 
     # Requests from the client
@@ -157,9 +161,9 @@ class AckHandler:
             messages: list[UnackedMessage] = []
             tags += self.unacked.take([(tag, multiple)], messages, STEP_ITEMS_MAX)
             self._check_outcome(outcome, messages)
-            self._transaction.settlements.append(
-                Settlement(outcome, dict(zip(covered, messages, strict=False)))
-            )
+            by_tag = dict(zip(covered, messages, strict=False))
+            self._transaction.settlements.append(Settlement(outcome, by_tag))
+            self.held.add(by_tag.items())  # They stay unsettled, but the index can't find them.
             count_max -= len(messages)
         return tags[::-1]
 
@@ -185,7 +189,9 @@ class AckHandler:
 
     def settle_with(self, tag: int, outcome: Outcome) -> None:
         """Remove a delivery, and send its outcome to its queue."""
-        unacked, self._held_cache = self.unacked.pop(tag), None
+        unacked = self.unacked.pop(tag)
+        if self.held.by_consumer:
+            self._remove_from_index([unacked])
         if self.shared_prefetch is not None:
             self.shared_prefetch.on_settled(unacked)
         if unacked.uid not in self._recorder.untraced_queues:
@@ -266,7 +272,8 @@ class AckHandler:
                     raise not_supported_error(operation, queue)
 
     def _apply_outcome(self, outcome: AckOutcome, messages: Collection[UnackedMessage]) -> None:
-        self._held_cache = None
+        if self.held.by_consumer:
+            self._remove_from_index(messages)
         if self.shared_prefetch is not None:
             for unacked in messages:
                 self.shared_prefetch.on_settled(unacked)
@@ -307,6 +314,10 @@ class AckHandler:
                 self._counters.settled += len(sequences)
                 send_to_queue(self._connection, uid, Reject(consumer.number, sequences))
 
+    def _remove_from_index(self, messages: Iterable[UnackedMessage]) -> None:
+        for consumer in self.held.remove(messages):
+            self.detach_if_idle(consumer)
+
     # Messages to the queues
 
     def auto_ack(self, uid: int, sequences: Iterable[int]) -> None:
@@ -337,7 +348,7 @@ class AckHandler:
             for consumer, (uid, sequences) in read.items():
                 self._counters.settled += len(sequences)
                 send_to_queue(self._connection, uid, StreamCredit(consumer.number, sequences))
-        if self.cancelled_consumers:
+        if self._may_be_idle:
             self._detach_cancelled()
 
     def _is_ack_urgent(self, uid: int, settled: int) -> bool:
@@ -364,23 +375,30 @@ class AckHandler:
         if self.shared_prefetch is not None:
             self.shared_prefetch.remove_consumer(consumer)
         self.cancelled_consumers[consumer] = uid
+        self.detach_if_idle(consumer)
         self._detach_cancelled()
+
+    def detach_if_idle(self, consumer: LocalConsumer) -> None:
+        """Let the next flush detach a consumer, if it is cancelled and holds no message."""
+        if consumer in self.cancelled_consumers:
+            self._may_be_idle.append(consumer)
 
     def _detach_cancelled(self) -> None:
         """Detach the cancelled consumers that no longer hold any messages."""
-        idle = self.cancelled_consumers.copy()
-        for unacked in self.unsettled():  # Their messages are usually the oldest.
-            idle.pop(unacked.consumer, None)
-            if not idle:
-                return
-        for consumer in idle:
-            if consumer.session is not None:
-                if consumer.session.is_resuming or consumer.session.is_announcing:
+        candidates = self._may_be_idle
+        self._may_be_idle = []
+        for consumer in candidates:
+            uid = self.cancelled_consumers.get(consumer)
+            if uid is None or self.held.tags_of(consumer):
+                continue
+            if (session := consumer.session) is not None:
+                if session.is_resuming or session.is_announcing:
                     continue
-                consumer.session.is_ended = True
-            send_to_queue(
-                self._connection, self.cancelled_consumers.pop(consumer), Detach(consumer)
-            )
+                session.is_ended = True
+                if self.session_consumers.get(key := (uid, session.key, session.epoch)) is consumer:
+                    del self.session_consumers[key]
+            del self.cancelled_consumers[consumer]
+            send_to_queue(self._connection, uid, Detach(consumer))
 
     def requeue_all(
         self, consumers: Mapping[LocalConsumer, int], *, is_unacked_complete: bool
@@ -392,6 +410,7 @@ class AckHandler:
         """
         uids = {**self.cancelled_consumers, **consumers}
         self.cancelled_consumers.clear()
+        self.session_consumers.clear()
         # These come first, because what they get in the meantime is lost.
         for consumer in list(filter(attrgetter("no_ack"), uids)):
             send_to_queue(self._connection, uids.pop(consumer), Detach(consumer, ()))
@@ -399,12 +418,13 @@ class AckHandler:
         yield from self.roll_back()
         held: dict[LocalConsumer, list[int]] = {}
         for messages in self.unacked.take_all(STEP_ITEMS_MAX):
+            if self.held.by_consumer:
+                self.held.remove(messages)
             for consumer, sequences in _by_consumer(messages).items():
                 held.setdefault(consumer, []).extend(sequences)
                 if (uid := uids.get(consumer)) and uid not in self._recorder.untraced_queues:
                     self._recorder.on_settled(uid, self.client_identity, "returned", sequences)
             yield
-        self._held_cache = None
         for consumer, uid in uids.items():
             seen = held.get(consumer, ()) if is_unacked_complete else None
             send_to_queue(self._connection, uid, Detach(consumer, seen))

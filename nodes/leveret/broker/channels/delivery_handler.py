@@ -59,6 +59,7 @@ class DeliveryHandler:
         self._channel = channel
         self._consumers = consumers
         self._ack_handler = ack_handler
+        self._unacked = ack_handler.unacked
         self._counters = connection.services.counters
         self._counts = counts
         self._recorder = connection.services.recorder
@@ -66,7 +67,6 @@ class DeliveryHandler:
         """Pseudo-consumers that hold the messages fetched by basic.get, by queue uid."""
         self.reply_consumer: ReplyConsumer | None = None
         self._reply_encoder: DeliveryEncoder | None = None
-        self._last_delivery_tag = 0
 
     # Consumers
 
@@ -137,19 +137,21 @@ class DeliveryHandler:
         """Take over deliveries that the queue has kept. Return their tags, by sequence number."""
         assert consumer.session is not None
         acks = self._ack_handler
-        tags = {u.sequence: tag for tag, u in acks.unacked.items() if u.consumer is consumer}
+        held = acks.held.tags_of(consumer)
+        tags = {message.sequence: tag for message, tag in held.items() if tag in self._unacked}
+        earlier_count = len(tags)
         for sequence in sequences:
             if sequence not in tags:
-                tags[sequence] = self._last_delivery_tag = self._last_delivery_tag + 1
-                acks.unacked[tags[sequence]] = UnackedMessage(uid, sequence, consumer)
-        if acks.shared_prefetch is not None:  # It has to count them.
-            self.flush_buffered()
-            acks.set_global_prefetch(acks.shared_prefetch.limit)
+                tags[sequence] = self._unacked.last_tag = self._unacked.last_tag + 1
+                self._unacked[tags[sequence]] = UnackedMessage(uid, sequence, consumer)
+        if acks.shared_prefetch is not None:
+            acks.shared_prefetch.on_resumed(consumer, len(tags) - earlier_count)
         if len(tags) > consumer.prefetch:  # The leader would take the excess for read-ahead.
             consumer.reads_ahead = False
         if is_last and not tags and consumer in acks.cancelled_consumers:
             self.on_leader_changed(uid, consumer, is_unasked=True)  # Or nothing would detach.
         consumer.session.is_resuming = not is_last
+        acks.detach_if_idle(consumer)
         self.on_leader_changed(uid, consumer, is_unasked=True)
         return tags
 
@@ -170,7 +172,7 @@ class DeliveryHandler:
 
     def sequences_held_by(self, consumer: LocalConsumer) -> list[int]:
         """Return the sequence numbers of a consumer's unacknowledged and buffered messages."""
-        held = list(self._ack_handler.held_by(consumer, self._last_delivery_tag))
+        held = self._ack_handler.held_by(consumer)
         entry = self._consumers.get(consumer.tag or "")
         if entry is not None and entry.consumer is consumer:
             held += [sequence for message in entry.buffered for sequence in message.sequences]
@@ -312,7 +314,7 @@ class DeliveryHandler:
         entry = self._consumers[consumer.tag or ""]
         sequences, records = message.sequences[start:stop], message.records[start:stop]
         redelivered = message.redelivered[start:stop]
-        out, frame_max, tag = connection.out, connection.frame_max, self._last_delivery_tag
+        out, frame_max, tag = connection.out, connection.frame_max, self._unacked.last_tag
         encoder, is_held, unacked = entry.encoder, not entry.auto_ack, self._ack_handler.unacked
         assert encoder is not None
         append = encoder.append
@@ -334,7 +336,7 @@ class DeliveryHandler:
         connection.depend_on(message.required_record, len(out) - first_part)
         if entry.auto_ack and not consumer.no_ack:
             self._ack_handler.auto_ack(message.uid, sequences)
-        self._last_delivery_tag = tag
+        unacked.last_tag = tag
         if message.lease is not None:
             connection.unsent_leases[message.lease] = None
         self._counters.count_deliveries(
@@ -386,7 +388,7 @@ class DeliveryHandler:
         if repeated:
             size_bytes = sum(map(len, records[: len(repeated)]))
             self._connection.record_deliveries(message, len(repeated), size_bytes)
-            held = {u.sequence for u in self._ack_handler.unsettled() if u.consumer is consumer}
+            held = {unacked.sequence for unacked in self._ack_handler.held.tags_of(consumer)}
             # The leader counts the duplicates as unacknowledged. Return the credit for those that
             # the client has already acknowledged.
             settled = [sequence for sequence in repeated if sequence not in held]
@@ -400,18 +402,16 @@ class DeliveryHandler:
         assert encoder is not None
         size_bytes, first_part = 0, len(out)
         for sequence, data in zip(message.sequences, message.records, strict=True):
-            self._last_delivery_tag += 1
+            unacked.last_tag += 1
             record = Record(data)
             # An end marker carries the offset of the last message that was searched.
             offset = sequence - 1 if sequence > 0 else -sequence - 2
             header = content_header_with_int64(record, OFFSET_ARGUMENT, offset)
             if entry.position_header is not None:
                 header = entry.position_header.add_to(header, sequence, frame_max)
-            encoder.append_changed(out, self._last_delivery_tag, record, header, frame_max)
+            encoder.append_changed(out, unacked.last_tag, record, header, frame_max)
             size_bytes += len(data)
-            unacked[self._last_delivery_tag] = UnackedMessage(
-                message.uid, sequence, message.consumer
-            )
+            unacked[unacked.last_tag] = UnackedMessage(message.uid, sequence, message.consumer)
         connection.depend_on(message.required_record, len(out) - first_part)
         self._counters.count_deliveries(self._counts, message.uid, len(message.sequences))
         connection.record_deliveries(message, len(message.sequences), size_bytes)
@@ -426,8 +426,8 @@ class DeliveryHandler:
         assert encoder is not None
         first_part = len(out := self._connection.out)
         for record in message.records:
-            self._last_delivery_tag += 1
-            encoder.append(out, self._last_delivery_tag, False, record, frame_max)
+            self._unacked.last_tag += 1
+            encoder.append(out, self._unacked.last_tag, False, record, frame_max)
         self._connection.depend_on(0, len(out) - first_part)
         self._counters.delivered += len(message.records)
         self._counts.delivered += len(message.records)
@@ -454,7 +454,7 @@ class DeliveryHandler:
 
     def register_get(self, entry: ConsumerEntry, get_ok: GetOk, *, no_ack: bool) -> int:
         """Record a message fetched with basic.get, and return its delivery tag."""
-        self._last_delivery_tag += 1
+        tag = self._unacked.last_tag = self._unacked.last_tag + 1
         entry.consumer.pending_get = None
         self._counters.count_get(
             self._counts, entry.uid, redelivered=get_ok.redelivered, no_ack=no_ack
@@ -469,10 +469,8 @@ class DeliveryHandler:
         else:
             if entry.consumer.pending_get_lease is not None:
                 self._connection.unsent_leases[entry.consumer.pending_get_lease] = None
-            self._ack_handler.unacked[self._last_delivery_tag] = UnackedMessage(
-                entry.uid, get_ok.sequence, entry.consumer
-            )
+            self._unacked[tag] = UnackedMessage(entry.uid, get_ok.sequence, entry.consumer)
         self._trace_deliveries(
             entry, [get_ok.sequence], [get_ok.record], [get_ok.redelivered], no_ack=no_ack
         )
-        return self._last_delivery_tag
+        return tag

@@ -9,7 +9,14 @@ from leveret.actors import tell
 from leveret.amqp.fields import Long, Value
 from leveret.broker.announcements.event_exchange import USER_HEADER
 from leveret.broker.publishing.batch import ChannelIdentity
-from leveret.broker.queues.messages import Attach, ConfirmedSettle, Detach, LocalConsumer, Settle
+from leveret.broker.queues.messages import (
+    AskAboutSession,
+    Attach,
+    ConfirmedSettle,
+    Detach,
+    LocalConsumer,
+    Settle,
+)
 from leveret.broker.queues.protocol import (
     AdjustPrefetch,
     Annotate,
@@ -28,6 +35,7 @@ from .interfaces import Connection
 MessageToQueue = (
     AdjustPrefetch
     | Annotate
+    | AskAboutSession
     | Attach
     | ChangeWatch
     | DeliveriesWritten

@@ -146,6 +146,13 @@ class PrefetchAllocator:
                 return False
         return True
 
+    def on_resumed(self, consumer: LocalConsumer, count: int) -> None:
+        """Take slots for messages that the client has already, even beyond the limit."""
+        self._used_slots += count
+        consumer_share = self._shares.get(consumer)
+        if consumer_share is not None:
+            consumer_share.unacked_count += count
+
     def on_settled(self, consumer: LocalConsumer) -> None:
         """Free the slot of a message that the client has settled."""
         self._used_slots -= 1

@@ -138,6 +138,10 @@ class SharedPrefetch:
                 positions[consumer] = 0
         return taken, refused
 
+    def on_resumed(self, consumer: LocalConsumer, count: int) -> None:
+        """Count messages that a consumer has brought along from its previous channel."""
+        self._allocator.on_resumed(consumer, count)
+
     def on_settled(self, unacked: UnackedMessage) -> None:
         """Record that the client has settled a message."""
         if unacked.counts_toward_limit:

@@ -39,6 +39,9 @@ class UnackedMessage(msgspec.Struct, eq=False):
 class UnackedMessages(OrderedDict[int, UnackedMessage]):
     """Unacknowledged messages by delivery tag, in ascending order."""
 
+    last_tag = 0
+    """The channel's newest delivery tag."""
+
     def take(
         self, tags: Iterable[AckedTag], taken: list[UnackedMessage], count_max: float = math.inf
     ) -> Sequence[AckedTag]:

@@ -23,6 +23,8 @@ SHARED_FLAG: Final = 1 << 32
 """Added to the stamp of a redelivery that a consumer without a session may have held."""
 NO_MESSAGE: Final = 0
 """The sequence number that stands for a message of an earlier queue with the same name."""
+ANNOUNCED_SUFFIX: Final = b"/announced"
+"""Added to a session's key for the session of its `Announce` list."""
 
 _STAMPED_BYTES: Final = 2048
 _ID: Final = re.compile(r"([0-9a-f]{1,16})\.([0-9a-f]{1,15})\.([0-9a-f]{1,8})")

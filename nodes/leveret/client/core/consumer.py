@@ -192,7 +192,7 @@ class ConsumerCore:
     def leave_session(self) -> None:
         """Detach from the session, which keeps tracking the messages that the program holds."""
         if self.session is not None:
-            self.session.has_consumer = False
+            self.session.on_consumer_left()
             self.session = None
 
     def discard_buffered(self) -> None:
@@ -260,8 +260,9 @@ class ChannelConsumers:
         if self.qos is not None:
             self._send_call(MethodCall(self.qos, spec.BasicQosOk, is_internal=True))
         self.sessions.on_reopened()
-        for consumer in self.active.values():
+        for consumer in sorted(self.active.values(), key=_is_postponed):
             self._send_consume(consumer)
+        self.sessions.resume_postponed()
 
     def on_channel_lost(self, error: ClientError) -> None:
         """Drop the buffered messages that the broker will redeliver. End one-time consumers."""
@@ -444,6 +445,10 @@ class ChannelConsumers:
         if is_same and consumer.encoded_tag in self.active:
             consumer.on_cancelled_by_broker()
             self._send_consume(consumer)
+
+
+def _is_postponed(consumer: ConsumerCore) -> bool:
+    return consumer.session is not None and consumer.session.is_postponed
 
 
 def consume_arguments(

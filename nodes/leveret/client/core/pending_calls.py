@@ -72,17 +72,21 @@ class PendingCalls:
     def __init__(self) -> None:
         self._ordered_calls: deque[MethodCall] = deque()
         self._consumer_calls: deque[MethodCall] = deque()
+        self._cancel_count = 0
 
     def add(self, call: MethodCall) -> None:
         """Record a call that has just been sent."""
         is_consumer_call = isinstance(call.method, spec.BasicConsume | spec.BasicCancel)
         (self._consumer_calls if is_consumer_call else self._ordered_calls).append(call)
+        if is_consumer_call:
+            self._cancel_count += isinstance(call.method, spec.BasicCancel)
 
     def pop_all(self) -> list[MethodCall]:
         """Remove and return all calls. Consume and cancel calls come last."""
         calls = [*self._ordered_calls, *self._consumer_calls]
         self._ordered_calls.clear()
         self._consumer_calls.clear()
+        self._cancel_count = 0
         return calls
 
     @property
@@ -93,7 +97,7 @@ class PendingCalls:
     @property
     def is_cancelling(self) -> bool:
         """Whether a basic.cancel is waiting for its reply."""
-        return any(isinstance(call.method, spec.BasicCancel) for call in self._consumer_calls)
+        return self._cancel_count > 0
 
     def pop_for_reply(self, reply: Method) -> MethodCall | None:
         """Remove and return the call that `reply` answers, or None if there is none."""
@@ -104,7 +108,7 @@ class PendingCalls:
                 method = call.method
                 assert isinstance(method, spec.BasicConsume | spec.BasicCancel)
                 if isinstance(reply, call.reply_types) and method.consumer_tag in tags:
-                    self._consumer_calls.remove(call)
+                    self.remove(call)
                     return call
             return None
         call_in_order = self.oldest
@@ -136,7 +140,9 @@ class PendingCalls:
 
     def remove(self, call: MethodCall) -> None:
         """Remove a call."""
-        (self._ordered_calls if call in self._ordered_calls else self._consumer_calls).remove(call)
+        is_consumer_call = isinstance(call.method, spec.BasicConsume | spec.BasicCancel)
+        (self._consumer_calls if is_consumer_call else self._ordered_calls).remove(call)
+        self._cancel_count -= isinstance(call.method, spec.BasicCancel)
 
 
 def _count_quoted_arguments(method: Method, text: str) -> int:

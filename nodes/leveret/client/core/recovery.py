@@ -61,6 +61,7 @@ class TopologyRecovery:
         self._topology.forget_unneeded()
         if len(self._topology) > DECLARATIONS_PER_EXTENSION:
             self._extend_requests = extend_requests
+        self._extend_grace()
         # An object may disappear between its declaration and its binding, such as an auto-delete
         # exchange whose last queue was on the lost node. So try a second time.
         self._declare_all(lambda: self._declare_all(None))
@@ -134,13 +135,14 @@ class TopologyRecovery:
             if not remaining and self._wire.failure is None:
                 on_done()
 
-        interval = max(DECLARATIONS_PER_EXTENSION, len(self._extend_requests))
+        interval = max(DECLARATIONS_PER_EXTENSION, len(self._extend_requests)) * len(self._channels)
         for index, (name, method) in enumerate(declarations):
-            if index % (interval * len(self._channels)) == 0:
-                self._extend_grace()
             channel = self._channels[index % len(self._channels)]
             call = channel.call(method, DECLARATION_REPLIES)
             call.on_done = partial(on_reply, name=name, channel=channel)
+            # A node extends the grace for as long as these requests wait behind the declarations.
+            if (index + 1) % interval == 0 or index + 1 == len(declarations):
+                self._extend_grace()
 
     def _extend_grace(self) -> None:
         for request in self._extend_requests:

@@ -10,6 +10,7 @@ Spec: docs/reference/amqp.md, "Resumable consumers".
 from __future__ import annotations
 
 import logging
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import islice, takewhile
@@ -34,6 +35,8 @@ SETTLEMENTS_PER_CHECK: Final = 1_000
 """After this many settlements, a session asks which of them it may forget."""
 REMEMBERED_MAX: Final = 100_000
 """Beyond this, a session forgets the oldest settlements that it has sent."""
+CHECKS_PER_START: Final = 8
+"""How many sessions without a consumer a new one checks, so that they don't pile up."""
 STILL_OWN: Final = frozenset((Status.HELD, Status.QUEUE_DELETED))
 _NOT_STORED: Final = frozenset((Status.HELD, Status.SETTLING))
 
@@ -59,6 +62,8 @@ class ChannelSessions:
         self.is_closing = False
         self.loss_count = 0
         self._sessions: dict[Session, None] = {}
+        self._cancelled: OrderedDict[Session, None] = OrderedDict()
+        """The sessions without a consumer, least recently checked first."""
         self._suspended: set[Session] = set()
         self._started_count = 0
         self.on_started: Callable[[str, str], object] | None = None
@@ -68,9 +73,9 @@ class ChannelSessions:
         if not self.settlements.can_resume:
             return None
         self.settlements.settle_earlier = self._settle_earlier
-        for session in list(self._sessions):
-            if not session.has_consumer:
-                session.forget_stored()
+        for session in list(islice(self._cancelled, CHECKS_PER_START)):
+            self._cancelled.move_to_end(session)
+            session.forget_stored()
         self._started_count += 1
         name = f"{self.name}/{self._started_count}"
         if self.on_started is not None:
@@ -78,6 +83,12 @@ class ChannelSessions:
         session = Session(self, queue, name)
         self._sessions[session] = None
         return session
+
+    def on_consumer_left(self, session: Session) -> None:
+        """Note that a session only tracks the messages that the program still holds."""
+        session.has_consumer = False
+        if session in self._sessions:
+            self._cancelled[session] = None
 
     def suspend(self) -> None:
         """Note that the channel is lost."""
@@ -101,7 +112,13 @@ class ChannelSessions:
             self.end_all()
         for session in list(self._sessions):
             session.epoch += 1
-            if not session.has_consumer:
+            if not (session.has_consumer or session.is_postponed):
+                session.resume()
+
+    def resume_postponed(self) -> None:
+        """Resume the sessions of cancelled consumers that `on_reopened` has left out."""
+        for session in list(self._cancelled):
+            if session.is_postponed:
                 session.resume()
 
     def on_resumed(self, session: Session) -> None:
@@ -114,6 +131,7 @@ class ChannelSessions:
     def remove(self, session: Session) -> None:
         """Forget a session that has ended."""
         self._sessions.pop(session, None)
+        self._cancelled.pop(session, None)
         self.on_resumed(session)
 
     def end_all(self) -> None:
@@ -143,6 +161,8 @@ class Session:
         self.name = name
         self.epoch = 0
         self.has_consumer = True
+        self.is_postponed = False
+        """Whether its last resume has failed. It then goes last, so that it holds up no other."""
         self.suspends_on_timeout = channel.on_timeout is not None
         self.held: dict[str, BaseMessage] = {}
         """In the order of their arrival."""
@@ -161,6 +181,10 @@ class Session:
         if self.suspends_on_timeout:
             return [self.name, self.epoch, True]
         return [self.name, self.epoch]
+
+    def on_consumer_left(self) -> None:
+        """Go on without a consumer."""
+        self._channel.on_consumer_left(self)
 
     # Deliveries
 
@@ -277,7 +301,8 @@ class Session:
             yield delivery_ids[start : start + size]
 
     def _on_resumed(self, request: Resume, call: MethodCall) -> None:
-        if self._channel.is_closing or _may_work_later(call):
+        self.is_postponed = _may_work_later(call)
+        if self._channel.is_closing or self.is_postponed:
             return
         if call.error is not None:
             text = "could not keep the deliveries from the queue %r, so they will come again: %s"

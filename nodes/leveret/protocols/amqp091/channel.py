@@ -31,6 +31,7 @@ from leveret.broker.channels.operations.names import no_queue_error
 from leveret.broker.channels.owner_checks import parse_owner
 from leveret.broker.channels.state import Pipeline
 from leveret.broker.channels.transaction import AckOutcome
+from leveret.broker.channels.waiting_resumes import WaitingResumes
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
@@ -74,6 +75,7 @@ class Amqp091Channel(Channel):
     """The class of the most recently started request. Errors name this request as their cause."""
     is_close_requested = False
     """Whether the client has sent channel.close."""
+    _waiting_resumes: WaitingResumes | None = None
 
     @property
     def has_unstored_messages(self) -> bool:
@@ -112,6 +114,10 @@ class Amqp091Channel(Channel):
     def receive_method(self, method: Method) -> None:
         """Handle any other method."""
         if self._is_operation_running:
+            if type(method) is spec.BasicRequest:
+                waiting = self._waiting_resumes = self._waiting_resumes or WaitingResumes(self)
+                waiting.add(method.payload)
+                self._add_to_backlog(partial(waiting.remove, method.payload), count=0)
             self._add_to_backlog(partial(self.receive_method, method))
             self.pipeline = Pipeline()
             return

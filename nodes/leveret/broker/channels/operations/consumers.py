@@ -160,6 +160,7 @@ async def consume(
     entry.position_header = position_header
     if make_resumable is not None and not no_ack and has_sessions(queue):
         make_resumable(entry)
+        channel.ack_handler.add_session(consumer, queue.uid)
     channel.consumers[tag] = entry
     if channel.ack_handler.shared_prefetch is not None:
         channel.ack_handler.shared_prefetch.add_consumer(entry)

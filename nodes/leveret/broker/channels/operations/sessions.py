@@ -12,7 +12,7 @@ from leveret.amqp import errors
 from leveret.broker.channels.delivery_checks import has_sessions
 from leveret.broker.channels.owner_checks import is_valid_name
 from leveret.broker.queues import protocol
-from leveret.broker.queues.delivery_ids import NO_MESSAGE, parse_id, session_key
+from leveret.broker.queues.delivery_ids import ANNOUNCED_SUFFIX, NO_MESSAGE, parse_id, session_key
 from leveret.broker.queues.messages import AskAboutSession, LocalConsumer, LocalSession
 from leveret.extensions import resumption
 from leveret.extensions.resumption import EPOCH_MAX, SESSION_ARGUMENT, TAG_BYTES_MAX, Status
@@ -83,7 +83,7 @@ async def handle_request(
         await _ask(channel, queue, protocol.ExtendGrace(0, key, ()))
         return resumption.Extended
     if isinstance(request, resumption.Announce):
-        return await _announce(channel, queue, key + b"/announced", request)
+        return await _announce(channel, queue, key + ANNOUNCED_SUFFIX, request)
     if isinstance(request, resumption.CheckShared):
         answer = await _ask(channel, queue, protocol.CheckShared(0, key, ()))
         return lambda: resumption.CheckedShared(answer.is_shared)
@@ -181,12 +181,7 @@ def _count_acks(channel: ChannelState, uid: int, sequences: Sequence[int]) -> No
 def _find_consumer(
     channel: ChannelState, queue: Queue, key: bytes, epoch: int
 ) -> LocalConsumer | None:
-    subscribed = {entry.consumer: entry.uid for entry in channel.consumers.values()}
-    for consumer, uid in (subscribed | channel.ack_handler.cancelled_consumers).items():
-        session = consumer.session
-        if session is not None and (uid, session.key, session.epoch) == (queue.uid, key, epoch):
-            return consumer
-    return None
+    return channel.ack_handler.session_consumers.get((queue.uid, key, epoch))
 
 
 def _resuming_consumer(
@@ -215,4 +210,5 @@ def _resuming_consumer(
     consumer.default_timeout_ms = channel.services.consumer_timeout_ms
     consumer.get_unacked_sequences = WeakMethod(channel.delivery_handler.sequences_held_by)
     channel.ack_handler.cancelled_consumers[consumer] = queue.uid
+    channel.ack_handler.add_session(consumer, queue.uid)
     return consumer
