@@ -86,6 +86,8 @@ class ActorDirectory:
         self.actor_states: dict[int, QueueActorState] = {}
         self.idle_listeners: list[Callable[[int], None]] = []
         """Each is called with the uid of a queue whose actor has stopped because it was idle."""
+        self.change_watches: dict[int, set[int]] = {}
+        """By uid, the set that gets this uid once, when the queue changes on its leader."""
         self._quarantine_errors: dict[int, QueueFailed] = {}
         """The errors of the queues that are quarantined on this node, by uid."""
 
@@ -231,6 +233,8 @@ class ActorDirectory:
 
     def on_applied(self, uid: int, effects: list[Effect]) -> None:
         """Pass the effects of applied commands to their queue."""
+        if uid in self.change_watches:
+            self.change_watches.pop(uid).add(uid)
         # This node leads the queue. Start its actor even if no local client uses it, because new
         # messages may exceed a limit or have a TTL.
         ref = self.queue(uid)

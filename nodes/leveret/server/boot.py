@@ -58,6 +58,7 @@ from leveret.management.operations.sampling.queue_history import QueueStatsHisto
 from leveret.management.operations.sampling.rates import NodeRateMeter, RateTracker
 from leveret.management.operations.table import OperationTable
 from leveret.management.operations.task_index import StepTaskIndex
+from leveret.management.operations.task_queues import TaskQueues
 from leveret.management.task_services.revocations.confirmation import report_when_confirmed
 from leveret.management.task_services.revocations.requests import serve_revocations
 from leveret.management.task_services.workflows.cleaner import RunCleaner
@@ -710,8 +711,9 @@ def _build_context(
         exchange_rates=RateTracker(),
         client_rates=RateTracker(),
         queue_history=QueueStatsHistory(services),
-        step_tasks=StepTaskIndex(services),
-        calls=CallIndex(services),
+        task_queues=(task_queues := TaskQueues(services)),
+        step_tasks=StepTaskIndex(services, task_queues),
+        calls=CallIndex(services, task_queues),
         endpoints=endpoints,
     )
     services.serve_revocations = partial(serve_revocations, context)

@@ -106,6 +106,8 @@ class SystemQueues:
         """The kind of each system queue, by uid."""
         self.without_histories: dict[int, Queue] = {}
         """All queues but the histories of runs, by uid."""
+        self.version = 0
+        """Grows with each rebuild, and whenever a queue ceases to be a system queue."""
         run_at_once(self.prepare_rebuild(model))()
 
     def prepare_rebuild(self, model: CatalogModel) -> Steps[Callable[[], None]]:
@@ -120,6 +122,7 @@ class SystemQueues:
                 yield
 
         def rebuild() -> None:
+            self.version += 1
             self.kinds.clear()
             self.kinds.update(kinds)
             self.without_histories.clear()
@@ -129,6 +132,11 @@ class SystemQueues:
 
     def on_created(self, entity: object) -> list[Queue]:
         """Examine a new object. Return the queues that became or ceased to be system queues."""
+        changed = self._examine_created(entity)
+        self.version += any(queue.uid not in self.kinds for queue in changed)
+        return changed
+
+    def _examine_created(self, entity: object) -> list[Queue]:
         model, queue = self._model, None
         match entity:
             case Queue():

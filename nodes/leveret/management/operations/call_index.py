@@ -1,12 +1,14 @@
 """Finds the messages of calls by task ID or stamp, in the queues that a node leads.
 
 A queue is indexed on demand, so calls cost nothing until somebody revokes one. The index reads only
-headers, each of them once, and takes 8 bytes for a key.
+headers, each of them once, and takes 8 bytes for a key. The keys of short queues are also listed in
+one table, so that a search visits only those that have a key, or have changed.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import dataclass, field
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -29,7 +31,12 @@ if TYPE_CHECKING:
     from leveret.broker.queues.replicated.state import QueueState
     from leveret.catalog.model import Queue
 
+    from .task_queues import TaskQueues
+
 STEP_MESSAGES: Final = 64
+LISTED_PER_QUEUE_MAX: Final = 1_000
+LISTED_MAX: Final = 50_000
+"""A listed key takes about 350 bytes. Each search asks the queues whose keys don't fit."""
 _STAMPS: Final = b"\x06stampsF"
 _NO_STAMPS: Final = _STAMPS + bytes(4)
 
@@ -44,13 +51,23 @@ def keys_of(header: bytes) -> list[str]:
     return keys
 
 
+@dataclass(slots=True)
+class _QueueIndex:
+    vhost: str
+    keys: KeyIndex = field(default_factory=KeyIndex)
+    message_count: int = 0
+    listed: set[int] | None = field(default_factory=set)
+    """The hashes of all its keys, or None if they aren't in the node's table."""
+
+
 class CallIndex:
     """A key index for each task queue that has been searched."""
 
-    def __init__(self, services: BrokerServices) -> None:
+    def __init__(self, services: BrokerServices, task_queues: TaskQueues) -> None:
         self._services = services
-        self._indexes: dict[int, KeyIndex] = {}
-        self._indexed_counts: dict[int, int] = {}
+        self._task_queues = task_queues
+        self._indexes: dict[int, _QueueIndex] = {}
+        self._uids_by_key: dict[int, set[int]] = {}
         self.change_lock = trio.Lock()
         """Held while messages are moved, because a leader refuses a second action."""
         self.unconfirmed: dict[str, set[str]] = {}
@@ -61,36 +78,74 @@ class CallIndex:
 
     def drop_outdated(self) -> None:
         """Drop each index whose messages have mostly left their queue."""
-        for uid, count in list(self._indexed_counts.items()):
-            state = self._services.queue_state(uid)
-            if state is None or count > 2 * state.live_count:
-                del self._indexes[uid], self._indexed_counts[uid]
+        for uid in list(self._indexes):
+            self._drop_if_outdated(uid)
+
+    def _drop_if_outdated(self, uid: int) -> None:
+        index = self._indexes.get(uid)
+        state = self._services.queue_state(uid)
+        if index is not None and (state is None or index.message_count > 2 * state.live_count):
+            del self._indexes[uid]
+            self._unlist(uid, index)
+            queues = self._task_queues.vhosts[index.vhost]
+            if uid in queues.with_tasks:
+                queues.unindexed.add(uid)
+
+    async def find_queues(self, vhost: str, keys: Iterable[str]) -> list[Queue]:
+        """Return the task queues that may have a call with one of these keys."""
+        queues = await self._task_queues.update(vhost)
+        uids = set(queues.unindexed)
+        for key in keys:
+            uids.update(self._uids_by_key.get(hash_key(key.encode()), ()))
+        queues.unindexed -= uids.difference(self._services.queues_without_histories)  # deleted
+        return self._task_queues.look_up(uids & queues.with_tasks)
 
     async def find(self, queue: Queue, keys: Iterable[str]) -> list[int]:
         """Return the messages that may have one of these keys. A cancellation loses no progress."""
+        self._drop_if_outdated(queue.uid)
         if (state := self._services.queue_state(queue.uid)) is None:
             return []
-        index = self._indexes.setdefault(queue.uid, KeyIndex())
-        self._indexed_counts.setdefault(queue.uid, 0)
-        async for _ in paced(range(0, state.live_count_from(index.next_sequence), STEP_MESSAGES)):
+        index = self._indexes.setdefault(queue.uid, _QueueIndex(queue.vhost))
+        new_count = state.live_count_from(index.keys.next_sequence)
+        async for _ in paced(range(0, new_count, STEP_MESSAGES)):
             if (state := self._services.queue_state(queue.uid)) is None:
                 return []
             self._extend(index, queue, state)
+        if index.listed is not None and not state.live_count_from(index.keys.next_sequence):
+            self._task_queues.vhosts[queue.vhost].unindexed.discard(queue.uid)
         found = set()
         async for key in paced(keys):
             key_hash, sequence = hash_key(key.encode()), 0
-            while sequence := index.next_candidate(key_hash, sequence + 1) or 0:
+            while sequence := index.keys.next_candidate(key_hash, sequence + 1) or 0:
                 found.add(sequence)
         return sorted(found)
 
-    def _extend(self, index: KeyIndex, queue: Queue, state: QueueState) -> None:
+    def _extend(self, index: _QueueIndex, queue: Queue, state: QueueState) -> None:
         log = self._services.logs.log_for(queue)
-        messages = list(islice(state.live_from(index.next_sequence), STEP_MESSAGES))
         entries = {}
+        messages = list(islice(state.live_from(index.keys.next_sequence), STEP_MESSAGES))
         for sequence, (entry, offset, size) in messages:
             if entry not in entries:
                 entries[entry] = read_heads(log, entry, size)
             keys = keys_of(Record(entries[entry][offset : offset + size]).header)
-            index.extend(sequence + 1, [(hash_key(key.encode()), [sequence]) for key in keys])
-        if queue.uid in self._indexed_counts:
-            self._indexed_counts[queue.uid] += len(messages)
+            hashes = [hash_key(key.encode()) for key in keys]
+            index.keys.extend(sequence + 1, [(key_hash, [sequence]) for key_hash in hashes])
+            index.message_count += 1
+            self._list(queue.uid, index, hashes)
+
+    def _list(self, uid: int, index: _QueueIndex, hashes: list[int]) -> None:
+        if index.listed is None:
+            return
+        for key_hash in hashes:
+            index.listed.add(key_hash)
+            self._uids_by_key.setdefault(key_hash, set()).add(uid)
+        if len(index.listed) > LISTED_PER_QUEUE_MAX or len(self._uids_by_key) > LISTED_MAX:
+            self._unlist(uid, index)
+            self._task_queues.vhosts[index.vhost].unindexed.add(uid)
+
+    def _unlist(self, uid: int, index: _QueueIndex) -> None:
+        for key_hash in index.listed or ():
+            self._uids_by_key[key_hash].remove(uid)
+            if not self._uids_by_key[key_hash]:
+                del self._uids_by_key[key_hash]
+        index.listed = None

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from .sampling.queue_history import QueueStatsHistory
     from .sampling.rates import NodeRateMeter, RateTracker
     from .task_index import StepTaskIndex
+    from .task_queues import TaskQueues
 
 
 class KnownRunState(NamedTuple):
@@ -93,6 +94,7 @@ class NodeContext:
     exchange_rates: RateTracker
     client_rates: RateTracker
     queue_history: QueueStatsHistory
+    task_queues: TaskQueues
     step_tasks: StepTaskIndex
     run_states: OrderedDict[int, KnownRunState] = field(default_factory=OrderedDict)
     calls: CallIndex

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator
 from contextlib import suppress
-from itertools import filterfalse
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -19,9 +17,10 @@ from leveret.amqp.delivery import Record
 from leveret.amqp.editing import HeaderEditor
 from leveret.amqp.errors import AmqpError
 from leveret.broker.queues.interfaces import read_record
-from leveret.broker.stream_arguments import is_stream
 from leveret.task_protocol.histories.records import QUEUE_PREFIX
 from leveret.task_protocol.ids import UUID_PATTERN
+
+from .task_queues import READ_BYTES_MAX, TaskQueues
 
 if TYPE_CHECKING:
     from leveret.broker.clients.services import BrokerServices
@@ -31,34 +30,17 @@ FRESH_S: Final = 2.0
 """How long the index counts as up to date."""
 KEEP_S: Final = 120.0
 """How long an unused index stays in memory."""
-READ_BYTES_MAX: Final = 1 << 20
 ANY_GROUP: Final = "*"
 """Stands for the IDs in a compressed task, which may belong to any chord."""
-_TASK: Final = re.compile(rb'\x04taskS|"task"')
 _UUID: Final = re.compile(UUID_PATTERN.pattern.encode())
-
-
-def task_queues(services: BrokerServices, vhost: str | None = None) -> Iterator[Queue]:
-    """Yield the queues that this node leads, and whose first message is a task."""
-    model, logs = services.catalog.model, services.logs
-    for uid in list(
-        filterfalse(services.system_queues.__contains__, services.queues_without_histories)
-    ):
-        queue = model.queue_by_uid(uid)
-        if queue is None or vhost not in {None, queue.vhost} or not logs.is_leader_of(queue):
-            continue
-        state = logs.state(queue)
-        if state is not None and state.live_count and not is_stream(queue):
-            _, location = next(state.live_from(1))
-            if _TASK.search(read_record(logs.log_for(queue), location), 0, READ_BYTES_MAX):
-                yield queue
 
 
 class StepTaskIndex:
     """Maps task IDs to the messages that contain them."""
 
-    def __init__(self, services: BrokerServices) -> None:
+    def __init__(self, services: BrokerServices, task_queues: TaskQueues) -> None:
         self._services = services
+        self._task_queues = task_queues
         self._places: dict[str, list[tuple[int, int]]] = {}
         """For each ID, the queue's uid and the sequence number of each message."""
         self._next_sequences: dict[int, int] = {}
@@ -81,7 +63,7 @@ class StepTaskIndex:
             async for id_ in paced(list(self._places)):
                 if not self.has_task(id_):
                     del self._places[id_]
-            async for queue in paced(task_queues(self._services)):
+            async for queue in paced(await self._task_queues.list_all()):
                 state = self._services.queue_state(queue.uid)
                 first = self._next_sequences.get(queue.uid, 1)
                 async for _ in paced(range(0 if state is None else state.live_count_from(first))):

@@ -38,7 +38,6 @@ from leveret.management.operations.table import (
     Principal,
     current_principal,
 )
-from leveret.management.operations.task_index import task_queues
 from leveret.management.operations.workflows.history import is_run
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.names import RESULT_STREAM
@@ -298,7 +297,7 @@ async def find_local_waiting_tasks(
     """Return the steps of the tasks with these IDs that are in the queues that this node leads."""
     scope, steps = _SearchScope(context, user, vhost), []
     with trio.move_on_after(SCAN_TIMEOUT_S) as timeout:
-        async for queue in paced(task_queues(context.services)):
+        async for queue in paced(await context.task_queues.list_all()):
             for value in values if scope.can_read_queue(queue.vhost, queue.name) else ():
                 steps += await waiting_task_steps(context, queue, value)
     return Timeline(steps=steps, is_cut=timeout.cancelled_caught)

@@ -33,7 +33,6 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import run_as_leader
 from leveret.management.operations.table import OperationError
-from leveret.management.operations.task_index import task_queues
 from leveret.task_protocol.locks import KEY_HEADER, OWNER_ARGUMENT, owner_hash
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 
@@ -103,14 +102,14 @@ async def find_local_calls(
     """Search the task queues that this node leads."""
     shards = context.services.logs.shards
     found = FoundCalls(groups=[number for number, shard in shards.items() if shard.is_leader])
-    context.calls.drop_outdated()
+    wanted = set(keys)
     failures = 0
     with trio.move_on_after(SEARCH_TIMEOUT_S):
         for group in found.groups if mode == "find" else ():  # an absence must be certain
             await catch_up(context, group)
-        async for queue in paced(task_queues(context.services, vhost)):
+        async for queue in paced(await context.calls.find_queues(vhost, keys)):
             try:
-                await _QueueSearch(context, queue, set(keys), found).run(mode)
+                await _QueueSearch(context, queue, wanted, found).run(mode)
             except (OperationError, LeaderBusy, MoveInterrupted, DestinationGone):
                 failures += 1
         found.is_complete = not failures and all(shards[group].is_leader for group in found.groups)
