@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections import Counter
 
 import pytest
-from trio.testing import wait_all_tasks_blocked
+import trio
+from trio.testing import MockClock, wait_all_tasks_blocked
 
 from leveret.actors import Account, current_fair_queue
-from leveret.actors.fair_queue import Lane
+from leveret.actors.fair_queue import SLICE_S, Lane
+from leveret.broker.connections.pending_logins import PendingLogin, PortLogins
 
 pytestmark = pytest.mark.usefixtures("mock_clock")
 
@@ -90,3 +92,108 @@ async def test_endless_cheap_newcomers_bury_no_request() -> None:
     await wait_all_tasks_blocked()
 
     assert order.index("costly") < 25
+
+
+class Crowd:
+    """Busy clients whose estimates are corrected after each slice, as a reader's are."""
+
+    def __init__(self, clock: MockClock, estimate_s: float, cost_s: float) -> None:
+        self._clock = clock
+        self.estimate_s = estimate_s
+        self.cost_s = cost_s
+        self.served_count = 0
+        self._queue = current_fair_queue()
+        self._served: list[tuple[Account, float]] = []
+        self._queue.run_resumed = self._measure
+
+    def add(self, account: Account) -> None:
+        def run() -> None:
+            self._served.append((account, charged_s))
+
+        charged_s = self._queue.add(self.estimate_s, run, account)
+
+    def _measure(self) -> None:
+        while self._served:
+            account, charged_s = self._served.pop(0)
+            self._queue.correct(account, Lane.BULK, self.cost_s - charged_s)
+            self._clock.jump(self.cost_s)
+            self.served_count += 1
+            self.add(account)
+
+    async def run_until(self, served_count: int) -> None:
+        while self.served_count < served_count:
+            await trio.lowlevel.checkpoint()
+
+    async def count_ahead_of(self, account: Account, lane: Lane, estimate_s: float) -> int:
+        """Return how many pieces of the crowd's work run before a new piece."""
+        before = self.served_count
+        counts: list[int] = []
+        charged_s = self._queue.add(
+            estimate_s,
+            lambda: counts.append(self.served_count + len(self._served) - before),
+            account,
+            lane,
+        )
+        while not counts:
+            await trio.lowlevel.checkpoint()
+        self._queue.correct(account, lane, 0.00002 - charged_s)
+        return counts[0]
+
+
+@pytest.mark.parametrize("vhost_count", [1, 10])
+@pytest.mark.parametrize(
+    ("estimate_s", "cost_s"), [(0.04, 0.00004), (0.00002, 0.02), (0.0001, 0.0001), (0.02, 0.02)]
+)
+async def test_a_newcomer_at_any_level_starts_ahead_of_busy_clients_whatever_the_estimates(
+    mock_clock: MockClock, estimate_s: float, cost_s: float, vhost_count: int
+) -> None:
+    crowd = Crowd(mock_clock, estimate_s, cost_s)
+    for number in range(100):
+        crowd.add(Account(f"bulk-{number % vhost_count}"))
+    await crowd.run_until(630)
+
+    for own_estimate_s in 0.00002, 2 * SLICE_S:
+        for account, lane in [
+            (Account(f"shop-{own_estimate_s}"), Lane.BULK),
+            (Account("bulk-0"), Lane.SMALL_INPUT),
+            (Account("bulk-0"), Lane.LIFECYCLE),
+            (Account("bulk-0"), Lane.BULK),
+            (PendingLogin(PortLogins(), "192.0.2.1"), Lane.LIFECYCLE),
+        ]:
+            limit = 5
+            if account.vhost == "bulk-0":
+                # The other virtual hosts have their turns first. Work that looks cheap runs in
+                # batches, so a turn can then be all ten connections of a virtual host.
+                limit += (vhost_count - 1) * (10 if estimate_s < cost_s else 3)
+            assert await crowd.count_ahead_of(account, lane, own_estimate_s) <= limit
+
+
+async def test_a_virtual_host_does_not_wait_for_its_own_wrong_estimate(mock_clock) -> None:
+    crowd = Crowd(mock_clock, 0.001, 0.001)
+    for number in range(100):
+        crowd.add(Account(f"bulk-{number}"))
+    await crowd.run_until(500)
+    queue = current_fair_queue()
+    first = Account("shop")
+
+    queue.add(0.04, lambda: None, first)
+    queue.add(0.04, (second := trio.Event()).set, Account("shop"))
+    while first.waiting_count:
+        await trio.lowlevel.checkpoint()
+    queue.correct(first, Lane.BULK, 0.00004 - 0.04)
+    before = crowd.served_count
+    await second.wait()
+
+    assert crowd.served_count - before < 50
+
+
+async def test_work_before_an_idle_time_puts_no_client_behind_a_later_crowd(mock_clock) -> None:
+    early = Account("a")
+    current_fair_queue().add(0.04, lambda: None, early)
+    await wait_all_tasks_blocked()
+    crowd = Crowd(mock_clock, 0.001, 0.001)
+    for _ in range(100):
+        crowd.add(Account("a"))
+    await crowd.run_until(500)
+
+    assert await crowd.count_ahead_of(early, Lane.BULK, 0.001) == 0

@@ -8,6 +8,9 @@ divided along a tree, and a branch without work leaves its part to the others:
         each virtual host > each `Lane` > each connection
         logins > each port > each address
 
+Estimates decide the order within a slice. The clocks, at which newcomers start, advance only after
+the slice, when its costs have been measured.
+
 Work enters the queue only if it can't run at once, so a node with spare time doesn't use the tree.
 Raft, timers and the links between nodes never enter it. They run between its slices.
 """
@@ -18,7 +21,7 @@ import math
 from contextvars import ContextVar, copy_context
 from enum import IntEnum
 from functools import partial
-from heapq import heappop, heappush, heapreplace
+from heapq import heapify, heappop, heappush, heapreplace
 from itertools import count
 from typing import TYPE_CHECKING, Final, NamedTuple
 from weakref import WeakValueDictionary
@@ -41,6 +44,9 @@ RESUMED_BETWEEN_CLOCK_READS: Final = 32
 COST_MIN_S: Final = 2e-5
 HEAD_START_S: Final = 0.002
 """How much a client that has been quiet may use before it is level with the busy ones."""
+NEXT_COST_WEIGHT: Final = 0.005
+"""Among shares that are about level, cheap work goes first. The weight is small, because a client's
+first estimate is far too high, and must not cost it several rounds."""
 SMALL_INPUT_S: Final = 1e-4
 SMALL_INPUT_S_PER_BYTE: Final = 1e-7
 """Within their lane, small reads are charged by their number and size. A measured time may include
@@ -71,12 +77,28 @@ class Lane(IntEnum):
 class Share:
     """A branch of the tree, or a leaf. Its times are virtual: seconds of service."""
 
-    __slots__ = ("__weakref__", "children", "finish_s", "parent", "virtual_s", "work")
+    __slots__ = (
+        "__weakref__",
+        "children",
+        "finish_s",
+        "is_newcomer",
+        "latest_s",
+        "next_cost_s",
+        "parent",
+        "virtual_s",
+        "work",
+    )
 
     def __init__(self, parent: Share | None) -> None:
         self.parent = parent
         self.finish_s = 0.0
         """When its latest work has ended, on the parent's clock."""
+        self.next_cost_s = 0.0
+        """Added to `finish_s` in the parent's heap, so that cheap work goes first."""
+        self.is_newcomer = False
+        """Whether it has started at the parent's clock, and hasn't been charged since."""
+        self.latest_s = 0.0
+        """The latest `finish_s` of its children."""
         self.virtual_s = 0.0
         """The virtual time at which a child starts after it has been idle."""
         self.children: list[tuple[float, int, Share]] = []
@@ -203,6 +225,10 @@ class FairQueue:
         self._clients = Share(self._root)
         self._shares: WeakValueDictionary[tuple[Hashable, ...], Share] = WeakValueDictionary()
         self._numbers = count()
+        self._served: dict[Share, float] = {}
+        """The shares that the last slice has served, each with its `finish_s` before that."""
+        self._misordered: set[Share] = set()
+        """The shares whose heaps hold a child that has been corrected."""
         self._idle_task = trio.lowlevel.ParkingLot()
         self._step_count = 0
         self._last_step_s = -math.inf
@@ -253,9 +279,10 @@ class FairQueue:
             leaf = account.share(self, lane)
             account.begin_wait(now_s)
             self.waiting_counts[lane] += 1
+        if not self._root.children:
+            self._advance_clocks()
         if not leaf.work:
-            # A client's first estimate is far too high, and must not cost it several rounds.
-            self._activate(leaf, min(leaf_cost_s, SLICE_S / 4))
+            self._activate(leaf, leaf_cost_s * NEXT_COST_WEIGHT)
         rank = (now_s if since_s is None else since_s) + COST_PENALTY_FACTOR * cost_s
         work = _Work(rank, next(self._numbers), cost_s, leaf_cost_s, now_s, account, lane, resume)
         heappush(leaf.work, work)
@@ -263,7 +290,10 @@ class FairQueue:
 
     def _activate(self, share: Share, cost_s: float) -> None:
         while (parent := share.parent) is not None:
-            share.finish_s = max(share.finish_s, parent.virtual_s)
+            if share.finish_s <= parent.virtual_s:
+                share.finish_s = parent.virtual_s
+                share.is_newcomer = True
+            share.next_cost_s = cost_s
             heappush(parent.children, (share.finish_s + cost_s, next(self._numbers), share))
             if len(parent.children) > 1:
                 return
@@ -281,7 +311,31 @@ class FairQueue:
         extra_s = min(extra_s, SLICE_S)  # The system may have paused the process meanwhile.
         while share.parent is not None:
             share.finish_s += extra_s
+            if share.children or share.work:
+                self._misordered.add(share.parent)
             share = share.parent
+
+    def _advance_clocks(self) -> None:
+        """Apply the corrected costs of the last slice."""
+        for parent in self._misordered:
+            parent.children = [
+                (child.finish_s + child.next_cost_s, number, child)
+                for _, number, child in parent.children
+            ]
+            heapify(parent.children)
+        self._misordered.clear()
+        for share, start_s in self._served.items():
+            parent = share.parent
+            assert parent is not None
+            parent.latest_s = max(parent.latest_s, share.finish_s)
+            if not parent.children:  # Nobody waits, so nobody is owed any time.
+                parent.virtual_s = max(parent.virtual_s, parent.latest_s)
+            elif share.is_newcomer:  # Otherwise a stream of newcomers would starve the others.
+                parent.virtual_s += max(share.finish_s - start_s, 0) / (2 * len(parent.children))
+            # The clock lags behind busy children, so that quiet ones go first.
+            parent.virtual_s = max(parent.virtual_s, start_s - HEAD_START_S)
+            share.is_newcomer = False
+        self._served.clear()
 
     def _take(self) -> _Work:
         share = self._root
@@ -291,12 +345,9 @@ class FairQueue:
         cost_s = work.leaf_cost_s
         while (parent := share.parent) is not None:
             siblings = parent.children
-            # The clock lags behind busy children, so that quiet ones go first. But it never
-            # stands still, or a stream of newcomers would starve the others.
-            parent.virtual_s = max(
-                parent.virtual_s + cost_s / (2 * len(siblings)), share.finish_s - HEAD_START_S
-            )
+            self._served.setdefault(share, share.finish_s)
             share.finish_s += cost_s
+            share.next_cost_s = 0.0
             if share.children or share.work:
                 heapreplace(siblings, (share.finish_s, next(self._numbers), share))
             else:
@@ -324,6 +375,7 @@ class FairQueue:
     def _run_slice(self, now_s: float) -> None:
         self.spent_s = planned_s = 0.0
         self._step_count = resumed_count = 0
+        self._advance_clocks()
         while self._root.children and planned_s < SLICE_S:
             _, _, cost_s, _, added_s, account, lane, resume = self._take()
             planned_s += cost_s
