@@ -9,7 +9,7 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from leveret.actors import Account, current_fair_queue
-from leveret.actors.fair_queue import SLICE_S, Lane
+from leveret.actors.fair_queue import ANY_VHOST, SLICE_S, Lane
 from leveret.broker.connections.pending_logins import PendingLogin, PortLogins
 
 pytestmark = pytest.mark.usefixtures("mock_clock")
@@ -197,3 +197,39 @@ async def test_work_before_an_idle_time_puts_no_client_behind_a_later_crowd(mock
     await crowd.run_until(500)
 
     assert await crowd.count_ahead_of(early, Lane.BULK, 0.001) == 0
+
+
+async def test_an_account_knows_how_much_of_a_recent_time_it_has_waited(mock_clock) -> None:
+    account = Account()
+    for wait_s in [1000] + [0.0625] * 64:
+        account.begin_wait(trio.current_time())
+        mock_clock.jump(wait_s)
+        account.end_wait(trio.current_time())
+        mock_clock.jump(0.1875)
+    mock_clock.jump(4)
+
+    assert [0, 2, 4, 60] == [account.waited_within_s(span_s) for span_s in (4, 12, 20, 2000)]
+    account.begin_wait(trio.current_time())
+    mock_clock.jump(3)
+    assert [1, 3] == [account.waited_within_s(span_s) for span_s in (1, 5)]
+
+
+@pytest.mark.parametrize(
+    ("vhost", "lane", "delayed"),
+    [
+        ("a", Lane.BULK, []),
+        ("a", Lane.SMALL_INPUT, ["a"]),
+        ("a", Lane.LIFECYCLE, ["a"]),
+        (ANY_VHOST, Lane.LIFECYCLE, ["a", "b"]),
+    ],
+)
+async def test_a_returning_client_gets_more_time_only_if_it_would_have_to_wait(
+    mock_clock: MockClock, vhost: str, lane: Lane, delayed: list[str]
+) -> None:
+    queue = current_fair_queue()
+    for _ in range(50):
+        queue.add(SLICE_S, lambda: mock_clock.jump(SLICE_S), Account(vhost), lane)
+    await wait_all_tasks_blocked()
+
+    assert queue.longest_wait_s(lane) > 0.5
+    assert delayed == [name for name in "ab" if queue.allowance_ms(name)]

@@ -67,6 +67,9 @@ class Alone:
     def peers(self) -> set[int]:
         return set()
 
+    def allowance_ms(self, uid: int, consumer: object, within_ms: int) -> int:
+        return 0
+
     def is_congested(self, node: int) -> bool:
         return False
 

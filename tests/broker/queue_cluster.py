@@ -149,6 +149,9 @@ class Node:
     def format(self) -> QueueFormat:
         return QueueFormat(lambda: NEWEST_FORMAT)
 
+    def allowance_ms(self, uid: int, consumer: object, within_ms: int) -> int:
+        return 0
+
     def is_congested(self, node: int) -> bool:
         return False
 

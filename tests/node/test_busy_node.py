@@ -11,9 +11,9 @@ import trio
 from chaos.simulation.client import SimulationClient
 from chaos.simulation.load import input_takes_time
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster, run_simulated_cluster
-from leveret.amqp import Ack, ContentReceived, Properties, spec
+from leveret.amqp import Ack, ContentReceived, MethodReceived, Properties, spec
 from leveret.management.operations.problems.listing import local_problems
-from leveret.transport import NodeId
+from leveret.transport import Format, NodeId
 from tests.support.node.replication import connected, is_confirmed, messages, start
 
 NODE = NodeId(1)
@@ -151,7 +151,13 @@ def test_a_queue_does_not_expire_while_its_node_has_a_request_for_it(*, is_froze
     run_simulated_cluster(1, main, nodes=1)
 
 
-def test_a_consumer_does_not_time_out_while_its_node_has_the_acknowledgement() -> None:
+@pytest.mark.parametrize("is_older_release", [False, True])
+def test_a_consumer_does_not_time_out_while_its_node_has_the_acknowledgement(
+    monkeypatch, *, is_older_release: bool
+) -> None:
+    if is_older_release:
+        monkeypatch.setattr(Format, "WAITS_BY_CLIENT", 1000)
+
     async def main(world: SimulatedCluster) -> None:
         world.client_heartbeat_s = 0
         _, follower, _ = await start(world)
@@ -177,3 +183,38 @@ def test_a_consumer_does_not_time_out_while_its_node_has_the_acknowledgement() -
         assert [] == await messages(world, follower, "synced")
 
     run_simulated_cluster(1, main)
+
+
+@pytest.mark.parametrize("node_count", [1, 3])
+def test_the_waits_of_other_clients_extend_no_timeout(node_count: int) -> None:
+    async def main(world: SimulatedCluster) -> None:
+        world.client_heartbeat_s = 0
+        node = (await start(world))[-1]
+        hung, *others = [await connected(world, node) for _ in range(25)]
+        assert await is_confirmed(hung, "synced", b"job", 5)
+        declare = spec.QueueDeclare(queue="brief", durable=True, arguments={"x-expires": 1000})
+        consume = spec.BasicConsume(queue="synced", arguments={"x-consumer-timeout": 1000})
+
+        async def flood(client: SimulationClient) -> None:
+            while True:
+                await client.publish_together([("nowhere", bytes(10_000), Properties())])
+                assert isinstance(await client.next_event(within_s=20), Ack)
+
+        with input_takes_time(world.time, 5e-6):
+            async with trio.open_nursery() as nursery:
+                for client in others:
+                    nursery.start_soon(flood, client)
+                await trio.sleep(3)
+                await hung.call(declare, spec.QueueDeclareOk)
+                assert await is_confirmed(hung, "brief", b"job", 5)
+                await hung.call(consume, spec.BasicConsumeOk)
+                assert isinstance(await hung.next_event(within_s=5), ContentReceived)
+
+                notice = await hung.next_event(within_s=3)
+                assert isinstance(notice, MethodReceived)
+                assert isinstance(notice.method, spec.BasicCancel)
+                await trio.sleep(3)
+                assert 0 == (await hung.call(declare, spec.QueueDeclareOk)).message_count
+                nursery.cancel_scope.cancel()
+
+    run_simulated_cluster(1, main, nodes=node_count)

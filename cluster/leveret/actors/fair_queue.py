@@ -18,12 +18,14 @@ Raft, timers and the links between nodes never enter it. They run between its sl
 from __future__ import annotations
 
 import math
+from array import array
+from bisect import bisect_right
 from contextvars import ContextVar, copy_context
 from enum import IntEnum
 from functools import partial
 from heapq import heapify, heappop, heappush, heapreplace
 from itertools import count
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, Generic, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 import trio
@@ -32,6 +34,8 @@ from leveret.actors.eager import Latch
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Hashable
+
+K = TypeVar("K")
 
 SLICE_S: Final = 0.02
 LOOP_ITERATIONS_BETWEEN_SLICES: Final = 12
@@ -59,10 +63,14 @@ RECENT_S: Final = 10.0
 OVERLOADED_SATURATION: Final = 0.5
 NOTICEABLE_WAIT_S: Final = 0.1
 WAITS_PER_ANSWER: Final = 8
-"""About how often a client waits until it has reconnected, or its socket's buffer is read."""
+"""About how often a client waits until it has reconnected."""
 ALLOWANCE_MAX_S: Final = 60.0
 ALLOWANCE_CHECK_MS: Final = 1000
 """How often an extended deadline is looked at, because the load may have ended."""
+WAIT_MARK_S: Final = 0.25
+"""The resolution of a client's history of waits."""
+ANY_VHOST: Final = ""
+"""The virtual host of a client that hasn't logged in yet."""
 
 
 class Lane(IntEnum):
@@ -134,40 +142,56 @@ class _RecentSum:
         return self._value
 
 
-class RecentWaits:
-    """The longest time for which a client has lately waited in each lane."""
+class RecentWaits(Generic[K]):
+    """The longest time for which a client has lately waited, by lane or by virtual host."""
 
     def __init__(self) -> None:
-        self._longest: dict[Lane, tuple[float, float]] = {}
+        self._longest: dict[K, tuple[float, float]] = {}
         """Each wait, and when it was recorded."""
 
-    def record(self, lane: Lane, wait_s: float, now_s: float) -> None:
+    def record(self, key: K, wait_s: float, now_s: float) -> None:
         """Count a wait. It replaces a longer one before that expires, so there is no gap."""
-        longest_s, at_s = self._longest.get(lane, (0.0, now_s))
+        longest_s, at_s = self._longest.get(key, (0.0, now_s))
         if wait_s >= longest_s * (1 - (now_s - at_s) / RECENT_S):
-            self._longest[lane] = wait_s, now_s
+            self._longest[key] = wait_s, now_s
 
-    def longest_s(self, *lanes: Lane) -> float:
-        """Return the longest wait in these lanes, or 0."""
+    def longest_s(self, *keys: K) -> float:
+        """Return the longest wait under these keys, or 0."""
         longest_s = 0.0
-        for lane, (wait_s, at_s) in self._longest.items():
-            if lane in lanes and trio.current_time() < at_s + RECENT_S:
+        for wait_s, at_s in filter(None, map(self._longest.get, keys)):
+            if trio.current_time() < at_s + RECENT_S:
                 longest_s = max(longest_s, wait_s)
         return longest_s
+
+    def current(self) -> dict[K, float]:
+        """Forget the expired waits, and return the others."""
+        self._longest = {key: wait for key, wait in self._longest.items() if self.longest_s(key)}
+        return {key: wait_s for key, (wait_s, _) in self._longest.items()}
 
 
 class Account:
     """One client's place in the fair queue, and how long the node has kept it waiting."""
 
-    __slots__ = ("_shares", "_used", "_waited_s", "_waiting_since_s", "vhost", "waiting_count")
+    __slots__ = (
+        "__weakref__",
+        "_marks_s",
+        "_shares",
+        "_used",
+        "_waited_s",
+        "_waiting_since_s",
+        "vhost",
+        "waiting_count",
+    )
 
-    def __init__(self, vhost: str = "") -> None:
+    def __init__(self, vhost: str = ANY_VHOST) -> None:
         self.vhost = vhost
         self.waiting_count = 0
         self._waited_s = self._waiting_since_s = 0.0
         # Most clients never wait, so these are created on demand.
         self._shares: dict[Lane, Share] | None = None
         self._used: _RecentSum | None = None
+        self._marks_s: array[float] | None = None
+        """The latest times at which the client had waited for another `WAIT_MARK_S`."""
 
     def share(self, queue: FairQueue, lane: Lane) -> Share:
         """Return the leaf in which this client's work waits."""
@@ -186,8 +210,22 @@ class Account:
     def end_wait(self, now_s: float) -> None:
         """Undo one `begin_wait`."""
         self.waiting_count -= 1
-        if not self.waiting_count:
-            self._waited_s += max(now_s - self._waiting_since_s, 0)
+        if self.waiting_count:
+            return
+        marked_count = int(self._waited_s / WAIT_MARK_S)
+        self._waited_s += max(now_s - self._waiting_since_s, 0)
+        if (total_count := int(self._waited_s / WAIT_MARK_S)) > marked_count:
+            kept_count = int(ALLOWANCE_MAX_S / WAIT_MARK_S)
+            marks_s = self._marks_s = self._marks_s or array("d")
+            for number in range(max(marked_count, total_count - kept_count), total_count):
+                marks_s.append(now_s - self._waited_s + (number + 1) * WAIT_MARK_S)
+            del marks_s[:-kept_count]
+
+    def waited_within_s(self, duration_s: float) -> float:
+        """Return about how much of the last `duration_s` the client has waited for the node."""
+        marks_s = self._marks_s or ()
+        mark_count = len(marks_s) - bisect_right(marks_s, trio.current_time() - duration_s)
+        return min(mark_count * WAIT_MARK_S + self.waited_s - self._waited_s, duration_s)
 
     @property
     def waited_s(self) -> float:
@@ -234,8 +272,10 @@ class FairQueue:
         self._last_step_s = -math.inf
         self._backlogged = _RecentSum(-math.inf)
         self._last_slice_s = -math.inf
-        self.waits = RecentWaits()
-        self.remote_waits = RecentWaits()
+        self._waits: RecentWaits[Lane] = RecentWaits()
+        self.newcomer_waits: RecentWaits[str] = RecentWaits()
+        """The waits that a client would have if it connected now, by virtual host."""
+        self.remote_newcomer_waits: RecentWaits[str] = RecentWaits()
         self.on_long_wait: Callable[[], None] = lambda: None
 
     def ends_slice_early(self) -> bool:
@@ -385,8 +425,7 @@ class FairQueue:
                 account.add_use(cost_s, now_s)
                 # Work that gets the very next slice has waited for a pause, not for other clients.
                 if (wait_s := self._last_slice_s - added_s) > NOTICEABLE_WAIT_S:
-                    self.waits.record(lane, wait_s, now_s)
-                    self.on_long_wait()
+                    self._record_long_wait(account, lane, wait_s, now_s)
             resume()
             resumed_count += 1
             if not resumed_count % RESUMED_BETWEEN_CLOCK_READS:
@@ -394,6 +433,14 @@ class FairQueue:
                 if trio.current_time() > now_s + SLICE_S:
                     break
         self._last_slice_s = now_s
+
+    def _record_long_wait(self, account: Account, lane: Lane, wait_s: float, now_s: float) -> None:
+        self._waits.record(lane, wait_s, now_s)
+        if lane is Lane.LIFECYCLE or (
+            lane is Lane.SMALL_INPUT and account.share(self, lane).is_newcomer
+        ):
+            self.newcomer_waits.record(account.vhost, wait_s, now_s)
+        self.on_long_wait()
 
     # Steps of `Lane.LIFECYCLE`
 
@@ -441,11 +488,14 @@ class FairQueue:
 
     def longest_wait_s(self, *lanes: Lane) -> float:
         """Return how long this node's busiest clients have lately waited for a turn."""
-        return self.waits.longest_s(*lanes)
+        return self._waits.longest_s(*lanes)
 
-    def allowance_ms(self, *lanes: Lane) -> int:
-        """Return how much to add to the deadline of a client that may be on any node."""
-        wait_s = max(self.waits.longest_s(*lanes), self.remote_waits.longest_s(*lanes))
+    def allowance_ms(self, vhost: str) -> int:
+        """Return how long the nodes may keep a client waiting that now connects to `vhost`."""
+        wait_s = max(
+            self.newcomer_waits.longest_s(vhost, ANY_VHOST),
+            self.remote_newcomer_waits.longest_s(vhost, ANY_VHOST),
+        )
         return int(1000 * min(WAITS_PER_ANSWER * wait_s, ALLOWANCE_MAX_S))
 
 

@@ -101,6 +101,7 @@ class Format:
     RESIGNATIONS: Final = 10  # a leader that steps down tells the nodes without a replica
 
     POLICIES_V3: Final = 10
+    WAITS_BY_CLIENT: Final = 11
 
 
 @dataclass(frozen=True, slots=True)

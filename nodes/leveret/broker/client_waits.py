@@ -1,48 +1,127 @@
-"""Tells the other nodes how long this node's clients wait for their turn.
+"""Tells a queue's leader how long the nodes have kept the queue's clients waiting.
 
-A queue's leader keeps deadlines for consumers on all nodes, and must extend them by these waits.
+The leader keeps deadlines for clients on all nodes, and extends each by its own client's waits.
+A busy node reports the waits of clients that have just connected, because nobody knows yet which
+queues they want. For a queue's known clients, the leader asks the busy nodes.
 """
 
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING, Final, NamedTuple
+from collections import OrderedDict
+from typing import TYPE_CHECKING, Final
 
+import msgspec
 import trio
 
-from leveret.actors.fair_queue import Lane, current_fair_queue
-from leveret.transport import Format, typed_handler
+from leveret.actors.fair_queue import ALLOWANCE_MAX_S, RECENT_S, current_fair_queue
+from leveret.transport import Format, NodeId, typed_handler
+
+from .legacy.node_waits import NodeWaits
 
 if TYPE_CHECKING:
     from leveret.transport import Peers
 
-PEER_CHANNEL: Final = "client waits"
+    from .directory import ActorDirectory
+
+PEER_CHANNEL: Final = "waits of clients"
 REPORT_INTERVAL_S: Final = 0.5
 
 
-class ClientWaits(NamedTuple):
-    """The sender's longest recent wait in each `Lane`."""
+class Busy(msgspec.Struct, array_like=True, tag=0):
+    """The sender keeps clients waiting. It lists its newcomers' longest waits, by virtual host."""
 
-    waits_s: list[float]
+    waits_s: dict[str, float]
 
 
-def share_client_waits(peers: Peers) -> None:
-    """Exchange reports from now on. A node with spare time sends none."""
-    queue = current_fair_queue()
-    next_report_s = -math.inf
+class Question(msgspec.Struct, array_like=True, tag=1):
+    """Asks for the recent waits of a consumer, or without one, of all that have used the queue."""
 
-    def report() -> None:
-        nonlocal next_report_s
-        if trio.current_time() >= next_report_s:
-            next_report_s = trio.current_time() + REPORT_INTERVAL_S
-            message = ClientWaits([queue.waits.longest_s(lane) for lane in Lane])
-            for node in peers.up_nodes:
-                if peers.newest_format(node) >= Format.CLIENT_WAITS:
-                    peers.send(node, PEER_CHANNEL, message)
+    uid: int
+    consumer: int | None
+    within_s: float
 
-    def receive(_: int, message: ClientWaits) -> None:
-        for lane, wait_s in zip(Lane, message.waits_s, strict=False):
-            queue.remote_waits.record(lane, wait_s, trio.current_time())
 
-    queue.on_long_wait = report
-    peers.on_message(PEER_CHANNEL, typed_handler(PEER_CHANNEL, ClientWaits, receive))
+class Answer(msgspec.Struct, array_like=True, tag=2):
+    """The reply to a `Question`."""
+
+    uid: int
+    consumer: int | None
+    waited_s: float
+
+
+class ClientWaits:
+    """One node's part in this exchange. Nodes with spare time send nothing."""
+
+    def __init__(self, node: int, peers: Peers, directory: ActorDirectory) -> None:
+        self._node = node
+        self._peers = peers
+        self._directory = directory
+        self._queue = current_fair_queue()
+        self._older_nodes = NodeWaits(peers, self._queue)
+        self._next_report_s = -math.inf
+        self._busy_until_s: dict[int, float] = {}
+        self._answers: OrderedDict[tuple[int, int, int | None], tuple[float, float]] = OrderedDict()
+        """Each wait and when it was reported, by node, queue and consumer. Oldest first."""
+        self._queue.on_long_wait = self._report
+        receive = typed_handler(PEER_CHANNEL, Busy | Question | Answer, self._receive)
+        peers.on_message(PEER_CHANNEL, receive)
+
+    def allowance_ms(self, uid: int, consumer: tuple[int, int] | None, within_ms: int) -> int:
+        """Return for how much of the last `within_ms` a client may have waited for its node.
+
+        The result is too high until a busy node has answered, so call again soon.
+
+        consumer: its node and number, or None for all clients that have used the queue.
+        """
+        nodes = [self._node, *self._peers.up_nodes] if consumer is None else [consumer[0]]
+        question = Question(uid, None if consumer is None else consumer[1], within_ms / 1000)
+        wait_s = max(self._ask(NodeId(node), question) for node in nodes)
+        return int(1000 * min(wait_s, ALLOWANCE_MAX_S))
+
+    def _ask(self, node: NodeId, question: Question) -> float:
+        if node == self._node:
+            return self._waited_s(question)
+        now_s = trio.current_time()
+        if now_s >= self._busy_until_s.get(node, -math.inf):
+            return self._older_nodes.allowance_s(node)
+        self._peers.send(node, PEER_CHANNEL, question)
+        key = node, question.uid, question.consumer
+        waited_s, answered_s = self._answers.get(key, (math.inf, now_s))
+        return waited_s + now_s - answered_s  # It may have waited ever since.
+
+    def _waited_s(self, question: Question) -> float:
+        if question.consumer is None:
+            accounts = list(self._directory.queue_users.get(question.uid, ()))
+        else:
+            consumer = self._directory.consumer(question.uid, question.consumer)
+            accounts = [consumer.account] if consumer and consumer.account else []
+        return max((account.waited_within_s(question.within_s) for account in accounts), default=0)
+
+    def _report(self) -> None:
+        if trio.current_time() < self._next_report_s:
+            return
+        self._next_report_s = trio.current_time() + REPORT_INTERVAL_S
+        report = Busy(self._queue.newcomer_waits.current())
+        for node in self._peers.up_nodes:
+            if self._peers.newest_format(node) >= Format.WAITS_BY_CLIENT:
+                self._peers.send(node, PEER_CHANNEL, report)
+            else:
+                self._older_nodes.report(node)
+
+    def _receive(self, node: NodeId, message: Busy | Question | Answer) -> None:
+        now_s = trio.current_time()
+        match message:
+            case Busy():
+                self._busy_until_s[node] = now_s + RECENT_S
+                for vhost, wait_s in message.waits_s.items():
+                    self._queue.remote_newcomer_waits.record(vhost, wait_s, now_s)
+            case Question():
+                answer = Answer(message.uid, message.consumer, self._waited_s(message))
+                self._peers.send(node, PEER_CHANNEL, answer)
+            case Answer():
+                key = node, message.uid, message.consumer
+                self._answers[key] = message.waited_s, now_s
+                self._answers.move_to_end(key)
+                while next(iter(self._answers.values()))[1] < now_s - RECENT_S:
+                    self._answers.popitem(last=False)

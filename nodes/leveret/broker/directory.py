@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+from weakref import WeakSet
 
-from leveret.actors import ActorStopped, Ref, tell
+from leveret.actors import Account, ActorStopped, Ref, tell
 from leveret.actors.pacing import PacedQueue
 
 from .exchange import ExchangeActor, ExchangeBalance, RoutingState
@@ -84,6 +85,8 @@ class ActorDirectory:
         self.deleted_exchanges: dict[str, ExchangeBalance] = {}
         """The totals of the deleted exchanges on this node, by virtual host."""
         self.actor_states: dict[int, QueueActorState] = {}
+        self.queue_users: dict[int, WeakSet[Account]] = {}
+        """The clients of this node that have used each queue with `x-expires`."""
         self.idle_listeners: list[Callable[[int], None]] = []
         """Each is called with the uid of a queue whose actor has stopped because it was idle."""
         self.change_watches: dict[int, set[int]] = {}
@@ -177,6 +180,17 @@ class ActorDirectory:
         """Return a local consumer of a queue by its number, or None if it no longer exists."""
         actor_state = self.actor_states.get(uid)
         return None if actor_state is None else actor_state.consumers.get(consumer_number)
+
+    def add_queue_user(self, uid: int, account: Account) -> None:
+        """Keep a queue from expiring while this client waits for the node."""
+        if (actor_state := self.actor_states.get(uid)) is not None:
+            features = actor_state.features
+        elif (queue := self._services.catalog.model.queue_by_uid(uid)) is not None:
+            features = self._services.queue_features(queue)
+        else:
+            return
+        if features.expires_ms is not None:
+            self.queue_users.setdefault(uid, WeakSet()).add(account)
 
     def consumers(self, uid: int) -> list[LocalConsumer]:
         """Return all consumers of a queue on this node."""
@@ -279,6 +293,7 @@ class ActorDirectory:
         self._services.logs.remove(uid)
         ref = self.queue_actors.pop(uid, None)
         self.actor_states.pop(uid, None)
+        self.queue_users.pop(uid, None)
         self._quarantine_errors.pop(uid, None)
         if ref is not None:
             tell(ref, QueueDeleted())

@@ -447,7 +447,9 @@ class DeliveryHandler:
                 exclusive=False,
                 prefetch=0,
                 priority=0,
+                account=self._connection.flow.account,
             )
+            self._connection.services.directory.add_queue_user(uid, self._connection.flow.account)
             consumer.get_unacked_sequences = WeakMethod(self.sequences_held_by)
             entry = self.basic_get_consumers[uid] = ConsumerEntry(uid, consumer, None, 0)
         return entry

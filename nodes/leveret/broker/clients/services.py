@@ -15,7 +15,7 @@ from leveret.broker.announcements.firehose import Firehose
 from leveret.broker.announcements.system_publisher import SystemPublisher
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.catalog_guard import CatalogGuard
-from leveret.broker.client_waits import share_client_waits
+from leveret.broker.client_waits import ClientWaits
 from leveret.broker.connection_counts import ConnectionCounts
 from leveret.broker.direct_reply_to import RETURN_QUEUE, ReplyRouter
 from leveret.broker.directory import ActorDirectory
@@ -79,6 +79,7 @@ class BrokerServices:
         "boot",
         "catalog",
         "catalog_guard",
+        "client_waits",
         "clock_corrections",
         "connection_counts",
         "consumer_timeout_ms",
@@ -196,7 +197,7 @@ class BrokerServices:
         )
         self.connection_counts = ConnectionCounts(catalog, links)
         self.reconnections = Reconnections(links, self.supports_format)
-        share_client_waits(links)
+        self.client_waits = ClientWaits(node, links, directory)
         self.links = links
         self.lapses = links.delivery_leases.lapses
         self.catalog_guard = CatalogGuard(

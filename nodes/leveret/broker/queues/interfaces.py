@@ -226,6 +226,9 @@ class QueueContext(Protocol):
     def is_congested(self, node: int) -> bool:
         """Return whether the link to a node is so backed up that deliveries should wait."""
 
+    def allowance_ms(self, uid: int, consumer: tuple[int, int] | None, within_ms: int) -> int:
+        """See `ClientWaits.allowance_ms`."""
+
     def is_delay_queue_needed(self, uid: int) -> bool:
         """Return whether a delay queue has messages, or its exchange exists."""
 

@@ -33,6 +33,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Sequence
     from weakref import WeakMethod
 
+    from leveret.actors import Account
     from leveret.broker.publishing.batch import ConnectionMessage
     from leveret.broker.stream_arguments import StreamFilter
     from leveret.broker.stream_keys import KeyQuery
@@ -131,6 +132,7 @@ class LocalConsumer:
     """A consumer on its client's node. The channel owns it, and the queue's actor uses it."""
 
     __slots__ = (
+        "account",
         "activation_stamp",
         "channel",
         "connection",
@@ -167,7 +169,10 @@ class LocalConsumer:
         prefetch: int,
         priority: int,
         stream: StreamPosition | None = None,
+        account: Account | None = None,
     ) -> None:
+        self.account = account
+        """Its client's account, whose waits extend the ack timeout."""
         self.number = number
         """The consumer's number, unique on this node until it restarts."""
         self.connection = connection

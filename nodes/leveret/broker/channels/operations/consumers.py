@@ -137,7 +137,9 @@ async def consume(
         prefetch=channel.prefetch,
         priority=int(priority),
         stream=stream,
+        account=connection.flow.account,
     )
+    channel.services.directory.add_queue_user(queue.uid, connection.flow.account)
     consumer.reads_ahead = not no_ack and channel.prefetch > 0 and stream is None
     if stream is None:
         wanted = Durability.parse(arguments.get("x-durability"))

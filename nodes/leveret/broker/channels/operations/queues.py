@@ -67,8 +67,13 @@ async def declare_queue_passively(
         await check_permission(channel, "queue", name, "configure")
         _check_same_arguments(queue, arguments, EQUIVALENCE_KEYS)
     check_queue_owner(channel, queue)
-    channel.last_declared_queue = queue.name
+    _note_declared(channel, queue)
     return queue
+
+
+def _note_declared(channel: ChannelState, queue: Queue) -> None:
+    channel.last_declared_queue = queue.name
+    channel.services.directory.add_queue_user(queue.uid, channel.connection.flow.account)
 
 
 def _prefer_local_shard(channel: ChannelState, command: DeclareQueue) -> DeclareQueue:
@@ -144,7 +149,7 @@ async def declare_queue(
         result = await submit_queue_declaration(channel, _prefer_local_shard(channel, command))
         current = cast("Queue", result.entity)
         if result.outcome == "created":
-            channel.last_declared_queue = name
+            _note_declared(channel, current)
             return current, True
     else:
         await check_permission(channel, "queue", name, "configure")
@@ -159,7 +164,7 @@ async def declare_queue(
         current={"durable": current.durable, "auto_delete": current.auto_delete},
     )
     _check_same_arguments(current, table)
-    channel.last_declared_queue = name
+    _note_declared(channel, current)
     return current, False
 
 

@@ -202,6 +202,7 @@ def _resuming_consumer(
         exclusive=False,
         prefetch=0,
         priority=0,
+        account=channel.connection.flow.account,
     )
     consumer.is_subscribed = False
     consumer.session = LocalSession(

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from leveret.actors.fair_queue import ALLOWANCE_CHECK_MS, Lane, current_fair_queue
+from leveret.actors.fair_queue import ALLOWANCE_CHECK_MS, current_fair_queue
 from leveret.broker.queues.features import DELAY_QUEUE_EXPIRES_MS
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.admission import Intake
@@ -123,13 +123,21 @@ class AutoDeleter:
             return
         # A client may have asked for the queue in time, and wait for its node to read that.
         was_frozen = 0 < planned_ms <= min(self.deadline_ms, now_ms - FROZEN_MS)
-        if was_frozen or now_ms < self.deadline_ms + current_fair_queue().allowance_ms(*Lane):
+        if was_frozen or now_ms < self.deadline_ms + self._allowance_ms(now_ms):
             self.deadline_ms = now_ms + ALLOWANCE_CHECK_MS
         else:
             self.deadline_ms = now_ms + DELETE_RETRY_DELAY_MS
             self._rule_check.run(
                 partial(self._delete_if_unchanged, self._features, self.last_used_ms)
             )
+
+    def _allowance_ms(self, now_ms: int) -> int:
+        """Return how long a new client, or one that has used the queue, may have had to wait."""
+        allowance_ms = current_fair_queue().allowance_ms(self._features.vhost)
+        if self._features.expires_ms is None:
+            return allowance_ms
+        idle_ms = now_ms - self.last_used_ms
+        return max(allowance_ms, self._context.allowance_ms(self._uid, None, idle_ms))
 
     def _check_delay_queue(self, now_ms: int) -> None:
         """Delete it only once it is sealed, because a message may still be on its way."""

@@ -8,29 +8,38 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from itertools import islice
 from typing import Final
 
-from leveret.actors.fair_queue import ALLOWANCE_CHECK_MS, Lane, current_fair_queue
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.consensus import ClockCorrections
 
-from .consumer import Consumer
+from .consumer import Consumer, ConsumerKey
 
 ACK_TIMEOUT_GRACE_MS: Final = 500
 """Extra time added to each ack timeout, because batching may delay an ack on its way to the
 leader."""
+RECHECK_MS: Final = 250
+"""How soon a consumer is looked at again if it is overdue only because it has had to wait."""
 
 
 class ConsumerTimeouts:
     """Finds the consumers of a queue that have exceeded their ack timeout."""
 
-    def __init__(self, queue_timeout_ms: int | None, corrections: ClockCorrections) -> None:
+    def __init__(
+        self,
+        queue_timeout_ms: int | None,
+        corrections: ClockCorrections,
+        allowance_ms: Callable[[ConsumerKey, int], int] = lambda _key, _within_ms: 0,
+    ) -> None:
         """Use `queue_timeout_ms` for consumers without their own timeout.
 
         If it is None, the default of the consumer's node applies.
+
+        allowance_ms: returns for how much of a recent time a consumer has waited for its node.
         """
+        self._allowance_ms = allowance_ms
         self._queue_timeout_ms = queue_timeout_ms
         self._corrections = corrections
         self.deadline_ms: float = math.inf
@@ -63,12 +72,14 @@ class ConsumerTimeouts:
         late: list[tuple[Consumer, list[int]]] = []
         if not self._unchecked:
             self._unchecked, self._next_scan_ms = list(consumers), math.inf
-        # An acknowledgement may have arrived in time, and wait for its node to read it.
-        allowance_ms = current_fair_queue().allowance_ms(Lane.SMALL_INPUT, Lane.BULK)
         for consumer in self._unchecked[:STEP_MESSAGES_MAX]:
             if timeout_ms := self._timeout_of(consumer):
                 held = consumer.held_messages  # They are in the order of their delivery.
                 oldest_ms = next(iter(held.values()), now_ms)
+                allowance_ms = 0
+                if oldest_ms <= self._corrections.start_of_wait(timeout_ms, now_ms):
+                    # Its acknowledgement may have arrived in time, and wait to be read.
+                    allowance_ms = self._allowance_ms(consumer.key, now_ms - oldest_ms)
                 late_ms = self._corrections.start_of_wait(timeout_ms + allowance_ms, now_ms)
                 if oldest_ms <= late_ms:
                     times = [*held.values(), now_ms]
@@ -77,7 +88,7 @@ class ConsumerTimeouts:
                     oldest_ms = times[count]
                 end_ms = self._corrections.end_of_wait(oldest_ms, timeout_ms, now_ms)
                 if allowance_ms:
-                    end_ms = max(end_ms, now_ms + ALLOWANCE_CHECK_MS)
+                    end_ms = max(end_ms, now_ms + RECHECK_MS)
                 self._next_scan_ms = min(self._next_scan_ms, end_ms)
         del self._unchecked[:STEP_MESSAGES_MAX]
         self.deadline_ms = now_ms if self._unchecked else self._next_scan_ms

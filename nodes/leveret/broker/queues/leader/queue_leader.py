@@ -157,7 +157,11 @@ class QueueLeader(Leader):
         # The queue has delivered before, so give the previously active consumer time to reattach.
         if features.single_active_consumer and self._state.delivery_watermark > 1:
             self.dispatcher.single_active.deadline_ms = log.now_ms() + REATTACH_GRACE_MS
-        self._timeouts = ConsumerTimeouts(features.consumer_timeout_ms, context.clock_corrections)
+        self._timeouts = ConsumerTimeouts(
+            features.consumer_timeout_ms,
+            context.clock_corrections,
+            partial(context.allowance_ms, uid),
+        )
         self.auto_deleter = AutoDeleter(
             uid, features, self.dispatcher, log=log, context=context, rule_check=self.rule_check
         )

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from leveret.actors.fair_queue import ALLOWANCE_CHECK_MS, Lane, current_fair_queue
+from leveret.actors.fair_queue import ALLOWANCE_CHECK_MS, current_fair_queue
 from leveret.broker.queues import protocol
 from leveret.broker.queues.delivery_ids import NO_MESSAGE, stamp_of
 from leveret.broker.queues.replicated import commands, machine
@@ -368,9 +368,7 @@ class SessionKeeper:
             if now_ms < end_ms:
                 return end_ms
             # The consumer may be back, and wait for its node to log it in.
-            if now_ms < end_ms + current_fair_queue().allowance_ms(
-                Lane.LIFECYCLE, Lane.SMALL_INPUT
-            ):
+            if now_ms < end_ms + current_fair_queue().allowance_ms(self._messages.features.vhost):
                 self._extended_until_ms = now_ms + ALLOWANCE_CHECK_MS
                 return self._extended_until_ms
             if (
