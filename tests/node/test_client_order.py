@@ -42,24 +42,24 @@ async def next_body(client) -> bytes:
 @pytest.mark.parametrize(
     "answer", [spec.BasicAck(delivery_tag=1), spec.BasicReject(delivery_tag=1, requeue=False)]
 )
-def test_a_crash_keeps_what_another_connection_forwarded_before_a_stored_ack(answer) -> None:
+def test_a_crash_keeps_what_a_connection_forwarded_before_a_stored_ack(answer) -> None:
     async def main(world) -> None:
         await start_with_two_logs(world)
         (node,) = world.nodes
         shop = await connected(world, node)
-        inbound, outbound = [await connect(world, node) for _ in range(2)]
+        relay = await connect(world, node)
         set_syncs(world, 0.0001)
         await shop.publish("", "in", b"order")
         await shop.next_event(within_s=1)
-        await inbound.send(spec.BasicGet(queue="in"))
-        await next_body(inbound)
+        await relay.send(spec.BasicGet(queue="in"))
+        await next_body(relay)
         await trio.sleep(1 - trio.current_time() % 1)  # the start of a slot of the timer wheel
 
         for _ in range(3):
-            await publish(outbound, "out")
-            await declare(outbound, "out")
-        await inbound.send(answer)
-        await inbound.call(spec.BasicQos(), spec.BasicQosOk)
+            await publish(relay, "out")
+            await declare(relay, "out")
+        await relay.send(answer)
+        await relay.call(spec.BasicQos(), spec.BasicQosOk)
         await shop.publish("", "in", b"next")  # takes the acknowledgement to the disk
         await shop.next_event(within_s=1)
         world.kill(node)

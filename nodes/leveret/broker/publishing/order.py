@@ -3,7 +3,8 @@
 Each queue's log keeps its own order. This module has the rules between logs:
 
 1. A log gets any other command only after all logs have got the unconfirmed publishes that this
-   node has read (`LogOrder`). So no acknowledgement overtakes a forwarded message.
+   node has read (`LogOrder`). So no acknowledgement overtakes a message that its connection has
+   forwarded. Between connections nothing is promised, because the node may read either first.
 2. A message skips the wait for the disk only if its connection's earlier ones are visible, and
    their queues' leaders hear of those first (`ConnectionOrder`).
 
