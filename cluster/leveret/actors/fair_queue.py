@@ -357,12 +357,12 @@ class FairQueue:
 
     def _advance_clocks(self) -> None:
         """Apply the corrected costs of the last slice."""
-        for parent in self._misordered:
-            parent.children = [
+        for share in self._misordered:
+            share.children = [
                 (child.finish_s + child.next_cost_s, number, child)
-                for _, number, child in parent.children
+                for _, number, child in share.children
             ]
-            heapify(parent.children)
+            heapify(share.children)
         self._misordered.clear()
         for share, start_s in self._served.items():
             parent = share.parent
