@@ -307,6 +307,13 @@ def test_no_module_outside_consensus_imports_pickle_or_pysyncobj() -> None:
     ]
 
 
+def test_no_constant_is_raised() -> None:
+    """Its traceback would keep the frames of every raise."""
+    constant = re.compile(r"^ +raise _?[A-Z_]+\b", re.MULTILINE)
+
+    assert [] == [path for path in PRODUCT if constant.search(path.read_text(encoding="utf-8"))]
+
+
 def test_the_broker_runs_on_trio_only() -> None:
     # Only the libraries that run inside users' programs support asyncio, too.
     packages = ("client", "pytest_plugin", "tasks", "testing")

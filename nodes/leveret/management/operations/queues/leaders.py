@@ -22,6 +22,7 @@ LEADER_TIMEOUT_S: Final = 5.0
 """How long to wait for a queue's leader."""
 RETRY_DELAY_S: Final = 0.05
 """The delay before retrying when the contacted node is no longer the leader."""
+_NOT_LEADER: Final = "this node is not the leader of the queue"
 
 
 async def ask_queue_actor(context: NodeContext, queue: Queue, request: QueueRequest[R]) -> R:
@@ -46,11 +47,12 @@ async def run_as_leader(context: NodeContext, uid: int, action: LeaderAction[R])
     """
     queue = context.catalog.model.queue_by_uid(uid)
     if queue is None:
-        raise _NOT_LEADER_ERROR  # this node's catalog may lag behind the caller's
+        # This node's catalog may lag behind the caller's.
+        raise OperationError("unavailable", _NOT_LEADER)
     try:
         return await _send_to_actor(context, queue, action)
     except NotLeader:
-        raise _NOT_LEADER_ERROR from None
+        raise OperationError("unavailable", _NOT_LEADER) from None
     except NotForStreams:
         raise OperationError(
             "refused",
@@ -83,7 +85,7 @@ async def call_queue_leader(
                 except OperationError as error:
                     if error.kind == "malformed" and leader != context.rpc.node:
                         raise _leader_too_old_error(queue, leader) from None
-                    if error.text != _NOT_LEADER_ERROR.text:
+                    if error.text != _NOT_LEADER:
                         raise
             await trio.sleep(RETRY_DELAY_S)
     raise _timeout_error(context, queue)
@@ -154,6 +156,3 @@ def _timeout_error(context: NodeContext, queue: Queue) -> OperationError:
         f'queue "{queue.name}" has no leader: its node, or a majority of the nodes, is down',
         remedy="look at `leveret ctl cluster status`",
     )
-
-
-_NOT_LEADER_ERROR: Final = OperationError("unavailable", "this node is not the leader of the queue")
