@@ -309,7 +309,7 @@ def test_no_module_outside_consensus_imports_pickle_or_pysyncobj() -> None:
 
 def test_no_constant_is_raised() -> None:
     """Its traceback would keep the frames of every raise."""
-    constant = re.compile(r"^ +raise _?[A-Z_]+\b", re.MULTILINE)
+    constant = re.compile(r"^ +raise _?[A-Z_]+( |$)", re.MULTILINE)
 
     assert [] == [path for path in PRODUCT if constant.search(path.read_text(encoding="utf-8"))]
 
