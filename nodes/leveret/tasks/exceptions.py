@@ -10,6 +10,8 @@ from typing import Any, NoReturn
 
 import click
 
+from .support.public_data import printable
+
 
 def reraise(tp: object, value: BaseException, tb: TracebackType | None = None) -> NoReturn:
     """Raise an exception again, with its traceback."""
@@ -250,7 +252,7 @@ class Retry(TaskPredicate):
         if self.message:
             return self.message
         text = f"Retry {self.humanize()}"
-        return text if self.exc is None else f"{text}: {self.exc!r}"
+        return text if self.exc is None else f"{text}: {printable(self.exc)!r}"
 
 
 _NON_WORD_CHARACTER = re.compile(r"\W")

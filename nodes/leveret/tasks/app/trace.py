@@ -15,6 +15,7 @@ from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import states
 from leveret.tasks.execution.runner import BlockingTask, TaskResult, run_untraced, tracer_finders
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.support.public_data import printable
 
 __all__ = ["build_tracer", "task_has_custom"]
 
@@ -88,7 +89,7 @@ def log_failure(
     request: Request, description: str, error: BaseException, traceback: str | None
 ) -> None:
     """Log that a task, or a step or run of a workflow, has failed for good."""
-    details: dict[str, Any] = {"description": description, "exc": repr(error)}
+    details: dict[str, Any] = {"description": description, "exc": repr(printable(error))}
     _log_task_event(
         logger, LOG_FAILURE, request, logging.ERROR, error, traceback=traceback, **details
     )

@@ -22,6 +22,7 @@ from leveret.tasks.protocol.stored_errors import exception_from_dict
 from leveret.tasks.result import result_from_tuple
 from leveret.tasks.runtime.current import current_task
 from leveret.tasks.signature import Signature, signature
+from leveret.tasks.support.public_data import printable
 from leveret.tasks.support.unused_keywords import check_unused
 from leveret.tasks.utils.encoding import bytes_to_str
 
@@ -155,7 +156,7 @@ class Backend:
         """
         check_unused("Backend.on_chord_part_return", unused)
         if state != states.SUCCESS:
-            error = ChordError(f"Dependency {request.id} raised {result!r}")
+            error = ChordError(f"Dependency {request.id} raised {printable(result)!r}")
             for task in leaf_tasks(signature(request.chord, app=self.app)):
                 self.chord_error_from_stack(task, error)
             return

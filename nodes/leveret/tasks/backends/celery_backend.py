@@ -17,7 +17,7 @@ from functools import cache, partial
 from typing import Any, Final, TypeVar
 
 from celery import signals, states
-from celery.backends.base import KeyValueStoreBackend
+from celery.backends.base import EXCEPTION_ABLE_CODECS, KeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError, ImproperlyConfigured
 from celery.result import AsyncResult, GroupResult, ResultSet, result_from_tuple
@@ -58,6 +58,8 @@ from leveret.tasks.endpoint.result_store import (
 )
 from leveret.tasks.endpoint.reusable_watch import start_watch
 from leveret.tasks.endpoint.urls import add_url_parameters, broker_urls, configured_urls
+from leveret.tasks.protocol.stored_errors import public_error, stored_args
+from leveret.tasks.support.public_data import is_public, printable
 
 log = logging.getLogger("leveret.tasks.backend")
 
@@ -135,6 +137,14 @@ class LeveretBackend(KeyValueStoreBackend):
 
     def exception_safe_to_retry(self, exc: BaseException) -> bool:
         return isinstance(exc, OperationalError)
+
+    def prepare_exception(self, exc: BaseException, serializer: str | None = None) -> Any:
+        if (serializer or self.serializer) in EXCEPTION_ABLE_CODECS:
+            return super().prepare_exception(public_error(exc), serializer)
+        if is_public(exc.args):
+            return super().prepare_exception(exc, serializer)
+        stored = super().prepare_exception(Exception(*stored_args(exc)), serializer)
+        return stored | {"exc_type": type(exc).__qualname__, "exc_module": type(exc).__module__}
 
     def _add_global_keyprefix(self) -> None:
         """Ignore Redis's option `global_keyprefix`, because a result's key is its task ID."""
@@ -540,16 +550,16 @@ class LeveretBackend(KeyValueStoreBackend):
             body.delay(header.values(self._loads))
         except Exception as error:
             log.exception("could not send the body of the chord %s", request.group)
-            self.chord_error_from_stack(body, ChordError(f"Callback error: {error!r}"))
+            self.chord_error_from_stack(body, ChordError(f"Callback error: {printable(error)!r}"))
 
     def _fail_for_dependency(self, request: Any, failed_id: str, cause: BaseException) -> None:
-        self._fail_body(request, f"Dependency {failed_id} raised {cause!r}", cause)
+        self._fail_body(request, f"Dependency {failed_id} raised {printable(cause)!r}", cause)
 
     def _fail_body(self, request: Any, reason: str, cause: BaseException | None = None) -> None:
         try:  # Celery takes the traceback from the exception that is being handled
             raise ChordError(reason) from cause  # noqa: TRY301
         except ChordError as error:
-            log.exception("Chord %r raised: %r", request.group, error)  # noqa: TRY401 - as in Celery
+            log.exception("Chord %r raised: %r", request.group, printable(error))  # noqa: TRY401 - as in Celery
             self.chord_error_from_stack(maybe_signature(request.chord, app=self.app), error)
 
 

@@ -45,6 +45,7 @@ from leveret.tasks.result import AnyResult, EagerResult, GroupResult
 from leveret.tasks.runtime.lifespan import Lifespan
 from leveret.tasks.runtime.runnable import RunnableTask, current_call
 from leveret.tasks.signature import Signature, SignatureApp, as_list, maybe_signature
+from leveret.tasks.support.public_data import printable
 
 from .runner import REPLACED, TaskResult, exception_to_dict, run_async_task, run_task
 
@@ -136,7 +137,7 @@ def _apply_chord(
     if failed is None:
         result = apply(body, (parts.get(),))
     else:
-        reason = ChordError(f"Dependency {failed.id} raised {failed.result!r}")
+        reason = ChordError(f"Dependency {failed.id} raised {printable(failed.result)!r}")
         request = Request(task=body.task, id=body.id or new_id(), is_eager=True)
         _call_errbacks(body.app, body.options.get("link_error"), request, reason, None)
         result = EagerResult(request.id, reason, states.FAILURE)

@@ -31,7 +31,7 @@ from leveret.tasks.exceptions import (
 )
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.protocol.stored_errors import TASK_STATE_KEY, task_error_state
+from leveret.tasks.protocol.stored_errors import TASK_STATE_KEY, stored_args, task_error_state
 from leveret.tasks.results.join_guard import finishing_tasks, within_task
 from leveret.tasks.runtime import hook_thread
 from leveret.tasks.runtime.async_library import ASYNCIO, TRIO, explain_wrong_library, run_on
@@ -39,6 +39,7 @@ from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature
 from leveret.tasks.support import hooks
+from leveret.tasks.support.public_data import printable
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -347,7 +348,7 @@ def unstorable_result_error(error: Exception, reply_to: str | None) -> Exception
     """
     if not is_history_queue(reply_to or ""):
         return error
-    return UnusableValue(f"it has succeeded, but its result can't be stored: {error!r}")
+    return UnusableValue(f"it has succeeded, but its result can't be stored: {printable(error)!r}")
 
 
 def _handle_return(task: AnyTask, request: Request, value: object, started_at: float) -> TaskResult:
@@ -501,19 +502,11 @@ def exception_to_dict(error: BaseException, *, with_state: bool = True) -> dict[
     serialized = getattr(error, "serialized_exception", None)
     if isinstance(serialized, dict):  # a stand-in for an exception that couldn't leave its process
         return serialized
-    arguments: list[Any] = []
-    for argument in error.args:
-        try:
-            serialization.encode(argument, "json")
-        except (TypeError, ValueError, RecursionError):
-            arguments.append(repr(argument))
-        else:
-            arguments.append(argument)
     error_class = type(error)
     state = task_error_state(error) if with_state else None
     return {
         "exc_type": error_class.__qualname__,
-        "exc_message": arguments,
+        "exc_message": stored_args(error),
         "exc_module": error_class.__module__,
         **({TASK_STATE_KEY: state} if state else {}),
     }

@@ -1,4 +1,4 @@
-"""Stores an exception with its class, text and attributes, and rebuilds it without its constructor.
+"""Stores an exception's class, text and public data, and rebuilds it without its constructor.
 
 Many exceptions can't be rebuilt from their `args`, because their constructors take something else.
 A stored state must not be able to run arbitrary code. So this module imports nothing that a state
@@ -12,35 +12,27 @@ import json
 import math
 import re
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from datetime import date, time, timedelta
-from decimal import Decimal
+from datetime import timedelta
 from enum import Enum
 from http import HTTPStatus
 from itertools import takewhile
-from pathlib import Path
-from types import MemberDescriptorType, SimpleNamespace
+from pathlib import Path, PurePath
+from types import SimpleNamespace
 from typing import Any, Final
-from uuid import UUID
 
+from leveret.tasks.support import public_data
+from leveret.tasks.support.public_data import DEPTH_MAX, peek, safe_text
+
+from .library_errors import error_attributes, request_fields, response_fields
 from .serialization import from_json, json_default
 
 STATE_KEY: Final = "exc_state"
 """The entry of a serialized exception that holds its state, as JSON text."""
-DEPTH_MAX: Final = 12
 UNCUT_LENGTH_MAX: Final = 200
 _ADDRESS_PATTERN: Final = re.compile(r" at 0x\w+")
-RESPONSE_TEXT_LENGTH_MAX: Final = 64 * 1024
 _COLLECTIONS: Final[dict[str, type]] = {one.__name__: one for one in (list, tuple, set, frozenset)}
-
-
-def safe_text(error: BaseException) -> str:
-    """Return an exception's text, even if its `__str__` raises."""
-    try:
-        return str(error)
-    except Exception:  # noqa: BLE001 - the user's method
-        return f"<the text of {type(error).__name__} is not available>"
 
 
 def error_state(error: Exception, *, only_text: str | None = None, size: float = math.inf) -> str:
@@ -75,9 +67,21 @@ def error_from_state(state: str, whole_args: Sequence[object] = ()) -> Exception
     return _unpack_error(packed)
 
 
+def response_stand_in(response: object) -> object:
+    """Return the stored parts of an HTTP response."""
+    return _unpack(_pack(response, DEPTH_MAX, _Budget(math.inf)))
+
+
+def has_only_public_data(error: Exception) -> bool:
+    """Return whether an exception's state leaves out nothing of it."""
+    budget = _Budget(math.inf)
+    _pack(error, DEPTH_MAX, budget)
+    return not budget.has_left_out
+
+
 def has_state(error: Exception) -> bool:
     """Return whether an exception holds more than its `args`."""
-    return error.__cause__ is not None or any(_attributes(error))
+    return error.__cause__ is not None or bool(public_data.public_attributes(error)[0])
 
 
 def bare_error_from_state(state: str) -> Exception:
@@ -92,17 +96,23 @@ def add_state(error: BaseException, state: str) -> None:
     packed: Any = from_json(state.encode())
     missing = dict(packed.get("attributes", {}))
     # What the constructor has made is better than a stand-in or a cut value.
-    for name, value in _attributes(error):
+    for name, value in public_data.attributes(error).items():
         is_argument = any(value is argument for argument in error.args)
         if name in missing and (
             (is_argument and not isinstance(value, str | int | float | None))
             or (packed.get("is_cut") and isinstance(value, str | bytes | list | dict) and value)
-            or _comparable(_pack(value, DEPTH_MAX, _Budget(4 * len(state))))
-            == _comparable(missing[name])
+            or _comparable(missing[name])
+            in map(_comparable, _stored_forms(value, _Budget(4 * len(state), text=packed["text"])))
         ):
             del missing[name]
     _set_attributes(error, missing)
     _set_cause(error, packed)
+
+
+def _stored_forms(value: object, budget: _Budget) -> Iterator[object]:
+    yield _pack(value, DEPTH_MAX, budget)
+    if not public_data.is_public(value):
+        yield repr(value)  # as 1.3.0 stored it
 
 
 def _comparable(packed: object) -> str:
@@ -114,10 +124,15 @@ def _comparable(packed: object) -> str:
 
 @dataclasses.dataclass
 class _Budget:
-    """How many more characters a state may have."""
+    """How many more characters a state may have, and where in the exception we are."""
 
     remaining: float
     has_cut: bool = False
+    has_left_out: bool = False
+    """Whether the state lacks something that isn't public."""
+    text: str = ""
+    """The text of the innermost exception."""
+    parents: set[int] = dataclasses.field(default_factory=set)
 
     def spend(self, size: int = 8) -> bool:
         """Count a value, and return whether there is room for it."""
@@ -147,14 +162,21 @@ def _name_of(kind: type) -> tuple[str, str]:
 
 
 def _pack_error(error: Exception, depth: int, budget: _Budget) -> dict[str, Any]:
-    state: dict[str, Any] = {"classes": _class_names(error), "text": budget.cut(safe_text(error))}
+    outer_text = budget.text
+    budget.text = safe_text(error)
+    state: dict[str, Any] = {"classes": _class_names(error), "text": budget.cut(budget.text)}
     budget.spend(len(str(state["classes"])))
     if isinstance(error, ExceptionGroup):
         state["args"] = [error.message, ["list", *_pack_members(error, depth - 2, budget)]]
     else:
-        state["args"] = [_pack(argument, depth, budget) for argument in budget.take(error.args)]
-    state["attributes"] = {name: _pack(value, depth, budget) for name, value in _attributes(error)}
-    if hasattr(error, "from_exception_data"):  # pydantic's ValidationError
+        state["args"] = list(_pack_args(error, depth, budget))
+    public, hidden = error_attributes(error, budget.text)
+    state["attributes"] = {name: _pack(value, depth, budget) for name, value in public.items()}
+    originals = public_data.attributes(error)
+    budget.has_left_out |= any(public.get(name) is not originals[name] for name in originals)
+    if hidden:
+        state["hidden"] = hidden
+    if hasattr(type(error), "from_exception_data"):  # pydantic's ValidationError
         validation: Any = error
         lines = validation.errors()
         if _hides_input(state):
@@ -166,7 +188,15 @@ def _pack_error(error: Exception, depth: int, budget: _Budget) -> dict[str, Any]
         state["validation"] = [validation.title, ["list", *packed]]
     if isinstance(error.__cause__, Exception):
         state["cause"] = _pack(error.__cause__, depth, budget)
+    budget.text = outer_text
     return state
+
+
+def _pack_args(error: Exception, depth: int, budget: _Budget) -> Iterator[object]:
+    for argument in budget.take(error.args):
+        packed = _pack(argument, depth, budget)
+        is_foreign = isinstance(packed, str) and not public_data.is_scalar(argument)
+        yield budget.cut(public_data.argument_text(error, argument)) if is_foreign else packed
 
 
 def _hides_input(state: dict[str, Any]) -> bool:
@@ -185,84 +215,52 @@ def _pack_members(
             yield ["error", _pack_error(member, depth, budget)]
 
 
-def _attributes(value: object) -> Iterator[tuple[str, object]]:
-    """Yield an object's attributes, including slots and those of built-in exceptions."""
-    for kind in () if isinstance(value, ExceptionGroup) else type(value).__mro__:
-        for name, member in vars(kind).items():
-            if isinstance(member, MemberDescriptorType) and not name.startswith("__"):
-                found = getattr(value, name, None)
-                # The `obj` of an AttributeError is any object of the program.
-                is_skipped = kind is AttributeError and name == "obj"
-                if not is_skipped and (found is not None or kind.__module__ != "builtins"):
-                    yield name, found
-    yield from getattr(value, "__dict__", {}).items()
-
-
 def _pack(value: Any, depth: int, budget: _Budget) -> object:
     """Return JSON data for a value. A list in the result starts with the kind of value."""
-    depth -= 1
+    if public_data.is_scalar(value):
+        return _pack_scalar(value, depth - 1, budget)
+    if depth < 1 or id(value) in budget.parents or not budget.spend():
+        return public_data.stand_in(value)
+    budget.parents.add(id(value))
+    packed = _pack_object(value, depth - 1, budget)
+    budget.parents.remove(id(value))
+    return packed
+
+
+def _pack_scalar(value: object, depth: int, budget: _Budget) -> object:
     if isinstance(value, Enum):
         return ["enum", _name_of(type(value)), _pack(value.value, depth, budget)]
     if isinstance(value, str | bytes):
         return budget.cut(value)
-    if value is None or isinstance(value, int | float | date | time | Decimal | UUID):
-        return value
+    if isinstance(value, bytearray):
+        return budget.cut(bytes(value))
     if isinstance(value, timedelta):
         return ["timedelta", value.days, value.seconds, value.microseconds]
-    if isinstance(value, Path):
-        return ["path", str(value)]
-    if depth < 0 or not budget.spend():
-        return f"<{type(value).__name__}>"
-    if isinstance(value, Exception):
-        return ["error", _pack_error(value, depth, budget)]
-    if isinstance(value, Mapping):
-        pairs = budget.take(value.items())
-        return ["dict", *([_pack(part, depth, budget) for part in pair] for pair in pairs)]
-    for name, kind in _COLLECTIONS.items():
-        if isinstance(value, kind):
-            return [name, *(_pack(item, depth, budget) for item in budget.take(value))]  # type: ignore[arg-type]
-    return _pack_object(value, depth, budget)
+    return ["path", str(value)] if isinstance(value, PurePath) else value
 
 
 def _pack_object(value: Any, depth: int, budget: _Budget) -> object:
-    if _is_data_class(type(value)):
-        fields = {name: _pack(one, depth, budget) for name, one in _attributes(value)}
-        return ["object", _name_of(type(value)), fields]
-    with suppress(Exception):
-        # Leave out the headers of a request and the cookies, because they hold credentials.
-        if hasattr(value, "status_code") and hasattr(value, "headers"):
-            headers = {
-                key: one for key, one in value.headers.items() if key.lower() != "set-cookie"
-            }
-            text = budget.cut(_response_text(value))
-            return ["response", value.status_code, headers, text, _url(value)]
-        if hasattr(value, "method") and hasattr(value, "url"):
-            return ["request", str(value.method), _url(value)]
-    if type(value).__module__ != "builtins" and hasattr(value, "__dict__"):
-        # Keep the plain public attributes, but don't follow the object into the whole program.
-        public = ((name, one) for name, one in vars(value).items() if not name.startswith("_"))
-        fields = {name: _pack(one, min(depth, 2), budget) for name, one in public}
-        if fields:
-            return ["object", _name_of(type(value)), fields]
-    return budget.cut(repr(value))
-
-
-def _is_data_class(kind: type) -> bool:
-    return dataclasses.is_dataclass(kind) or hasattr(kind, "model_construct")
-
-
-def _response_text(response: Any) -> str:
-    try:
-        return str(response.text)[:RESPONSE_TEXT_LENGTH_MAX]
-    except Exception:  # noqa: BLE001 - the body of a stream may not have been read
-        return ""
-
-
-def _url(message: Any) -> str:
-    try:
-        return str(message.url)
-    except Exception:  # noqa: BLE001 - a response may have no request
-        return ""
+    kind = type(value)
+    if issubclass(kind, Exception):
+        return ["error", _pack_error(value, depth, budget)]
+    if (base := public_data.collection_class(value)) is dict:
+        pairs = budget.take(dict.items(value))
+        return ["dict", *([_pack(part, depth, budget) for part in pair] for pair in pairs)]
+    if base is not None:
+        items = budget.take(base.__iter__(value))
+        return [base.__name__, *(_pack(item, depth, budget) for item in items)]
+    if public_data.is_data_class(kind):
+        public, hidden = public_data.public_attributes(value)
+        budget.has_left_out |= bool(hidden)
+        fields = {name: _pack(item, depth, budget) for name, item in public.items()}
+        return ["object", _name_of(kind), fields | dict.fromkeys(hidden)]
+    budget.has_left_out = True
+    if response := response_fields(value, budget.text):
+        status_code, headers, body, url = response
+        return ["response", status_code, headers, budget.cut(body), url]
+    if request := request_fields(value, budget.text):
+        return ["request", *request]
+    return public_data.stand_in(value)
 
 
 # Rebuilding
@@ -352,7 +350,9 @@ def _new_error(kind: Any, state: dict[str, Any]) -> Exception:
         except TypeError:  # another base class, or an extension module, defines its layout
             error = kind.__new__(kind)
     object.__setattr__(error, "args", args)
-    _set_attributes(error, state.get("attributes", {}))
+    # Its methods expect the hidden attributes to exist.
+    hidden = [name for name in state.get("hidden", ()) if peek(error, name) is None]
+    _set_attributes(error, dict.fromkeys(hidden) | state.get("attributes", {}))
     _set_cause(error, state)
     return error
 

@@ -12,15 +12,18 @@ from contextlib import suppress
 from typing import Any, Final
 
 from leveret.tasks.exceptions import rebuilt
+from leveret.tasks.support import public_data
+from leveret.tasks.support.public_data import safe_text
 
+from . import serialization
 from .error_state import (
     STATE_KEY,
     add_state,
     bare_error_from_state,
     error_from_state,
     error_state,
+    has_only_public_data,
     has_state,
-    safe_text,
 )
 
 TASK_STATE_KEY: Final = "exc_task_state"
@@ -28,6 +31,39 @@ TASK_STATE_KEY: Final = "exc_task_state"
 TASK_STATE_SIZE: Final = 64 * 1024
 BRIEF_STATE_SIZE: Final = 1024
 BRIEF_ARGS_MAX: Final = 8
+
+
+def stored_args(error: BaseException) -> list[Any]:
+    """Return the public data of an exception's `args`, or text where JSON can't hold it."""
+    arguments = []
+    for argument in error.args:
+        try:
+            arguments.append(_stored_argument(argument))
+        except (TypeError, ValueError, RecursionError):
+            arguments.append(public_data.argument_text(error, argument))
+    return arguments
+
+
+def _stored_argument(argument: object) -> object:
+    kinds = {type(part) for part in public_data.non_public_parts(argument)}
+    body = serialization.encode(argument, "json").body
+    if issubclass(type(argument), tuple) and not public_data.collection_class(argument):
+        raise TypeError("JSON would show the items that its `repr` hides")
+    if any(issubclass(kind, tuple) or public_data.is_data_class(kind) for kind in kinds):
+        argument = public_data.public_copy(argument)  # its JSON has the hidden fields, too
+        body = serialization.encode(argument, "json").body
+    # Pickle would store more of a foreign object than its author has chosen for JSON.
+    return serialization.from_json(body) if kinds else argument
+
+
+def public_error(error: BaseException) -> BaseException:
+    """Return an exception that can be pickled whole, because it holds only public data."""
+    if not isinstance(error, Exception) or has_only_public_data(error):
+        return error
+    try:
+        return error_from_state(error_state(error))
+    except Exception:  # noqa: BLE001 - the methods of its class may raise
+        return error_from_state(error_state(error, only_text=safe_text(error)))
 
 
 def task_error_state(error: BaseException) -> str | None:

@@ -29,6 +29,7 @@ from leveret.tasks.control import accepted, requests_of, stamps_of
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
 from leveret.tasks.routing import Exchange
+from leveret.tasks.support.public_data import printable
 from leveret.tasks.support.unused_keywords import warn_of_unknown
 
 from .mailbox import Command
@@ -200,7 +201,7 @@ async def _handle_request(
         except ImproperlyConfigured as error:
             reply = {"error": str(error)}
         except Exception as error:  # noqa: BLE001 - reported to the requester
-            reply = {"error": repr(error)}
+            reply = {"error": repr(printable(error))}
     reply_to = request.get("reply_to")
     if reply_to and reply is not NO_REPLY:
         # Values that JSON doesn't support are sent as their `repr`.

@@ -17,6 +17,7 @@ from leveret.task_protocol.calls import truncated_repr
 from leveret.task_protocol.events import EVENT_NUMBER_MAX
 from leveret.tasks import signals, states
 from leveret.tasks.exceptions import Retry
+from leveret.tasks.support.public_data import printable
 from leveret.tasks.support.version import version
 from leveret.tasks.utils.time import utcoffset
 
@@ -115,7 +116,7 @@ class EventSender:
             return
         is_retry = isinstance(result.value, Retry) and result.value.exc is not None
         value = truncated_repr(
-            result.value.exc if is_retry else result.value, EVENT_REPR_LENGTH_MAX
+            printable(result.value.exc if is_retry else result.value), EVENT_REPR_LENGTH_MAX
         )
         match result.state:
             case states.SUCCESS:

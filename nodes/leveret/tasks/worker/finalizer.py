@@ -60,6 +60,7 @@ from leveret.tasks.protocol.stored_errors import TASK_STATE_SIZE, with_smaller_s
 from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.signature import Signature, signature
+from leveret.tasks.support.public_data import printable
 from leveret.tasks.workflows.messages import convert_result_for_destination
 from leveret.tasks.workflows.progress import step_reports
 
@@ -476,7 +477,9 @@ class TaskFinalizer:
         if (failed := header.failed_part) is not None:  # it has run on a Celery worker
             value = follow_ups.decode_part(self._app, failed)
             meta = TaskMeta(failed.headers[TASK_ID_HEADER], states.FAILURE, value)
-            error = ChordError(f"Dependency {meta.task_id} raised {decoded_result(meta)!r}")
+            error = ChordError(
+                f"Dependency {meta.task_id} raised {printable(decoded_result(meta))!r}"
+            )
             body = signature(request.chord, app=self._app)
             await self._fail_chord_body(OutgoingBatch(), request, body, error, [])
             return
@@ -546,7 +549,7 @@ class TaskFinalizer:
         # If the body is a group, its results have no link to the header, so give them the original
         # error.
         if not isinstance(reason, ChordError) and not isinstance(task, group):
-            reason = ChordError(f"Dependency {request.id} raised {result.value!r}")
+            reason = ChordError(f"Dependency {request.id} raised {printable(result.value)!r}")
         report = partial(self._fail_chord_body, batch, request, task, reason, called_errbacks)
         queue = ChordQueue(self._transport, str(group_id))
         await self._transport.run_operation(lambda channel: queue.fail(channel, report))

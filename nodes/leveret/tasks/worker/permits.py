@@ -44,6 +44,7 @@ from leveret.tasks.endpoint.unique_keys import (
     release_key,
 )
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
+from leveret.tasks.support.public_data import printable
 
 from .batched_lookup import lookup_channel
 from .held_messages import RequeueMessage
@@ -246,7 +247,7 @@ class ClusterLimiter:
             pools = list(_pools_of(task, request))
         except Exception as error:
             raise InvalidTaskError(
-                f"the 'limit_by' function of the task {task.name} raised {error!r}"
+                f"the 'limit_by' function of the task {task.name} raised {printable(error)!r}"
             ) from error
         if not pools:
             return None

@@ -9,6 +9,7 @@ from typing import Final
 from leveret.client.typed_values import ValidationError
 from leveret.task_protocol.histories.records import describe_missing_run, split_history_queue_name
 from leveret.tasks.exceptions import CeleryError, UnusableValue, WorkerLostError
+from leveret.tasks.support.public_data import printable
 
 CANCELLED_MESSAGE: Final = "the run was cancelled"
 
@@ -60,7 +61,7 @@ def pause_reason(error: BaseException) -> str:
     """Describe why a run can't continue. Unexpected errors include their traceback."""
     if isinstance(error, Mismatch | UnusableValue | WorkerLostError):
         return str(error)
-    return f"{error!r}\n{''.join(format_exception(error))}"
+    return f"{printable(error)!r}\n{''.join(format_exception(error))}"
 
 
 def cancelled_despite(failure: BaseException, clean_up_error: Exception | None) -> Cancelled:
@@ -78,7 +79,7 @@ def uncaught(error: Exception) -> Exception:
 
 def as_exception(error: BaseException) -> Exception:
     """Return a stand-in for an error that `except Exception` would miss, like `CancelledError`."""
-    wrapper = RuntimeError(f"the code raised {error!r}")
+    wrapper = RuntimeError(f"the code raised {printable(error)!r}")
     wrapper.__cause__ = error
     return wrapper
 

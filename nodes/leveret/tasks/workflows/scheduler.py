@@ -19,6 +19,7 @@ from typing import Any, Final, Literal
 from outcome import Error, Outcome, Value, capture
 
 from leveret.task_protocol.histories.records import Record
+from leveret.tasks.support.public_data import printable
 
 from . import diagnostics
 from .errors import CANCELLED_MESSAGE, Cancelled, Mismatch, as_exception, uncaught
@@ -535,7 +536,7 @@ class BranchScheduler:
     def _describe_mismatch(self, step_id: str, name: str, step: Step | None) -> str:
         prefix = f"the history has {name!r} as step {step_id}, but the code "
         if step is None and isinstance(self.result, Error):
-            return f"{prefix}raises {self.result.error!r} before it"
+            return f"{prefix}raises {printable(self.result.error)!r} before it"
         if step is None and self.result is not None:
             return f"{prefix}ends before it"
         if step is None:

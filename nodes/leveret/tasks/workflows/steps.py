@@ -29,6 +29,7 @@ from leveret.tasks.execution.step_errors import brief_error_to_dict
 from leveret.tasks.protocol import message
 from leveret.tasks.runtime import tenants
 from leveret.tasks.signature import Signature
+from leveret.tasks.support.public_data import printable
 
 from . import calls, messages, progress
 from .attempt import Attempt, FailureReporter, ThreadRunner
@@ -475,7 +476,7 @@ class StepExecutor:
     async def _record_unsendable(self, step: Step, error: Exception) -> None:
         is_bad_input = type(error) is ValidationError  # as if the step had checked its arguments
         if isinstance(error, UNSTORABLE_ERRORS + _PERMANENT_ERRORS) and not is_bad_input:
-            error = UnusableValue(f"it can't be sent: {error!r}")
+            error = UnusableValue(f"it can't be sent: {printable(error)!r}")
         await self._record_failure(step, error)
 
     async def _send_call(self, step: Step) -> None:

@@ -22,6 +22,7 @@ from leveret.tasks.endpoint.batch import OutgoingMessage, refresh_delays
 from leveret.tasks.endpoint.revocations import release
 from leveret.tasks.exceptions import DuplicateTaskError, OperationalError
 from leveret.tasks.execution.runner import exception_to_dict
+from leveret.tasks.support.public_data import printable
 
 from .rows import (
     CONTEXTS_MAX,
@@ -187,7 +188,7 @@ def _or_error(row: Row, step: Callable[[], Columns | None]) -> Columns | None:
             "could not send a task from the outbox; the task stays in the outbox, and the error "
             "is stored with it"
         )
-        return {"call": row.text, "error": repr(error)}
+        return {"call": row.text, "error": repr(printable(error))}
 
 
 def _send_messages(app: Producer, text: str) -> list[OutgoingMessage]:

@@ -17,14 +17,24 @@ from leveret.tasks.exceptions import Reject, Retry
 from leveret.tasks.execution.runner import Replaced, exception_to_dict
 from leveret.tasks.execution.step_errors import brief_error_to_dict
 from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol.error_state import response_stand_in
+from leveret.tasks.protocol.library_errors import is_unread_response
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.protocol.stored_errors import TASK_STATE_KEY
 from leveret.tasks.signature import signature
+from leveret.tasks.support.public_data import printable
 
 
 class _PlainPickler(pickle.Pickler):
     def reducer_override(self, _: object) -> NoReturn:
         raise pickle.PicklingError  # pickle doesn't ask this about plain data
+
+
+class _ErrorPickler(pickle.Pickler):
+    def reducer_override(self, value: object) -> Any:
+        return (
+            response_stand_in(value).__reduce__() if is_unread_response(value) else NotImplemented
+        )
 
 
 def dumps_if_plain(value: object) -> bytes | None:
@@ -58,7 +68,7 @@ def portable(value: object, serializer: str) -> Any:
             serialization.type_headers(value, body).get(TYPES_HEADER),
         )
     fallback = encoded, type(value).__name__, truncated_repr(value)
-    return _Call(_load_or_call, _try_dumps(value), _decode, fallback)
+    return _Call(_load_or_call, _try_dumps(value, pickle.Pickler), _decode, fallback)
 
 
 def portable_error(error: BaseException, serializer: str, pickled_as: object = None) -> Any:
@@ -79,7 +89,9 @@ def portable_error(error: BaseException, serializer: str, pickled_as: object = N
         retry.is_separate, retry.batch = error.is_separate, error.batch
         return _Call(_retry, retry, options)
     if isinstance(error, Reject):
-        return _Call(_load_or_call, _try_dumps(error), Reject, (repr(error.reason), error.requeue))
+        return _Call(
+            _load_or_call, _try_dumps(error), Reject, (repr(printable(error.reason)), error.requeue)
+        )
     try:
         serialized = exception_to_dict(error, with_state=pickled_as is None)
     except Exception:  # noqa: BLE001 - the exception's own methods may raise
@@ -87,11 +99,13 @@ def portable_error(error: BaseException, serializer: str, pickled_as: object = N
     return _Call(_load_error, _try_dumps(pickled_as or error), portable(serialized, "json"))
 
 
-def _try_dumps(value: object) -> bytes:
+def _try_dumps(value: object, pickler: type[pickle.Pickler] = _ErrorPickler) -> bytes:
+    buffer = BytesIO()
     try:
-        return pickle.dumps(value)
+        pickler(buffer).dump(value)
     except Exception:  # noqa: BLE001 - pickling may raise anything
         return b""
+    return buffer.getvalue()
 
 
 # In the worker
