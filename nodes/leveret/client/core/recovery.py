@@ -140,7 +140,7 @@ class TopologyRecovery:
             channel = self._channels[index % len(self._channels)]
             call = channel.call(method, DECLARATION_REPLIES)
             call.on_done = partial(on_reply, name=name, channel=channel)
-            # A node extends the grace for as long as these requests wait behind the declarations.
+            # A node extends the grace for as long as these requests wait for the declarations.
             if (index + 1) % interval == 0 or index + 1 == len(declarations):
                 self._extend_grace()
 

@@ -35,7 +35,7 @@ class VhostQueues:
     with_tasks: set[int] = field(default_factory=set)
     """This node leads them, and their first message is a task."""
     unindexed: set[int] = field(default_factory=set)
-    """Those with tasks that may have calls of which `CallIndex` doesn't know the queue."""
+    """Those with tasks whose keys may be missing from the table of `CallIndex`."""
 
 
 class TaskQueues:
