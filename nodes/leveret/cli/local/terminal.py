@@ -62,15 +62,15 @@ async def pressed_keys() -> AsyncGenerator[str, None]:
     Whitespace is skipped. The generator ends if stdin can't be read. The caller must close it, to
     restore the terminal's settings.
     """
-    fd = sys.stdin.fileno()
-    with _without_echo(fd) as is_foreground:
-        if not is_foreground:
-            return  # reading from the background would suspend this process
-        while True:
-            try:
-                await trio.lowlevel.wait_readable(fd)
-            except OSError:
-                return  # a regular file or /dev/null can't be polled
+    if sys.stdin is None:  # it was closed
+        return
+    # A regular file or /dev/null can't be polled, and a terminal fails once it has hung up.
+    with (
+        contextlib.suppress(OSError, termios.error),
+        _without_echo(fd := sys.stdin.fileno()) as is_foreground,
+    ):
+        while is_foreground:  # reading from the background would suspend this process
+            await trio.lowlevel.wait_readable(fd)
             chunk = os.read(fd, 4096)
             if not chunk:
                 return
@@ -84,6 +84,9 @@ def _without_echo(fd: int) -> Iterator[bool]:
     """Read single keys without echo during the block, by putting the terminal in cbreak mode.
 
     Yield False if this process runs in the background, and so must not read the terminal.
+
+    Raises:
+        OSError: it isn't this process's controlling terminal, as under `su -c` and `setsid`.
     """
     if not os.isatty(fd):
         yield True
