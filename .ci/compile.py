@@ -2,7 +2,8 @@
 
 Without a C compiler or Python's headers, the package uses the same functions in Python.
 hatchling calls this when it builds, see pyproject.toml. `CC=false` leaves the compiled modules out.
-It also puts the modules of `tasks/celery_names/` at their import paths in a wheel.
+It also puts the modules of `tasks/celery_names/` at their import paths in a wheel, and adds
+`ANCHOR`.
 """
 
 from __future__ import annotations
@@ -24,6 +25,13 @@ MODULES = {
     "nodes/leveret/protocols/stream/entries.c": "leveret/protocols/stream/_entries.abi3.so",
 }
 CELERY_NAMES = "nodes/leveret/tasks/celery_names"
+ANCHOR = "_leveret_wheel.py"
+ANCHOR_TEXT = '''"""Shows pytest the top level of Leveret's wheel. Nothing imports this module.
+
+pytest rewrites the top-level modules of each distribution with a plugin. If it finds only a
+namespace package, it takes its children, and so a project's own `tasks`, `client` or `__main__`.
+"""
+'''
 
 
 class Compile(BuildHookInterface):
@@ -46,10 +54,13 @@ class Compile(BuildHookInterface):
         if is_editable:
             return
         names = Path(self.root, CELERY_NAMES)
-        build_data["force_include"] = compiled | {
+        moved = {
             str(file): f"leveret/tasks/{file.relative_to(names).as_posix()}"
             for file in sorted(names.rglob("*.py"))
         }
+        anchor = Path(self._folder.name, ANCHOR)
+        anchor.write_text(ANCHOR_TEXT, encoding="utf-8")
+        build_data["force_include"] = compiled | moved | {str(anchor): ANCHOR}
         if compiled:
             # The modules use only symbols that glibc 2.17 already has.
             platforms = [tag.platform for tag in sys_tags()]

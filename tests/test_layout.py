@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
+from _pytest.config import _iter_rewritable_modules
 from hatchling.builders.wheel import WheelBuilder
 
 from leveret.cli.ctl.command import commands_by_subject
@@ -106,6 +107,9 @@ def test_the_wheel_holds_both_roots_packages_and_nothing_else(tmp_path: Path) ->
     [built] = WheelBuilder(str(ROOT)).build(directory=str(tmp_path), versions=["standard"])
     with zipfile.ZipFile(built) as wheel:
         files = {path for path in wheel.namelist() if ".dist-info/" not in path}
+    # Otherwise, pytest rewrites the `tasks` and `__main__` of each project that installs the wheel.
+    assert ["_leveret_wheel"] == list(_iter_rewritable_modules(files))
+    files.remove("_leveret_wheel.py")
 
     # Type checkers find a module only at its import path.
     assert sorted(module(path).replace(".", "/") for path in PRODUCT) == sorted(

@@ -239,6 +239,17 @@ def test_a_run_that_uses_no_fixture_does_not_load_the_broker(pytester: pytest.Py
     pytester.runpytest_subprocess(*PLUGIN).assert_outcomes(passed=1)
 
 
+def test_the_plugin_imports_no_other_library(pytester: pytest.Pytester) -> None:
+    program = """
+import sys, pytest
+before = set(sys.modules)
+import leveret.pytest_plugin
+assert {"leveret", "leveret.pytest_plugin"} == set(sys.modules) - before
+"""
+
+    assert 0 == pytester.runpython_c(program).ret
+
+
 def test_the_guide_lists_the_fixtures() -> None:
     guide = (ROOT / "docs/guides/testing.md").read_text(encoding="utf-8")
     listed = re.findall(r"^\| `(leveret_\w+)` \|", guide, re.MULTILINE)

@@ -6,23 +6,24 @@ fixture is used.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Iterator, Mapping
-from contextlib import closing
+from collections.abc import Iterator, Mapping
 from inspect import iscoroutinefunction, signature
+from types import ModuleType
 from typing import TYPE_CHECKING, Final
 
 import pytest
 
-try:
-    import pytest_trio
-except ImportError:
-    pytest_trio = None
-
 if TYPE_CHECKING:
-    from leveret.testing import Broker, Cluster, blocking
+    from leveret.testing import blocking
     from leveret.testing.drops import DropCheck
 
 _ANY_LOOP_FIXTURES: Final = frozenset({"leveret_broker", "leveret_cluster", "leveret_worker"})
+
+
+def pytest_plugin_registered(plugin: object, manager: pytest.PytestPluginManager) -> None:
+    """Add the fixtures for trio only if pytest-trio is active, because they import trio."""
+    if isinstance(plugin, ModuleType) and plugin.__name__ == "pytest_trio.plugin":
+        manager.import_plugin(f"{__name__}.trio_fixtures")
 
 
 def _is_unclaimed(item: pytest.Item) -> bool:
@@ -61,15 +62,6 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     return True
 
 
-def _trio_fixture(function: Callable[..., AsyncIterator[object]]) -> object:
-    """Return a trio fixture. It is a plain function, so that other async plugins leave it alone."""
-
-    def fixture(leveret_settings: Mapping[str, object]) -> AsyncIterator[object]:
-        return function(leveret_settings)
-
-    return None if pytest_trio is None else pytest_trio.trio_fixture(fixture)
-
-
 def _is_trio_test(request: pytest.FixtureRequest) -> bool:
     """Return whether pytest-trio runs the test. Fail if the plugins disagree about that."""
     plugins = _plugins_running(request.node)
@@ -101,22 +93,6 @@ def _provide_nodes(request: pytest.FixtureRequest, kind: str) -> Iterator[object
             yield node_set
     else:
         yield request.getfixturevalue(f"leveret_blocking_{kind}")
-
-
-@_trio_fixture
-async def _trio_broker(settings: Mapping[str, object]) -> AsyncIterator[Broker]:
-    from leveret.testing import broker  # noqa: PLC0415 - see above
-
-    async with broker(settings=settings) as node_set:
-        yield node_set
-
-
-@_trio_fixture
-async def _trio_cluster(settings: Mapping[str, object]) -> AsyncIterator[Cluster]:
-    from leveret.testing import cluster  # noqa: PLC0415 - see above
-
-    async with cluster(3, settings=settings) as node_set:
-        yield node_set
 
 
 @pytest.fixture(scope="session")
@@ -165,16 +141,6 @@ def leveret_cluster(
 ) -> Iterator[object]:
     """Three nodes, for any kind of test. On trio, they work with `autojump_clock`."""
     yield from _provide_nodes(request, "cluster")
-
-
-@_trio_fixture
-async def _trio_worker(settings: Mapping[str, object]) -> AsyncIterator[object]:
-    from leveret.testing import broker  # noqa: PLC0415 - see above
-    from leveret.testing.tasks import WorkerFactory  # noqa: PLC0415 - see above
-
-    async with broker(settings=settings) as node_set:
-        with closing(WorkerFactory(node_set.url)) as factory:
-            yield factory
 
 
 @pytest.fixture
