@@ -170,3 +170,30 @@ def test_the_function_of_a_bound_task_can_be_called_with_or_without_the_task():
         assert ("mock", 7) == wrapped.__func__("mock", 7)
         assert {wrapped} == {sow.run} and inspect.ismethod(wrapped)
     """)
+
+
+def test_a_consumer_publishes_from_its_callback_one_message_after_another():
+    run("""
+        with app.connection() as connection:
+            channel = connection.channel()
+            producer = kombu.Producer(channel)
+            orders, invoices = kombu.Queue("orders")(channel), kombu.Queue("invoices")(channel)
+            invoices.declare()
+            for prefetch in 10, 0:
+                steps = []
+                orders.declare()
+                for number in range(100):
+                    producer.publish(number, "orders")
+
+                def forward(number, message):
+                    steps.append(number)
+                    producer.publish(number, "invoices", confirm_timeout=60)
+                    message.ack()
+                    steps.append(number)
+
+                with kombu.Consumer(channel, orders, callbacks=[forward], prefetch_count=prefetch):
+                    while len(steps) < 200:
+                        connection.drain_events(timeout=60)
+                assert sorted(2 * [*range(100)]) == steps
+                assert 100 == invoices.purge()
+    """)

@@ -20,6 +20,7 @@ from leveret.tasks.endpoint.given_connections import TLS_URL_OPTION
 from leveret.tasks.endpoint.urls import add_url_parameters, is_amqp_url, split_urls
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
 
+from .confirms import defer_deliveries_during_publishes
 from .legacy import DURABLE_OPTION
 
 _HOSTS_OPTION: Final = "leveret_hosts"
@@ -140,6 +141,7 @@ def use_leveret_defaults() -> None:
     kombu.Producer.publish = publish_in_turn
     registry.enable("msgpack")
     _report_unreachable_brokers()
+    defer_deliveries_during_publishes()
 
 
 def _report_unreachable_brokers() -> None:
