@@ -1,12 +1,16 @@
 """A reconnect restores what was alive, however much that is, and what the program still needs."""
 
+from itertools import pairwise
+
 import pytest
 import trio
 
 from leveret.actors import require_task
-from leveret.amqp import errors
+from leveret.amqp import errors, spec
 from leveret.client import NotFound, Unroutable, connect
 from leveret.client.core import deletions
+from leveret.client.core.topology import Topology
+from leveret.extensions.deletion_notices import EXCHANGE
 from leveret.protocols.amqp091 import queue_declare
 from leveret.protocols.amqp091.connection import Amqp091Connection
 from tests.client.conftest import fake_connect
@@ -162,3 +166,71 @@ async def test_a_queue_that_was_lost_with_another_node_is_restored(leveret_clust
         await leveret_cluster.restart(2)
         await trio.sleep(10)
         assert 0 == await channel.purge_queue("q")
+
+
+async def declare_chain(channel, names, queue):
+    """Bind auto-delete exchanges in a row, and the queue to the last one."""
+    for name in names:
+        await channel.declare_exchange(name, "fanout", auto_delete=True)
+    for source, destination in pairwise(names):
+        await channel.bind_exchange(destination, source)
+    await channel.declare_queue(queue, durable=False, auto_delete=True)
+    await channel.bind_queue(queue, names[-1])
+
+
+@pytest.mark.parametrize("names", ["ab", "abcd", "abcbd"])
+async def test_all_upstream_of_a_consumer_returns_with_its_channel(leveret_broker, names):
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        await declare_chain(channel, names, "q")
+        async with channel.consume("q", no_ack=True) as messages:
+            with pytest.raises(NotFound):
+                await channel.declare_queue("missing", passive=True)
+            for body in b"reopened", b"reconnected":
+                await trio.sleep(10)
+                await channel.publish(body, exchange="a", mandatory=True)
+                assert body == (await anext(messages)).body
+                await leveret_broker.restart()
+
+
+@pytest.mark.parametrize("link", ["binding", "later binding", "alternate"])
+async def test_a_reconnect_restores_a_deleted_exchange_upstream_of_a_consumer(leveret_broker, link):
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        await declare_chain(channel, "bc", "q")
+        arguments = {"alternate-exchange": "b"} if link == "alternate" else {}
+        await channel.declare_exchange("a", auto_delete=True, arguments=arguments)
+        if link == "binding":
+            await channel.bind_exchange("b", "a")
+        async with channel.consume("q", no_ack=True) as messages:
+            async with connect(leveret_broker.url) as another, another.channel() as other:
+                await other.delete_exchange("a")
+                await trio.sleep(1)
+                if link == "later binding":
+                    await other.declare_exchange("a", auto_delete=True)
+                    await channel.bind_exchange("b", "a")
+                    await other.delete_exchange("a")
+            await leveret_broker.restart()
+            await trio.sleep(10)
+            await channel.publish(b"hay", exchange="a", mandatory=True)
+            assert b"hay" == (await anext(messages)).body
+
+
+def test_deleted_exchanges_are_forgotten_once_their_consumers_have_ended():
+    topology = Topology()
+    for job in range(10 * deletions.DELETIONS_MAX):
+        outer, inner, queue = (f"{kind}.{job}" for kind in ("outer", "inner", "queue"))
+        for method in (
+            spec.ExchangeDeclare(exchange=outer, auto_delete=True),
+            spec.ExchangeDeclare(exchange=inner, auto_delete=True),
+            spec.QueueDeclare(queue=queue, exclusive=True, auto_delete=True),
+            spec.ExchangeBind(destination=inner, source=outer),
+            spec.QueueBind(queue=queue, exchange=inner),
+        ):
+            topology.record(method, spec.QueueDeclareOk(queue=queue))
+        topology.add_consumer(queue)
+        topology.on_deleted(EXCHANGE, inner)
+        topology.on_deleted(EXCHANGE, outer)
+        topology.remove_consumer(queue, is_done=True)
+
+    assert len(topology) < 4 * deletions.DELETIONS_MAX
+    topology.forget_unneeded()
+    assert 0 == len(topology)

@@ -14,7 +14,7 @@ from typing import Final, TypeAlias
 from leveret.amqp import Method, spec
 from leveret.extensions.deletion_notices import EXCHANGE, QUEUE
 
-from .deletions import RecentDeletions, Resource, Route
+from .deletions import DELETIONS_MAX, RecentDeletions, Resource, Route
 
 DECLARATION_REPLIES: Final = (
     spec.ExchangeDeclareOk,
@@ -38,7 +38,9 @@ class Topology:
         self._bindings_of: dict[Resource, dict[_BindingKey, None]] = {}
         self._consumer_counts: dict[str, int] = {}
         self.deleted: set[Resource] = set()
-        """What is gone at the broker, but is kept while it has consumers or bindings here."""
+        """What is gone at the broker, but is kept while a consumer here depends on it."""
+        self._needed_count = 0
+        """The size of `deleted` after the last search for unneeded exchanges."""
         self.recent_deletions = RecentDeletions()
         self._consumed_queues: set[str] = set()
 
@@ -80,13 +82,16 @@ class Topology:
     def note_existence(self, method: Method) -> None:
         """Undo `on_deleted` for what a successful method has named."""
         if isinstance(method, spec.QueueDeclare | spec.BasicConsume):
-            resource = QUEUE, self._original_name(method.queue)
+            resources = [(QUEUE, self._original_name(method.queue))]
         elif isinstance(method, spec.ExchangeDeclare | spec.QueueBind):
-            resource = EXCHANGE, method.exchange
+            resources = [(EXCHANGE, method.exchange)]
+        elif isinstance(method, spec.ExchangeBind):
+            resources = [(EXCHANGE, method.source), (EXCHANGE, method.destination)]
         else:
             return
-        self.deleted.discard(resource)
-        self.recent_deletions.discard(resource)
+        for resource in resources:
+            self.deleted.discard(resource)
+            self.recent_deletions.discard(resource)
 
     def on_deleted(self, kind: str, name: str) -> None:
         """Handle the broker's notice that a queue or an exchange is gone."""
@@ -98,12 +103,39 @@ class Topology:
             return
         declaration = self._exchanges.get(name)
         # It may have gone with a lost queue, which its consumer restores.
-        bindings = list(self._bindings_of.get((EXCHANGE, name), ()))
-        has_consumers = any(key[0][1] in self._consumer_counts for key in bindings)
-        if has_consumers and (declaration is None or declaration.auto_delete):
+        if (declaration is None or declaration.auto_delete) and self._feeds_consumer(name):
             self.deleted.add((EXCHANGE, name))
         else:
             self._on_exchange_gone(name)
+        if len(self.deleted) > max(DELETIONS_MAX, 2 * self._needed_count):
+            self._release_exchanges()
+
+    def _feeds_consumer(self, exchange: str, *, by_alternates: bool = False) -> bool:
+        """Return whether a consumer is downstream of an exchange, at any distance."""
+        pending = [exchange]
+        seen = {exchange}
+        while pending:
+            name = pending.pop()
+            targets = set()
+            for (kind, target), source, _, _ in self._bindings_of.get((EXCHANGE, name), ()):
+                if kind == QUEUE and target in self._consumer_counts:
+                    return True
+                if kind == EXCHANGE and source[1] == name:
+                    targets.add(target)
+            if by_alternates and (declaration := self._exchanges.get(name)):
+                alternate = declaration.arguments.get("alternate-exchange")
+                if isinstance(alternate, str):
+                    targets.add(alternate)
+            pending += targets - seen
+            seen |= targets
+        return False
+
+    def _release_exchanges(self) -> None:
+        """Stop keeping the deleted exchanges whose consumers have ended."""
+        for kind, name in sorted(self.deleted):
+            if kind == EXCHANGE and (kind, name) in self.deleted and not self._feeds_consumer(name):
+                self._on_exchange_gone(name)
+        self._needed_count = len(self.deleted)
 
     def _on_queue_gone(self, name: str) -> None:
         queue = self._queues.get(name)
@@ -144,12 +176,18 @@ class Topology:
 
     def forget_unneeded(self) -> None:
         """Forget the deleted queues and exchanges that a reconnect must not restore."""
-        self._forget_all(self.recent_deletions.unneeded())
+        self._release_exchanges()
+        # Alternates count only here, or one that all jobs' exchanges share would keep them all.
+        self._forget_all(self.recent_deletions.unneeded(), by_alternates=True)
 
-    def _forget_all(self, resources: list[Resource]) -> None:
+    def _forget_all(self, resources: list[Resource], *, by_alternates: bool = False) -> None:
+        """Forget these deleted queues and exchanges, unless they are upstream of a consumer."""
         for kind, name in resources:
             if kind == QUEUE:
                 self.forget_queue(name)
+            elif self._feeds_consumer(name, by_alternates=by_alternates):
+                self.recent_deletions.discard((kind, name))
+                self.deleted.add((kind, name))
             else:
                 self._forget_exchange(name)
 
@@ -247,14 +285,29 @@ class Topology:
         return method
 
     def queue_with_bindings(self, queue: str) -> list[Method]:
-        """Return the methods that redeclare one queue and its bindings."""
+        """Return the methods that redeclare one queue, and what may have gone with it."""
         declare = self._queues.get(queue)
         if declare is None:
             return []
-        keys = list(self._bindings_of.get((QUEUE, queue), ()))
-        gone = self.deleted.union(self.recent_deletions.entries)
-        sources = [self._exchanges.get(key[1][1]) for key in keys if key[1] in gone]
-        return [declare, *filter(None, sources), *filter(None, map(self._bindings.get, keys))]
+        exchanges: dict[Resource, Method] = {}
+        bindings: list[Method] = []
+        pending = [(QUEUE, queue)]
+        while pending:
+            target = pending.pop()
+            for key in self._bindings_of.get(target, ()):
+                if key[0] != target:
+                    continue
+                source = key[1]
+                is_gone = source in self.deleted or source in self.recent_deletions.entries
+                if (exchange := self._exchanges.get(source[1])) is None:
+                    if is_gone and target[0] == EXCHANGE:
+                        continue  # its owner has to declare it, and a refusal closes the channel
+                # The notice of a deletion may still be on its way, and RabbitMQ sends none.
+                elif (is_gone or exchange.auto_delete) and source not in exchanges:
+                    exchanges[source] = exchange
+                    pending.append(source)
+                bindings.append(self._bindings[key])
+        return [declare, *exchanges.values(), *bindings]
 
     def _binding_key(
         self, method: spec.QueueBind | spec.ExchangeBind | spec.QueueUnbind | spec.ExchangeUnbind
