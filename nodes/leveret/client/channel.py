@@ -201,12 +201,12 @@ class Channel(ChannelDeclarations):
         message = exchange, routing_key, header_template(properties).encode(len(body)), body
         connection = self._connection
         is_held = connection._core.blocked is not None or bool(connection._held_publishes)
+        if self._confirms and is_held:
+            publish = partial(self._core.publish, *message, mandatory=mandatory, owner=owner)
+            await connection._limit(self._publish_held(publish))
+            return
         if self._confirms:
-            if is_held:
-                publish = partial(self._core.publish, *message, mandatory=mandatory, owner=owner)
-                pending = await connection._publish_in_order(publish, self._abandon)
-            else:
-                pending = self._core.publish(*message, mandatory=mandatory, owner=owner)
+            pending = self._core.publish(*message, mandatory=mandatory, owner=owner)
             await connection._limit(self._loop.wait_for(pending, partial(self._abandon, pending)))
             return
         if mandatory:
@@ -214,6 +214,17 @@ class Channel(ChannelDeclarations):
                 "mandatory=True needs a channel with confirms. Without confirms, the client "
                 "cannot tell whether the broker has returned the message"
             )
+        if not is_held and self._try_send(message):
+            await connection._wait_drained()
+        else:
+            await connection._limit(self._send_later(message, is_held=is_held))
+
+    async def _publish_held(self, publish: Callable[[], PendingPublish]) -> None:
+        pending = await self._connection._publish_in_order(publish, self._abandon)
+        await self._loop.wait_for(pending, partial(self._abandon, pending))
+
+    async def _send_later(self, message: tuple[str, str, bytes, bytes], *, is_held: bool) -> None:
+        connection = self._connection
         if not (is_held and await connection._publish_in_order(partial(self._try_send, message))):
             while not self._try_send(message):
                 await connection._wait_ready()
@@ -322,7 +333,8 @@ class Channel(ChannelDeclarations):
 
         connection = self._connection
         errors: list[ClientError | None] = []
-        try:
+
+        async def publish_and_wait() -> None:
             if connection._core.blocked is not None or connection._held_publishes:
                 await connection._publish_in_order(publish)
             else:
@@ -334,6 +346,9 @@ class Channel(ChannelDeclarations):
                     errors.append(error)
                 else:
                     errors.append(None)
+
+        try:
+            await connection._limit(publish_and_wait())
         except BaseException:
             for pending in sent:
                 self._abandon(pending)
@@ -687,15 +702,21 @@ class Channel(ChannelDeclarations):
         arguments = stream_keys.key_arguments(keys, prefix, headers, newest=newest)
         found: list[Message] = []
         async with self.consume(
-            stream, prefetch=stream_keys.READ_PREFETCH, offset=offset, arguments=arguments
+            stream,
+            prefetch=stream_keys.READ_PREFETCH,
+            offset=offset,
+            arguments=arguments,
+            timeout_s=self._connection.timeout_s,
         ) as deliveries:
             async for message in deliveries:
                 await message.ack()
                 if message.is_end_marker:
-                    break
+                    return found
                 if not message.is_tombstone:
                     found.append(message)
-        return found
+        raise TimedOut(
+            f"the broker did not finish searching stream '{declared_name(stream)}' in time"
+        )
 
     async def delete_key(self, stream: str | Queue, key: str) -> None:
         """Delete all messages of a stream that have this key. The errors are those of `publish`.

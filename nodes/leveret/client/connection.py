@@ -128,7 +128,7 @@ class Connection(ConnectionIO):
         self._background = await self._loop.start_background(self._run_in_background)
         self._background_scope = self._background.cancel_scope
         try:
-            await self._loop.wait_for(self._core.ready)
+            await self._limit(self._loop.wait_for(self._core.ready))
         except BaseException:
             self._background_scope.cancel()
             await self._background.join()

@@ -132,7 +132,7 @@ class ConnectionIO(BaseConnection):
         """
         while self._core.state is not State.READY:
             self._core.check_open()
-            await self._limit(self._loop.wait_for(self._core.ready))
+            await self._loop.wait_for(self._core.ready)
 
     async def _publish_in_order(
         self, publish: Callable[[], T], abandon: Callable[[T], None] | None = None

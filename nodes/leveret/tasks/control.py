@@ -7,13 +7,14 @@ reply in time is left out of the result.
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
+from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
 from uuid import uuid4
 
 from leveret.client import NotFound
-from leveret.client.durations import limit_or_inf
+from leveret.client.lowlevel import next_within
 from leveret.extensions.revocations import KEYS_MAX
 from leveret.task_protocol.events import MONITOR_QUEUE_OPTIONS
 from leveret.task_protocol.revocations import STORED
@@ -21,6 +22,7 @@ from leveret.tasks.endpoint.given_connections import channel_for, require_own_br
 from leveret.tasks.support.unused_keywords import check_unused
 
 from .endpoint import revocations
+from .endpoint.deadlines import BrokerTimeout, Deadline
 from .endpoint.unique_keys import KEY_HEADER, release_key
 from .exceptions import ImproperlyConfigured
 from .protocol import serialization
@@ -38,6 +40,8 @@ if TYPE_CHECKING:
 
 REPLY_TIMEOUT_S: Final = 1.0
 """The default time to wait for the workers' replies."""
+REQUEST_MIN_S: Final = 5.0
+"""A request that waits for replies may take this long in all, because it declares a queue first."""
 
 
 def stamps_of(written: Any) -> dict[str, Any]:
@@ -124,16 +128,29 @@ class Control:
             "matcher": matcher,
         }
         max_replies = limit or (len(names) if names else None)
-        return list(
-            self._send_request(
-                request, connection or channel, reply=reply, timeout=timeout, limit=max_replies
-            )
+        deadline = Deadline(timeout if reply else None, min_s=REQUEST_MIN_S)
+        replies: list[dict[str, Any]] = []
+        is_sent = False
+
+        def on_sent() -> None:
+            nonlocal is_sent
+            is_sent = True
+
+        answers = self._send_request(
+            request, connection or channel, on_sent, reply=reply, timeout=timeout, limit=max_replies
         )
+        try:
+            deadline.run(partial(replies.extend, answers))
+        except BrokerTimeout:
+            if not is_sent:
+                raise
+        return replies.copy()
 
     def _send_request(
         self,
         request: dict[str, Any],
         connection: object,
+        on_sent: Callable[[], None],
         *,
         reply: bool,
         timeout: float | None,
@@ -162,15 +179,15 @@ class Control:
             full_request = {**request, "ticket": ticket, "reply_to": reply_to}
             encoded = serialization.encode(full_request, conf.task_serializer)
             accept = accepted(conf)
-            deadline = time.monotonic() + limit_or_inf(timeout)
-            with channel.consume(queue, no_ack=True, timeout_s=timeout) as answers:
+            with channel.consume(queue, no_ack=True) as answers:
                 channel.publish(
                     encoded.body, exchange=requests, properties=encoded.to_properties(headers)
                 )
-                for count, answer in enumerate(answers, 1):
+                on_sent()
+                deadline = Deadline(timeout)
+                in_time = iter(lambda: next_within(answers, deadline.wait_s), None)
+                for answer in islice(in_time, limit):
                     yield serialization.decode(answer.properties.content_type, answer.body, accept)
-                    if count == limit or time.monotonic() > deadline:
-                        break
 
     # Commands
 

@@ -20,6 +20,7 @@ from leveret.tasks.support.unused_keywords import check_unused
 
 from . import endpoint, states
 from .endpoint.async_bridge import await_future
+from .endpoint.deadlines import BrokerTimeout, Deadline
 from .endpoint.result_cache import decoded_result, discarded_error
 from .endpoint.updates import Subscription, Update, Updates
 from .exceptions import (
@@ -241,9 +242,9 @@ class AsyncResult(ResultBase, Generic[T]):
             look_up_s = math.inf if timeout is None else timeout
             # `on_message` and Django's tables need the caller's own thread.
             if on_message is not None or look_up_s <= OWN_CONSUMER_S or self.app._has_other_results:
-                self.app.look_up(self.id, look_up_s)
+                self.app.look_up(self.id, look_up_s, deadline=Deadline(timeout))
             elif not self.app._receives_states_of(self.id):
-                self.app.look_up(self.id, OWN_CONSUMER_S)
+                self.app.look_up(self.id, OWN_CONSUMER_S, deadline=Deadline(timeout))
                 if not future.done():
                     stop_watching = self.app._watch_result(self.id, blocks=True)
             if self.app.replies.was_evicted(self.id) and self.app.reply_to() != RESULT_STREAM:
@@ -253,6 +254,8 @@ class AsyncResult(ResultBase, Generic[T]):
                     future.result(min(interval or DEFAULT_INTERVAL_S, deadline - time.monotonic()))
                 on_interval()
             return future.result(None if timeout is None else max(deadline - time.monotonic(), 0))
+        except BrokerTimeout:
+            raise
         except builtins.TimeoutError:
             raise TimeoutError(self._describe_timeout(timeout)) from None
         finally:
@@ -263,7 +266,7 @@ class AsyncResult(ResultBase, Generic[T]):
     def _describe_timeout(self, timeout: float | None) -> str:
         return (
             f"the result of task {self.id} did not arrive within {timeout:g} s; the task's "
-            f"state is {self.state}"
+            f"state is {self.app.replies.meta(self.id).status}"
         )
 
     def __await__(self) -> Generator[Any, None, T]:
@@ -519,7 +522,7 @@ class ResultSet(ResultBase, Generic[T]):
         if unused:
             check_unused("ResultSet.get", unused, "no_ack", "follow_parents")
         check_join_allowed(is_forbidden=disable_sync_subtasks)
-        deadline = None if timeout is None else time.monotonic() + timeout
+        deadline = Deadline(timeout)
         values = []
 
         def raise_if_any_failed() -> None:
@@ -531,10 +534,9 @@ class ResultSet(ResultBase, Generic[T]):
                     later.maybe_throw()
 
         for result in self.results:
-            remaining_s = None if deadline is None else max(deadline - time.monotonic(), 0)
-            values.append(
+            values.append(  # noqa: PERF401 - too long for a comprehension
                 result.get(
-                    remaining_s,
+                    deadline.remaining_s,
                     propagate=propagate,
                     interval=interval,
                     on_interval=raise_if_any_failed,
@@ -555,16 +557,18 @@ class ResultSet(ResultBase, Generic[T]):
 
     def iterate(self, timeout: float | None = None, *, propagate: bool = True) -> Iterator[T]:
         """Yield the values in the order of the calls."""
+        deadline = Deadline(timeout)
         for result in self.results:
-            yield cast("T", result.get(timeout, propagate=propagate))
+            yield cast("T", result.get(deadline.remaining_s, propagate=propagate))
 
     def iter_native(
         self, timeout: float | None = None, *_: object, **unused: object
     ) -> Iterator[tuple[str, Any]]:
         """Yield (ID, stored state) for each task. For a nested group, yield its results."""
         check_unused("ResultSet.iter_native", unused, "interval", "no_ack")
+        deadline = Deadline(timeout)
         for result in self.results:
-            result.get(timeout, propagate=False)
+            result.get(deadline.remaining_s, propagate=False)
             if isinstance(result, GroupResult):
                 yield result.id, result.results
             else:

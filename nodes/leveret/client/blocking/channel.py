@@ -34,6 +34,7 @@ from .deliveries import Deliveries
 from .interruptible import InterruptibleFuture
 from .message import Message
 from .publisher import Publisher
+from .waits import time_limit
 
 
 class Channel(ChannelDeclarations):
@@ -132,6 +133,12 @@ class Channel(ChannelDeclarations):
         if tracing.tracer is not None:
             properties = tracing.sent(exchange, routing_key, properties)
         header = header_template(properties).encode(len(data))
+        with time_limit(self._connection.timeout_s):
+            self._publish(exchange, routing_key, header, data, mandatory=mandatory)
+
+    def _publish(
+        self, exchange: str, routing_key: str, header: bytes, data: bytes, *, mandatory: bool
+    ) -> None:
         connection = self._connection
         if connection._core.blocked is not None:
             connection._wait_unblocked()
@@ -324,13 +331,14 @@ class Channel(ChannelDeclarations):
                 is_resumable=resumable,
             )
             deliveries = Deliveries(self, core, limit_or_inf(timeout_s))
-        try:
-            with self._connection._lock, self._connection._guard:
-                self._connection._flush()
-            self._connection._wait(core.started)
-        except BaseException:
-            deliveries.cancel()  # the consumer may still start
-            raise
+        with time_limit(self._connection.timeout_s):
+            try:
+                with self._connection._lock, self._connection._guard:
+                    self._connection._flush()
+                self._connection._wait(core.started)
+            except BaseException:
+                deliveries.cancel()  # the consumer may still start
+                raise
         return deliveries
 
     @property
@@ -477,7 +485,7 @@ class Channel(ChannelDeclarations):
         """Send a request, and wait for its reply.
 
         - `resend`: send the request again if the connection breaks. It may then be served twice.
-        - `timeout_s`: how long to wait. The default is the connection's timeout.
+        - `timeout_s`: how long the whole call may take. The default is the connection's timeout.
 
         Raises:
             Unroutable: no queue gets the request.
@@ -499,6 +507,19 @@ class Channel(ChannelDeclarations):
             b'42'
         """
         data, properties = encode_payload(body, properties or Properties(), headers)
+        timeout_s = self._connection.timeout_s if timeout_s is None else timeout_s
+        with time_limit(timeout_s):
+            return self._send_and_wait(data, routing_key, exchange, properties, resend=resend)
+
+    def _send_and_wait(
+        self,
+        data: bytes,
+        routing_key: str,
+        exchange: str,
+        properties: Properties | None,
+        *,
+        resend: bool,
+    ) -> Message:
         self._ensure_reply_consumer()
         core, connection = self._core, self._connection
         while True:
@@ -512,7 +533,7 @@ class Channel(ChannelDeclarations):
                     properties=request_properties,
                     mandatory=True,
                 )
-                answer = connection._wait(reply, timeout_s)
+                answer = connection._wait(reply, float("inf"))
             except ReplyLost as error:
                 if not resend:
                     raise copy_error(error) from None

@@ -38,6 +38,7 @@ from .connection_io import FLUSH_DELAY_S, ConnectionIO
 from .interruptible import interruptible_lock
 from .message import Message
 from .transport import SocketTransport, dial
+from .waits import time_left, time_limit
 
 log = logging.getLogger("leveret.client")
 
@@ -107,11 +108,12 @@ class Connection(ConnectionIO):
         _connections.add(self)
 
     def _open(self) -> None:
-        try:
-            self._wait_ready()
-        except BaseException:
-            self.close()
-            raise
+        with time_limit(self.timeout_s):
+            try:
+                self._wait_ready()
+            except BaseException:
+                self.close()
+                raise
 
     def __enter__(self) -> Self:
         return self
@@ -146,7 +148,7 @@ class Connection(ConnectionIO):
                 self._transport.wake()
         thread = self._thread
         if thread is not None and thread is not threading.current_thread():
-            thread.join(CLOSE_TIMEOUT_S)
+            thread.join(time_left(CLOSE_TIMEOUT_S))
 
     def channel(
         self,

@@ -6,18 +6,19 @@ import struct
 import threading
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
+from contextvars import Context
 from typing import Final, TypeVar
 
 from leveret.amqp import HEARTBEAT
 from leveret.client.base_connection import OUTPUT_BYTES_MAX, BaseConnection
 from leveret.client.core.connection import ConnectionCore, State
 from leveret.client.core.future import Future
-from leveret.client.errors import ClientError, ConnectionLost, Misuse, TimedOut
+from leveret.client.errors import ClientError, ConnectionLost, Misuse
 from leveret.client.reconnect import ReconnectPolicy
 
 from .interruptible import interruptible_lock, start_thread
 from .transport import SocketTransport
-from .waits import wait_for_lock
+from .waits import time_left, timed_out_error, wait_for_lock
 
 FLUSH_DELAY_S: Final = 0.02
 """Maximum time that output, such as acknowledgements, is buffered to form a batch."""
@@ -171,10 +172,10 @@ class ConnectionIO(BaseConnection):
                 if not future.is_done:
                     future.add_callback(wake)
             limit_s = self.timeout_s if timeout_s is None else timeout_s
-            if not future.is_done and not wait_for_lock(woken, limit_s):
+            if not future.is_done and not wait_for_lock(woken, time_left(limit_s)):
                 with self._lock:
                     future.remove_callback(wake)
-                raise TimedOut(f"the broker did not answer within {limit_s:g} s")
+                raise timed_out_error(limit_s)
         return future.result()
 
     def _wait_ready(self) -> None:
@@ -205,13 +206,16 @@ class ConnectionIO(BaseConnection):
         while (
             transport := self._transport
         ) is not None and transport.unsent_bytes > OUTPUT_BYTES_MAX:
+            if not time_left(FLUSH_DELAY_S):
+                raise timed_out_error(self.timeout_s)
             self._interruptible_sleep.wait(FLUSH_DELAY_S)
             self._core.check_open()
 
     def _ensure_thread(self) -> None:
         if self._thread is None and not self._core.is_closed:
+            # The thread must not inherit the time limit of the call that starts it.
             self._thread = threading.Thread(
-                target=self._connect_loop, name="leveret.client", daemon=True
+                target=Context().run, args=(self._connect_loop,), name="leveret.client", daemon=True
             )
             try:
                 start_thread(self._thread)

@@ -17,7 +17,7 @@ from leveret.client.errors import TimedOut
 from leveret.client.payloads import Payload, encode_payload
 
 from .declarations import ChannelRequests
-from .waits import wait_for_item
+from .waits import time_left, time_limit, wait_for_item
 
 
 class Publisher(BasePublisher[ChannelRequests]):
@@ -73,8 +73,11 @@ class Publisher(BasePublisher[ChannelRequests]):
             self._raise_new_failures()
         connection = self._connection
         if connection._core.blocked is not None:
-            connection._wait_unblocked()
-        if self.in_flight >= self._window:
+            with time_limit(connection.timeout_s):
+                connection._wait_unblocked()
+                if self.in_flight >= self._window:
+                    self._wait_for_confirms(self._window - 1)
+        elif self.in_flight >= self._window:
             self._wait_for_confirms(self._window - 1)
         if type(body) is not bytes or headers:
             body, properties = encode_payload(body, properties or self._properties, headers)
@@ -124,7 +127,7 @@ class Publisher(BasePublisher[ChannelRequests]):
             self._wakeups = SimpleQueue[None]()
         limit_s = self._connection.timeout_s
         try:
-            wait_for_item(self._wakeups, limit_s)
+            wait_for_item(self._wakeups, time_left(limit_s))
         except Empty:
             raise TimedOut(
                 f"{self.in_flight} messages were not confirmed within {limit_s:g} s"

@@ -7,7 +7,6 @@ the processes of both libraries can be mixed.
 from __future__ import annotations
 
 import logging
-import math
 import time
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -43,6 +42,7 @@ from leveret.tasks.calls.chord_queue import (
 )
 from leveret.tasks.calls.planner import chord_parts_queue
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
+from leveret.tasks.endpoint.deadlines import BrokerTimeout, Deadline
 from leveret.tasks.endpoint.operations import Operation, OperationChannel
 from leveret.tasks.endpoint.publish_planner import declare_once, declare_stream
 from leveret.tasks.endpoint.result_cache import SAVED, describe_run
@@ -334,6 +334,13 @@ class LeveretBackend(KeyValueStoreBackend):
 
     # Waiting
 
+    @contextmanager
+    def _timeout_error(self) -> Generator[None]:
+        try:
+            yield
+        except BrokerTimeout as error:
+            raise self.TimeoutError(f"The operation timed out: {error}.") from None
+
     def _arriving_metas(
         self, ids: Sequence[str], timeout: float | None, *, with_history: bool
     ) -> Generator[dict[str, Any] | None]:
@@ -342,20 +349,25 @@ class LeveretBackend(KeyValueStoreBackend):
         Raises:
             TimeoutError: Celery's, when `timeout` seconds have passed.
         """
-        deadline = time.monotonic() + (math.inf if timeout is None else timeout)
+        deadline = Deadline(timeout)
         wanted = set(ids)
         while True:
             # If the stream is deleted, start again. If the broker is unreachable, that read fails.
+            watch = partial(self._watch, ids, in_full=with_history)
             with (
                 _celery_errors(),
-                self._watch(ids, in_full=with_history) as (stored, receive),
+                self._timeout_error(),
+                deadline.enter(watch) as (
+                    stored,
+                    receive,
+                ),
                 suppress(exceptions.OperationalError),
             ):
                 for id_, current in self._current_metas(stored).items():
                     earlier = map(self._meta_of, stored.by_key[id_][:-1] if with_history else ())
                     yield from (one for one in earlier if one["status"] not in states.READY_STATES)
                     yield current
-                while (remaining_s := deadline - time.monotonic()) > 0:
+                while remaining_s := deadline.wait_s:
                     if (message := receive(min(remaining_s, INTERVAL_S))) is None:
                         yield None
                     elif (id_ := message.properties.correlation_id or "") in wanted:
@@ -366,7 +378,7 @@ class LeveretBackend(KeyValueStoreBackend):
                             if with_history
                             else self._current_metas(newest)[id_]
                         )
-            if time.monotonic() >= deadline:
+            if not deadline.wait_s:
                 raise self.TimeoutError("The operation timed out.")
             with_history = False
 

@@ -19,6 +19,7 @@ from leveret.tasks.config.configuration import Configuration, import_by_name
 from leveret.tasks.control import Control
 from leveret.tasks.endpoint.async_bridge import run_cooperatively
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.endpoint.given_connections import (
     CONNECTION_OPTIONS,
     other_urls,
@@ -120,14 +121,19 @@ class Producer(SignatureApp):
         return tables if tables.are_installed() else None
 
     def look_up(
-        self, task_id: str, timeout: float | None = None, *, is_poll: bool = False
+        self,
+        task_id: str,
+        timeout: float | None = None,
+        *,
+        is_poll: bool = False,
+        deadline: Deadline = NO_DEADLINE,
     ) -> TaskMeta:
         if (tables := self.tables) and not self.replies.has_final_state(task_id):
             if timeout is not None:
                 self._load_other_results([task_id])
             elif (found := tables.load_final_state(self.conf, task_id)) is not None:
                 return cast("TaskMeta", found)  # not cached: the row may be edited or deleted
-        return super().look_up(task_id, timeout, is_poll=is_poll)
+        return super().look_up(task_id, timeout, is_poll=is_poll, deadline=deadline)
 
     @property
     def _has_other_results(self) -> bool:

@@ -32,6 +32,7 @@ from leveret.client import Queue as DeclaredQueue
 from leveret.client.any_client import run_blocking
 from leveret.client.blocking import Channel, Connection, Deliveries, Message, connect
 from leveret.client.blocking.interruptible import interruptible_lock
+from leveret.client.blocking.waits import time_left, time_limit
 from leveret.client.core import stream_keys
 from leveret.client.core.message import BaseMessage
 from leveret.extensions.key_watches import WATCH_ARGUMENT
@@ -43,6 +44,7 @@ from leveret.tasks.routing import Exchange, Queue
 from . import publish_planner
 from .async_bridge import await_future_with_timeout, run_in_thread
 from .batch import OutgoingBatch, OutgoingMessage
+from .deadlines import Deadline
 from .direct_reply import DirectReplyReceiver, result_store_wait_s
 from .operations import Operation, OperationChannel
 from .publish_planner import (
@@ -246,7 +248,7 @@ class BlockingTransport:
         Raises:
             ClientError: the request failed for another reason, or the timeout has passed.
         """
-        deadline = time.monotonic() + self._timeout_s
+        deadline = time.monotonic() + time_left(self._timeout_s)
         while True:
             try:
                 return request()
@@ -313,8 +315,11 @@ class BlockingTransport:
         for _ in batch.step_through_chunks():
             self._check_connection()
             try:
-                self._ensure_channel()
-                run_blocking(self._planner.send(batch, self._declare_for, self._publish_and_wait))
+                with time_limit(self._timeout_s):
+                    self._ensure_channel()
+                    run_blocking(
+                        self._planner.send(batch, self._declare_for, self._publish_and_wait)
+                    )
             except (ClientError, TimeoutError) as error:
                 raise self._to_operational_error(error) from error
 
@@ -323,9 +328,12 @@ class BlockingTransport:
         for _ in batch.step_through_chunks():
             self._check_connection()
             try:
-                if self._channel is None or self._pid != os.getpid():
-                    await run_in_thread(self._ensure_channel)
-                await self._planner.send(batch, self._declare_in_thread, self._publish_and_await)
+                with time_limit(self._timeout_s):
+                    if self._channel is None or self._pid != os.getpid():
+                        await run_in_thread(self._ensure_channel)
+                    await self._planner.send(
+                        batch, self._declare_in_thread, self._publish_and_await
+                    )
             except (ClientError, TimeoutError) as error:
                 raise self._to_operational_error(error) from error
 
@@ -335,8 +343,7 @@ class BlockingTransport:
     async def _publish_and_wait(self, batch: OutgoingBatch) -> list[BaseException | None]:
         sent = self._publish(batch)
         try:
-            timeout_s = min(self._timeout_s, threading.TIMEOUT_MAX)
-            return [confirm.exception(timeout_s) for _, confirm in sent]
+            return [confirm.exception(time_left(threading.TIMEOUT_MAX)) for _, confirm in sent]
         except BaseException:
             _cancel_unconfirmed(sent)
             raise
@@ -346,7 +353,7 @@ class BlockingTransport:
         try:
             for _, confirm in sent:
                 with suppress(ClientError):
-                    await await_future_with_timeout(confirm, self._timeout_s)
+                    await await_future_with_timeout(confirm, time_left(self._timeout_s))
             return [confirm.exception(0) for _, confirm in sent]
         finally:
             _cancel_unconfirmed(sent)
@@ -443,26 +450,33 @@ class BlockingTransport:
 
         deliveries.hand_to(on_message, on_consumer_end)
 
-    def read_states(
-        self, task_id: str, timeout_s: float | None = None, *, is_poll: bool = False
+    def follow_states(
+        self, task_id: str, timeout_s: float, deadline: Deadline
     ) -> Generator[BaseMessage]:
-        """Yield a task's state messages from the result stream.
-
-        timeout_s: how long to wait for further states. None reads only what is stored now.
+        """Yield a task's stored state messages, and those that arrive within `timeout_s`.
 
         Raises:
-            LongHistory: with `is_poll` and no timeout, the task has many states.
             OperationalError: the broker is unreachable.
         """
-        deadline = time.monotonic() + (timeout_s or 0)
+        end_s = time.monotonic() + timeout_s
+        read = partial(read_stored, keys=[task_id], cancels=False)
+        with deadline.enter(lambda: self.watch(partial(read, has_index=self.has_stream_index))) as (
+            stored,
+            receive,
+        ):
+            yield from stored.by_key.get(task_id, [])
+            while (message := receive(end_s - time.monotonic())) is not None:
+                if message.properties.correlation_id == task_id:
+                    yield message
+
+    def read_states(self, task_id: str, *, is_poll: bool = False) -> Generator[BaseMessage]:
+        """Yield a task's stored state messages from the result stream.
+
+        Raises:
+            LongHistory: with `is_poll`, the task has many states.
+            OperationalError: the broker is unreachable.
+        """
         read = partial(read_stored, keys=[task_id], has_index=self.has_stream_index)
-        if timeout_s is not None:
-            with self.watch(partial(read, cancels=False)) as (stored, receive):
-                yield from stored.by_key.get(task_id, [])
-                while (message := receive(deadline - time.monotonic())) is not None:
-                    if message.properties.correlation_id == task_id:
-                        yield message
-            return
         poll = partial(poll_stored, keys=[task_id], has_index=self.has_stream_index)
         stored = self.run_on_idle_channel(poll if is_poll else read)
         messages = stored.by_key.get(task_id, [])

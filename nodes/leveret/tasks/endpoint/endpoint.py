@@ -32,6 +32,7 @@ from .async_bridge import await_future, run_in_thread
 from .async_transport import AsyncTransport
 from .batch import OutgoingBatch
 from .blocking_transport import BlockingTransport
+from .deadlines import NO_DEADLINE, Deadline
 from .direct_reply import result_store_wait_s
 from .result_cache import SAVED, SMALL_RESULT_BYTES_MAX, ResultCache, state_message
 from .result_queue import DELETE_HEADER, ResultQueue, choose_result_queue
@@ -282,22 +283,32 @@ class Endpoint:
             self.replies.fail_waiters(error)
 
     def look_up(
-        self, task_id: str, timeout: float | None = None, *, is_poll: bool = False
+        self,
+        task_id: str,
+        timeout: float | None = None,
+        *,
+        is_poll: bool = False,
+        deadline: Deadline = NO_DEADLINE,
     ) -> TaskMeta:
         """Return a task's state, reading it from the broker if this process may not have it.
 
         timeout: how long to wait for the task to finish. None reads only the current state.
         is_poll: the state's `history` may be incomplete.
+        deadline: limits the requests that start a wait.
         """
         if (
             self.has_results
             and not self._receives_states_of(task_id)
             and not self.replies.has_final_state(task_id)
-            and self.reply_to() == RESULT_STREAM
+            and self._reply_to_within(deadline) == RESULT_STREAM
         ):
             _pin = self.replies.pin(task_id)  # otherwise a large result isn't cached
+            if timeout is None:
+                replies = self.link.read_states(task_id, is_poll=is_poll)
+            else:
+                replies = self.link.follow_states(task_id, timeout, deadline)
             try:
-                with closing(self.link.read_states(task_id, timeout, is_poll=is_poll)) as replies:
+                with closing(replies):
                     for reply in replies:
                         self.take_reply(reply)
                         if self.replies.has_final_state(task_id):
@@ -313,6 +324,15 @@ class Endpoint:
             meta.history = self._decode_states(task_id, self.link.read_states(task_id)).history
             meta.is_history_partial = False
         return meta
+
+    def _reply_to_within(self, deadline: Deadline) -> str | None:
+        return self.reply_to() if self._consumed_result_queue() else deadline.run(self.reply_to)
+
+    def _deadline(self, timeout: float | None) -> Deadline:
+        """Start the timeout of a blocking call that uses `_send` or `_run_operation`."""
+        transport = self._async_transport
+        is_in_loop = transport is not None and transport.background.is_in_loop_thread
+        return Deadline(timeout, is_in_loop=is_in_loop)
 
     def _decode_states(self, task_id: str, replies: Iterable[BaseMessage]) -> TaskMeta:
         cache = ResultCache()

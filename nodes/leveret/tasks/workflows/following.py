@@ -84,9 +84,9 @@ class RunStates:
 
     def _ask_within(self, timeout_s: float) -> TaskMeta | StoredState | None:
         """Ask in another thread, so that the time-out holds while a node stalls."""
-        # An opened app may need this very thread for its event loop.
+        # The shared threads don't know the caller's opened app, whose loop may need this thread.
         if not 0 < timeout_s < threading.TIMEOUT_MAX or self._app._async_transport is not None:
-            return self._ask_blocking()
+            return self._app._deadline(timeout_s).run(self._ask_blocking)
         answer = _threads(os.getpid()).submit(self._ask_blocking)
         try:
             return answer.result(timeout_s)

@@ -17,6 +17,7 @@ from leveret.client import NotFound
 from leveret.client.loops import current_loop
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.records import Record
+from leveret.tasks.endpoint.deadlines import Deadline
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.exceptions import (
     OperationalError,
@@ -45,7 +46,7 @@ class ResultWaiter:
         self._answer = answer
         self._watch = watch
 
-    def get(self, timeout: float | None) -> Any:
+    def get(self, deadline: Deadline) -> Any:
         """Block until the run ends. Return its value, or raise its exception."""
         began_s, check_after_s = time.monotonic(), FIRST_CHECK_S
 
@@ -59,14 +60,14 @@ class ResultWaiter:
                 )
 
         try:
-            return self._answer.get(timeout, on_interval=check_if_due)
+            return self._answer.get(deadline.remaining_s, on_interval=check_if_due)
         except TimeoutError:
             if not self._app.replies.has_final_state(self._answer.id):
                 workflow, id_ = records.split_history_queue_name(self._run)
                 raise TimeoutError(
-                    f"run {id_} of {workflow} did not end within {timeout:g} s. It may still be "
-                    "running, lack a worker, or be paused, for example because its history was "
-                    "purged. `leveret ctl list_runs` shows its state"
+                    f"run {id_} of {workflow} did not end within {deadline.timeout_s:g} s. It may "
+                    "still be running, lack a worker, or be paused, for example because its "
+                    "history was purged. `leveret ctl list_runs` shows its state"
                 ) from None
         return self._answer.get()
 

@@ -23,6 +23,7 @@ from leveret.task_protocol.ids import new_id, new_untagged_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.deadlines import Deadline
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.unique_keys import check_key_option, key_value
 from leveret.tasks.endpoint.updates import Update, Updates
@@ -339,9 +340,10 @@ class Run(Generic[T]):
 
     def result(self, timeout: float | None = None) -> T:
         """Wait for the end of the run. Return its value, or raise its exception."""
+        deadline = self._deadline(timeout)
         answer, watch = self._result, self._make_record(records.WATCH)
         if answer is None:
-            stored = self._app._run_operation(self._read_with_end)
+            stored = deadline.run(partial(self._app._run_operation, self._read_with_end))
             if stored and (end := decode_end(stored, self._app.conf)):
                 return self._value_or_raise(end)
             if timeout is not None:
@@ -349,10 +351,9 @@ class Run(Generic[T]):
             if (answer := self._pending_answer(stored, watch)) is None:
                 if timeout is not None and stored:
                     watch.due_ms += WATCH_REUSE_MS
-                answer = self._prepare_reply(watch)
-                self._send(watch)
+                answer = deadline.run(partial(self._send_request, watch))
                 self._remember_watch(stored, watch)
-        return self._typed(self._waiter(answer, watch).get(timeout))
+        return self._typed(self._waiter(answer, watch).get(deadline))
 
     def __await__(self) -> Generator[Any, None, T]:
         return self._await_result().__await__()
@@ -434,8 +435,8 @@ class Run(Generic[T]):
         as_type: object = Any,
     ) -> Any:
         """Send a signal, and return the run's answer to it, converted to `as_type`."""
-        answer = self._request(self._make_record(records.SIGNAL, name, payload), timeout)
-        return convert_to(answer, as_type)
+        record = self._make_record(records.SIGNAL, name, payload)
+        return convert_to(self._request(record, self._deadline(timeout)), as_type)
 
     async def update_async(
         self,
@@ -452,8 +453,8 @@ class Run(Generic[T]):
         self, name: str, *args: object, timeout: float = ANSWER_TIMEOUT_S, as_type: object = Any
     ) -> Any:
         """Call a function that the run has marked with `@flow.query`, and return its value."""
-        answer = self._request(self._make_record(records.QUERY, name, args), timeout)
-        return convert_to(answer, as_type)
+        record = self._make_record(records.QUERY, name, args)
+        return convert_to(self._request(record, self._deadline(timeout)), as_type)
 
     async def query_async(self, name: str, *args: object, as_type: object = Any) -> Any:
         """Call one of the run's query functions from trio or asyncio code, and return its value."""
@@ -462,13 +463,18 @@ class Run(Generic[T]):
 
     def status(self, *, timeout: float = ANSWER_TIMEOUT_S) -> str:
         """Return whether the run is RUNNING or PAUSED, or has ended with SUCCESS or FAILURE."""
-        stored = self._app._run_operation(partial(read_state, self._history_queue))
+        deadline = self._deadline(timeout)
+        read = partial(read_state, self._history_queue)
+        stored = deadline.run(partial(self._app._run_operation, read))
         if stored is None:
-            return str(self.query("", timeout=timeout))
+            return str(self._request(self._make_record(records.QUERY, "", ()), deadline))
         wait_s = self._take_input_wait_s(stored)
-        if wait_s and self._app._run_operation(partial(has_worker, self._workflow.name)):
-            with suppress(TimeoutError):
-                return str(self.query("", timeout=min(wait_s, timeout or wait_s)))
+        ask = partial(self._app._run_operation, partial(has_worker, self._workflow.name))
+        with suppress(TimeoutError):
+            if wait_s and deadline.run(ask):
+                if timeout:
+                    wait_s = min(wait_s, deadline.wait_s)
+                return str(self.query("", timeout=wait_s))
         return stored.status
 
     async def status_async(self) -> str:
@@ -561,10 +567,24 @@ class Run(Generic[T]):
         answer._keeps_tags = True
         return answer
 
-    def _request(self, record: Record, timeout: float | None) -> Any:
+    def _deadline(self, timeout: float | None) -> Deadline:
+        if send_guard.get() is not None:  # a workflow's code must stay in its thread
+            return Deadline(timeout, is_in_loop=True)
+        return self._app._deadline(timeout)
+
+    def _send_request(self, record: Record) -> AsyncResult[Any]:
         answer = self._prepare_reply(record)
         self._send(record)
-        return answer.get(timeout)
+        return answer
+
+    def _request(self, record: Record, deadline: Deadline) -> Any:
+        answer = deadline.run(partial(self._send_request, record))
+        try:
+            return answer.get(deadline.remaining_s)
+        except TimeoutError:
+            if not self._app.replies.has_final_state(answer.id):
+                raise TimeoutError(answer._describe_timeout(deadline.timeout_s)) from None
+        return answer.get()
 
     async def _request_async(self, record: Record) -> Any:
         await self._app._prepare_reply_to()

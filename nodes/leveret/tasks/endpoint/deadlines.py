@@ -1,0 +1,96 @@
+"""Makes a blocking call's timeout cover its requests to the broker.
+
+The requests run in another thread, and the caller stops waiting for them. They aren't interrupted,
+because they may be setting up the connection that all callers share.
+"""
+
+from __future__ import annotations
+
+import builtins
+import threading
+import time
+from collections.abc import Callable, Generator
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextvars import copy_context
+from math import inf
+from typing import Final, TypeVar
+
+import outcome
+
+from leveret.client.blocking.interruptible import InterruptibleFuture, start_thread
+from leveret.tasks.exceptions import (
+    OperationalError,
+    TimeoutError,  # noqa: A004 - Celery's name
+)
+
+T = TypeVar("T")
+REQUESTS_MIN_S: Final = 2.0
+"""The least time that the broker gets, so that `get(timeout=0)` still finds a stored result."""
+
+
+class BrokerTimeout(TimeoutError, OperationalError):
+    """The broker didn't answer before a call's deadline."""
+
+
+class Deadline:
+    """The end of a call's timeout, which starts now.
+
+    is_in_loop: this thread runs the event loop of an opened app. Another thread's requests would
+        need that loop, so they run in this thread.
+    """
+
+    def __init__(
+        self, timeout: float | None, *, is_in_loop: bool = False, min_s: float = REQUESTS_MIN_S
+    ) -> None:
+        self._began_s = time.monotonic()
+        self.timeout_s = inf if timeout is None else timeout
+        self._requests_s = inf if is_in_loop else max(self.timeout_s, min_s)
+
+    @property
+    def remaining_s(self) -> float | None:
+        """The rest of the timeout, or None if there is none."""
+        return None if self.timeout_s >= threading.TIMEOUT_MAX else self.wait_s
+
+    @property
+    def wait_s(self) -> float:
+        """The rest of the timeout, which may be infinite."""
+        return max(self._began_s + self.timeout_s - time.monotonic(), 0)
+
+    def run(self, requests: Callable[[], T], undo: Callable[[], object] = lambda: None) -> T:
+        """Return the value of `requests`. If the caller has left by their end, call `undo`.
+
+        Raises:
+            BrokerTimeout: the deadline has passed. The requests may still take effect.
+        """
+        if self._requests_s >= threading.TIMEOUT_MAX:
+            return requests()
+        done: Future[outcome.Outcome[T]] = InterruptibleFuture()
+        context = copy_context()
+        thread = threading.Thread(
+            target=lambda: done.set_result(outcome.capture(context.run, requests)),
+            name="leveret.tasks request",
+            daemon=True,
+        )
+        try:
+            start_thread(thread)
+            done.result(max(self._began_s + self._requests_s - time.monotonic(), 0))
+        except BaseException as error:
+            done.add_done_callback(lambda _: undo())
+            if type(error) is builtins.TimeoutError:
+                raise BrokerTimeout(
+                    f"the broker did not answer within {self._requests_s:g} s"
+                ) from None
+            raise
+        return done.result().unwrap()
+
+    @contextmanager
+    def enter(self, open_block: Callable[[], AbstractContextManager[T]]) -> Generator[T]:
+        """Like `run`, for a block whose start makes requests."""
+        stack = ExitStack()
+        value = self.run(lambda: stack.enter_context(open_block()), stack.close)
+        with stack:
+            yield value
+
+
+NO_DEADLINE: Final = Deadline(None)
