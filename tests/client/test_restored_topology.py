@@ -225,7 +225,9 @@ def test_deleted_exchanges_are_forgotten_once_their_consumers_have_ended():
             spec.ExchangeBind(destination=inner, source=outer),
             spec.QueueBind(queue=queue, exchange=inner),
         ):
-            topology.record(method, spec.QueueDeclareOk(queue=queue))
+            topology.record(
+                method, spec.QueueDeclareOk(queue=queue, message_count=0, consumer_count=0)
+            )
         topology.add_consumer(queue)
         topology.on_deleted(EXCHANGE, inner)
         topology.on_deleted(EXCHANGE, outer)

@@ -631,7 +631,7 @@ async def test_blocked_senders_time_out_whatever_the_window(autojump_clock: Mock
                 nursery.start_soon(send)
 
 
-async def test_an_alarm_and_the_confirm_each_get_the_whole_timeout(
+async def test_an_alarm_and_the_confirm_share_the_timeout(
     autojump_clock: MockClock,
 ) -> None:
     cluster = FakeCluster()
@@ -651,7 +651,7 @@ async def test_an_alarm_and_the_confirm_each_get_the_whole_timeout(
             await loops.sleep(4)
             cluster.block(None)
 
-        assert loops.current_time() - begin == pytest.approx(9)
+        assert loops.current_time() - begin == pytest.approx(5)
 
 
 async def test_a_node_that_is_cut_off_from_its_cluster_is_left(

@@ -38,7 +38,7 @@ class Topology:
         self._bindings_of: dict[Resource, dict[_BindingKey, None]] = {}
         self._consumer_counts: dict[str, int] = {}
         self.deleted: set[Resource] = set()
-        """What is gone at the broker, but is kept while a consumer here depends on it."""
+        """The deleted queues and exchanges that are kept, because a consumer depends on them."""
         self._needed_count = 0
         """The size of `deleted` after the last search for unneeded exchanges."""
         self.recent_deletions = RecentDeletions()

@@ -18,7 +18,7 @@ from kombu.transport import pyamqp
 
 @dataclass(slots=True)
 class _Backlog:
-    """What a connection has received for its consumers during publishes."""
+    """The deliveries and cancels that a connection has received during publishes."""
 
     publishes: int = 0
     events: deque[tuple[Any, Callable[..., None], tuple[Any, ...]]] = field(default_factory=deque)
