@@ -23,7 +23,9 @@ _ANY_LOOP_FIXTURES: Final = frozenset({"leveret_broker", "leveret_cluster", "lev
 def pytest_plugin_registered(plugin: object, manager: pytest.PytestPluginManager) -> None:
     """Add the fixtures for trio only if pytest-trio is active, because they import trio."""
     if isinstance(plugin, ModuleType) and plugin.__name__ == "pytest_trio.plugin":
-        manager.import_plugin(f"{__name__}.trio_fixtures")
+        from . import trio_fixtures  # noqa: PLC0415 - see above
+
+        manager.register(trio_fixtures)
 
 
 def _is_unclaimed(item: pytest.Item) -> bool:

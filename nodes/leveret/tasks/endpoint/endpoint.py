@@ -328,7 +328,7 @@ class Endpoint:
     def _reply_to_within(self, deadline: Deadline) -> str | None:
         return self.reply_to() if self._consumed_result_queue() else deadline.run(self.reply_to)
 
-    def _deadline(self, timeout: float | None) -> Deadline:
+    def _start_deadline(self, timeout: float | None) -> Deadline:
         """Start the timeout of a blocking call that uses `_send` or `_run_operation`."""
         transport = self._async_transport
         is_in_loop = transport is not None and transport.background.is_in_loop_thread

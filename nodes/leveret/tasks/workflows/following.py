@@ -86,7 +86,7 @@ class RunStates:
         """Ask in another thread, so that the time-out holds while a node stalls."""
         # The shared threads don't know the caller's opened app, whose loop may need this thread.
         if not 0 < timeout_s < threading.TIMEOUT_MAX or self._app._async_transport is not None:
-            return self._app._deadline(timeout_s).run(self._ask_blocking)
+            return self._app._start_deadline(timeout_s).run(self._ask_blocking)
         answer = _threads(os.getpid()).submit(self._ask_blocking)
         try:
             return answer.result(timeout_s)

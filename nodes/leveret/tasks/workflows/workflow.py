@@ -340,7 +340,7 @@ class Run(Generic[T]):
 
     def result(self, timeout: float | None = None) -> T:
         """Wait for the end of the run. Return its value, or raise its exception."""
-        deadline = self._deadline(timeout)
+        deadline = self._start_deadline(timeout)
         answer, watch = self._result, self._make_record(records.WATCH)
         if answer is None:
             stored = deadline.run(partial(self._app._run_operation, self._read_with_end))
@@ -436,7 +436,7 @@ class Run(Generic[T]):
     ) -> Any:
         """Send a signal, and return the run's answer to it, converted to `as_type`."""
         record = self._make_record(records.SIGNAL, name, payload)
-        return convert_to(self._request(record, self._deadline(timeout)), as_type)
+        return convert_to(self._request(record, self._start_deadline(timeout)), as_type)
 
     async def update_async(
         self,
@@ -454,7 +454,7 @@ class Run(Generic[T]):
     ) -> Any:
         """Call a function that the run has marked with `@flow.query`, and return its value."""
         record = self._make_record(records.QUERY, name, args)
-        return convert_to(self._request(record, self._deadline(timeout)), as_type)
+        return convert_to(self._request(record, self._start_deadline(timeout)), as_type)
 
     async def query_async(self, name: str, *args: object, as_type: object = Any) -> Any:
         """Call one of the run's query functions from trio or asyncio code, and return its value."""
@@ -463,7 +463,7 @@ class Run(Generic[T]):
 
     def status(self, *, timeout: float = ANSWER_TIMEOUT_S) -> str:
         """Return whether the run is RUNNING or PAUSED, or has ended with SUCCESS or FAILURE."""
-        deadline = self._deadline(timeout)
+        deadline = self._start_deadline(timeout)
         read = partial(read_state, self._history_queue)
         stored = deadline.run(partial(self._app._run_operation, read))
         if stored is None:
@@ -567,10 +567,10 @@ class Run(Generic[T]):
         answer._keeps_tags = True
         return answer
 
-    def _deadline(self, timeout: float | None) -> Deadline:
+    def _start_deadline(self, timeout: float | None) -> Deadline:
         if send_guard.get() is not None:  # a workflow's code must stay in its thread
             return Deadline(timeout, is_in_loop=True)
-        return self._app._deadline(timeout)
+        return self._app._start_deadline(timeout)
 
     def _send_request(self, record: Record) -> AsyncResult[Any]:
         answer = self._prepare_reply(record)
