@@ -25,11 +25,9 @@ def test_a_blocking_call_ends_while_the_broker_is_away(leveret_broker, has_calle
             channel.call(b"", "rpc", timeout_s=0.05, resend=resend)
 
 
-def test_the_earliest_time_limit_applies_until_its_block_ends():
-    with waits.time_limit(3600):
-        with waits.time_limit(0), waits.time_limit(7200):
-            assert 0 == waits.time_left(1)
-        assert 1 == waits.time_left(1)
+def test_the_earliest_time_limit_applies_until_its_call_ends():
+    assert 0 == waits.run_within(0, waits.run_within, 3600, waits.time_left, 1)
+    assert 1 == waits.time_left(1)
 
 
 async def test_connecting_ends_at_the_timeout():

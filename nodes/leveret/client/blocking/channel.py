@@ -34,7 +34,7 @@ from .deliveries import Deliveries
 from .interruptible import InterruptibleFuture
 from .message import Message
 from .publisher import Publisher
-from .waits import time_limit
+from .waits import run_within
 
 
 class Channel(ChannelDeclarations):
@@ -133,8 +133,15 @@ class Channel(ChannelDeclarations):
         if tracing.tracer is not None:
             properties = tracing.sent(exchange, routing_key, properties)
         header = header_template(properties).encode(len(data))
-        with time_limit(self._connection.timeout_s):
-            self._publish(exchange, routing_key, header, data, mandatory=mandatory)
+        run_within(
+            self._connection.timeout_s,
+            self._publish,
+            exchange,
+            routing_key,
+            header,
+            data,
+            mandatory=mandatory,
+        )
 
     def _publish(
         self, exchange: str, routing_key: str, header: bytes, data: bytes, *, mandatory: bool
@@ -331,14 +338,16 @@ class Channel(ChannelDeclarations):
                 is_resumable=resumable,
             )
             deliveries = Deliveries(self, core, limit_or_inf(timeout_s))
-        with time_limit(self._connection.timeout_s):
-            try:
-                with self._connection._lock, self._connection._guard:
-                    self._connection._flush()
-                self._connection._wait(core.started)
-            except BaseException:
-                deliveries.cancel()  # the consumer may still start
-                raise
+        try:
+            with self._connection._lock, self._connection._guard:
+                self._connection._flush()
+            self._connection._wait(core.started)
+        except TimedOut:
+            deliveries._cancel_soon()  # the consumer may still start
+            raise
+        except BaseException:
+            deliveries.cancel()
+            raise
         return deliveries
 
     @property
@@ -508,8 +517,9 @@ class Channel(ChannelDeclarations):
         """
         data, properties = encode_payload(body, properties or Properties(), headers)
         timeout_s = self._connection.timeout_s if timeout_s is None else timeout_s
-        with time_limit(timeout_s):
-            return self._send_and_wait(data, routing_key, exchange, properties, resend=resend)
+        return run_within(
+            timeout_s, self._send_and_wait, data, routing_key, exchange, properties, resend=resend
+        )
 
     def _send_and_wait(
         self,

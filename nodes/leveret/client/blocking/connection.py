@@ -38,7 +38,7 @@ from .connection_io import FLUSH_DELAY_S, ConnectionIO
 from .interruptible import interruptible_lock
 from .message import Message
 from .transport import SocketTransport, dial
-from .waits import time_left, time_limit
+from .waits import run_within, time_left
 
 log = logging.getLogger("leveret.client")
 
@@ -108,12 +108,14 @@ class Connection(ConnectionIO):
         _connections.add(self)
 
     def _open(self) -> None:
-        with time_limit(self.timeout_s):
-            try:
-                self._wait_ready()
-            except BaseException:
-                self.close()
-                raise
+        run_within(self.timeout_s, self._open_or_close)
+
+    def _open_or_close(self) -> None:
+        try:
+            self._wait_ready()
+        except BaseException:
+            self.close()
+            raise
 
     def __enter__(self) -> Self:
         return self

@@ -17,7 +17,7 @@ from leveret.client.errors import TimedOut
 from leveret.client.payloads import Payload, encode_payload
 
 from .declarations import ChannelRequests
-from .waits import time_left, time_limit, wait_for_item
+from .waits import run_within, time_left, wait_for_item
 
 
 class Publisher(BasePublisher[ChannelRequests]):
@@ -72,13 +72,8 @@ class Publisher(BasePublisher[ChannelRequests]):
         if len(self.failed) > self._reported_failure_count:
             self._raise_new_failures()
         connection = self._connection
-        if connection._core.blocked is not None:
-            with time_limit(connection.timeout_s):
-                connection._wait_unblocked()
-                if self.in_flight >= self._window:
-                    self._wait_for_confirms(self._window - 1)
-        elif self.in_flight >= self._window:
-            self._wait_for_confirms(self._window - 1)
+        if connection._core.blocked is not None or self.in_flight >= self._window:
+            run_within(connection.timeout_s, self._wait_for_room)
         if type(body) is not bytes or headers:
             body, properties = encode_payload(body, properties or self._properties, headers)
         if tracing.tracer is not None:
@@ -114,6 +109,11 @@ class Publisher(BasePublisher[ChannelRequests]):
         self._wait_for_confirms(0)
         if len(self.failed) > self._reported_failure_count:
             self._raise_new_failures()
+
+    def _wait_for_room(self) -> None:
+        self._connection._wait_unblocked()
+        if self.in_flight >= self._window:
+            self._wait_for_confirms(self._window - 1)
 
     def _wait_for_confirms(self, in_flight: int) -> None:
         """Flush the output, and wait until at most `in_flight` messages are unconfirmed."""

@@ -9,40 +9,36 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Generator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from contextvars import ContextVar
+from collections.abc import Callable
+from contextlib import suppress
+from contextvars import ContextVar, copy_context
 from queue import Empty, SimpleQueue
-from typing import Final, TypeVar
+from typing import Final, ParamSpec, TypeVar
 
 from leveret.client.errors import TimedOut
 
 SIGNAL_CHECK_INTERVAL_S: Final = 1.0
 
+P = ParamSpec("P")
 T = TypeVar("T")
 
 _limit: Final = ContextVar("leveret_time_limit", default=(math.inf, math.inf))
 """The deadline of the current call, and the timeout that it comes from."""
-_NO_LIMIT: Final = nullcontext()
 
 
-def time_limit(timeout_s: float) -> AbstractContextManager[None]:
-    """Make a block's waits for the broker share one timeout. Run no code of the user in it."""
-    return _NO_LIMIT if timeout_s == math.inf else _limited(timeout_s)
-
-
-@contextmanager
-def _limited(timeout_s: float) -> Generator[None]:
-    outer = _limit.get()
-    try:
-        _limit.set(min(outer, (time.monotonic() + timeout_s, timeout_s)))
-        yield
-    finally:
-        _limit.set(outer)
+def run_within(
+    timeout_s: float, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+) -> T:
+    """Call `function`, whose waits for the broker share one timeout."""
+    if timeout_s == math.inf:
+        return function(*args, **kwargs)
+    context = copy_context()  # so that no interruption can leave the limit behind
+    context.run(_limit.set, min(_limit.get(), (time.monotonic() + timeout_s, timeout_s)))
+    return context.run(function, *args, **kwargs)
 
 
 def time_left(timeout_s: float) -> float:
-    """Return how long a wait with this timeout may take within the current `time_limit`."""
+    """Return how long a wait with this timeout may take inside `run_within`."""
     return max(min(timeout_s, _limit.get()[0] - time.monotonic()), 0)
 
 

@@ -32,7 +32,7 @@ from leveret.client import Queue as DeclaredQueue
 from leveret.client.any_client import run_blocking
 from leveret.client.blocking import Channel, Connection, Deliveries, Message, connect
 from leveret.client.blocking.interruptible import interruptible_lock
-from leveret.client.blocking.waits import time_left, time_limit
+from leveret.client.blocking.waits import run_within, time_left
 from leveret.client.core import stream_keys
 from leveret.client.core.message import BaseMessage
 from leveret.extensions.key_watches import WATCH_ARGUMENT
@@ -315,30 +315,34 @@ class BlockingTransport:
         for _ in batch.step_through_chunks():
             self._check_connection()
             try:
-                with time_limit(self._timeout_s):
-                    self._ensure_channel()
-                    run_blocking(
-                        self._planner.send(batch, self._declare_for, self._publish_and_wait)
-                    )
+                run_within(self._timeout_s, self._send_chunk, batch)
             except (ClientError, TimeoutError) as error:
                 raise self._to_operational_error(error) from error
+
+    def _send_chunk(self, batch: OutgoingBatch) -> None:
+        self._ensure_channel()
+        run_blocking(self._planner.send(batch, self._declare_for, self._publish_and_wait))
 
     async def send_async(self, batch: OutgoingBatch) -> None:
         """Publish messages from trio or asyncio code, and wait for the broker's confirms."""
         for _ in batch.step_through_chunks():
             self._check_connection()
             try:
-                with time_limit(self._timeout_s):
-                    if self._channel is None or self._pid != os.getpid():
-                        await run_in_thread(self._ensure_channel)
-                    await self._planner.send(
-                        batch, self._declare_in_thread, self._publish_and_await
-                    )
+                await self._send_chunk_async(batch)
             except (ClientError, TimeoutError) as error:
                 raise self._to_operational_error(error) from error
 
-    async def _declare_in_thread(self, batch: OutgoingBatch) -> None:
-        await run_in_thread(lambda: run_blocking(self._declare_for(batch)))
+    async def _send_chunk_async(self, batch: OutgoingBatch) -> None:
+        deadline = Deadline(self._timeout_s)
+
+        async def declare(batch: OutgoingBatch) -> None:
+            await run_in_thread(
+                lambda: run_within(deadline.wait_s, run_blocking, self._declare_for(batch))
+            )
+
+        if self._channel is None or self._pid != os.getpid():
+            await run_in_thread(partial(run_within, self._timeout_s, self._ensure_channel))
+        await self._planner.send(batch, declare, partial(self._publish_and_await, deadline))
 
     async def _publish_and_wait(self, batch: OutgoingBatch) -> list[BaseException | None]:
         sent = self._publish(batch)
@@ -348,12 +352,14 @@ class BlockingTransport:
             _cancel_unconfirmed(sent)
             raise
 
-    async def _publish_and_await(self, batch: OutgoingBatch) -> list[BaseException | None]:
+    async def _publish_and_await(
+        self, deadline: Deadline, batch: OutgoingBatch
+    ) -> list[BaseException | None]:
         sent = self._publish(batch)
         try:
             for _, confirm in sent:
                 with suppress(ClientError):
-                    await await_future_with_timeout(confirm, time_left(self._timeout_s))
+                    await await_future_with_timeout(confirm, deadline.wait_s)
             return [confirm.exception(0) for _, confirm in sent]
         finally:
             _cancel_unconfirmed(sent)
