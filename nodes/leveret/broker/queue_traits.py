@@ -14,6 +14,7 @@ from leveret.catalog.delay_queues import delaying_exchange
 from leveret.catalog.model import DELAY_QUEUE_PREFIX, RETAINED_STREAM, Queue
 from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX, FAILURE_HEADER
 from leveret.task_protocol.histories.records import QUEUE_PREFIX, is_history_queue
+from leveret.task_protocol.names import RESULT_STREAM, REVOCATION_STREAM
 
 if TYPE_CHECKING:
     from .publishing.batch import PublishBatch
@@ -35,6 +36,8 @@ class QueueTraits:
     """Whether the group header of its messages is meant for another queue."""
     stops_when_idle: bool = False
     """Whether its actor stops between uses, because there are very many such queues."""
+    indexes_filter_values: bool = False
+    """Whether a stream keeps them in its key index, because many readers filter it all the time."""
     ttl_exemption: bytes = b""
     """The encoded header of the messages to which the queue's TTL doesn't apply."""
     keeps_failures_of: str | None = None
@@ -68,6 +71,7 @@ _DELAYED: Final = QueueTraits(
 _RETAINED: Final = QueueTraits(feature="retained MQTT messages", always_admits_tombstones=True)
 _PLAN: Final = QueueTraits(feature="its processor", allows_clients=False)
 _HISTORY: Final = QueueTraits(ignores_groups=True, stops_when_idle=True)
+_FILTERED: Final = QueueTraits(indexes_filter_values=True)
 # The header marks a topic's current value on its way to a new subscriber.
 _SUBSCRIPTION: Final = QueueTraits(ttl_exemption=encode_table({"x-mqtt-retain": 2})[4:])
 _SUBSCRIPTION_PREFIX: Final = "mqtt-sub"
@@ -79,7 +83,7 @@ def traits_of(queue: Queue) -> QueueTraits:
     """Return a queue's traits. They never change, and all nodes agree on them."""
     name, traits = queue.name, ORDINARY
     if not name.startswith(_PREFIXES):
-        return traits
+        return _FILTERED if name in (RESULT_STREAM, REVOCATION_STREAM) else traits
     if name.startswith(_SUBSCRIPTION_PREFIX):
         traits = _SUBSCRIPTION
     elif is_history_queue(name):

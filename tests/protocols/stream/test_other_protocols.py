@@ -11,6 +11,7 @@ from trio.testing import MockClock
 
 from leveret.amqp.delivery import Record
 from leveret.amqp.properties import Properties
+from leveret.broker import queue_traits
 from leveret.broker.queues.leader import key_indexer
 from leveret.broker.queues.leader.chunk_unpacker import BatchReader, UnreadableBatch
 from leveret.broker.queues.leader.filters import FilterValueCache
@@ -193,6 +194,12 @@ def test_a_chunk_of_an_earlier_version_has_no_sender(stored: list[str | None]) -
     assert (False, ["eu", None]) == chunk.user_id_and_filter_values(trailer)
 
 
+@pytest.fixture(params=["s", "celery.results"])
+def _indexed_stream(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(queue_traits, "RESULT_STREAM", request.param)
+
+
+@pytest.mark.usefixtures("_indexed_stream")
 async def test_the_index_of_filter_values_covers_chunks(
     autojump_clock: MockClock, client: StreamClient, one: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -205,6 +212,8 @@ async def test_the_index_of_filter_values_covers_chunks(
         await client.publish(1, range(first + 1, first + 31), [entry(b"x")] * 30, values)
     await publish(one.url, b"y", headers={"x-stream-filter-value": "red"})
     await trio.sleep(5)
+    if queue_traits.RESULT_STREAM != "s":
+        await consumed(one.url, arguments=red)  # Without an index, one reader has to scan them.
     tested, matches = [], FilterValueCache.matches
     monkeypatch.setattr(FilterValueCache, "matches", lambda *a: tested.append(a) or matches(*a))
 

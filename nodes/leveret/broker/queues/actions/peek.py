@@ -122,16 +122,15 @@ class PeekSequences(LeaderAction["list[PeekedMessage]"]):
         self.reply(list(filter(None, peeked)))
 
 
-class StartFilterIndex(LeaderAction[int]):
-    """Lets readers with a filter skip a stream's new messages. Returns its next sequence number."""
+class ReadNextSequence(LeaderAction[int]):
+    """Returns the sequence number of the next message."""
 
     def execute(self, leader: QueueLeader) -> None:
-        """Only reply, because a queue has no such readers."""
+        """Reply at once."""
         self.reply(leader.state.next_sequence)
 
     def execute_on_stream(self, leader: StreamLeader) -> None:
-        """Start the index, and reply."""
-        leader.index_filter_values()
+        """Reply at once."""
         self.reply(leader.state.next_sequence)
 
 

@@ -1,5 +1,7 @@
 """How filter values appear in a stream's key index, so that readers skip what can't match.
 
+Streams with the trait `indexes_filter_values` have them there, and those that 1.3.0 has filtered.
+
 The hashes are stored, so these rules must never change. A value that equals its message's key gets
 no entry of its own. A chunk's values are indexed under its first message.
 """
@@ -28,9 +30,23 @@ _ANY_VALUE: Final = b"\xff"
 def message_hashes(sequence: int, values: Collection[str], key: bytes) -> set[int]:
     """Return the hashes under which a message is indexed, apart from that of its key."""
     salt = sequence // SEGMENT_MESSAGES + 1
+    return hashes_of_values(values, salt, key)
+
+
+def hashes_of_values(values: Collection[str], salt: int = 0, key: bytes = b"") -> set[int]:
+    """Return the hashes that stand for a message's filter values."""
     if not 0 < len(values) <= INDEXED_VALUES_MAX:
         return {hash_key(_ANY_VALUE if values else _NO_VALUE, salt)}
     return {hash_key(value, salt) for value in map(_encode, values) if value != key}
+
+
+def hashes_of_filter(stream_filter: ReaderFilter, salt: int = 0) -> list[int]:
+    """Return the hashes of the messages that may match a filter."""
+    values, matches_unfiltered = stream_filter
+    wanted = [*map(_encode, values), _ANY_VALUE]
+    if matches_unfiltered:
+        wanted.append(_NO_VALUE)
+    return [hash_key(value, salt) for value in wanted]
 
 
 def chunk_hashes(sequence: int, values: Collection[str | None]) -> set[int]:
@@ -47,10 +63,8 @@ def next_candidate(state: QueueState, stream_filter: ReaderFilter, position: int
     if index is None or not 0 < index.filter_values_from <= start < index.next_sequence:
         return position
     salt = start // SEGMENT_MESSAGES + 1
-    values = [*map(_encode, stream_filter[0]), _ANY_VALUE]
-    hashes = [*map(hash_key, values), *(hash_key(value, salt) for value in values)]
-    if stream_filter[1]:
-        hashes.append(hash_key(_NO_VALUE, salt))
+    keys = (hash_key(_encode(value)) for value in stream_filter[0])
+    hashes = [*keys, *hashes_of_filter(stream_filter, salt)]
     found = filter(None, (index.next_candidate(value_hash, start) for value_hash in hashes))
     return max(position, min(index.next_sequence, salt * SEGMENT_MESSAGES, *found))
 

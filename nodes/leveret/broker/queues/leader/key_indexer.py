@@ -5,7 +5,7 @@ the log in batches. Look-ups also search the batches that the log hasn't applied
 continues where the replicated index ends.
 
 A message's key is its correlation ID. Messages in chunks of the stream protocol have no key.
-Once a stream has had a reader with a filter, its filter values are indexed too (`filter_index`).
+Some streams have their filter values in the index too (`filter_index`).
 
 A tombstone stays for a while, so that readers learn of the deletion. It is also indexed under the
 hash of the empty key, which lets any leader find the oldest one.

@@ -11,8 +11,9 @@ continues with the oldest remaining message.
 A reader may ask for messages by key (see `key_search` and `key_watch`). From the first such reader
 on, the leaders of the stream maintain a key index (see `key_indexer`).
 
-A reader with a filter uses that index to catch up (see `filter_index`). At the stream's end it
-becomes *idle*: one scan serves all idle readers, and wakes only those that a message matches.
+A reader with a filter never starts that index. To catch up, it skips what other readers have
+scanned (see `scanned_values`), or what the index covers (see `filter_index`). At the stream's end
+it becomes *idle*: one scan serves all idle readers, and wakes only those that a message matches.
 
 Clients count from 0 (offsets), the log from 1 (sequences).
 """
@@ -43,6 +44,7 @@ from .filters import FilterValueCache, ReaderFilter
 from .key_indexer import STEP_BYTES, KeyIndexer
 from .key_search import KeySearch
 from .key_watch import KeyWatch
+from .scanned_values import ScannedValues
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterator, Sequence
@@ -51,6 +53,7 @@ if TYPE_CHECKING:
     from leveret.broker.queues.features import QueueFeatures, Retention
     from leveret.broker.queues.interfaces import QueueContext, StreamLog
     from leveret.broker.queues.replicated.chunks import AllowedUserId
+    from leveret.broker.queues.replicated.state import Location
     from leveret.broker.stream_arguments import StartPosition
     from leveret.broker.stream_keys import KeyQuery
 
@@ -64,6 +67,8 @@ TIME_CHECK_BYTES_MIN: Final = 16 << 10
 
 SKIPPED_PER_LOOKUP: Final = 16
 """A reader asks the index after this many mismatches in a row, which cost about as much."""
+SCANNED_VALUES_KEPT_MS: Final = 60_000
+"""How long they outlive the last reader with a filter, which may be reconnecting."""
 COMPACTION_WAIT_MS: Final = 60_000
 """The longest time that the size limit waits for compaction, which may never catch up."""
 
@@ -132,7 +137,9 @@ class StreamLeader(Leader):
         """The readers with a filter that have no match before the position of `_idle_scan`."""
         self._idle_scan = StreamReader((0, 0), 0, prefetch=0, attachment=0, stream_filter=None)
         self._readers_by_value: dict[str | None, dict[ConsumerKey, StreamReader]] = {}
-        self._wants_filter_index = False
+        self._wants_filter_index = self._features.traits.indexes_filter_values
+        self._scanned: ScannedValues | None = None
+        self._last_filter_left_ms = 0
         self._pending_filters: dict[ConsumerKey, ReaderFilter] = {}
         """The filters of consumers that are about to attach."""
         self._unpacker = ChunkUnpacker(
@@ -226,6 +233,16 @@ class StreamLeader(Leader):
         self._unpacker.clear()
         self._filter_values.release_entry()
         self._enforce_retention(state)
+        if self._scanned is not None and not self._readers_by_value:
+            self._expire_scanned_values()
+
+    def _expire_scanned_values(self) -> None:
+        now_ms = self._log.now_ms()
+        end_ms = self._last_filter_left_ms + SCANNED_VALUES_KEPT_MS
+        if now_ms < end_ms:
+            self._timer.wake_no_later_than(end_ms, now_ms)
+        else:
+            self._scanned = None
 
     def _deliver(self, state: QueueState) -> None:
         """Deliver one round of messages to the readers that have credit, round-robin."""
@@ -275,7 +292,7 @@ class StreamLeader(Leader):
         messages = self._unpacker.messages_from(state, scan.position, scan.cursor)
         with scan.cursor.pacer.time_slice(UNPACK_STEP_BYTES):
             for count, (sequence, location) in enumerate(messages, 1):
-                scan.position = sequence + 1
+                self._pass_message(scan, sequence, location, state)
                 if location is not None:
                     for value in self._filter_values.read(sequence, location) or (None,):
                         if value in self._readers_by_value:
@@ -286,6 +303,15 @@ class StreamLeader(Leader):
                 if count == STEP_MESSAGES_MAX or is_large or is_time_slice_used_up():
                     self._defer_reader(scan)
                     return
+
+    def _pass_message(
+        self, reader: StreamReader, sequence: int, location: Location | None, state: QueueState
+    ) -> None:
+        """Move a scan for filter values past its next message."""
+        if self._scanned is not None and sequence >= reader.position:
+            values = () if location is None else self._filter_values.read(sequence, location)
+            self._scanned.add(reader.position, sequence, values, state.first_sequence)
+        reader.position = sequence + 1
 
     def _wake_idle_readers(self, value: str | None, sequence: int) -> None:
         for key, reader in self._readers_by_value[value].items():
@@ -356,6 +382,7 @@ class StreamLeader(Leader):
             del self._readers_by_value[value][key]
             if not self._readers_by_value[value]:
                 del self._readers_by_value[value]
+                self._last_filter_left_ms = self._log.now_ms()
         if reader.key_search is not None:
             reader.key_search.close()
             for key_hash in reader.key_search.hashes:
@@ -387,8 +414,8 @@ class StreamLeader(Leader):
                 self._start_key_search(reader, message.query, resumes=resumes)
             elif isinstance(message, protocol.AttachWatch):
                 reader.key_search = KeyWatch(self.uid, self.indexer, self._confirm_end)
-            elif stream_filter is not None:
-                self.index_filter_values()
+            elif stream_filter is not None and not self._has_filter_index:
+                self._scanned = self._scanned or ScannedValues()
         self._sender.send_reply(node, message.request, protocol.StreamAttached(position))
 
     def _resolve_start(self, start: StartPosition) -> int:
@@ -436,7 +463,10 @@ class StreamLeader(Leader):
         deliveries: list[Delivery] = []
         skipped, stream_filter, messages = 0, reader.stream_filter, self._unpacker
         for sequence, location in messages.messages_from(state, reader.position, reader.cursor):
-            reader.position = sequence + 1
+            if stream_filter is None or self._scanned is None:
+                reader.position = sequence + 1
+            else:
+                self._pass_message(reader, sequence, location, state)
             if location is None or (
                 stream_filter is not None
                 and not self._filter_values.matches(stream_filter, sequence, location)
@@ -444,7 +474,7 @@ class StreamLeader(Leader):
                 skipped += 1
                 reader.mismatches += 1
                 if stream_filter is not None and not reader.mismatches % SKIPPED_PER_LOOKUP:
-                    reader.position = next_candidate(state, stream_filter, reader.position)
+                    reader.position = self._next_candidate(state, stream_filter, reader.position)
                 if skipped == STEP_MESSAGES_MAX or reader.position > sequence + 1:
                     # Continue after the other messages in the mailbox.
                     self._ref.tell(LeaderTimerFired())
@@ -466,6 +496,11 @@ class StreamLeader(Leader):
         if stream_filter is not None and is_at_end and not deliveries:
             self._make_idle(reader)
         return deliveries
+
+    def _next_candidate(self, state: QueueState, stream_filter: ReaderFilter, position: int) -> int:
+        if self._scanned is not None:
+            position = self._scanned.next_candidate(stream_filter, position)
+        return next_candidate(state, stream_filter, position)
 
     def _defer_reader(self, reader: StreamReader, size_bytes: int = UNPACK_STEP_BYTES) -> None:
         def resume() -> None:
@@ -493,9 +528,12 @@ class StreamLeader(Leader):
         self._indexer.removal_code = self._indexer.removal_code or self.removal_code("compacted")
         return self._indexer
 
-    def index_filter_values(self) -> None:
-        """Index filter values from the next flush on, or once the cluster's format allows it."""
-        self._wants_filter_index = True
+    @property
+    def _has_filter_index(self) -> bool:
+        """Whether the key index gets the filter values of new messages."""
+        if self._features.traits.indexes_filter_values:
+            return self._context.format.has_filter_index
+        return (keys := self.state.keys) is not None and keys.filter_values_from > 0
 
     def _index_new_messages(self, state: QueueState) -> None:
         if self._wants_filter_index and self._context.format.has_filter_index:

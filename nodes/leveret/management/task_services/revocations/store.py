@@ -19,7 +19,7 @@ from leveret.amqp.fields import encode_table
 from leveret.broker.channels.in_process import InProcessChannel, run_channel
 from leveret.broker.channels.operations.requests import change_catalog
 from leveret.broker.queues.actions.keys import ListKeyHashes, ReadNewestHeaders
-from leveret.broker.queues.actions.peek import StartFilterIndex
+from leveret.broker.queues.actions.peek import ReadNextSequence
 from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.catalog.commands import DeclareBuiltInQueue
 from leveret.extensions.revocations import Hashes
@@ -71,10 +71,10 @@ async def list_local_hashes(context: NodeContext, uid: int, cursor: int, count: 
 
 
 @operation(name="node start_filter_index")
-async def start_local_filter_index(context: NodeContext, uid: int) -> int:
-    """Index the filter values of a stream that this node leads, and return where it ends."""
+async def read_local_end(context: NodeContext, uid: int) -> int:
+    """Return where a stream ends that this node leads. A node of 1.3.0 also starts its index."""
     await _pass_barrier(context, uid)
-    return await run_as_leader(context, uid, StartFilterIndex())
+    return await run_as_leader(context, uid, ReadNextSequence())
 
 
 async def _pass_barrier(context: NodeContext, uid: int) -> None:
@@ -146,10 +146,10 @@ class RevocationStore:
         await self._append(REVOCATION_STREAM, messages)
 
     async def end_of_announcements(self) -> int:
-        """Return the next announcement's number, and let starting workers skip the earlier ones."""
+        """Return the next announcement's number."""
         if (queue := self._context.catalog.model.queue(self._vhost, REVOCATION_STREAM)) is None:
             raise queue_not_found(self._vhost, REVOCATION_STREAM)
-        return await call_queue_leader(self._context, queue, start_local_filter_index)
+        return await call_queue_leader(self._context, queue, read_local_end)
 
     async def report(self, names: Mapping[str, str]) -> None:
         """Store the state REVOKED in a worker's place, given the tasks' names by their IDs."""
