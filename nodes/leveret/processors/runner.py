@@ -104,8 +104,9 @@ class ProcessorRunner:
         """Create the runner. It calls `on_change` when `reconcile` should run again soon."""
         self.running: dict[tuple[str, str], RunningProcessor] = {}
         """The processors that run on this node, by virtual host and name."""
-        self._are_unused_queues_deleted = False
-        """Whether unused processor queues have been deleted since the definitions last changed."""
+        self._maybe_unused: dict[tuple[str, str], None] | None = None
+        """The queues of the processors that have changed since the last clean-up. None means that
+        any queue may be left over, as after a change of the catalog's leader."""
         self._on_change = on_change
         self._services = services
         self._nursery = nursery
@@ -120,10 +121,13 @@ class ProcessorRunner:
 
     def on_catalog_change(self, event: Event) -> None:
         """Reconcile soon if a definition may have changed."""
-        if isinstance(event, Restored) or (
-            isinstance(event.entity, Parameter) and event.entity.component == PARAMETER_COMPONENT
-        ):
-            self._are_unused_queues_deleted = False
+        if isinstance(event, Restored):
+            self._maybe_unused = None
+            self._on_change()
+        elif isinstance(event.entity, Parameter) and event.entity.component == PARAMETER_COMPONENT:
+            if self._maybe_unused is not None:
+                for name in (input_queue_name, plan_queue_name):
+                    self._maybe_unused[event.entity.vhost, name(event.entity.name)] = None
             self._on_change()
 
     def reconcile(self) -> bool:
@@ -187,11 +191,10 @@ class ProcessorRunner:
         if self._services.leads_catalog():
             for (vhost, name), spec in internal_queues.items():
                 self._ensure_queue(vhost, name, spec)
-            if not self._are_unused_queues_deleted:
-                self._are_unused_queues_deleted = True
+            if self._maybe_unused != {}:
                 self._delete_unused_queues(internal_queues.keys() | queues_to_keep)
         else:
-            self._are_unused_queues_deleted = False
+            self._maybe_unused = None
         for key, running in self.running.items():
             found = wanted.get(key)
             if found is None or (found[0], found[2].uid) != (running.parameter, running.source_uid):
@@ -313,11 +316,16 @@ class ProcessorRunner:
 
     def _delete_unused_queues(self, needed_queues: Collection[tuple[str, str]]) -> None:
         """Delete the processors' own queues that no processor needs any more."""
-        for vhost in self._model.vhosts():
-            for queue in self._model.queues(vhost.name):
-                key = (vhost.name, queue.name)
-                if OWNER_ARGUMENT.encode() in queue.arguments and key not in needed_queues:
-                    self._submit_catalog_change(key, DeleteQueue(*key, queue.uid))
+        model = self._model
+        if self._maybe_unused is None:
+            queues = [queue for vhost in model.vhosts() for queue in model.queues(vhost.name)]
+        else:
+            queues = [queue for key in self._maybe_unused if (queue := model.queue(*key))]
+        self._maybe_unused = {}
+        for queue in queues:
+            key = (queue.vhost, queue.name)
+            if OWNER_ARGUMENT.encode() in queue.arguments and key not in needed_queues:
+                self._submit_catalog_change(key, DeleteQueue(*key, queue.uid))
 
     def _submit_catalog_change(self, key: tuple[str, str], command: Command[Entity]) -> None:
         """Submit a catalog change. No other change for that queue is made until it completes."""
