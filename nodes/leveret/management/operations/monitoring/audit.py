@@ -35,8 +35,8 @@ _RECORDED_PREFIXES: Final = (
     *("cancel_", "close_", "move_", "pause_", "resume_", "restart_", "restore_", "retry_"),
     *("revoke_", "enable_", "disable_", "import_", "export_", "reload_", "trace_", "unbind"),
     *("start_held", "stop_app", "shutdown", "parameter set", "parameter clear", "cluster add"),
-    *("cluster token", "cluster le", "cluster re", "cluster transfer", "cluster pause"),
-    *("signal_run", "update_run"),
+    *("cluster token", "cluster leave", "cluster let_go", "cluster re", "cluster transfer"),
+    *("cluster pause", "signal_run", "update_run"),
 )
 _RECORDED_IF: Final[dict[str, Callable[[Mapping[str, Any]], object]]] = {
     "failed_calls": lambda given: given["action"] != "count",
