@@ -27,6 +27,7 @@ def make_old(controls: OperationTable) -> None:
     table = controls._table
     for name in (
         "node describe",
+        "node brief_status",
         "node count_messages",
         "node index_clients",
         "node count_client_rows",

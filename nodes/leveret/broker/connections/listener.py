@@ -26,6 +26,7 @@ from leveret.transport import SocketFactory
 
 from .accept_loop import accept_connections
 from .certificates import BY_DISTINGUISHED_NAME, UserNameSource, user_from_certificate
+from .client_index import ClientIndex
 from .codec import Codec
 from .connection_limiter import ConnectionLimiter
 from .deadlines import fail_after_listening
@@ -101,6 +102,7 @@ class Listener:
         self._config = config
         self._sockets = sockets
         self._connections: dict[int, ConnectedClient] = {}
+        self.index = ClientIndex()
         self._last_connection_number = 0
         self.connection_limiter = ConnectionLimiter(
             config.connections_max, config.unauthenticated_max
@@ -270,9 +272,16 @@ class Listener:
     def on_catalog_changed(self, event: Event) -> None:
         """Close the connections whose user or virtual host has been deleted."""
         match event:
-            case Deleted(User() | VirtualHost()) | Restored():
-                for client in self._connections.values():
-                    self._close_if_user_or_vhost_deleted(client)
+            case Deleted(User(name=name)):
+                clients = self.index.find("user", name)
+            case Deleted(VirtualHost(name=name)):
+                clients = self.index.find("vhost", name)
+            case Restored():
+                clients = self.clients()
+            case _:
+                return
+        for client in clients:
+            self._close_if_user_or_vhost_deleted(client)
 
     def _close_if_user_or_vhost_deleted(self, client: ConnectedClient) -> None:
         model, session = self._services.catalog.model, client.session
@@ -459,7 +468,8 @@ class Listener:
                         partial(self._add_client, peer_info, session, flow),
                     )
                 finally:
-                    self._connections.pop(session.number, None)
+                    if client := self._connections.pop(session.number, None):
+                        self.index.remove(client)
                 # Even a node that stops lets the client read why.
                 with trio.CancelScope(deadline=self._close_deadline_s, shield=self._is_closing):
                     await stream.close()
@@ -480,6 +490,7 @@ class Listener:
             session, ref, peer_info.peer, peer_info.local, peer_info.is_tls, flow, channels
         )
         self._connections[session.number] = client
+        self.index.add(client)
         # The user or virtual host may have been deleted during the login.
         self._close_if_user_or_vhost_deleted(client)
         if self._blocked_reason is not None:

@@ -24,7 +24,7 @@ from leveret.management.operations.replies import (
 from leveret.management.operations.table import OperationError
 from leveret.transport import NodeId
 
-from .node import status
+from .node import ask_brief_status
 
 RPC_TIMEOUT_S: Final = 1.5
 """A node that doesn't reply within this time is shown without its status."""
@@ -107,13 +107,13 @@ def _node_info(
 
 
 async def collect_statuses(rpc: ClusterRpc) -> dict[int, NodeStatus]:
-    """Return the status of each node that replies in time."""
-    reported = {int(rpc.node): await rpc.call(rpc.node, status, timeout_s=1)}
+    """Return the status of each node that replies in time, without the numbers of messages."""
+    reported = {int(rpc.node): await ask_brief_status(rpc, rpc.node, 1)}
 
     async def fetch_status(node: NodeId) -> None:
         try:
             timeout_s = rpc.survey_timeout_s(node, RPC_TIMEOUT_S)
-            reported[node] = await rpc.call(node, status, timeout_s=timeout_s)
+            reported[node] = await ask_brief_status(rpc, node, timeout_s)
         except OperationError:
             return  # the node is shown without its status
 

@@ -18,6 +18,7 @@ import trio
 from leveret.actors import ActorStopped
 from leveret.actors.pacing import paced
 from leveret.amqp.json_tables import table_to_json
+from leveret.broker.connections.client_index import Attribute
 from leveret.broker.connections.descriptions import (
     ConnectionDescription,
     DescribeConnection,
@@ -213,11 +214,24 @@ async def list_clients(
 
 @operation(access=ConnectionAccess())
 async def index_clients(
-    context: NodeContext, vhost: str | None = None, *, needs_all: bool = False
+    context: NodeContext,
+    vhost: str | None = None,
+    *,
+    needs_all: bool = False,
+    hint: tuple[Attribute, str] | None = None,
 ) -> list[ClientKey]:
-    """Return the keys of all connections, or of those to a virtual host."""
+    """Return the keys of all connections, or of those to a virtual host.
+
+    hint: the caller needs only the connections with this value. Older nodes return the others too.
+    """
 
     async def fallback(node: NodeId) -> list[ClientKey]:
+        if hint is not None:
+            try:
+                return await context.rpc.call(node, index_local_clients, timeout_s=RPC_TIMEOUT_S)
+            except OperationError as error:
+                if error.kind != "malformed":
+                    raise
         clients = await context.rpc.call(node, list_local_clients, timeout_s=RPC_TIMEOUT_S)
         return await map_cooperatively(clients, _key_of)
 
@@ -227,12 +241,15 @@ async def index_clients(
         timeout_s=RPC_TIMEOUT_S,
         fallback=fallback,
         needs_all=needs_all,
+        **({} if hint is None else {"only": hint}),
     )
     return [key for node in sorted(replies) for key in replies[node] if vhost in {None, key.vhost}]
 
 
 @operation(name="node index_clients")
-async def index_local_clients(context: NodeContext) -> list[ClientKey]:
+async def index_local_clients(
+    context: NodeContext, only: tuple[Attribute, str] | None = None
+) -> list[ClientKey]:
     """Return the keys of this node's clients, without waking their actors."""
     node = context.identity.name
 
@@ -251,7 +268,8 @@ async def index_local_clients(context: NodeContext) -> list[ClientKey]:
             {number: tuple(channel.consumers) for number, channel in client.channels.items()},
         )
 
-    return await map_cooperatively(context.listener.clients(), key_of)
+    clients = context.listener.clients() if only is None else context.listener.index.find(*only)
+    return await map_cooperatively(clients, key_of)
 
 
 def _key_of(client: ClientInfo) -> ClientKey:
@@ -349,14 +367,17 @@ async def list_local_clients(
     """Return this node's clients, or those that consume from a queue, or those with these IDs."""
     rate_tracker, listener = context.client_rates, context.listener
     rate_tracker.prune_if_grown(lambda key: listener.client(key[0]) is not None)
-    clients = listener.clients() if pids is None else []
-    if uid is not None:
-        consuming = {id(one.connection) for one in context.directory.consumers(uid)}
-        clients = [client for client in clients if id(client.ref) in consuming]
     if pids is not None:
         parts = [pid.rpartition(".") for pid in pids]
         own = [n for node, _, n in parts if node == context.identity.name and is_whole_number(n)]
         clients = [client for number in own if (client := listener.client(int(number)))]
+    elif uid is not None:
+        refs = (consumer.connection for consumer in context.directory.consumers(uid))
+        found = filter(None, map(listener.index.with_actor, refs))
+        by_number = {client.session.number: client for client in found}
+        clients = [by_number[number] for number in sorted(by_number)]
+    else:
+        clients = listener.clients()
     described: dict[int, ConnectionDescription] = {}
 
     async def describe(client: ConnectedClient) -> None:
@@ -581,11 +602,8 @@ async def close_all_local_connections(
     context: NodeContext, reason: str, vhost: str | None = None
 ) -> ClosedCount:
     """End this node's connections."""
-    chosen = [
-        client
-        for client in context.listener.clients()
-        if vhost is None or client.session.vhost == vhost
-    ]
+    listener = context.listener
+    chosen = listener.clients() if vhost is None else listener.index.find("vhost", vhost)
     for client in chosen:
         client.close(reason, shortens_grace=True)
     return ClosedCount(connections=len(chosen))
@@ -606,7 +624,7 @@ async def show_connections(call: ApiCall, vhost: str | None = None) -> object:
 @index_clients.route("GET /api/stream/connections", "GET /api/stream/connections/{vhost}")
 async def show_stream_connections(call: ApiCall, vhost: str | None = None) -> object:
     """List the connections that use the stream protocol."""
-    keys = await _list_clients(call, vhost=vhost)
+    keys = await _list_clients(call, vhost=vhost, hint=("protocol", "stream"))
     return _ConnectionRows(call, [key for key in keys if key.protocol == "stream"])
 
 
@@ -663,7 +681,8 @@ async def show_channels(call: ApiCall, vhost: str | None = None, name: str | Non
 async def show_channel(call: ApiCall, name: str) -> JsonObject:
     """Show a channel with its consumers."""
     connection = name.rpartition(" (")[0]
-    pids = [key.pid for key in await _list_clients(call) if key.name == connection]
+    keys = await _list_clients(call, hint=("name", connection))
+    pids = [key.pid for key in keys if key.name == connection]
     for client in await call.invoke(describe_clients, pids=pids):
         for channel in client.channels:
             if _channel_name((client, channel)) == name:
@@ -794,7 +813,9 @@ class _ConsumerRows(_ClientRows[tuple[ClientKey, int, str]]):
         return await _describe_rows(self._call, "consumers", ids)
 
 
-async def _list_clients(call: ApiCall, *, vhost: str | None = None) -> list[ClientKey]:
+async def _list_clients(
+    call: ApiCall, *, vhost: str | None = None, hint: tuple[Attribute, str] | None = None
+) -> list[ClientKey]:
     """Return the connections, filtered by the virtual host or user in the path.
 
     vhost: if given, the caller must have permissions in this virtual host.
@@ -805,10 +826,14 @@ async def _list_clients(call: ApiCall, *, vhost: str | None = None) -> list[Clie
     path_vhost, user = call.path_params.get("vhost"), call.path_params.get("user")
     if path_vhost is not None and call.context.catalog.model.vhost(path_vhost) is None:
         raise not_found()
+    if hint is None and user is not None:
+        hint = "user", user
+    elif hint is None and path_vhost is not None:
+        hint = "vhost", path_vhost
     return [
         client
         for client in await call.invoke(
-            index_clients, vhost=vhost, needs_all=call.request.method == "DELETE"
+            index_clients, vhost=vhost, needs_all=call.request.method == "DELETE", hint=hint
         )
         if path_vhost in {None, client.vhost} and user in {None, client.user}
     ]
@@ -831,7 +856,7 @@ def _not_found_or_forbidden(call: ApiCall) -> HttpError:
 
 
 async def _find_key(call: ApiCall, name: str) -> ClientKey:
-    for key in await _list_clients(call):
+    for key in await _list_clients(call, hint=("name", name)):
         if name in {key.name, key.name.replace(" ", "+")}:  # rabbit-hole encodes a space as +
             return key
     raise _not_found_or_forbidden(call)

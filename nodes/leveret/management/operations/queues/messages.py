@@ -236,13 +236,11 @@ async def describe_local_consumers(
     context: NodeContext, uid: int, numbers: list[int]
 ) -> list[_LocalConsumer]:
     """Return the connection, channel and tag of the given consumers on this node."""
-    clients = {id(client.ref): client.session.number for client in context.listener.clients()}
     found = []
     for number in numbers:
         consumer = context.directory.consumer(uid, number)
-        connection = None if consumer is None else clients.get(id(consumer.connection))
-        if consumer is not None and connection is not None:
-            name = f"{context.identity.name}.{connection}"
+        if consumer and (client := context.listener.index.with_actor(consumer.connection)):
+            name = f"{context.identity.name}.{client.session.number}"
             found.append(_LocalConsumer(number, name, consumer.channel, consumer.tag or ""))
     return found
 

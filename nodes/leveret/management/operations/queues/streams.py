@@ -189,10 +189,9 @@ async def list_local_stream_clients(context: NodeContext) -> StreamClients:
             )
 
     async with trio.open_nursery() as nursery:
-        for client in context.listener.clients():
-            if client.session.protocol == "stream":
-                await trio.lowlevel.checkpoint()
-                nursery.start_soon(describe, client)
+        for client in context.listener.index.find("protocol", "stream"):
+            await trio.lowlevel.checkpoint()
+            nursery.start_soon(describe, client)
     found.publishers.sort(key=lambda one: one.connection_pid)
     found.consumers.sort(key=lambda one: one.connection_pid)
     return found

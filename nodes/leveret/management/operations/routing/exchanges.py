@@ -122,7 +122,7 @@ async def count_local_exchanges(
     """Return this node's traffic counts for each exchange, or only for those in `keys`."""
     flows = context.exchange_rates
     routing_states = context.directory.routing_states
-    flows.prune(routing_states.__contains__)
+    flows.prune_if_grown(routing_states.__contains__)
     replies = []
     for exchange in _select_exchanges(context.catalog.model, vhost, keys):
         routing_state = routing_states.get(key := full_name(exchange))

@@ -156,13 +156,9 @@ class RateTracker:
         """Drop the samples for `key`."""
         self._samples.pop(key, None)
 
-    def prune(self, exists: Callable[[Any], bool]) -> None:
-        """Drop the samples of all keys for which `exists` returns False."""
-        for key in [key for key in self._samples if not exists(key)]:
-            del self._samples[key]
-        self._pruned_count = len(self._samples)
-
     def prune_if_grown(self, exists: Callable[[Any], bool]) -> None:
-        """Like `prune`, but only once the number of keys has doubled."""
+        """Drop the samples of keys that no longer exist, once the number of keys has doubled."""
         if len(self._samples) > 2 * self._pruned_count:
-            self.prune(exists)
+            for key in [key for key in self._samples if not exists(key)]:
+                del self._samples[key]
+            self._pruned_count = len(self._samples)

@@ -1,0 +1,55 @@
+"""Finds some of a node's clients, without looking at the others."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal
+
+if TYPE_CHECKING:
+    from .listener import ConnectedClient
+
+Attribute = Literal["name", "user", "vhost", "protocol"]
+
+
+def _key(attribute: Attribute, value: str) -> tuple[Attribute, str]:
+    # The client library rabbit-hole encodes the spaces of a connection's name as +.
+    return attribute, value.replace("+", " ") if attribute == "name" else value
+
+
+def _keys(client: ConnectedClient) -> list[tuple[Attribute, str]]:
+    session = client.session
+    return [
+        _key("name", session.name),
+        ("user", session.user),
+        ("vhost", session.vhost),
+        ("protocol", session.protocol),
+    ]
+
+
+class ClientIndex:
+    """The connected clients, by the attributes of their sessions and by their actors."""
+
+    def __init__(self) -> None:
+        self._groups: dict[tuple[Attribute, str], dict[int, ConnectedClient]] = {}
+        self._by_actor: dict[int, ConnectedClient] = {}
+
+    def add(self, client: ConnectedClient) -> None:
+        """Add a client that has logged in."""
+        self._by_actor[id(client.ref)] = client
+        for key in _keys(client):
+            self._groups.setdefault(key, {})[client.session.number] = client
+
+    def remove(self, client: ConnectedClient) -> None:
+        """Remove a client that was added."""
+        del self._by_actor[id(client.ref)]
+        for key in _keys(client):
+            del self._groups[key][client.session.number]
+            if not self._groups[key]:
+                del self._groups[key]
+
+    def find(self, attribute: Attribute, value: str) -> list[ConnectedClient]:
+        """Return the clients that have this value, oldest first. In a name, + equals a space."""
+        return list(self._groups.get(_key(attribute, value), {}).values())
+
+    def with_actor(self, ref: object) -> ConnectedClient | None:
+        """Return the client whose connection has this address."""
+        return self._by_actor.get(id(ref))
