@@ -14,7 +14,8 @@ SIMULATED := tests/chaos/test_simulation.py tests/chaos/test_mutations.py tests/
 # The other files whose soak tests have a simulated clock.
 SIMULATED_SOAK := tests/tasks/workflows/test_generated.py tests/tasks/test_scheduler_faults.py \
 	tests/size/test_size.py tests/node/test_sparse_entries.py tests/management/test_audit.py \
-	tests/client/test_silent_nodes.py tests/links/test_copies.py tests/node/test_stale_routes.py
+	tests/client/test_silent_nodes.py tests/links/test_copies.py tests/node/test_stale_routes.py \
+	tests/size/bystanders/test_bystanders.py
 IDLE := $(if $(shell command -v chrt),chrt --idle 0,nice -n 19)
 # .ci/stages.py sets REPORT, to count the tests.
 PYTEST = -m pytest -q $(REPORT)

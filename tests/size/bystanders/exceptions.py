@@ -1,0 +1,58 @@
+"""The requests that may break a rule, and why. Each pattern must match a request's whole name."""
+
+from __future__ import annotations
+
+import re
+from typing import Literal
+
+Rule = Literal["writes", "grows", "stays"]
+"""A read changes the replicated state, a cost grows with unrelated objects, or publishes stay
+dearer after the client has left."""
+
+_BY_KEY = "consume x-stream-(key|key-prefix|headers|newest)|consume x-leveret-watch"
+_LISTINGS = (
+    "GET /api/(connections|channels|consumers|exchanges|bindings|queues|delayed|dead-letters"
+    "|definitions|failed-calls|periodic-tasks|tasks|workflows|workflow-runs)(/{vhost})?"
+    "|GET /api/(vhosts/{vhost}/(connections|channels)|queues/detailed|all-configuration)"
+    "|(GET|POST) /api/workflow-batches/.*"
+)
+
+EXCEPTIONS: list[tuple[Rule, str, str]] = [
+    (
+        "writes",
+        f"{_BY_KEY}|request look-up-revocations",
+        "The first read by key starts the stream's index.",
+    ),
+    ("stays", f"{_BY_KEY}|request watch", "From then on, each new message is indexed."),
+    (
+        "writes",
+        "GET /api/(definitions(/{vhost})?|all-configuration)",
+        "An export has the hashes of passwords, so the audit trail records it.",
+    ),
+    ("writes", "GET /api/tasks/{vhost}", "A temporary queue receives the workers' events."),
+    ("writes", "POST /api/workflow-runs/.*/query", "A query is a message to a worker."),
+    (
+        "grows",
+        _LISTINGS,
+        "It lists or searches a whole node or virtual host.",
+    ),
+    (
+        "grows",
+        "GET /api/(overview|problems|vhosts(/{vhost})?|nodes(/{name}.*)?)|GET /metrics.*",
+        "It reports totals over all queues.",
+    ),
+    (
+        "grows",
+        "(PUT|DELETE) /api/(operator-)?policies/.*|GET /api/policy-matches/{vhost}",
+        "A pattern may match any queue of its virtual host.",
+    ),
+    (
+        "grows",
+        "GET /api/queues/{vhost}/{queue}/diagnosis.*",
+        "It also judges the node, and shares its search for problems, whose rate is limited.",
+    ),
+]
+
+
+def is_excused(request: str, rule: Rule) -> bool:
+    return any(rule == kind and re.fullmatch(pattern, request) for kind, pattern, _ in EXCEPTIONS)
