@@ -1,13 +1,37 @@
-"""Finds some of a node's clients, without looking at the others."""
+"""A node's logged-in clients, and how to find some without looking at the others."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Literal
+from collections.abc import Mapping
+from functools import partial
+from typing import Literal, NamedTuple
 
-if TYPE_CHECKING:
-    from .listener import ConnectedClient
+from leveret.actors import Ref, current_fair_queue, tell
+from leveret.broker.channels.state import ChannelState
+from leveret.broker.clients.flow_control import FlowControl
+from leveret.broker.clients.session import Session
+
+from .messages import Shutdown
 
 Attribute = Literal["name", "user", "vhost", "protocol"]
+
+
+class ConnectedClient(NamedTuple):
+    """A logged-in client. `peer` and `local` are the (host, port) of the two ends."""
+
+    session: Session
+    ref: Ref[object]
+    peer: tuple[str, int]
+    local: tuple[str, int]
+    is_tls: bool
+    flow: FlowControl
+    channels: Mapping[int, ChannelState]
+
+    def close(self, reason: str, *, shortens_grace: bool = False) -> None:
+        """Close the client's connection, and send it the reason."""
+        current_fair_queue().call_step(
+            self.flow.account, partial(tell, self.ref, Shutdown(reason, shortens_grace))
+        )
 
 
 def _key(attribute: Attribute, value: str) -> tuple[Attribute, str]:

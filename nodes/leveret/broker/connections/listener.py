@@ -26,12 +26,12 @@ from leveret.transport import SocketFactory
 
 from .accept_loop import accept_connections
 from .certificates import BY_DISTINGUISHED_NAME, UserNameSource, user_from_certificate
-from .client_index import ClientIndex
+from .client_index import ClientIndex, ConnectedClient
 from .codec import Codec
 from .connection_limiter import ConnectionLimiter
 from .deadlines import fail_after_listening
 from .login import HandshakeFailed, LoginBase
-from .messages import Blocked, CloseTimeout, Shutdown
+from .messages import Blocked, CloseTimeout
 from .peer_info import PeerInfo, publish_closed_event
 from .pending_logins import PendingLogin, PortLogins
 from .protocol_handler import ProtocolHandler
@@ -56,24 +56,6 @@ class ListenerConfig(msgspec.Struct, kw_only=True):
     in_flight_bytes_total: int
     backlog: int
     login_from: UserNameSource = BY_DISTINGUISHED_NAME
-
-
-class ConnectedClient(NamedTuple):
-    """A logged-in client. `peer` and `local` are the (host, port) of the two ends."""
-
-    session: Session
-    ref: Ref[object]
-    peer: tuple[str, int]
-    local: tuple[str, int]
-    is_tls: bool
-    flow: FlowControl
-    channels: Mapping[int, ChannelState]
-
-    def close(self, reason: str, *, shortens_grace: bool = False) -> None:
-        """Close the client's connection, and send it the reason."""
-        current_fair_queue().call_step(
-            self.flow.account, partial(tell, self.ref, Shutdown(reason, shortens_grace))
-        )
 
 
 class _LoggedIn(NamedTuple):

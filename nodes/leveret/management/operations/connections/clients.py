@@ -18,7 +18,7 @@ import trio
 from leveret.actors import ActorStopped
 from leveret.actors.pacing import paced
 from leveret.amqp.json_tables import table_to_json
-from leveret.broker.connections.client_index import Attribute
+from leveret.broker.connections.client_index import Attribute, ConnectedClient
 from leveret.broker.connections.descriptions import (
     ConnectionDescription,
     DescribeConnection,
@@ -60,7 +60,6 @@ from .client_positions import (
 
 SUBJECT: Final = "Queues, exchanges and clients"
 if TYPE_CHECKING:
-    from leveret.broker.connections.listener import ConnectedClient
     from leveret.broker.queues.features import QueueFeatures
     from leveret.broker.queues.messages import LocalConsumer
     from leveret.management.operations.context import NodeContext

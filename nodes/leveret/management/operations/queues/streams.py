@@ -32,7 +32,7 @@ from leveret.protocols.stream.topology import PARTITIONS_MAX, StreamTopology
 from .leaders import call_queue_leader, find_queue
 
 if TYPE_CHECKING:
-    from leveret.broker.connections.listener import ConnectedClient
+    from leveret.broker.connections.client_index import ConnectedClient
 
 SUBJECT: Final = "Streams"
 
