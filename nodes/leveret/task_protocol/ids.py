@@ -13,11 +13,12 @@ import re
 import secrets
 from array import array
 from hashlib import blake2b
-from typing import Final
+from typing import Final, TypeVar
 from uuid import UUID
 
 from leveret.task_protocol import clock
 
+T = TypeVar("T")
 UUID_PATTERN: Final = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 _HALF_BITS: Final = 13
 _HALF_MASK: Final = (1 << _HALF_BITS) - 1
@@ -62,6 +63,16 @@ def process_tags() -> tuple[str, ...]:
 def process_tag() -> str:
     """Return the tag that names this process."""
     return _own_secrets().tags[0]
+
+
+def id_text(id_: T | UUID) -> T | str:
+    """Return an ID as messages have it: a `UUID` means its text. Other values stay as they are.
+
+    Examples:
+        >>> id_text(UUID(int=1)), id_text("order-7")
+        ('00000000-0000-0000-0000-000000000001', 'order-7')
+    """
+    return str(id_) if isinstance(id_, UUID) else id_
 
 
 def is_own_id(task_id: str) -> bool:

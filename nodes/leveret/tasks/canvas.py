@@ -192,7 +192,7 @@ class group(_CompositeSignature):  # noqa: N801 - Celery's name
 
     @id.setter  # noqa: A003 - the one above
     def id(self, value: str | None) -> None:
-        self.options["task_id"] = value
+        self.set(task_id=value)
 
     def __call__(self, *args: Any, **options: Any) -> Any:
         """Send all tasks of the group. Keyword arguments are options, such as `countdown`."""

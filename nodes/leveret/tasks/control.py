@@ -11,12 +11,13 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 from leveret.client import NotFound
 from leveret.client.lowlevel import next_within
 from leveret.extensions.revocations import KEYS_MAX
 from leveret.task_protocol.events import MONITOR_QUEUE_OPTIONS
+from leveret.task_protocol.ids import id_text
 from leveret.task_protocol.revocations import STORED
 from leveret.tasks.endpoint.given_connections import channel_for, require_own_broker
 from leveret.tasks.support.unused_keywords import check_unused
@@ -193,7 +194,7 @@ class Control:
 
     def revoke(
         self,
-        task_id: str | Iterable[str],
+        task_id: str | UUID | Iterable[str | UUID],
         destination: WorkerNames = None,
         terminate: bool = False,  # noqa: FBT001, FBT002 - as in Celery
         signal: str = "SIGTERM",
@@ -204,7 +205,7 @@ class Control:
         If `terminate` is true, tasks that are already running are stopped too.
         """
         require_own_broker(self.app, options)
-        ids = [task_id] if isinstance(task_id, str) else list(task_id)
+        ids = [id_text(id_) for id_ in ([task_id] if isinstance(task_id, str | UUID) else task_id)]
         unreleased: list[str] = []
         arguments: dict[str, Any] = {"task_id": ids, "terminate": terminate, "signal": signal}
         for start in range(0, len(ids), KEYS_MAX):
@@ -246,7 +247,10 @@ class Control:
             self.app.link.run_operation(partial(revocations.release, keys=keys))
 
     def terminate(
-        self, task_id: str | Iterable[str], destination: WorkerNames = None, **options: Any
+        self,
+        task_id: str | UUID | Iterable[str | UUID],
+        destination: WorkerNames = None,
+        **options: Any,
     ) -> list[dict[str, Any]]:
         """Revoke tasks, and stop them if they are running."""
         return self.revoke(task_id, terminate=True, destination=destination, **options)
@@ -457,6 +461,6 @@ class Inspect:
         """Return each worker's version and configuration."""
         return self.ask("report")
 
-    def query_task(self, *ids: str | Sequence[str]) -> dict[str, Any] | None:
+    def query_task(self, *ids: str | UUID | Sequence[str | UUID]) -> dict[str, Any] | None:
         """Return the state of the given tasks on each worker."""
-        return self.ask("query_task", ids=[one for some in ids for one in as_list(some)])
+        return self.ask("query_task", ids=[id_text(id_) for some in ids for id_ in as_list(some)])

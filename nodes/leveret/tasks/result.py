@@ -13,7 +13,9 @@ import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
+from uuid import UUID
 
+from leveret.task_protocol.ids import id_text
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import EXTENDED_FIELDS, TaskMeta
 from leveret.tasks.support.unused_keywords import check_unused
@@ -73,7 +75,7 @@ class AsyncResult(ResultBase, Generic[T]):
 
     def __init__(
         self,
-        id: str,  # noqa: A002 - Celery's name
+        id: str | UUID,  # noqa: A002 - Celery's name
         backend: object = None,
         task_name: str | None = None,
         app: Endpoint | None = None,
@@ -82,10 +84,10 @@ class AsyncResult(ResultBase, Generic[T]):
         del backend, task_name
         if id is None:
             raise ValueError("AsyncResult needs the id of a task, not None")
-        self.id = id
+        self.id = id_text(id)
         self.app = _resolve_app(self, app)
         self.parent = parent
-        self._cache_pin = self.app.replies.pin(id)
+        self._cache_pin = self.app.replies.pin(self.id)
 
     @property
     def task_id(self) -> str:
@@ -104,7 +106,7 @@ class AsyncResult(ResultBase, Generic[T]):
     def __eq__(self, other: object) -> bool:
         if isinstance(other, AsyncResult):
             return self.id == other.id
-        return self.id == other if isinstance(other, str) else NotImplemented
+        return self.id == id_text(other) if isinstance(other, str | UUID) else NotImplemented
 
     def __hash__(self) -> int:
         return hash(self.id)
@@ -449,7 +451,7 @@ class ResultSet(ResultBase, Generic[T]):
         if result not in self.results:
             self.results.append(result)
 
-    def remove(self, result: AnyResult | str) -> None:
+    def remove(self, result: AnyResult | str | UUID) -> None:
         """Remove a result.
 
         Raises:
@@ -460,7 +462,7 @@ class ResultSet(ResultBase, Generic[T]):
         except ValueError:
             raise KeyError(result) from None
 
-    def discard(self, result: AnyResult | str) -> None:
+    def discard(self, result: AnyResult | str | UUID) -> None:
         """Remove a result, if the set has it."""
         if result in self.results:
             self.remove(result)
@@ -601,13 +603,13 @@ class GroupResult(ResultSet[T]):
 
     def __init__(
         self,
-        id: str,  # noqa: A002 - Celery's name
+        id: str | UUID,  # noqa: A002 - Celery's name
         results: Iterable[AnyResult] = (),
         parent: AnyResult | None = None,
         app: Endpoint | None = None,
     ) -> None:
         super().__init__(results, app=app)
-        self.id = id
+        self.id = id_text(id)
         self.parent = parent
 
     def __repr__(self) -> str:
@@ -619,7 +621,7 @@ class GroupResult(ResultSet[T]):
     def __eq__(self, other: object) -> bool:
         if isinstance(other, GroupResult):
             return (self.id, self.results, self.parent) == (other.id, other.results, other.parent)
-        return self.id == other if isinstance(other, str) else NotImplemented
+        return self.id == id_text(other) if isinstance(other, str | UUID) else NotImplemented
 
     def __bool__(self) -> bool:
         return True  # also if it is empty: `restore` returns None for an unknown group
@@ -649,7 +651,7 @@ class GroupResult(ResultSet[T]):
     @classmethod
     def restore(
         cls,
-        id: str,  # noqa: A002 - Celery's name
+        id: str | UUID,  # noqa: A002 - Celery's name
         backend: Any = None,
         app: Endpoint | None = None,
     ) -> GroupResult[Any] | None:
@@ -657,7 +659,7 @@ class GroupResult(ResultSet[T]):
         if isinstance(backend, endpoint.Endpoint):
             backend, app = None, backend
         store = backend or _resolve_app(cls, app).broker_backend
-        restored: GroupResult[Any] | None = store.restore_group(id)
+        restored: GroupResult[Any] | None = store.restore_group(id_text(id))
         return restored
 
     def delete(self, backend: Any = None) -> None:
@@ -680,15 +682,15 @@ class EagerResult(AsyncResult[T]):
     @keyword_aliases(value="ret_value")
     def __init__(
         self,
-        id: str,  # noqa: A002 - Celery's name
+        id: str | UUID,  # noqa: A002 - Celery's name
         ret_value: T | BaseException | None,
         state: str,
         traceback: str | None = None,
         name: str | None = None,
     ) -> None:
-        self.id = id
+        self.id = id_text(id)
         extended = {} if name is None else {"name": name}
-        self._stored_meta = TaskMeta(id, state, ret_value, traceback, extended=extended)
+        self._stored_meta = TaskMeta(self.id, state, ret_value, traceback, extended=extended)
 
     @property
     def app(self) -> App:  # type: ignore[override]  # the others have it from the start

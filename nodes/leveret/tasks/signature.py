@@ -12,6 +12,8 @@ from copy import deepcopy
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
+from leveret.task_protocol.ids import id_text
+
 from .endpoint import Endpoint
 from .exceptions import ImproperlyConfigured
 from .runtime.current import current_app
@@ -19,6 +21,7 @@ from .support.keyword_aliases import keyword_aliases
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
+    from uuid import UUID
 
     # What programs get is typed as they know it.
     from leveret.tasks import App, EagerResult, Task
@@ -26,6 +29,19 @@ if TYPE_CHECKING:
     from .endpoint.batch import OutgoingMessage
     from .result import AsyncResult
     from .runtime.runnable import TaskLookup
+
+
+ID_OPTIONS: Final = frozenset(
+    {"task_id", "group_id", "root_id", "parent_id", "correlation_id", "message_id"}
+)
+"""The options of a call that hold an ID."""
+
+
+def with_text_ids(options: dict[str, Any]) -> dict[str, Any]:
+    """Replace each `UUID` among the IDs in `options` with its text, and return `options`."""
+    for name in ID_OPTIONS.intersection(options):
+        options[name] = id_text(options[name])
+    return options
 
 
 class SignatureApp(Endpoint):
@@ -121,7 +137,7 @@ def nested_item_property(outer_key: str, name: str) -> Any:
         return task[outer_key].get(name)
 
     def setter(task: Signature, value: Any) -> None:
-        task[outer_key][name] = value
+        task[outer_key][name] = id_text(value) if name in ID_OPTIONS else value
 
     return property(getter, setter)
 
@@ -187,7 +203,7 @@ class Signature(dict[str, Any]):
             task=getattr(task, "name", task),
             args=tuple(args or ()),
             kwargs=dict(kwargs or {}),
-            options={**(options or {}), **more},
+            options=with_text_ids({**(options or {}), **more}) if options or more else {},
             subtask_type=self.subtask_type,
             immutable=immutable,
         )
@@ -232,7 +248,7 @@ class Signature(dict[str, Any]):
         """The task object. The task must be registered in this process."""
         return self.app.tasks[self.task]
 
-    def AsyncResult(self, task_id: str) -> AsyncResult[Any]:  # noqa: N802 - Celery's name
+    def AsyncResult(self, task_id: str | UUID) -> AsyncResult[Any]:  # noqa: N802 - Celery's name
         """Return the result of a call by its id."""
         return self.app.AsyncResult(task_id)
 
@@ -257,7 +273,7 @@ class Signature(dict[str, Any]):
         copy = deepcopy(self)
         copy.take(args, kwargs)
         if options:
-            copy["options"] = {**copy.options, **options, **copy.stamps}
+            copy["options"] = {**copy.options, **with_text_ids(options), **copy.stamps}
         return copy
 
     def take(self, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> None:
@@ -298,7 +314,7 @@ class Signature(dict[str, Any]):
         """Set options, and return this signature."""
         if immutable is not None:
             self.set_immutable(immutable)
-        self.options.update(options)
+        self.options.update(with_text_ids(options))
         return self
 
     def set_immutable(self, immutable: bool) -> None:  # noqa: FBT001 - as in Celery
@@ -318,7 +334,7 @@ class Signature(dict[str, Any]):
         if kwargs is not None:
             copy["kwargs"] = dict(kwargs)
         if options is not None:
-            copy["options"] = dict(options)
+            copy["options"] = with_text_ids(dict(options))
         return copy
 
     def link(self, callback: Signature) -> Signature:
@@ -350,7 +366,7 @@ class Signature(dict[str, Any]):
         self.link_error(errback)
         return self
 
-    def freeze(self, _id: str | None = None, **options: Any) -> Any:
+    def freeze(self, _id: str | UUID | None = None, **options: Any) -> Any:
         """Assign IDs to all tasks now, and return the result object that the call will have.
 
         `_id` becomes the ID of that result's task, unless it has one already.

@@ -23,6 +23,8 @@ from typing import (
     overload,
 )
 
+from leveret.task_protocol.ids import id_text
+
 from .calls.options import check_time_limits
 from .canvas import chain, chunks, ends_in_group, xmap, xstarmap
 from .config import dialects
@@ -36,12 +38,14 @@ from .runtime.current import current_app, current_task
 from .runtime.runnable import RunnableTask
 from .runtime.send_guard import send_guard
 from .runtime.validation import with_pydantic_validation
-from .signature import Signature
+from .signature import Signature, with_text_ids
 from .support.bound_function import BoundFunction
 from .support.introspection import signature_of
 from .support.keyword_aliases import keyword_aliases
 
 if TYPE_CHECKING:
+    from uuid import UUID
+
     from leveret.tasks import App
 
     from .calls import Producer
@@ -220,7 +224,7 @@ class Task(RunnableTask[P, R, T]):
         self,
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
-        task_id: str | None = None,
+        task_id: str | UUID | None = None,
         producer: object = None,
         link: Any = None,
         link_error: Any = None,
@@ -243,6 +247,7 @@ class Task(RunnableTask[P, R, T]):
         args, kwargs = tuple(args or ()), dict(kwargs or {})
         given = {"task_id": task_id, "link": link, "link_error": link_error, "shadow": shadow}
         options |= {name: value for name, value in given.items() if value is not None}
+        with_text_ids(options)
         self.check(args, kwargs)
         if self.app.conf.task_always_eager:
             args, kwargs = round_trip_arguments(self.app, self, args, kwargs, options)
@@ -298,7 +303,7 @@ class Task(RunnableTask[P, R, T]):
         kwargs: Mapping[str, Any] | None = None,
         link: Any = None,
         link_error: Any = None,
-        task_id: str | None = None,
+        task_id: str | UUID | None = None,
         retries: int | None = None,
         throw: bool | None = None,  # noqa: FBT001 - as in Celery
         **options: Any,
@@ -310,7 +315,7 @@ class Task(RunnableTask[P, R, T]):
         options.update(link=link, link_error=link_error, task_id=task_id, retries=retries)
         propagates = self.app.conf.task_eager_propagates if throw is None else throw
         call = tuple(args or ()), dict(kwargs or {})
-        return run_eagerly(self.app, self, *call, options, throw=propagates)
+        return run_eagerly(self.app, self, *call, with_text_ids(options), throw=propagates)
 
     # Signatures
 
@@ -351,7 +356,7 @@ class Task(RunnableTask[P, R, T]):
 
     # Methods for use inside a running task
 
-    def AsyncResult(self, task_id: str) -> Any:  # noqa: N802 - Celery's name
+    def AsyncResult(self, task_id: str | UUID) -> Any:  # noqa: N802 - Celery's name
         """Return the result of a call of this task."""
         result = self.app.AsyncResult(task_id)
         result._task = self
@@ -359,7 +364,7 @@ class Task(RunnableTask[P, R, T]):
 
     def update_state(
         self,
-        task_id: str | None = None,
+        task_id: str | UUID | None = None,
         state: str | None = None,
         meta: Any = None,
         **more: object,
@@ -368,6 +373,7 @@ class Task(RunnableTask[P, R, T]):
 
         Pass `task_id` to set the state of another call.
         """
+        task_id = id_text(task_id)
         if task_id is None or task_id == self.request.id:
             super().update_state(None, state, meta, **more)
         else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from uuid import UUID
 
 from leveret.tasks.calls.message_builder import build_message
 from leveret.tasks.kombu import Connection, Consumer, Producer
@@ -75,7 +76,7 @@ class AMQP:
 
     def as_task_v2(
         self,
-        task_id: str,
+        task_id: str | UUID,
         name: str,
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
@@ -92,7 +93,7 @@ class AMQP:
         request.args, request.kwargs = args or (), kwargs or {}
         headers = {**message.omitted_header_defaults(), **(outgoing.properties.headers or {})}
         headers.pop("compression", None)
-        properties = {"correlation_id": task_id, "reply_to": request.reply_to or ""}
+        properties = {"correlation_id": request.id, "reply_to": request.reply_to or ""}
         return task_message(headers, properties, tuple(message.body_of(request)))
 
     def as_task_v1(self, *args: Any, **options: Any) -> task_message:

@@ -10,7 +10,9 @@ import zlib
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any
+from uuid import UUID
 
+from leveret.task_protocol.ids import id_text
 from leveret.tasks import states
 from leveret.tasks.calls.planner import ACCUMULATE_TASK
 from leveret.tasks.canvas import leaf_tasks
@@ -118,7 +120,7 @@ class Backend:
 
     def store_result(
         self,
-        task_id: str,
+        task_id: str | UUID,
         result: Any,
         state: str,
         traceback: Any = None,
@@ -127,7 +129,7 @@ class Backend:
     ) -> Any:
         """Store a state of a task, and return its value."""
         value = exception_to_dict(result) if isinstance(result, BaseException) else result
-        self._store_result(task_id, value, state, traceback, request=request, **options)
+        self._store_result(id_text(task_id), value, state, traceback, request=request, **options)
         return result
 
     def _store_result(
@@ -137,11 +139,13 @@ class Backend:
         self.app.keep_result(task_id, result, state, traceback)
         return result
 
-    def mark_as_started(self, task_id: str, **meta: Any) -> Any:
+    def mark_as_started(self, task_id: str | UUID, **meta: Any) -> Any:
         """Store the state STARTED."""
         return self.store_result(task_id, meta, states.STARTED)
 
-    def mark_as_done(self, task_id: str, result: Any, request: Any = None, **unused: Any) -> None:
+    def mark_as_done(
+        self, task_id: str | UUID, result: Any, request: Any = None, **unused: Any
+    ) -> None:
         """Store a task's value. If `request` belongs to a chord, the chord gets the value, too."""
         check_unused("Backend.mark_as_done", unused)
         self.store_result(task_id, result, states.SUCCESS, request=request)
@@ -172,7 +176,12 @@ class Backend:
         self.mark_as_failure(callback.id, exc)
 
     def mark_as_failure(
-        self, task_id: str, exc: Any, traceback: Any = None, request: Any = None, **unused: Any
+        self,
+        task_id: str | UUID,
+        exc: Any,
+        traceback: Any = None,
+        request: Any = None,
+        **unused: Any,
     ) -> None:
         """Store why a task failed. If `request` belongs to a chord, the chord fails, too."""
         check_unused("Backend.mark_as_failure", unused)
@@ -181,14 +190,19 @@ class Backend:
             self.on_chord_part_return(request, states.FAILURE, exc)
 
     def mark_as_retry(
-        self, task_id: str, exc: Any, traceback: Any = None, request: Any = None, **unused: Any
+        self,
+        task_id: str | UUID,
+        exc: Any,
+        traceback: Any = None,
+        request: Any = None,
+        **unused: Any,
     ) -> Any:
         """Store the state RETRY."""
         check_unused("Backend.mark_as_retry", unused)
         return self.store_result(task_id, exc, states.RETRY, traceback=traceback, request=request)
 
     def mark_as_revoked(
-        self, task_id: str, reason: str = "", request: Any = None, **unused: Any
+        self, task_id: str | UUID, reason: str = "", request: Any = None, **unused: Any
     ) -> None:
         """Store the state REVOKED."""
         check_unused("Backend.mark_as_revoked", unused)
@@ -196,54 +210,54 @@ class Backend:
 
     # Reading
 
-    def get_task_meta(self, task_id: str, **unused: object) -> dict[str, Any]:
+    def get_task_meta(self, task_id: str | UUID, **unused: object) -> dict[str, Any]:
         """Return a task's status, result, traceback, children and date_done."""
         check_unused("Backend.get_task_meta", unused, "cache")
-        return self._get_task_meta_for(task_id)
+        return self._get_task_meta_for(id_text(task_id))
 
     def _get_task_meta_for(self, task_id: str) -> dict[str, Any]:
         found = self.app.look_up(task_id, is_poll=True)
         return self.meta_from_decoded({**found.to_wire(), "date_done": found.date_done})
 
-    def get_state(self, task_id: str) -> str:
+    def get_state(self, task_id: str | UUID) -> str:
         """Return a task's state."""
         return str(self.get_task_meta(task_id)["status"])
 
     get_status = get_state
 
-    def get_result(self, task_id: str) -> Any:
+    def get_result(self, task_id: str | UUID) -> Any:
         """Return a task's value, or its exception."""
         return self.get_task_meta(task_id).get("result")
 
-    def get_traceback(self, task_id: str) -> Any:
+    def get_traceback(self, task_id: str | UUID) -> Any:
         """Return the traceback of a failed task."""
         return self.get_task_meta(task_id).get("traceback")
 
-    def get_children(self, task_id: str) -> Any:
+    def get_children(self, task_id: str | UUID) -> Any:
         """Return the results of the tasks that a task has called."""
         return self.get_task_meta(task_id).get("children")
 
-    def forget(self, task_id: str) -> None:
+    def forget(self, task_id: str | UUID) -> None:
         """Forget a result."""
-        self._forget(task_id)
+        self._forget(id_text(task_id))
 
     def _forget(self, task_id: str) -> None:
         self.app.forget_result(task_id)
 
     # Groups
 
-    def save_group(self, group_id: str, result: Any) -> Any:
+    def save_group(self, group_id: str | UUID, result: Any) -> Any:
         """Store the list of a group's results."""
-        return self._save_group(group_id, result)
+        return self._save_group(id_text(group_id), result)
 
     def _save_group(self, group_id: str, result: Any) -> Any:
         self.app.keep_result(group_id, None if result is None else result.as_tuple(), SAVED)
         return result
 
-    def restore_group(self, group_id: str, **unused: object) -> Any:
+    def restore_group(self, group_id: str | UUID, **unused: object) -> Any:
         """Return the result of a saved group, or None."""
         check_unused("Backend.restore_group", unused, "cache")
-        return (self._restore_group(group_id) or {}).get("result")
+        return (self._restore_group(id_text(group_id)) or {}).get("result")
 
     def _restore_group(self, group_id: str) -> dict[str, Any] | None:
         tables = self.app.tables
@@ -252,9 +266,9 @@ class Backend:
         is_group = isinstance(found, list | tuple)
         return {"result": result_from_tuple(found, self.app)} if is_group else None
 
-    def delete_group(self, group_id: str) -> None:
+    def delete_group(self, group_id: str | UUID) -> None:
         """Delete a group that `save_group` stored."""
-        self._delete_group(group_id)
+        self._delete_group(id_text(group_id))
 
     def _delete_group(self, group_id: str) -> None:
         self._save_group(group_id, None)
@@ -294,7 +308,7 @@ class KeyValueStoreBackend(Backend):
 
     task_keyprefix = b"celery-task-meta-"
 
-    def get_key_for_task(self, task_id: str, key: str = "") -> bytes:
+    def get_key_for_task(self, task_id: str | UUID, key: str = "") -> bytes:
         """Return the key of a task's result."""
         return self.task_keyprefix + f"{task_id}{key}".encode()
 

@@ -14,6 +14,7 @@ from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any, Final, TypeVar
+from uuid import UUID
 
 from celery import signals, states
 from celery.backends.base import EXCEPTION_ABLE_CODECS, KeyValueStoreBackend
@@ -27,6 +28,7 @@ from kombu.utils.encoding import bytes_to_str, ensure_bytes
 from leveret.client import NotFound, Unroutable
 from leveret.client.core.message import BaseMessage
 from leveret.extensions.key_watches import WATCHED_KEYS_MAX
+from leveret.task_protocol.ids import id_text
 from leveret.task_protocol.names import CHORD_STREAM, RESULT_STREAM
 from leveret.task_protocol.results import STATE_HEADER, TIMESTAMP_HEADER, state_properties
 from leveret.tasks import exceptions
@@ -206,7 +208,7 @@ class LeveretBackend(KeyValueStoreBackend):
         request: Any = None,
         **_: object,
     ) -> Any:
-        task_id = str(bytes_to_str(task_id))
+        task_id = _key_of(task_id)
         # The ID and the state come first, because the Tasks page reads only the start of a result.
         meta = {"task_id": task_id, **self._get_result_meta(result, state, traceback, request)}
         content_type, encoding, body = self._encode(meta)
@@ -246,12 +248,18 @@ class LeveretBackend(KeyValueStoreBackend):
             else:
                 return result
 
+    def get_task_meta(self, task_id: str | UUID, cache: bool = True) -> Any:  # noqa: FBT001, FBT002 - as in Celery
+        return super().get_task_meta(id_text(task_id), cache)  # so the cache has one key for it
+
+    def forget(self, task_id: str | UUID) -> None:
+        super().forget(id_text(task_id))
+
     def set(self, key: bytes | str, value: bytes | str) -> None:
         """Store a text under a plain key. Health checks use this."""
         self._store_result(bytes_to_str(key), bytes_to_str(value), SAVED)
 
     def delete(self, key: bytes | str) -> None:
-        self._run(lambda channel: delete_key(channel, bytes_to_str(key)))
+        self._run(lambda channel: delete_key(channel, _key_of(key)))
 
     # Reading
 
@@ -321,7 +329,7 @@ class LeveretBackend(KeyValueStoreBackend):
 
     def mget(self, keys: Iterable[bytes | str]) -> list[Any]:
         """Return the serialized states of many tasks. Airflow calls this."""
-        ids = [bytes_to_str(key) for key in keys]
+        ids = [_key_of(key) for key in keys]
         metas = self._current_metas(self._read(ids))
         return [self._stored_value(metas[id_]) if id_ in metas else None for id_ in ids]
 
@@ -502,6 +510,7 @@ class LeveretBackend(KeyValueStoreBackend):
 
     def apply_chord(self, header_result_args: Any, body: Any, **_: object) -> None:
         group_id, members = header_result_args
+        group_id = id_text(group_id)
         # Don't read a generated header, because its tasks are sent while it is generated.
         known = members if type(members) is list else []
         is_nested = any(isinstance(one, GroupResult) for one in known)
@@ -525,7 +534,7 @@ class LeveretBackend(KeyValueStoreBackend):
         self._store_layout(group_id, size=chord_size)
 
     def _store_layout(self, group_id: str, **layout: object) -> None:
-        queue = ChordQueue(self._transport, group_id)
+        queue = ChordQueue(self._transport, id_text(group_id))
         self._run(lambda channel: queue.store_layout(channel, **layout), CHORD_STREAM)
 
     def add_to_chord(self, chord_id: str, result: Any) -> None:
@@ -535,7 +544,7 @@ class LeveretBackend(KeyValueStoreBackend):
                 "Celery's workers cannot add tasks to a chord that leveret.tasks has started. Run "
                 "this task on a Leveret worker, or start the chord with Celery"
             )
-        self._run(ChordQueue(self._transport, chord_id).add_part)
+        self._run(ChordQueue(self._transport, id_text(chord_id)).add_part)
 
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: object) -> None:
         if not request.group or not request.id:
@@ -575,6 +584,10 @@ class LeveretBackend(KeyValueStoreBackend):
             self.chord_error_from_stack(maybe_signature(request.chord, app=self.app), error)
 
 
+def _key_of(id_: object) -> str:
+    return str(bytes_to_str(id_))
+
+
 def _unfinished_ids(results: Iterable[Any]) -> Iterator[str]:
     for one in results:
         if isinstance(one, ResultSet):
@@ -589,4 +602,7 @@ def _flatten(nesting: list[Any]) -> Iterator[str]:
 
 
 def _nested_ids(results: Iterable[Any]) -> list[Any]:
-    return [_nested_ids(one.results) if isinstance(one, GroupResult) else one.id for one in results]
+    return [
+        _nested_ids(one.results) if isinstance(one, GroupResult) else id_text(one.id)
+        for one in results
+    ]

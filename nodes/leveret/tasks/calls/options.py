@@ -6,9 +6,10 @@ import difflib
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, Final
-from uuid import UUID
 
+from leveret.task_protocol.ids import id_text
 from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.signature import ID_OPTIONS
 
 TASK_ATTRIBUTE_OPTIONS: Final = (
     "queue",
@@ -30,8 +31,7 @@ NAME_BYTES_MAX: Final = 255
 
 
 def _check_short_string(name: str, value: object) -> str:
-    if isinstance(value, UUID):
-        return str(value)
+    value = id_text(value)
     if not isinstance(value, str) or len(value.encode(errors="replace")) > NAME_BYTES_MAX:
         raise TypeError(
             f"the option {name} must be a string of at most {NAME_BYTES_MAX} bytes, not "
@@ -96,6 +96,7 @@ def parse_delivery_mode(value: object) -> int:
 
 
 _VALIDATORS: Final[dict[str, Callable[[str, Any], Any]]] = {
+    **dict.fromkeys(ID_OPTIONS, lambda _, value: id_text(value)),
     "delivery_mode": lambda _, value: parse_delivery_mode(value),
     "exchange": _check_destination,
     "headers": _check_headers,
@@ -116,10 +117,10 @@ PROPERTY_OPTIONS: Final = ("app_id", "message_id", "timestamp", "type", "user_id
 """The call options that become AMQP properties of the message."""
 _UNCHECKED_OPTIONS: Final = (
     *PROPERTY_OPTIONS,
-    *("add_to_parent", "argsrepr", "chain", "chord", "connection", "correlation_id", "countdown"),
-    *("eta", "group_id", "group_index", "immediate", "immutable", "kwargsrepr", "mandatory"),
-    *("parent_id", "producer", "publisher", "raise_on_duplicate", "replaced_task_nesting"),
-    *("reply_to", "result_cls", "retry", "retry_policy", "root_id", "router", "stamped_headers"),
+    *("add_to_parent", "argsrepr", "chain", "chord", "connection", "countdown"),
+    *("eta", "group_index", "immediate", "immutable", "kwargsrepr", "mandatory"),
+    *("producer", "publisher", "raise_on_duplicate", "replaced_task_nesting"),
+    *("reply_to", "result_cls", "retry", "retry_policy", "router", "stamped_headers"),
     *("task_type", "track_called", "unique_for", "unique_key"),
 )
 _KNOWN_OPTIONS: Final = frozenset([*TASK_ATTRIBUTE_OPTIONS, *_VALIDATORS, *_UNCHECKED_OPTIONS])

@@ -38,7 +38,7 @@ from leveret.tasks.endpoint.result_cache import pending_state_message
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.result import AnyResult, GroupResult
 from leveret.tasks.routing import Queue
-from leveret.tasks.signature import Signature, SignatureApp, as_list, to_signatures
+from leveret.tasks.signature import Signature, SignatureApp, as_list, to_signatures, with_text_ids
 
 from .options import TASK_ATTRIBUTE_OPTIONS
 
@@ -100,6 +100,7 @@ def freeze_incrementally(
     task: Signature, app: SignatureApp, reply_to: str | None
 ) -> Resumable[AnyResult | None]:
     """Assign IDs and reply addresses as `freeze` does, yielding once per task."""
+    with_text_ids(task.options)
     if reply_to is not None:
         task.options.setdefault("reply_to", reply_to)
     if isinstance(task, chunks):
@@ -147,6 +148,7 @@ def freeze_single_task(task: Signature, app: SignatureApp) -> AnyResult:
     if not options.get("task_id"):
         options["task_id"] = new_id()
     result = app.AsyncResult(options["task_id"])
+    options["task_id"] = result.id
     result._task = registered_task
     is_ignored = registered_task is not None and registered_task.ignores_result(app.conf)
     result.ignored = options.setdefault("ignore_result", is_ignored)

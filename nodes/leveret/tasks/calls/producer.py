@@ -7,9 +7,10 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
 from typing import Any, Final, TypeVar, cast
+from uuid import UUID
 
 from leveret.task_protocol import clock
-from leveret.task_protocol.ids import is_generated_id, is_own_id
+from leveret.task_protocol.ids import id_text, is_generated_id, is_own_id
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TASK_NAME_HEADER, TIMESTAMP_HEADER, TaskMeta
 from leveret.tasks import states
@@ -122,12 +123,13 @@ class Producer(SignatureApp):
 
     def look_up(
         self,
-        task_id: str,
+        task_id: str | UUID,
         timeout: float | None = None,
         *,
         is_poll: bool = False,
         deadline: Deadline = NO_DEADLINE,
     ) -> TaskMeta:
+        task_id = id_text(task_id)
         if (tables := self.tables) and not self.replies.has_final_state(task_id):
             if timeout is not None:
                 self._load_other_results([task_id])
@@ -145,8 +147,13 @@ class Producer(SignatureApp):
                 self.replies.record(found, found.date_done and found.date_done.isoformat())
 
     def keep_result(
-        self, id_: str, value: object, state: str = states.SUCCESS, traceback: str | None = None
+        self,
+        id_: str | UUID,
+        value: object,
+        state: str = states.SUCCESS,
+        traceback: str | None = None,
     ) -> None:
+        id_ = id_text(id_)
         if (withheld := self._withheld()) and (reply_to := self.reply_to()):
             meta = TaskMeta(id_, state, value, traceback)
             withheld.messages.append(
@@ -180,8 +187,9 @@ class Producer(SignatureApp):
                 tables.store_state(self.conf, meta)
         self._send(batch)
 
-    def forget_result(self, task_id: str) -> None:
+    def forget_result(self, task_id: str | UUID) -> None:
         """Delete a task's result, also from the table if there is one."""
+        task_id = id_text(task_id)
         super().forget_result(task_id)
         if tables := self.tables:
             tables.forget(task_id)

@@ -12,6 +12,7 @@ count.delay().abort()
 from __future__ import annotations
 
 from typing import Any, ParamSpec, TypeVar
+from uuid import UUID
 
 from leveret.tasks.endpoint.result_cache import ABORTED
 from leveret.tasks.result import AsyncResult
@@ -41,7 +42,7 @@ class AbortableAsyncResult(AsyncResult[T]):
 class AbortableTask(Task[P, R, T]):
     """The base class of tasks that can be aborted."""
 
-    def AsyncResult(self, task_id: str) -> AbortableAsyncResult[T]:  # noqa: N802 - Celery's name
+    def AsyncResult(self, task_id: str | UUID) -> AbortableAsyncResult[T]:  # noqa: N802 - Celery's name
         """Return the abortable result of the call with this ID."""
         return AbortableAsyncResult(task_id, app=self.app)
 
@@ -50,6 +51,6 @@ class AbortableTask(Task[P, R, T]):
         result = super().apply_async(*args, **options)
         return self.AsyncResult(result.id) if type(result) is self.app.AsyncResult else result
 
-    def is_aborted(self, *, task_id: str | None = None) -> bool:
+    def is_aborted(self, *, task_id: str | UUID | None = None) -> bool:
         """Ask the broker whether the running call has been aborted."""
         return self.AsyncResult(task_id or self.request.id).is_aborted()

@@ -12,6 +12,7 @@ import traceback
 from datetime import datetime
 from functools import cache
 from typing import Any, Final
+from uuid import UUID
 
 from django.db import connection, transaction
 from django.utils import timezone
@@ -19,7 +20,7 @@ from django.utils.module_loading import import_string
 
 from leveret.amqp.subpriorities import SUBPRIORITIES_ARGUMENT, SUBPRIORITY_HEADER
 from leveret.client.blocking.interruptible import interruptible_lock
-from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.ids import id_text, new_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.app import App, shared_task
@@ -166,12 +167,13 @@ class LeveretBackend(BaseTaskBackend):
         task_enqueued.send(type(self), task_result=result)
         return result
 
-    def get_result(self, result_id: str) -> Any:
+    def get_result(self, result_id: str | UUID) -> Any:
         """Return a task's current result.
 
         Raises:
             TaskResultDoesNotExist: the ID is unknown.
         """
+        result_id = id_text(result_id)
         meta = self.app.look_up(result_id)
         if not meta.history and outbox.is_installed():
             waiting = outbox.find_pending_call(self.app, result_id)

@@ -7,11 +7,13 @@ from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from functools import cache, partial
 from typing import Any
+from uuid import UUID
 
 from django.apps import apps
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router, transaction
 from django.db.models import Q
 
+from leveret.task_protocol.ids import id_text
 from leveret.tasks.calls.outbox import OUTBOX_TABLE_NAME
 from leveret.tasks.calls.outbox.relay import OutboxRelay
 from leveret.tasks.calls.outbox.rows import (
@@ -94,11 +96,12 @@ def _pending_rows(app: Producer, using: str) -> Any:
 
 
 def find_pending_call(
-    app: Producer, task_id: str, using: str = DEFAULT_DB_ALIAS
+    app: Producer, task_id: str | UUID, using: str = DEFAULT_DB_ALIAS
 ) -> Signature | None:
     """Return the call with this task ID, if it is still in the outbox."""
     from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
 
+    task_id = id_text(task_id)
     for row in OutboxCall.objects.using(using).filter(call__contains=task_id):
         call = deserialize_call(row.call, app)
         if call.id == task_id:

@@ -16,11 +16,13 @@ from datetime import datetime
 from functools import cached_property, lru_cache, partial, wraps
 from random import Random
 from typing import Any, ClassVar, Final, Generic, ParamSpec, Protocol, TypeVar, cast
+from uuid import UUID
 
 from leveret.client.type_tags import ValueChanged
 from leveret.client.typed_values import ValidationError
 from leveret.task_protocol import clock
 from leveret.task_protocol.calls import truncated_repr
+from leveret.task_protocol.ids import id_text
 from leveret.tasks import signals, states
 from leveret.tasks.config import dialects
 from leveret.tasks.config.task_options import resolve_option
@@ -550,7 +552,7 @@ class RunnableTask(Generic[P, R, T]):
 
     def update_state(
         self,
-        task_id: str | None = None,
+        task_id: str | UUID | None = None,
         state: str | None = None,
         meta: Any = None,
         **unused: object,
@@ -559,7 +561,7 @@ class RunnableTask(Generic[P, R, T]):
         if unused:
             warn_of_unknown("update_state", unused)
         request = self.request
-        if request.called_directly or task_id not in {None, request.id}:
+        if request.called_directly or id_text(task_id) not in {None, request.id}:
             return
         if request.report_state is not None:
             request.report_state(state or "PROGRESS", meta)

@@ -312,7 +312,7 @@ class Flow(StepCaller):
         backoff_max: Duration | None = None,
         retry_on: ErrorClasses = Exception,
         never_retry_on: ErrorClasses = (),
-        id: str | int | None = None,  # noqa: A002 - as in `Workflow.start`
+        id: str | int | UUID | None = None,  # noqa: A002 - as in `Workflow.start`
         name: str = "",
     ) -> StepCaller:
         """Return an object whose `call` and `start` use these options. Times are in seconds.

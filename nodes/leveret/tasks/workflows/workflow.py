@@ -11,6 +11,7 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from functools import partial
 from typing import Any, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar
+from uuid import UUID
 
 from leveret.client.loops import current_loop
 from leveret.client.round_trips import refuse_changes
@@ -19,7 +20,7 @@ from leveret.client.type_tags import read_header
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
-from leveret.task_protocol.ids import new_id, new_untagged_id
+from leveret.task_protocol.ids import id_text, new_id, new_untagged_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
@@ -74,6 +75,7 @@ WATCH_REUSE_MS: Final = 600_000
 RUN_ID_HEADER: Final = "run-id"
 """The entry of a signature's `headers` option that chooses the ID of the run."""
 _TASK_ONLY_OPTIONS: Final = ("chord", "countdown", "eta", "link", "link_error")
+RunId = str | int | UUID
 
 
 class ReplayReport(NamedTuple):
@@ -153,7 +155,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         """
         return self.start(new_untagged_id(), *args, **kwargs)
 
-    def start(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - the same name as in `AsyncResult`
+    def start(self, id: RunId, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - the same name as in `AsyncResult`
         """Start the run with this ID, or return it if it exists."""
         if (guard := send_guard.get()) is not None:
             return self._start_once(guard, id, partial(self.start, id, *args, **kwargs))
@@ -165,7 +167,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         """Start a run from trio or asyncio code, and return it."""
         return await self.start_async(new_untagged_id(), *args, **kwargs)
 
-    async def start_async(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
+    async def start_async(self, id: RunId, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
         """Start the run with this ID from trio or asyncio code, or return it if it exists."""
         if send_guard.get() is not None:  # a workflow's code can't await the broker
             return self.start(id, *args, **kwargs)
@@ -183,7 +185,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         """Start a run after Django's current transaction has committed."""
         return self.start_on_commit(new_untagged_id(), *args, **kwargs)
 
-    def start_on_commit(self, id: str | int, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
+    def start_on_commit(self, id: RunId, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
         """Start the run with this ID after Django's current transaction has committed."""
         if (guard := send_guard.get()) is not None:
             return self._start_once(guard, id, partial(self.start_on_commit, id, *args, **kwargs))
@@ -193,7 +195,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         run._result, run._may_start_later = self.app.AsyncResult(start_id), True
         return run
 
-    def run(self, id: str | int) -> Run[T]:  # noqa: A002 - as above
+    def run(self, id: RunId) -> Run[T]:  # noqa: A002 - as above
         """Return the run with this ID, which may have been started anywhere."""
         return Run(self, str(id))
 
@@ -211,21 +213,21 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
         return add
 
-    def misfit(self, history: History, id_: str) -> str | None:
+    def misfit(self, history: History, id_: str | UUID) -> str | None:
         """Check whether the current code can replay a run's history, without executing any steps.
 
         Return the reason why it can't, or None.
         """
         return self.check_history(history, id_).problem
 
-    def check_history(self, history: History, id_: str) -> ReplayReport:
+    def check_history(self, history: History, id_: str | UUID) -> ReplayReport:
         """Replay a run's history without executing any steps, and return what doesn't match."""
         if history.start is None or history.end_record is not None:
             return ReplayReport(None, [])
         replay = Replay(history, self.app.conf, is_strict=self.pauses_on_changed_arguments)
         problem = None
         try:
-            self.begin(replay, id_)
+            self.begin(replay, id_text(id_))
             replay.catch_up(len(history.events))
         except (Exception, SystemExit) as error:  # noqa: BLE001 - a worker would pause the run
             problem = pause_reason(error)
@@ -298,14 +300,12 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
             tenant=tenants.for_call(headers),
         )
 
-    def _start_once(self, guard: SendGuard, id_: str | int, start: Callable[[], Run[T]]) -> Run[T]:
+    def _start_once(self, guard: SendGuard, id_: RunId, start: Callable[[], Run[T]]) -> Run[T]:
         return guard.send_once(
             self.name, start, lambda run: run.id, lambda first_id: self.run(first_id or id_)
         )
 
-    def _prepare_start(
-        self, id_: str | int, args: Any, kwargs: Any
-    ) -> tuple[Run[T], OutgoingBatch]:
+    def _prepare_start(self, id_: RunId, args: Any, kwargs: Any) -> tuple[Run[T], OutgoingBatch]:
         self.check(args, kwargs)
         run, start_id, batch = self.run(id_), new_id(), OutgoingBatch()
         batch.messages.append(
@@ -326,9 +326,9 @@ class Run(Generic[T]):
 
     _await_is_optional = True  # so a consumer's handler may return it
 
-    def __init__(self, workflow: Workflow[..., T], id_: str) -> None:
-        self.id = id_
-        self._history_queue = records.checked_history_queue_name(workflow.name, id_)
+    def __init__(self, workflow: Workflow[..., T], id_: str | UUID) -> None:
+        self.id = id_text(id_)
+        self._history_queue = records.checked_history_queue_name(workflow.name, self.id)
         self._workflow = workflow
         self._app = workflow.app
         self._result: AsyncResult[T] | None = None
