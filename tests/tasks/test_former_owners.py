@@ -1,17 +1,11 @@
 """A worker whose task was taken over changes nothing, and the task is never lost."""
 
-from collections import defaultdict
-from contextlib import asynccontextmanager, suppress
-from functools import partial
-
 import pytest
 import trio
 
-from leveret.client import Channel, Claim, NotFound, connect, lowlevel, sockets
-from leveret.task_protocol.failures import failed_queue_name
+from leveret.client import Channel, Claim, connect, lowlevel
 from leveret.task_protocol.ids import new_id
-from leveret.task_protocol.names import LEASE_EXCHANGE, RESULT_STREAM, REVOCATION_STREAM
-from leveret.task_protocol.results import STATE_HEADER
+from leveret.task_protocol.names import REVOCATION_STREAM
 from leveret.tasks import App, chord
 from leveret.tasks.protocol.message import RESENT_HEADER
 from leveret.tasks.worker.crash_journal import CrashJournal
@@ -20,142 +14,15 @@ from leveret.tasks.worker.revocation_stream import MARKER_HEADER
 from leveret.testing.tasks import worker
 from leveret.transport import Format
 from tests.support.virtual_time import takes, until
+from tests.tasks.shop import Shop
 
 TAKEOVER_S = 15
-RECONNECT_S = 15
 
 only_fallback = pytest.mark.parametrize("scheme", ["fallback"], indirect=True)
 only_resumable = pytest.mark.parametrize("scheme", ["resumable"], indirect=True)
 with_consumer_timeout = pytest.mark.parametrize(
     "leveret_settings", [{"limits.consumer_timeout_s": 3}]
 )
-
-
-class Network:
-    """A worker's network. The broker notices a cut at once, and the worker when it is mended."""
-
-    def __init__(self):
-        self.mended = trio.Event()
-        self.mended.set()
-        self.cuts_at = None
-        """Bytes that cut the network instead of being sent."""
-
-    async def dial(self, *address):
-        await self.mended.wait()
-        self._stream = await sockets.dial(*address)
-        return self
-
-    def cut(self):
-        self.mended, self.cuts_at = trio.Event(), None
-        self.close()
-
-    async def send_all(self, data):
-        if self.cuts_at and self.cuts_at in data:
-            self.cut()
-        await self.mended.wait()
-        await self._stream.send_all(data)
-
-    async def receive(self, size_max):
-        try:
-            return await self._stream.receive(size_max)
-        finally:
-            await self.mended.wait()
-
-    def close(self):
-        self._stream.close()
-
-
-class Shop:
-    """Workers whose runs of the task `ship` end when and how a test says."""
-
-    def __init__(self, url):
-        self.url, self.runs, self.notes, self.endings = url, [], [], {}
-        self.networks, self._may_end = defaultdict(Network), defaultdict(trio.Event)
-        self.keeps_failed = True
-        self.settings = {}
-        self.journals = {}
-        self.app = self._make_app("caller")
-        self.ship, self.note, self.refund = (
-            self.app.tasks[one] for one in ("ship", "note", "refund")
-        )
-
-    def _make_app(self, name):
-        app = App("shop", broker=self.url, backend="rpc://", set_as_current=False)
-        app.conf.task_keep_failed = self.keeps_failed
-        app.conf.update(self.settings)
-
-        @app.task(name="ship", bind=True, shared=False)
-        async def ship(task):
-            self.runs.append(name)
-            await self._may_end[name].wait()
-            match self.endings[name]:
-                case "fails":
-                    raise ConnectionError(name)
-                case "retries":
-                    raise task.retry(countdown=0)
-                case "reports progress":
-                    task.update_state(state="PACKING")
-            return name
-
-        @app.task(name="note", shared=False)
-        async def note(value):
-            self.notes.append(value)
-
-        @app.task(name="refund", shared=False)
-        async def refund(request, error, traceback):
-            self.notes.append("refund")
-
-        return app
-
-    def worker(self, name):
-        connect_to = partial(connect, dial=self.networks[name].dial)
-        return worker(
-            self._make_app(name),
-            self.url,
-            hostname=f"{name}@host",
-            connect_to=connect_to,
-            record=self.journals.get(name),
-        )
-
-    async def end(self, name, ending="succeeds"):
-        self.endings[name] = ending
-        self._may_end[name].set()
-        await trio.sleep(0.2)
-
-    async def mend(self, name):
-        self.networks[name].mended.set()
-        await trio.sleep(RECONNECT_S)
-
-    @asynccontextmanager
-    async def running(self, call):
-        """Yield the result of a call that runs on the first of two workers."""
-        await trio.sleep(5)  # until the node has agreed on its format
-        with trio.fail_after(300):
-            async with self.app.open(), self.worker("first") as self.first_worker:
-                result = await self.app.call_async(call)
-                await trio.sleep(0.1)
-                async with self.worker("second"):
-                    yield result
-
-    async def count_failed_calls(self):
-        async with connect(self.url) as connection, connection.channel() as channel:
-            with suppress(NotFound):
-                queue = await channel.declare_queue(failed_queue_name("celery"), passive=True)
-                return queue.message_count
-        return 0
-
-    async def has_used_leases(self):
-        async with connect(self.url) as connection, connection.channel() as channel:
-            with suppress(NotFound):
-                await channel.declare_exchange(LEASE_EXCHANGE, passive=True)
-                return True
-        return False
-
-    async def stored_states(self, id_):
-        async with connect(self.url) as connection, connection.channel() as channel:
-            return [
-                one.headers[STATE_HEADER] for one in await channel.read_keys(RESULT_STREAM, id_)
-            ]
 
 
 def choose_who_resumes(monkeypatch, resumes):

@@ -317,9 +317,9 @@ async def test_many_revocations_cost_a_starting_worker_and_other_calls_little(
 ):
     asked, includes = [], StoredRevocations.includes
 
-    async def spy(self, attempt):
-        asked.append(attempt.request.id)
-        return await includes(self, attempt)
+    async def spy(self, request, delivery):
+        asked.append(request.id)
+        return await includes(self, request, delivery)
 
     monkeypatch.setattr(StoredRevocations, "includes", spy)
     monkeypatch.setattr(revocation_stream, "RECENT_COUNT", 10)
@@ -350,7 +350,7 @@ async def test_a_worker_discards_many_revoked_calls_at_a_time(
 async def test_a_worker_that_has_lost_its_connection_does_not_rely_on_announcements(
     app, erase, leveret_broker, autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr(revocation_stream, "apply", lambda *_: None)
+    monkeypatch.setattr(revocation_stream, "apply", lambda *_: [])
     async with worker(app, leveret_broker.url):
         await revoke_at(leveret_broker.url, [id_ := new_id()])
         result = await erase.s().set(task_id=id_, countdown=2).send()

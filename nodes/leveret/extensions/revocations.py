@@ -15,6 +15,7 @@ REVOCATIONS_PROPERTY: Final = "revocations"
 """The server property that says whether the cluster's format has these requests."""
 KEYS_MAX: Final = 1_000
 NAME_BYTES_MAX: Final = 255
+SIGNAL_CHARS_MAX: Final = 32
 
 _Keys = Annotated[list[str], msgspec.Meta(max_length=KEYS_MAX)]
 
@@ -24,23 +25,29 @@ class Revoke(msgspec.Struct, tag="revoke"):
 
     stamps: a JSON object with the revoked values of each stamp.
     is_relayed: a worker passes on what it has heard, as other workers may have done already.
+    signal: if it isn't empty, the calls that are running are terminated with it.
+    reports: the node stores the state REVOKED for the IDs that have no end. Older nodes ignore it.
     """
 
     ids: _Keys = []
     stamps: str = "{}"
     is_relayed: bool = False
+    signal: Annotated[str, msgspec.Meta(max_length=SIGNAL_CHARS_MAX)] = ""
+    reports: bool = False
 
 
 class Revoked(msgspec.Struct, tag="revoked"):
     """The reply to `Revoke`.
 
-    names: the task's name for each ID, or "" if it is unknown. None if a worker might still start
-        the call, so that it must not show REVOKED yet.
+    names: the task's name for each ID, or "" if it is unknown. None if the call must not show
+        REVOKED, because it has another end, or because a worker may still start or end it.
     is_released: if False, a call may still hold something, and `Release` waits for that.
+    is_reported: the node has stored the state of the calls that have a name.
     """
 
     names: list[str | None]
     is_released: bool
+    is_reported: bool = False
 
 
 class Release(msgspec.Struct, tag="release-revoked"):

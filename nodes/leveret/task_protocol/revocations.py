@@ -21,6 +21,8 @@ STORED: Final = "is_stored"
 """Marks the announcement of a stored revocation: as a filter value, or as a command's argument."""
 STAMPS_HEADER: Final = "stamps"
 """The header with a call's stamps. In an announcement, it has the revoked stamps as JSON."""
+SIGNAL_HEADER: Final = "signal"
+"""In an announcement, the signal that terminates the calls if they are running."""
 REUSE_AFTER_S: Final = 86_400
 """A revoked stamp, or an ID that a program has chosen, is free for calls made this much later."""
 

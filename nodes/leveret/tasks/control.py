@@ -82,6 +82,15 @@ def accepted(conf: Configuration) -> frozenset[str]:
     return types if conf.task_serializer == "auth" else types | {"application/json"}
 
 
+def _signal_to_store(
+    arguments: Mapping[str, Any], destination: WorkerNames, options: Mapping[str, Any]
+) -> str:
+    """Return the signal of a terminate, unless only the broadcast's addressees may act on it."""
+    if not arguments["terminate"] or destination or options.get("pattern"):
+        return ""
+    return str(arguments.get("signal") or "SIGTERM")
+
+
 class Control:
     """Sends remote-control commands to an app's workers.
 
@@ -208,14 +217,11 @@ class Control:
         ids = [id_text(id_) for id_ in ([task_id] if isinstance(task_id, str | UUID) else task_id)]
         unreleased: list[str] = []
         arguments: dict[str, Any] = {"task_id": ids, "terminate": terminate, "signal": signal}
+        stored_signal = _signal_to_store(arguments, destination, options)
         for start in range(0, len(ids), KEYS_MAX):
-            part = ids[start : start + KEYS_MAX]
-            revocation = self.app.link.run_operation(partial(revocations.revoke, ids=part))
+            revocation = self.app._revoke_calls(ids[start : start + KEYS_MAX], stored_signal)
             arguments[STORED] = revocation.is_stored
             unreleased += revocation.unreleased
-            names = {id_: revocation.names.get(id_, "") for id_ in part}
-            confirmed = {id_: name for id_, name in names.items() if name is not None}
-            self.app._keep_revoked(confirmed)  # Callers find out now, even without a worker.
         replies = self.broadcast("revoke", arguments, destination=destination, **options)
         self._release(unreleased)
         return replies
@@ -234,8 +240,11 @@ class Control:
         """
         require_own_broker(self.app, options)
         stamps = stamps_of(headers)
-        revocation = self.app.link.run_operation(partial(revocations.revoke, stamps=stamps))
-        arguments = {"headers": stamps, "terminate": terminate, STORED: revocation.is_stored}
+        arguments = {"headers": stamps, "terminate": terminate}
+        signal = _signal_to_store(arguments, destination, options)
+        revoke = partial(revocations.revoke, stamps=stamps, signal=signal)
+        revocation = self.app.link.run_operation(revoke)
+        arguments[STORED] = revocation.is_stored
         replies = self.broadcast(
             "revoke_by_stamped_headers", arguments, destination=destination, **options
         )

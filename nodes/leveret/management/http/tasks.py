@@ -43,7 +43,6 @@ from leveret.task_protocol.names import (
     CHORD_QUEUE_PREFIX,
     RESULT_STREAM,
 )
-from leveret.task_protocol.results import revoked_message
 from leveret.task_protocol.revocations import STORED
 from leveret.transport import Format
 
@@ -184,15 +183,12 @@ async def revoke_task(
 ) -> None:
     """Revoke a task. To stop a task that is already running, send `{"terminate": true}`."""
     async with direct_channel(context, vhost) as channel:
+        request = Revoke([id], signal="SIGTERM" if terminate else "", reports=True)
         if is_stored := context.services.supports_format(Format.REVOCATIONS):
-            revoked = await revoked_calls.serve_revocations(channel.channel, Revoke([id]))
+            revoked = await revoked_calls.serve_revocations(channel.channel, request)
             assert isinstance(revoked, Revoked)
         else:
-            revoked = await revoke_through_stream(channel, id)
-        (name,) = revoked.names
-        if name is not None and context.catalog.model.queue(vhost, RESULT_STREAM) is not None:
-            # Store the result, so that callers learn of it now rather than when the task is due.
-            await channel.send("", RESULT_STREAM, *revoked_message(id, name))
+            revoked = await revoke_through_stream(context, channel, vhost, request)
         arguments = {
             "task_id": [id],
             "terminate": terminate,

@@ -70,11 +70,11 @@ class CallIndex:
         self._uids_by_key: dict[int, set[int]] = {}
         self.change_lock = trio.Lock()
         """Held while messages are moved, because a leader refuses a second action."""
-        self.unconfirmed: dict[str, set[str]] = {}
-        """By virtual host, the revoked calls that a worker might still start."""
+        self.unconfirmed: dict[str, dict[str, int]] = {}
+        """By virtual host, the revoked calls without an end, and their announcements' start."""
         self.has_unconfirmed = trio.Event()
-        self.missed_announcements: dict[str, dict[LocalConsumer, int]] = {}
-        """By virtual host, the position that each slow worker was last awaited at."""
+        self.missed_announcements: dict[str, dict[LocalConsumer, range]] = {}
+        """By virtual host, the announcements for which each slow worker was last awaited."""
 
     def drop_outdated(self) -> None:
         """Drop each index whose messages have mostly left their queue."""

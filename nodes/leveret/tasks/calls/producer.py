@@ -12,12 +12,13 @@ from uuid import UUID
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import id_text, is_generated_id, is_own_id
 from leveret.task_protocol.names import RESULT_STREAM
-from leveret.task_protocol.results import TASK_NAME_HEADER, TIMESTAMP_HEADER, TaskMeta
+from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.calls.memory_broker import is_memory_url, memory_url
 from leveret.tasks.canvas import chunks
 from leveret.tasks.config.configuration import Configuration, import_by_name
 from leveret.tasks.control import Control
+from leveret.tasks.endpoint import revocations
 from leveret.tasks.endpoint.async_bridge import run_cooperatively
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
@@ -28,9 +29,11 @@ from leveret.tasks.endpoint.given_connections import (
     transport_to,
 )
 from leveret.tasks.endpoint.result_cache import state_message
+from leveret.tasks.endpoint.revocation_fallback import report_batch
 from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.execution.runner import exception_to_dict
+from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import CALLED_AT_HEADER, Request
 from leveret.tasks.result import AnyResult, AsyncResult, GroupResult, ResultSet, result_from_tuple
 from leveret.tasks.runtime.current import current_call
@@ -164,28 +167,27 @@ class Producer(SignatureApp):
         if tables := self.tables:
             tables.store_state(self.conf, TaskMeta(id_, state, value, traceback))
 
-    def _keep_revoked(self, names: Mapping[str, str]) -> None:
-        """Store the state REVOKED for these task IDs in one batch, if the app stores results."""
-        if (reply_to := self.reply_to()) is None:
-            return
+    def _revoke_calls(self, ids: Sequence[str], signal: str) -> revocations.Revocation:
+        """Store a revocation, and let this process know of the calls that it has ended."""
+        reply_to, conf = self.reply_to(), self.conf
+        accept = serialization.content_types(conf.result_accept_content or conf.accept_content)
+        reports = reply_to == RESULT_STREAM and "application/json" in accept  # as nodes write it
+        revoke = partial(revocations.revoke, ids=ids, signal=signal, reports=reports)
+        revocation = self.link.run_operation(revoke)
+        if reply_to is None:
+            return revocation
+        names = {id_: name for id_ in ids if (name := revocation.names.get(id_, "")) is not None}
         error = exception_to_dict(TaskRevokedError("revoked"))
-        batch = OutgoingBatch()
-        for id_, name in names.items():
-            meta = TaskMeta(id_, states.REVOKED, error)
-            outgoing = state_message(
-                meta,
-                reply_to,
-                id_,
-                self.conf.result_serializer,
-                run_headers={TASK_NAME_HEADER: name} if name else {},
-            )
-            batch.messages.append(outgoing)
-            # The broker may already hold a final state for another process's task.
-            if reply_to != RESULT_STREAM or is_own_id(id_):
-                self.replies.record(meta, (outgoing.properties.headers or {})[TIMESTAMP_HEADER])
+        metas = [TaskMeta(id_, states.REVOKED, error) for id_ in names]
+        for meta in metas:
+            # An older broker may hold another final state for another process's task.
+            if reply_to != RESULT_STREAM or is_own_id(meta.task_id):
+                self.replies.record(meta)
             if tables := self.tables:
-                tables.store_state(self.conf, meta)
-        self._send(batch)
+                tables.store_state(conf, meta)
+        if unreported := [meta for meta in metas if meta.task_id not in revocation.reported]:
+            self._send(report_batch(unreported, names, reply_to, conf.result_serializer))
+        return revocation
 
     def forget_result(self, task_id: str | UUID) -> None:
         """Delete a task's result, also from the table if there is one."""

@@ -160,6 +160,8 @@ class _ResultTableWriter:
         conf = self._app.conf
         if request.is_eager and not task.stores_eager_result(conf):
             return
+        if state != states.REVOKED and request.task_context and request.task_context.is_revoked:
+            return  # the function has outlived its call
         if not is_explicit and task.is_ignored(conf, request, state):
             return
         serializer = conf.result_serializer

@@ -7,14 +7,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from leveret.client import Properties
 from leveret.extensions import revocations
-from leveret.task_protocol.names import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
-from leveret.task_protocol.revocations import STAMPS_HEADER, stamp_keys
+from leveret.task_protocol.revocations import stamp_keys
 
+from . import revocation_fallback
 from .operations import OperationChannel
 
-_REQUEST_OVERHEAD_BYTES: Final = 64
+_REQUEST_OVERHEAD_BYTES: Final = 256
 
 
 @dataclass
@@ -27,6 +26,8 @@ class Revocation:
     """The task's name, by ID, as in `Revoked`."""
     unreleased: list[str] = field(default_factory=list)
     """The keys to pass to `release`."""
+    reported: set[str] = field(default_factory=set)
+    """The IDs whose state the broker has taken care of."""
 
 
 def split_keys(channel: OperationChannel, keys: Sequence[str]) -> Iterator[list[str]]:
@@ -40,29 +41,31 @@ async def revoke(
     ids: Sequence[str] = (),
     stamps: Mapping[str, object] | None = None,
     *,
+    signal: str = "",
     is_relayed: bool = False,
+    reports: bool = False,
 ) -> Revocation:
-    """Revoke calls by their IDs or stamps.
-
-    is_relayed: the workers have been told already.
-    """
+    """Revoke calls by their IDs or stamps. `Revoke` describes the options."""
+    signal = signal[: revocations.SIGNAL_CHARS_MAX]
     if not channel.capabilities.revocations:
         if not is_relayed:
-            await _add_to_list(channel, ids, stamps)
+            await revocation_fallback.announce(channel, ids, stamps, signal)
         return Revocation(is_stored=False)
     revocation = Revocation(is_stored=True)
     possible_ids = [id_ for id_ in ids if is_valid_id(id_)]
     for part in split_keys(channel, possible_ids):
-        request = revocations.Revoke(part, is_relayed=is_relayed)
+        request = revocations.Revoke(part, is_relayed=is_relayed, signal=signal, reports=reports)
         reply = await channel.request(request, revocations.Revoked)
         revocation.names.update(zip(part, reply.names, strict=True))
+        if reply.is_reported:
+            revocation.reported.update(part)
         if not reply.is_released:
             revocation.unreleased += part
     for some in _split_stamps(stamps or {}, channel.payload_max // 2):
         text = json.dumps(some, default=str)
         if len(text) > channel.payload_max - _REQUEST_OVERHEAD_BYTES:
             continue  # no call has room for such a stamp in its headers
-        request = revocations.Revoke(stamps=text, is_relayed=is_relayed)
+        request = revocations.Revoke(stamps=text, is_relayed=is_relayed, signal=signal)
         if not (await channel.request(request, revocations.Revoked)).is_released:
             revocation.unreleased += stamp_keys(some)
     return revocation
@@ -92,15 +95,3 @@ def is_valid_id(id_: str) -> bool:
         return 0 < len(id_.encode()) <= revocations.NAME_BYTES_MAX
     except UnicodeEncodeError:
         return False
-
-
-async def _add_to_list(
-    channel: OperationChannel, ids: Sequence[str], stamps: Mapping[str, object] | None
-) -> None:
-    """The fallback for RabbitMQ and older formats: publish to a stream that keeps one day."""
-    await channel.declare_queue(REVOCATION_STREAM, arguments=REVOCATION_STREAM_ARGUMENTS)
-    for id_ in ids:
-        await channel.publish(id_.encode(), REVOCATION_STREAM, properties=Properties())
-    if stamps:
-        properties = Properties(headers={STAMPS_HEADER: json.dumps(stamps)})
-        await channel.publish(b"", REVOCATION_STREAM, properties=properties)

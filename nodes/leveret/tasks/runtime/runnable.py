@@ -563,13 +563,23 @@ class RunnableTask(Generic[P, R, T]):
         request = self.request
         if request.called_directly or id_text(task_id) not in {None, request.id}:
             return
+        if request.task_context is not None:
+            request.task_context.stop_if_terminated(self)
         if request.report_state is not None:
             request.report_state(state or "PROGRESS", meta)
         signals.state_updated.send(self, state=state or "PROGRESS", meta=meta)
 
     def progress(self, done: float, of: float | None = None, **more: Any) -> None:
-        """Report to the caller and to `leveret events` how much of the work is done."""
+        """Report to the caller and to `leveret events` how much of the work is done.
+
+        In a thread, this ends a task that has been terminated.
+        """
         self.update_state(state="PROGRESS", meta={"current": done, "total": of, **more})
+
+    def is_terminated(self) -> bool:
+        """Return whether the running call was revoked with `terminate`. This asks no broker."""
+        context = self.request.task_context
+        return context is not None and bool(context.is_terminated)
 
     def send_event(
         self, type_: str, /, *, retry: object = None, retry_policy: object = None, **fields: Any

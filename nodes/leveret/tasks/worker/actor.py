@@ -102,7 +102,8 @@ class WorkerActor(Actor[WorkerMessage]):
             case TakenOver():
                 self._on_taken_over(message.attempt)
             case RevocationRead():
-                revocation_stream.apply(self._worker, message.message)
+                message.unstored_ends += revocation_stream.apply(self._worker, message.message)
+                message.is_applied.set()
             case Resize():
                 self._worker.resize(message.slots - self._worker.concurrency)
             case Command():
@@ -152,6 +153,7 @@ class WorkerActor(Actor[WorkerMessage]):
 
     def _on_deliveries_lost(self) -> None:
         for attempt in self._attempts:
+            attempt.may_have_missed_cancel = True
             if attempt.delivery.is_stale or attempt.delivery.is_suspended:
                 attempt.withdraw()
 
@@ -180,6 +182,7 @@ class WorkerActor(Actor[WorkerMessage]):
             is_retried_in_place=ending.is_retried_in_place,
         )
         self._attempts.remove(attempt)
+        attempt.on_end_stored()
         if result is not None and (
             attempt.facts.is_revoked or request.id in self._attempts.revoked
         ):

@@ -150,7 +150,7 @@ class Admission:
         elif action is Action.LOOK_UP:
             facts.has_finished = await self._ownership.has_finished(request, facts)
         elif action is Action.CHECK_REVOKED:
-            facts.is_revoked = await self._worker.revocations.includes(attempt)
+            facts.is_revoked = await self._worker.revocations.includes(request, delivery)
             facts.has_checked_revoked = True
         elif action is Action.CLAIM:
             if await scheme.take_over(request, request._receipt):

@@ -12,10 +12,13 @@ from msgspec import Struct
 from leveret.tasks import states
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.execution.runner import TaskResult
+from leveret.tasks.execution.step_errors import is_step
 
 from .claim import Resource
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from leveret.client import Message
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
@@ -66,6 +69,14 @@ class Attempt:
         self.terminate_signal: int | None = None
         self.has_succeeded = False
         self.is_taken_over = False
+        self.may_have_missed_cancel = False
+        """Whether the connection has broken since the worker accepted the attempt."""
+        self.report_revoked: Callable[..., None] | None = None
+        """`ProgressReporter.report_revoked`, while the attempt is being executed."""
+        self.committed_result: TaskResult | None = None
+        """The outcome whose follow-ups were prepared while the task was paused."""
+        self.end_stored: trio.Event | None = None
+        """After a cancel: the event that this worker has stored the end, or has given that up."""
 
     @property
     def phase(self) -> Phase:
@@ -89,10 +100,36 @@ class Attempt:
             self.cancel_scope.cancel()
 
     def revoke(self, *, terminate: bool, signum: int) -> None:
-        """Cancel the attempt if it hasn't started. With `terminate`, cancel it anyway."""
-        if self.claim.close(only_if_waiting=not terminate):
-            self.terminate_signal = signum if terminate else None
-            self.cancel_scope.cancel()
+        """End the attempt as REVOKED, unless its outcome has effects already.
+
+        A function that has started runs on, except with `terminate`.
+        """
+        claim, context = self.claim, self.request.task_context
+        is_waiting = claim.close(only_if_waiting=True) or claim.started_at is None
+        is_running = not (is_waiting or claim.has_stopped)
+        # A run needs the result of a step that has begun, to undo it.
+        if is_step(self.request) and not (is_waiting or (is_running and terminate)):
+            if claim.has_stopped:
+                self.end_stored = self.end_stored or trio.Event()
+            return
+        self.end_stored = self.end_stored or trio.Event()
+        if claim.revoke() and is_running and self.report_revoked and context:
+            context.is_revoked = True
+            if not is_step(self.request):
+                self.report_revoked(is_terminated=terminate)
+        if is_running and (not terminate or (claim.is_committed and context.is_building)):
+            return
+        if terminate:
+            self.terminate_signal = signum
+            if context:
+                context.is_terminated = True
+        claim.close()
+        self.cancel_scope.cancel()
+
+    def on_end_stored(self) -> None:
+        """Let the worker acknowledge the attempt's cancel, if there is one."""
+        if self.end_stored is not None:
+            self.end_stored.set()
 
     def describe(self) -> dict[str, Any]:
         """Return the attempt in the format of `inspect`."""
@@ -119,6 +156,6 @@ def task_label(request: Request) -> str:
     return f"{request.shadow or request.task}[{request.id}]"
 
 
-def revoked_result(reason: str) -> TaskResult:
+def revoked_result(reason: str, runtime_s: float = 0.0) -> TaskResult:
     """Return the result of a call that was revoked or terminated, or has expired."""
-    return TaskResult(states.REVOKED, TaskRevokedError(reason))
+    return TaskResult(states.REVOKED, TaskRevokedError(reason), None, runtime_s)

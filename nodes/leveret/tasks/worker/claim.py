@@ -2,7 +2,7 @@
 
 A trip through the loop costs more than a short task. So the thread itself decides whether the task
 starts, and whether its result goes straight to the caller. A lock orders both decisions against the
-loop, which may withdraw or terminate the task at the same moment.
+loop, which may withdraw or revoke the task at the same moment.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class Resource(Enum):
 
 
 class StartClaim:
-    """The right to start one attempt, and to send its result to the caller."""
+    """The right to start one attempt, and to end it with its function's outcome."""
 
     def __init__(self, request: Request, delivery: Message, journal: CrashJournal | None) -> None:
         self._request, self._delivery, self._journal = request, delivery, journal
@@ -45,6 +45,10 @@ class StartClaim:
         self.waits_for: Resource | None = Resource.ITS_TURN
         self.is_closed = False
         self.started_at: float | None = None
+        self.is_revoked = False
+        """Whether a cancel has come first, so that the function's outcome has no effect."""
+        self.is_committed = False
+        """Whether the function's outcome has come first, so that a cancel has no effect."""
         self.result: OutgoingMessage | None = None
         """The result that the caller may already have. It is final, even after a termination."""
         self.has_replied = False
@@ -78,16 +82,30 @@ class StartClaim:
                     )
 
     def reply(self, result: OutgoingMessage, send: Callable[[], bool]) -> None:
-        """Make `result` final and try to send it, unless the claim is closed."""
+        """Make `result` final and try to send it, unless the claim is closed or revoked."""
         with self._lock:
-            if self.is_closed:
+            if self.is_closed or self.is_revoked:
                 return
+            self.is_committed = True
             self.result = result
             if self._journal is not None:
                 self._journal.task_replied(self._request, result)
         self.has_replied = send()
 
+    def commit(self) -> bool:
+        """Let the function's outcome have effects. Return False if a cancel has come first."""
+        with self._lock:
+            self.is_committed = not self.is_revoked
+        return self.is_committed
+
     # In the event loop
+
+    def revoke(self) -> bool:
+        """Make REVOKED the attempt's end. Return False if its end was decided before."""
+        with self._lock:
+            is_open = not (self.is_committed or self.is_revoked)
+            self.is_revoked |= is_open
+        return is_open
 
     def wait_for(self, resource: Resource) -> None:
         """Record what the attempt waits for next. No thread may have the attempt yet."""

@@ -33,6 +33,7 @@ from leveret.tasks.support.public_data import printable
 from leveret.tasks.support.unused_keywords import warn_of_unknown
 
 from .mailbox import Command
+from .request_tracker import parse_signal
 
 if TYPE_CHECKING:
     from leveret.client import Channel, Message
@@ -59,6 +60,8 @@ expect."""
 REGEX_TIMEOUT_S: Final = 1.0
 NO_REPLY: Final = object()
 """A command returns this to send no reply."""
+_FOR_SOME: Final = "is_for_some_workers"
+"""Marks the arguments of a built-in command whose request has a destination or a pattern."""
 
 
 def remote_command(function: CommandHandler) -> CommandHandler:
@@ -195,7 +198,12 @@ async def _handle_request(
         reply: object = {"error": f"no such command: {request['method']!r}"}
     else:
         try:
-            reply = await mailbox.call(Command(request["method"], request.get("arguments") or {}))
+            name, arguments = request["method"], request.get("arguments") or {}
+            if (
+                request.get("destination") or request.get("pattern")
+            ) and name not in CUSTOM_COMMANDS:
+                arguments = {**arguments, _FOR_SOME: True}
+            reply = await mailbox.call(Command(name, arguments))
             if isinstance(reply, Awaitable):
                 reply = await reply
         except ImproperlyConfigured as error:
@@ -381,10 +389,18 @@ def _as_id_list(ids: Any) -> list[str]:
 
 
 def _termination(arguments: dict[str, Any]) -> dict[str, Any]:
-    """Return whether a request terminates tasks, and its signal: "SIGKILL", "kill" or 9."""
-    name = str(arguments.get("signal")).strip().upper().removeprefix("SIG")
-    matches = (one for one in signal.Signals if name in {one.name[3:], str(one.value)})
-    return {"terminate": bool(arguments.get("terminate")), "signum": next(matches, signal.SIGTERM)}
+    """Return whether a request terminates tasks, and its signal."""
+    signum = parse_signal(arguments.get("signal"))
+    return {"terminate": bool(arguments.get("terminate")), "signum": signum}
+
+
+def _relay(
+    worker: WorkerState, ids: list[str], stamps: dict[str, Any], arguments: dict[str, Any]
+) -> None:
+    """Have a revocation stored, also with its signal unless that is only for some workers."""
+    is_for_all = arguments.get("terminate") and _FOR_SOME not in arguments
+    name = signal.Signals(parse_signal(arguments.get("signal"))).name if is_for_all else ""
+    worker.revocations.on_announced(ids, stamps, name, is_stored=bool(arguments.get(STORED)))
 
 
 @remote_command
@@ -392,7 +408,7 @@ def revoke(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Revoke tasks, so that they don't run."""
     ids = _as_id_list(arguments.get("task_id"))
     worker.registry.revoke(ids, **_termination(arguments))
-    worker.revocations.on_announced(ids, {}, is_stored=bool(arguments.get(STORED)))
+    _relay(worker, ids, {}, arguments)
     return {"ok": f"tasks {', '.join(ids)} flagged as revoked"}
 
 
@@ -400,9 +416,10 @@ def revoke(worker: WorkerState, arguments: dict[str, Any]) -> object:
 def revoke_by_stamped_headers(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Revoke the tasks that have one of these stamps: NAME=VALUE."""
     stamps = stamps_of(arguments.get("headers"))
-    ended = worker.registry.revoke_stamped(stamps, **_termination(arguments))
-    worker.revocations.on_announced([], stamps, is_stored=bool(arguments.get(STORED)))
-    what = f"{len(ended)} running tasks ended" if ended else "but not terminated"
+    worker.registry.revoke_stamped(stamps, **_termination(arguments))
+    _relay(worker, [], stamps, arguments)
+    ended = arguments.get("terminate") and worker.registry.take_terminated_count(stamps)
+    what = f"{ended} running tasks ended" if ended else "but not terminated"
     return {"ok": f"headers {stamps} flagged as revoked, {what}"}
 
 

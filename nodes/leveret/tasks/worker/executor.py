@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -13,13 +14,15 @@ from leveret.task_protocol import clock
 from leveret.tasks import signals, states
 from leveret.tasks.app import trace
 from leveret.tasks.config.task_options import resolve_option
+from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import (
     InvalidTaskError,
     Reject,
     WorkerLostError,
 )
-from leveret.tasks.execution.runner import TaskResult, run_task
+from leveret.tasks.execution.runner import TaskKilled, TaskResult, run_task
+from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime.async_library import ASYNCIO
 
@@ -45,7 +48,6 @@ from .unique_keys import UniqueKeyManager
 
 if TYPE_CHECKING:
     from leveret.tasks.endpoint.async_transport import AsyncTransport
-    from leveret.tasks.endpoint.batch import OutgoingBatch
     from leveret.tasks.task import Task
 
     from .crash_journal import CrashJournal
@@ -108,6 +110,7 @@ class TaskExecutor:
         """
         task, request, claim = attempt.task, attempt.request, attempt.claim
         progress = ProgressReporter(attempt, self._finalizer, self._worker, self._nursery)
+        attempt.report_revoked = progress.report_revoked
         result, runs = None, attempt.facts.unfinished_runs
         try:
             trace.log_received(request)
@@ -137,23 +140,46 @@ class TaskExecutor:
         except RequeueMessage:
             if not claim.is_closed:  # otherwise the pool has noticed the cancellation first
                 raise
+        except (TaskKilled, BaseExceptionGroup) as error:  # an async task's thread was stopped
+            if isinstance(error, BaseExceptionGroup) and error.split(TaskKilled)[1]:
+                raise
         finally:
             self._stop(attempt)
         await progress.flush(close=True)
         if result is not None:
-            return result
+            if attempt.may_have_missed_cancel:
+                await self._look_for_cancel(attempt)
+            if claim.commit() or result.state == states.REVOKED:
+                return result
+            if result.is_failure:
+                log.warning(
+                    "task %s was revoked, and then failed:\n%s", request.id, result.traceback
+                )
+            return revoked_result("revoked", result.runtime_s)
         if attempt.withdrawn_from is not None:
             await self._move_to_end_if_needed(attempt)
             raise RequeueMessage
         if claim.result is not None:  # too late to revoke: the caller has the result
             return TaskResult(states.SUCCESS, None)
+        if attempt.committed_result is not None:
+            return attempt.committed_result
         is_terminated = claim.started_at is not None and attempt.terminate_signal is not None
         return revoked_result(REASON_TERMINATED if is_terminated else "revoked")
+
+    async def _look_for_cancel(self, attempt: Attempt) -> None:
+        """Ask the broker for a cancel that this worker may not have read since its reconnect."""
+        request, claim, stored = attempt.request, attempt.claim, self._worker.revocations
+        is_open = not (claim.is_committed or claim.is_revoked or is_step(request))
+        if is_open and stored.can_match and stored.may_include(request):
+            with suppress(RequeueMessage):  # without an answer, the work that is done counts
+                if await stored.includes(request, attempt.delivery):
+                    claim.revoke()
 
     def _stop(self, attempt: Attempt) -> None:
         """Record that a task neither waits nor runs. Its result isn't reported yet."""
         request = attempt.request
         attempt.claim.stop()
+        attempt.report_revoked = None
         if request.task_context is not None:
             request.task_context.close()
         # The journal keeps what nobody else would report after a crash.
@@ -215,7 +241,12 @@ class TaskExecutor:
         task, request, facts = attempt.task, attempt.request, attempt.facts
         request.report_state = progress.report
         prepare = partial(self._prepare_follow_ups, attempt, progress)
-        request.task_context = TaskContext(prepare, self._nursery, self._trio_token)
+        request.task_context = TaskContext(
+            prepare,
+            self._nursery,
+            self._trio_token,
+            is_interrupted=self._pools.interrupts_functions,
+        )
         limits = self._time_limits(task, request)
         reports_start = self._events.task_events_enabled or resolve_option(
             task, "track_started", self._app.conf
@@ -280,6 +311,11 @@ class TaskExecutor:
     ) -> OutgoingBatch:
         """Prepare the follow-ups of a task that has paused for that."""
         request = attempt.request
+        if attempt.may_have_missed_cancel:
+            await self._look_for_cancel(attempt)
+        if not attempt.claim.commit():
+            return OutgoingBatch()
+        attempt.committed_result = result
         if request.chord or (request.chain and result.is_failure):  # this may publish messages
             await self._ownership.finish_early_ack(request)
             await progress.flush()

@@ -124,15 +124,21 @@ class TaskFinalizer:
         self._direct_replies = direct_replies
 
     def state_messages(
-        self, request: Request, task: Task[..., Any, Any], state: str, meta: object
+        self,
+        request: Request,
+        task: Task[..., Any, Any],
+        state: str,
+        meta: object,
+        *,
+        is_explicit: bool,
     ) -> list[OutgoingMessage]:
-        """Return the messages that store an intermediate state.
+        """Return the messages that store a state of a running task.
 
         Raises:
             TypeError, ValueError: `meta` can't be serialized.
         """
         batch = OutgoingBatch()
-        self._add_result(batch, request, task, state, meta, is_explicit=state != states.STARTED)
+        self._add_result(batch, request, task, state, meta, is_explicit=is_explicit)
         return batch.messages + step_reports(self._app, request, state, meta)
 
     async def send_states(self, request: Request, messages: list[OutgoingMessage]) -> None:

@@ -6,7 +6,8 @@ import math
 import sys
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from msgspec import Struct
+import trio
+from msgspec import Struct, field
 
 from leveret.actors import Mailbox, Request
 
@@ -62,10 +63,13 @@ class ShutDown(Struct, frozen=True):
     """No further task may start."""
 
 
-class RevocationRead(Struct, frozen=True):
+class RevocationRead(Struct):
     """The revocation stream has delivered a revocation or a crash report."""
 
     message: Message
+    is_applied: trio.Event = field(default_factory=trio.Event)
+    unstored_ends: list[trio.Event] = []
+    """The actor's answer: `Attempt.end_stored` of the attempts that the revocation has hit."""
 
 
 class Resize(Struct, frozen=True):

@@ -12,9 +12,11 @@ import trio
 from leveret.client import OwnershipLost
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import states
+from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol.message import CustomEvent
 
+from .events import REASON_TERMINATED
 from .mailbox import TakenOver
 
 if TYPE_CHECKING:
@@ -72,10 +74,14 @@ class ProgressReporter:
         if state in states.EXCEPTION_STATES and isinstance(meta, BaseException):
             meta = exception_to_dict(meta)
         # Serialize it now, because the task may change it later.
-        messages = self._finalizer.state_messages(request, self._task, state, meta)
+        messages = self._finalizer.state_messages(
+            request, self._task, state, meta, is_explicit=state != states.STARTED
+        )
         if state in states.PROPAGATE_STATES:
             # Only the first final state is kept, so this one would hide the task's real result.
             request.failure = state, meta
+            return
+        if state == states.SUCCESS and not self._attempt.claim.commit():
             return
         request.direct_reply_to = None  # a direct reply could overtake this state
         self._unsent.extend(messages)
@@ -83,6 +89,23 @@ class ProgressReporter:
         if state != states.STARTED and self._events.task_events_enabled:
             add_event = partial(self._events.add_task_event, state=state, meta=_summarize(meta))
             self._call_in_loop(add_event, "progress", request)
+
+    def report_revoked(self, *, is_terminated: bool) -> None:
+        """Store REVOKED as the last state, while the function still runs.
+
+        It doesn't end the attempt: if this worker dies, the next one must fail the chain or chord.
+        """
+        error = exception_to_dict(
+            TaskRevokedError(REASON_TERMINATED if is_terminated else "revoked")
+        )
+        with suppress(Exception):  # a serializer may raise anything; a node stores the state then
+            self._unsent += self._finalizer.state_messages(
+                self._request, self._task, states.REVOKED, error, is_explicit=False
+            )
+        self._send_soon()
+        self._is_closed = True
+        if self._sent is None:
+            self._attempt.on_end_stored()
 
     def _call_in_loop(self, function: Callable[..., object], *args: object) -> None:
         with suppress(trio.RunFinishedError):  # the task was abandoned
@@ -103,6 +126,8 @@ class ProgressReporter:
                 self._worker.tell(TakenOver(self._attempt))
         self._sent = None
         sent.set()
+        if self._attempt.claim.is_revoked and self._is_closed:
+            self._attempt.on_end_stored()
 
     async def flush(self, *, close: bool = False) -> None:
         """Wait until the broker has the states that the task has reported.

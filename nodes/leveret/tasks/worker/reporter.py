@@ -12,6 +12,8 @@ import signal
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
+import trio
+
 from leveret.client import (
     AlreadySettled,
     ClientError,
@@ -49,6 +51,7 @@ from .mailbox import TakenOver
 from .ownership import TaskOwnership
 from .pools import fail_abandoned_task
 from .retries import describe_retry
+from .timing import REVOCATIONS_TIMEOUT_S
 from .unique_keys import UniqueKeyManager
 from .unknown_tasks import UnknownTasks
 
@@ -154,7 +157,16 @@ class ResultReporter:
 
     async def _pass_on_or_fail(self, request: Request, delivery: Message) -> None:
         is_expired = request.expires is not None and request.expires <= clock.now()
-        if is_expired or self._registry.is_revoked(request):
+        stored = self._worker.revocations
+        if (
+            is_expired
+            or self._registry.is_revoked(request)
+            or (
+                stored.can_match
+                and stored.may_include(request)
+                and await stored.includes(request, delivery)
+            )
+        ):
             revoked = revoked_result(REASON_EXPIRED if is_expired else "revoked")
             await self._report_result(None, request, revoked)
             await self._settle(request, delivery, Settlement.ACK, revoked)
@@ -329,9 +341,13 @@ class ResultReporter:
         try:
             request = Request.from_values(pickle.loads(pickled_request))  # noqa: S301 - our own
             task = self._app.tasks[request.task]
-            result = await fail_abandoned_task(
-                task, request, WorkerLostError(f"Worker exited prematurely: {exit_reason}")
-            )
+            with trio.move_on_after(REVOCATIONS_TIMEOUT_S):
+                await self._worker.revocations_loaded.wait()
+            if self._registry.is_revoked(request):  # its state may be REVOKED already
+                result = revoked_result("revoked")
+            else:
+                error = WorkerLostError(f"Worker exited prematurely: {exit_reason}")
+                result = await fail_abandoned_task(task, request, error)
             await self._report_result(task, request, result)
         except Exception:
             log.exception(

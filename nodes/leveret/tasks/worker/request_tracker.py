@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import signal
 import time
-from collections import Counter, OrderedDict
+from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain
 from typing import Any, Final
@@ -22,6 +22,14 @@ from .poison_tasks import CrashCounts
 
 REVOKED_IDS_MAX: Final = 50_000
 """How many revoked IDs are remembered, and how many stamps. Beyond this, the oldest are dropped."""
+TERMINATED_MAX: Final = 1_000
+
+
+def parse_signal(written: object) -> int:
+    """Return the signal that is written as "SIGKILL", "kill" or 9, or else SIGTERM."""
+    name = str(written).strip().upper().removeprefix("SIG")
+    matches = (known for known in signal.Signals if name in {known.name[3:], str(known.value)})
+    return next(matches, signal.SIGTERM)
 
 
 class RequestTracker:
@@ -34,6 +42,8 @@ class RequestTracker:
         self.revoked: OrderedDict[str, float] = OrderedDict()
         self.revoked_stamps: OrderedDict[str, None] = OrderedDict()
         """The keys of the revoked stamps."""
+        self._terminated_stamps: deque[Mapping[str, Any]] = deque(maxlen=TERMINATED_MAX)
+        """For the reply to a broadcast, which comes after the announcement has ended the tasks."""
         self.on_evicted: Callable[[str], None] = lambda _: None
         """Gets each revoked ID or key for which there is no more room."""
         self.crash_counts = CrashCounts()
@@ -93,20 +103,23 @@ class RequestTracker:
 
     def revoke(
         self, ids: Iterable[str], *, terminate: bool = False, signum: int = signal.SIGTERM
-    ) -> None:
-        """Revoke tasks by ID. With `terminate`, also stop those that are running."""
+    ) -> list[Attempt]:
+        """Revoke tasks by ID, and return their attempts. `terminate` stops those that run."""
+        matching: list[Attempt] = []
         for id_ in ids:
             self.revoked[id_] = time.time()
             self.revoked.move_to_end(id_)
-            for attempt in self._attempts.get(id_, ()):
-                attempt.revoke(terminate=terminate, signum=signum)
+            matching += self._attempts.get(id_, ())
+        for attempt in matching:
+            attempt.revoke(terminate=terminate, signum=signum)
         while len(self.revoked) > REVOKED_IDS_MAX:
             self.on_evicted(self.revoked.popitem(last=False)[0])
+        return matching
 
     def revoke_stamped(
         self, stamps: Mapping[str, Any], *, terminate: bool = False, signum: int = signal.SIGTERM
-    ) -> list[str]:
-        """Revoke the tasks that have any of these stamps. Return the IDs of terminated tasks."""
+    ) -> list[Attempt]:
+        """Like `revoke`, for the tasks that have any of these stamps."""
         wanted = {name: as_list(value) for name, value in stamps.items()}
         known = self.revoked_stamps
         for key in stamp_keys(wanted):
@@ -116,8 +129,18 @@ class RequestTracker:
             self.on_evicted(known.popitem(last=False)[0])
         matching = [one for one in self if are_revoked(one.request.stamps, wanted)]
         for attempt in matching:
+            if terminate and attempt.phase is Phase.ACTIVE and attempt.terminate_signal is None:
+                self._terminated_stamps.append(attempt.request.stamps)
             attempt.revoke(terminate=terminate, signum=signum)
-        return [one.request.id for one in matching if terminate and one.phase is Phase.ACTIVE]
+        return matching
+
+    def take_terminated_count(self, stamps: Mapping[str, Any]) -> int:
+        """Return how many running tasks were terminated by these stamps, and forget them."""
+        wanted = {name: as_list(value) for name, value in stamps.items()}
+        known = self._terminated_stamps
+        others = (own for own in known if not are_revoked(own, wanted))
+        self._terminated_stamps = deque(others, TERMINATED_MAX)
+        return len(known) - len(self._terminated_stamps)
 
     def is_revoked(self, request: Request) -> bool:
         """Return whether a task is revoked, by its ID or by a stamp."""

@@ -15,11 +15,12 @@ from leveret.client import Properties
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
 from leveret.task_protocol.results import FILTER_VALUE_HEADER
-from leveret.task_protocol.revocations import STAMPS_HEADER, STORED
+from leveret.task_protocol.revocations import SIGNAL_HEADER, STAMPS_HEADER, STORED
 from leveret.tasks.control import stamps_of
 
 from .mailbox import RevocationRead
 from .poison_tasks import SUSPECTS_HEADER
+from .request_tracker import parse_signal
 
 if TYPE_CHECKING:
     from leveret.client import Channel, Message
@@ -67,9 +68,20 @@ async def follow(worker: WorkerState, mailbox: WorkerMailbox, channel: Channel) 
                 if is_live and RESUMES_HEADER not in message.headers:
                     worker.on_older_worker()
             elif _is_stored(message) or (message.offset or 0) >= read_until:
-                mailbox.send(RevocationRead(message))
+                mailbox.send(read := RevocationRead(message))
+                if read.unstored_ends or not read.is_applied.is_set():
+                    nursery.start_soon(_ack_when_stored, read)
+                    continue
             await message.ack()
         nursery.cancel_scope.cancel()
+
+
+async def _ack_when_stored(read: RevocationRead) -> None:
+    """Acknowledge a cancel after its calls' ends, because a node then stores any missing end."""
+    await read.is_applied.wait()
+    for end_stored in read.unstored_ends:
+        await end_stored.wait()
+    await read.message.ack()
 
 
 async def _read_unstored(mailbox: WorkerMailbox, channel: Channel, marker: str) -> int:
@@ -92,22 +104,28 @@ async def publish_marker(channel: Channel, marker: str) -> None:
     await channel.publish(b"", REVOCATION_STREAM, properties=properties)
 
 
-def apply(worker: WorkerState, message: Message) -> None:
-    """Apply an announcement."""
+def apply(worker: WorkerState, message: Message) -> list[trio.Event]:
+    """Apply an announcement, and return `Attempt.end_stored` of the attempts that it has hit."""
     registry, headers = worker.registry, message.headers
+    signal = str(headers.get(SIGNAL_HEADER) or "")
+    termination: dict[str, Any] = (
+        {"terminate": True, "signum": parse_signal(signal)} if signal else {}
+    )
+    attempts = []
     try:
         if SUSPECTS_HEADER in headers:
             registry.crash_counts.apply_report(json.loads(str(headers[SUSPECTS_HEADER])))
         elif headers.get(STAMPS_HEADER):
             stamps = stamps_of(json.loads(str(headers[STAMPS_HEADER])))
-            registry.revoke_stamped(stamps)
-            worker.revocations.on_announced([], stamps, is_stored=_is_stored(message))
+            attempts = registry.revoke_stamped(stamps, **termination)
+            worker.revocations.on_announced([], stamps, signal, is_stored=_is_stored(message))
         else:
             ids = [message.body.decode()]
-            registry.revoke(ids)
-            worker.revocations.on_announced(ids, {}, is_stored=_is_stored(message))
+            attempts = registry.revoke(ids, **termination)
+            worker.revocations.on_announced(ids, {}, signal, is_stored=_is_stored(message))
     except Exception as error:  # noqa: BLE001 - one bad message must not crash every worker
         log.warning("skipped a request to revoke tasks, because it cannot be read: %r", error)
+    return [attempt.end_stored for attempt in attempts if attempt.end_stored is not None]
 
 
 def _is_stored(message: Message) -> bool:

@@ -32,6 +32,7 @@ from .held_messages import RequeueMessage
 if TYPE_CHECKING:
     from collections.abc import Iterable, Mapping, Sequence
 
+    from leveret.client import Message
     from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.protocol.message import Request
 
@@ -78,8 +79,9 @@ class StoredRevocations:
         self._lookups = BatchedLookup(self._read_times, delay_s=0)
         self.can_match = True
         """False if no call needs `may_include`, which saves each task that call."""
-        self._heard_ids: list[str] = []
-        self._heard_stamps: list[Mapping[str, Any]] = []
+        self._heard_ids: dict[str, list[str]] = {}
+        """By the signal that terminates their calls, or ""."""
+        self._heard_stamps: list[tuple[Mapping[str, Any], str]] = []
         self._retried_ids: list[str] = []
         self._has_news = trio.Event()
         self._ended: dict[str, str] = {}
@@ -101,18 +103,17 @@ class StoredRevocations:
             bool(request.stamps) and any(map(self._filter.matches, stamp_keys(request.stamps)))
         )
 
-    async def includes(self, attempt: Attempt) -> bool:
+    async def includes(self, request: Request, delivery: Message) -> bool:
         """Ask the broker whether a call is revoked.
 
         Raises:
             RequeueMessage: the broker can't say.
         """
-        request = attempt.request
         times = await self._lookups.get((request.id, *stamp_keys(request.stamps)))
         if times is None:
             raise RequeueMessage
         id_revoked_s, *stamps_revoked_s = times
-        called_s = _call_time(attempt)
+        called_s = _call_time(request, delivery)
         if id_revoked_s and (
             is_generated_id(request.id) or (called_s or 0) <= id_revoked_s + REUSE_AFTER_S
         ):
@@ -172,13 +173,13 @@ class StoredRevocations:
             self._reload.set()
 
     def on_announced(
-        self, ids: Sequence[str], stamps: Mapping[str, Any], *, is_stored: bool
+        self, ids: Sequence[str], stamps: Mapping[str, Any], signal: str, *, is_stored: bool
     ) -> None:
         """Note a revocation. Celery's callers and older ones leave it to workers to store it."""
         if self.is_supported and not is_stored and (ids or stamp_keys(stamps)):
-            self._heard_ids += ids
+            self._heard_ids.setdefault(signal, []).extend(ids)
             if stamps:
-                self._heard_stamps.append(stamps)
+                self._heard_stamps.append((stamps, signal))
             self._has_news.set()
 
     # Telling the broker
@@ -211,12 +212,16 @@ class StoredRevocations:
                 await trio.sleep(RETRY_DELAY_S)
 
     async def _relay_news(self, channel: OperationChannel) -> None:
-        await revoke(channel, ids := self._heard_ids.copy(), is_relayed=True)
-        del self._heard_ids[: len(ids)]
+        for signal, heard in list(self._heard_ids.items()):
+            await revoke(channel, ids := heard.copy(), signal=signal, is_relayed=True)
+            del heard[: len(ids)]
+            if not heard:
+                del self._heard_ids[signal]
         await release(channel, ids := self._retried_ids.copy())
         del self._retried_ids[: len(ids)]
         while self._heard_stamps:
-            await revoke(channel, stamps=self._heard_stamps[0], is_relayed=True)
+            stamps, signal = self._heard_stamps[0]
+            await revoke(channel, stamps=stamps, signal=signal, is_relayed=True)
             del self._heard_stamps[0]
 
     async def close_ended(self) -> None:
@@ -247,8 +252,8 @@ def _hash(key: str) -> int:
     return crc32(key.encode(errors="replace"))
 
 
-def _call_time(attempt: Attempt) -> float | None:
+def _call_time(request: Request, delivery: Message) -> float | None:
     """Return when a call was made, or the first call that has led to it, if that is known."""
-    if isinstance(called_s := attempt.delivery.headers.get(CALLED_AT_HEADER), int):
+    if isinstance(called_s := delivery.headers.get(CALLED_AT_HEADER), int):
         return called_s
-    return timestamp_of(str(attempt.request.root_id)) or timestamp_of(attempt.request.id)
+    return timestamp_of(str(request.root_id)) or timestamp_of(request.id)

@@ -7,6 +7,7 @@ the worker asks for. Only the worker talks to the broker, so a crash has the sam
 
 from __future__ import annotations
 
+import sys
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
@@ -15,7 +16,9 @@ from typing import TYPE_CHECKING, Any
 import trio
 from outcome import acapture, capture
 
+from leveret.tasks.endpoint.shared_loop import running_loop
 from leveret.tasks.exceptions import WorkerLostError
+from leveret.tasks.execution.runner import TaskKilled
 from leveret.tasks.runtime import hook_thread
 
 from . import follow_ups
@@ -32,22 +35,37 @@ class TaskContext:
     """The worker's end of the exchange with one attempt.
 
     prepare: returns the follow-ups of a result. It may use `call`.
+    is_interrupted: whether the pool itself interrupts a terminated `def` function.
     """
 
     has_paused = False
     is_closed = False
+    is_revoked = False
+    is_terminated = False
 
     def __init__(
         self,
         prepare: Callable[[TaskResult], Awaitable[OutgoingBatch]],
         nursery: trio.Nursery,
         trio_token: trio.lowlevel.TrioToken,
+        *,
+        is_interrupted: bool,
     ) -> None:
         self._prepare, self._nursery, self._trio_token = prepare, nursery, trio_token
+        self._is_interrupted = is_interrupted
 
     # In the task's thread
 
     build_next_attempt = staticmethod(follow_ups.build_next_attempt)
+
+    def stop_if_terminated(self, task: Any) -> None:
+        """Raise `TaskKilled` in a terminated task's thread, which nothing else can stop."""
+        if not self.is_terminated:
+            return
+        is_cancelled = trio.lowlevel.in_trio_run() or running_loop()
+        is_cleaning_up = not isinstance(sys.exception(), Exception | None)
+        if not (is_cleaning_up or (is_cancelled if task.is_async else self._is_interrupted)):
+            raise TaskKilled
 
     def pause(self, task: Any, request: Request, result: TaskResult) -> None:
         """Run the worker's calls, unless the task's context variables are all that they need."""
@@ -80,6 +98,11 @@ class TaskContext:
         return None
 
     # In the event loop
+
+    @property
+    def is_building(self) -> bool:
+        """Whether the task has paused, and its follow-ups are being prepared."""
+        return self.has_paused and not self.is_closed
 
     async def next_call(self, reply: Any) -> Any:
         """Return the next function for the task to call, or None if the task may end.

@@ -75,6 +75,7 @@ from .resumable import OwnershipByMessage
 from .revocations import StoredRevocations
 from .stalls import share_waiting_tasks, watch_asyncio_loop, watch_slots
 from .timer import Timer, TimerEntry
+from .timing import REVOCATIONS_TIMEOUT_S
 from .unique_keys import UniqueKeyManager
 from .unknown_tasks import UnknownTasks
 from .worker_state import WorkerState
@@ -92,8 +93,6 @@ SHUTDOWN_BROKER_TIMEOUT_S: Final = 10.0
 DELIVER_BEFORE_SYNC_ARGUMENTS: Final = {"x-durability": "written"}
 """The consumer arguments that let the broker deliver a task before its message is synced to disk.
 This is safe, because the caller still waits for either a confirm or a result."""
-REVOCATIONS_TIMEOUT_S: Final = 10.0
-"""How long a starting worker waits for the list of revoked tasks."""
 PREFETCH_UPDATE_DELAY_S: Final = 0.25
 """The delay between a task's end and the next check of the prefetch count."""
 

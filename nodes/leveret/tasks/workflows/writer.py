@@ -29,7 +29,7 @@ from leveret.task_protocol.results import (
     TASK_NAME_HEADER,
     TaskMeta,
 )
-from leveret.task_protocol.revocations import STORED
+from leveret.task_protocol.revocations import SIGNAL_HEADER, STORED
 from leveret.tasks import states
 from leveret.tasks.control import requests_of
 from leveret.tasks.endpoint.async_transport import AsyncTransport
@@ -168,10 +168,11 @@ class RunWriter:
     ) -> None:
         """Revoke the task, or cancel the child workflow, of the step that has this first record."""
         if step.step == "task":
-            properties = Properties()
+            signal = "SIGTERM" if terminate else ""
+            properties = Properties(headers={SIGNAL_HEADER: signal} if terminate else None)
             if self._transport.connection.capabilities.revocations:
                 # It is stored below, or else by the run's next owner.
-                properties.headers = {FILTER_VALUE_HEADER: STORED}
+                properties.headers = {**(properties.headers or {}), FILTER_VALUE_HEADER: STORED}
             outgoing = [
                 OutgoingMessage("", REVOCATION_STREAM, properties, key.encode(), _REVOCATIONS)
             ]
@@ -187,7 +188,7 @@ class RunWriter:
                 await self._terminate_task(key)
             # Only now, because the broker has refused the announcement of a former owner.
             await self._transport.run_operation(
-                lambda channel: revoke(channel, [key], is_relayed=True)
+                lambda channel: revoke(channel, [key], signal=signal, is_relayed=True)
             )
         elif step.step == "workflow":
             cancel = records.cancel_record(is_forced=is_forced, terminates=terminate)

@@ -1,15 +1,16 @@
-"""Decides when a revoked call may show REVOKED: once no worker can start it any more.
+"""Decides when a node may end a revoked call: once no worker can start or end it any more.
 
-A worker applies an announcement before it acknowledges it, and starts calls without asking. So a
-revocation is *confirmed* when each worker that has or may get the call has acknowledged it.
+A worker starts calls without asking. It acknowledges an announcement after it has applied it, and
+has stored the end of the call if it holds that. So a revocation is *confirmed* when each worker
+that has or may get the call has acknowledged it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from itertools import islice
-from typing import Final
+from typing import Any, Final, NamedTuple
 
 import trio
 
@@ -23,7 +24,8 @@ from leveret.management.operations.operation import operation
 from leveret.management.operations.table import OperationError
 from leveret.task_protocol import states
 from leveret.task_protocol.names import RESULT_STREAM, REVOCATION_STREAM
-from leveret.task_protocol.results import STATE_HEADER
+from leveret.task_protocol.results import STATE_HEADER, TASK_NAME_HEADER
+from leveret.transport import Format
 
 from .store import RevocationStore, read_newest
 from .waiting_calls import FoundCalls, find_calls
@@ -40,12 +42,19 @@ ANY_QUEUE: Final = 0
 
 
 async def find_unconfirmed(
-    context: NodeContext, vhost: str, ids: Collection[str], found: FoundCalls
+    context: NodeContext, vhost: str, ids: Collection[str], found: FoundCalls, start: int = 0
 ) -> list[str]:
-    """Wait briefly for the workers, and return the announced calls that one might still start."""
+    """Wait briefly for the workers, and return the announced calls that one might still start.
+
+    start: no announcement of these calls is earlier. Others may wait long for their calls' ends.
+    """
     if not (ids and found.is_complete):
         return list(ids)
     queues = {id_: found.queues.get(id_, [ANY_QUEUE]) for id_ in ids}
+    # A worker that is stopping holds calls of queues that it no longer consumes.
+    queues |= {id_: [ANY_QUEUE] for id_, _ in found.holders if id_ in queues}
+    can_skip = context.services.supports_format(Format.SINGLE_ANNOUNCEMENTS)
+    arguments: dict[str, Any] = {"start": start} if can_skip else {}
     replies, _ = await call_all_nodes(
         context,
         find_uninformed_queues,
@@ -53,6 +62,7 @@ async def find_unconfirmed(
         vhost=vhost,
         end=await RevocationStore(context, vhost).end_of_announcements(),
         uids=list(set().union(*queues.values())),
+        **arguments,
     )
     if {context.rpc.node, *context.rpc.connected_peers} - replies.keys():
         return list(ids)
@@ -63,9 +73,9 @@ async def find_unconfirmed(
 
 @operation(name="node find_uninformed_queues")
 async def find_uninformed_queues(
-    context: NodeContext, vhost: str, end: int, uids: list[int]
+    context: NodeContext, vhost: str, end: int, uids: list[int], start: int = 0
 ) -> list[int]:
-    """Return the queues with a worker on this node that lacks an announcement before `end`."""
+    """Return the queues with a worker on this node that lacks one of these announcements."""
     if (stream := context.catalog.model.queue(vhost, REVOCATION_STREAM)) is None:
         return uids
     consumers = context.directory.consumers
@@ -81,35 +91,56 @@ async def find_uninformed_queues(
     behind = {reader for reader in readers if id(reader.connection) in involved}
     # A worker that has stopped responding holds up only one caller.
     missed = context.calls.missed_announcements[vhost] = {
-        reader: sequence
-        for reader, sequence in context.calls.missed_announcements.get(vhost, {}).items()
-        if reader in readers and not _has_acknowledged(reader, sequence)
+        reader: awaited
+        for reader, awaited in context.calls.missed_announcements.get(vhost, {}).items()
+        if reader in readers and not _has_acknowledged(reader, awaited)
     }
+    announced = range(start, end)
     deadline, pause_s = trio.current_time() + WAIT_S, POLL_MIN_S
     while True:
         connected = behind.intersection(consumers(stream.uid))
-        behind -= {reader for reader in connected if _has_acknowledged(reader, end)}
+        behind -= {reader for reader in connected if _has_acknowledged(reader, announced)}
         if (behind & connected).issubset(missed) or trio.current_time() >= deadline:
             break
         await trio.sleep(pause_s)
         pause_s = min(1.5 * pause_s, POLL_MAX_S)
-    context.calls.missed_announcements[vhost] |= dict.fromkeys(behind, end)
+    context.calls.missed_announcements[vhost] |= dict.fromkeys(behind, announced)
     uninformed = {id(reader.connection) for reader in behind}
     return [uid for uid in uids if connections[uid] & uninformed]
 
 
-def _has_acknowledged(reader: LocalConsumer, end: int) -> bool:
+def _has_acknowledged(reader: LocalConsumer, announced: range) -> bool:
     position = reader.stream
     if position is None or not position.is_resolved:
         return False
-    return min([position.start[1], *reader.unacked_sequences()]) >= end
+    is_unacked = any(sequence in announced for sequence in reader.unacked_sequences())
+    return position.start[1] >= announced.stop and not is_unacked
 
 
-def confirm_later(context: NodeContext, vhost: str, ids: Collection[str]) -> None:
-    """Leave the state of these calls to `report_when_confirmed`."""
-    if ids:
-        waiting = context.calls.unconfirmed.setdefault(vhost, set())
-        waiting.update(islice(ids, max(UNCONFIRMED_MAX - len(waiting), 0)))
+class StoredState(NamedTuple):
+    """A call's state, and its task's name if that is known."""
+
+    state: str
+    name: str
+
+
+async def read_states(
+    context: NodeContext, vhost: str, ids: Collection[str]
+) -> dict[str, StoredState]:
+    """Return the states of those calls that have one."""
+    found = await read_newest(context, vhost, RESULT_STREAM, ids)
+    headers = {id_: properties.headers or {} for id_, properties in found.items()}
+    return {
+        id_: StoredState(str(told.get(STATE_HEADER)), str(told.get(TASK_NAME_HEADER) or ""))
+        for id_, told in headers.items()
+    }
+
+
+def confirm_later(context: NodeContext, vhost: str, starts: Mapping[str, int]) -> None:
+    """Leave these calls to `report_when_confirmed`, given where their announcements start."""
+    if starts:
+        waiting = context.calls.unconfirmed.setdefault(vhost, {})
+        waiting.update(islice(starts.items(), max(UNCONFIRMED_MAX - len(waiting), 0)))
         context.calls.has_unconfirmed.set()
 
 
@@ -121,9 +152,8 @@ async def report_when_confirmed(context: NodeContext) -> None:
         await trio.sleep(RETRY_DELAY_S)
         calls.has_unconfirmed = trio.Event()
         for vhost in list(calls.unconfirmed):
-            ids = sorted(calls.unconfirmed.pop(vhost))
-            for start in range(0, len(ids), KEYS_MAX):
-                part = ids[start : start + KEYS_MAX]
+            waiting = iter(calls.unconfirmed.pop(vhost).items())
+            while part := dict(islice(waiting, KEYS_MAX)):
                 with suppress(OperationError, AmqpError), trio.move_on_after(REQUEST_TIMEOUT_S):
                     part = await _report_confirmed(context, vhost, part)
                 if part:
@@ -131,15 +161,19 @@ async def report_when_confirmed(context: NodeContext) -> None:
                     await trio.sleep(RETRY_DELAY_S)
 
 
-async def _report_confirmed(context: NodeContext, vhost: str, ids: list[str]) -> list[str]:
-    """Report the confirmed calls that haven't ended meanwhile, and return the unconfirmed ones."""
+async def _report_confirmed(
+    context: NodeContext, vhost: str, starts: dict[str, int]
+) -> dict[str, int]:
+    """Report the confirmed calls that have no end, and return those that must still wait."""
     if context.catalog.model.queue(vhost, REVOCATION_STREAM) is None:
-        return []
-    found = await find_calls(context, vhost, ids, "release")
-    unconfirmed = await find_unconfirmed(context, vhost, ids, found)
-    names = {id_: found.names.get(id_, "") for id_ in sorted({*ids} - {*unconfirmed})}
-    for id_, state in (await read_newest(context, vhost, RESULT_STREAM, names)).items():
-        if str((state.headers or {}).get(STATE_HEADER)) in states.READY_STATES:
-            del names[id_]
+        return {}
+    found = await find_calls(context, vhost, starts, "release")
+    # After a reconnect, a worker seems to have acknowledged all that it had received.
+    free = starts.keys() - {id_ for id_, _ in found.holders}
+    start = min(map(starts.__getitem__, free), default=0)
+    confirmed = free.difference(await find_unconfirmed(context, vhost, free, found, start))
+    stored = await read_states(context, vhost, starts)
+    ended = {id_ for id_ in stored if stored[id_].state in states.READY_STATES}
+    names = {id_: found.names.get(id_, "") for id_ in sorted(confirmed - ended)}
     await RevocationStore(context, vhost).report(names)
-    return unconfirmed
+    return {id_: starts[id_] for id_ in starts if id_ not in confirmed and id_ not in ended}

@@ -17,18 +17,16 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.table import OperationError
 from leveret.task_protocol import states
 from leveret.task_protocol.ids import is_generated_id
-from leveret.task_protocol.names import RESULT_STREAM
-from leveret.task_protocol.results import STATE_HEADER, TASK_NAME_HEADER
 from leveret.task_protocol.revocations import REUSE_AFTER_S, stamp_keys
 
-from .confirmation import confirm_later, find_unconfirmed
-from .store import RevocationStore, read_newest
-from .waiting_calls import find_calls
+from .confirmation import confirm_later, find_unconfirmed, read_states
+from .store import RevocationStore
+from .waiting_calls import FoundCalls, find_calls
 
 RELEASE_WAITS_S: Final = (0, 0.02, 0.08, 0.2, 0.7)
 """The delays between polls of a unique key that a worker holds. A running call keeps its key."""
 RELEASE_TIMEOUT_S: Final = 4.0
-STATES_TIMEOUT_S: Final = 1.0
+STATES_TIMEOUT_S: Final = 3.0
 RETRY_DELAY_S: Final = 0.1
 
 
@@ -80,35 +78,60 @@ async def _revoke(
     ids = [id_ for id_ in request.ids if 0 < len(id_.encode()) <= KEY_BYTES_MAX]
     keys = dict.fromkeys([*ids, *stamp_keys(stamps)])
     if request.is_relayed:
-        for key, revoked_s in (await store.look_up(keys)).items():
+        for key, revoked_s in (await store.look_up(keys, terminates=bool(request.signal))).items():
             if revoked_s + REUSE_AFTER_S > context.services.now_ms() / 1000:
                 del keys[key]
         ids = [id_ for id_ in ids if id_ in keys]
     # A starting worker reads the store, and then only later announcements.
-    await store.add(keys)
-    await store.announce(ids, stamps if len(keys) > len(set(ids)) else {})
+    await store.add(keys, request.signal)
+    start = await store.end_of_announcements() if ids and not request.is_relayed else 0
+    await store.announce(ids, stamps if len(keys) > len(set(ids)) else {}, request.signal)
     found = await find_calls(context, vhost, keys, "release")
     # Revoke the matching calls by ID, too. A revoked stamp doesn't apply to calls that are made
     # much later, and not every call says when it was made.
-    await store.add([id_ for id_ in found.names if id_ not in keys])
-    names = dict(found.names)
-    with suppress(OperationError), trio.move_on_after(STATES_TIMEOUT_S):
-        absent = [id_ for id_ in ids if id_ not in names]
-        succeeded = []
-        for id_, state in (await read_newest(context, vhost, RESULT_STREAM, absent)).items():
-            headers = state.headers or {}
-            names[id_] = str(headers.get(TASK_NAME_HEADER) or "")
-            if headers.get(STATE_HEADER) == states.SUCCESS and is_generated_id(id_):
-                succeeded.append(id_)
-        await store.close(succeeded if found.is_complete else ())
-    unconfirmed = set(() if request.is_relayed else ids)
-    with suppress(OperationError):
-        unconfirmed = set(await find_unconfirmed(context, vhost, unconfirmed, found))
-    confirm_later(context, vhost, unconfirmed)
+    await store.add([id_ for id_ in found.names if id_ not in keys], request.signal)
+    names = await _end_calls(context, vhost, request, ids, found, start)
     return revocations.Revoked(
-        [None if id_ in unconfirmed else _shorten(names.get(id_, "")) for id_ in request.ids],
+        [_shorten(names[id_]) if id_ in names else None for id_ in request.ids],
         found.is_released,
+        is_reported=request.reports and store.keeps_results,
     )
+
+
+async def _end_calls(
+    context: NodeContext,
+    vhost: str,
+    request: revocations.Revoke,
+    ids: Collection[str],
+    found: FoundCalls,
+    start: int,
+) -> dict[str, str]:
+    """Return the names of the announced calls whose end is REVOKED, and store that if asked to."""
+    store = RevocationStore(context, vhost)
+    steps = set(found.step_ids)
+    # A step that has begun ends with its result.
+    wanted = set(() if request.is_relayed else ids) - steps.intersection(dict(found.holders))
+    confirmed: set[str] = set()
+    with suppress(OperationError):
+        confirmed = wanted.difference(await find_unconfirmed(context, vhost, wanted, found, start))
+    names: dict[str, str] = {}
+    # Read the states only now, because workers store theirs before they acknowledge.
+    with suppress(OperationError), trio.move_on_after(STATES_TIMEOUT_S):
+        stored = await read_states(context, vhost, ids)
+        ended = {id_ for id_ in stored if stored[id_].state in states.READY_STATES}
+        known = {id_: stored[id_].name for id_ in stored} | found.names
+        unreported = {id_: known.get(id_, "") for id_ in sorted(confirmed - ended)}
+        names = {id_: known[id_] for id_ in ended if stored[id_].state == states.REVOKED}
+        wanted -= ended
+        if request.reports:
+            await store.report(unreported)
+        names |= unreported
+        succeeded = [
+            id_ for id_ in ended - found.names.keys() if stored[id_].state == states.SUCCESS
+        ]
+        await store.close(list(filter(is_generated_id, succeeded)) if found.is_complete else ())
+    confirm_later(context, vhost, dict.fromkeys(sorted(wanted - names.keys() - steps), start))
+    return names
 
 
 async def _release(context: NodeContext, vhost: str, keys: Collection[str]) -> None:

@@ -25,11 +25,7 @@ from leveret.catalog.commands import DeclareBuiltInQueue
 from leveret.extensions.revocations import Hashes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
-from leveret.management.operations.queues.leaders import (
-    call_queue_leader,
-    queue_not_found,
-    run_as_leader,
-)
+from leveret.management.operations.queues.leaders import call_queue_leader, run_as_leader
 from leveret.management.operations.table import OperationError
 from leveret.task_protocol.names import (
     RESULT_STREAM,
@@ -40,6 +36,7 @@ from leveret.task_protocol.results import FILTER_VALUE_HEADER, revoked_message
 from leveret.task_protocol.revocations import (
     REVOCATION_STORE,
     REVOCATION_STORE_ARGUMENTS,
+    SIGNAL_HEADER,
     STAMPS_HEADER,
     STORED,
 )
@@ -108,10 +105,22 @@ class RevocationStore:
         self._context = context
         self._vhost = vhost
 
-    async def look_up(self, keys: Collection[str]) -> dict[str, int]:
-        """Return when the revoked ones among these keys were revoked, in seconds since 1970."""
+    @property
+    def keeps_results(self) -> bool:
+        """Whether the virtual host has the stream that `report` writes to."""
+        return self._context.catalog.model.queue(self._vhost, RESULT_STREAM) is not None
+
+    async def look_up(self, keys: Collection[str], *, terminates: bool = False) -> dict[str, int]:
+        """Return when the revoked ones among these keys were revoked, in seconds since 1970.
+
+        terminates: only count the revocations that have a signal.
+        """
         found = await read_newest(self._context, self._vhost, REVOCATION_STORE, keys)
-        return {key: properties.timestamp or 0 for key, properties in found.items()}
+        return {
+            key: properties.timestamp or 0
+            for key, properties in found.items()
+            if properties.type or not terminates
+        }
 
     async def list_hashes(self, cursor: int, count: int) -> Hashes:
         """Return the next hashes of revoked keys."""
@@ -121,10 +130,13 @@ class RevocationStore:
             self._context, queue, list_local_hashes, cursor=cursor, count=count
         )
 
-    async def add(self, keys: Collection[str]) -> None:
-        """Store open revocations."""
+    async def add(self, keys: Collection[str], signal: str) -> None:
+        """Store open revocations. The signal is no header, because headers mark a closed one."""
         now_s = self._context.services.now_ms() // 1000
-        messages = [(Properties(correlation_id=key, timestamp=now_s), b"") for key in keys]
+        messages = [
+            (Properties(correlation_id=key, timestamp=now_s, type=signal or None), b"")
+            for key in keys
+        ]
         await self._append(REVOCATION_STORE, messages)
 
     async def close(self, keys: Collection[str]) -> None:
@@ -137,9 +149,13 @@ class RevocationStore:
                 tombstones.append((properties, b""))
         await self._append(REVOCATION_STORE, tombstones)
 
-    async def announce(self, ids: Collection[str], stamps: Mapping[str, object]) -> None:
+    async def announce(
+        self, ids: Collection[str], stamps: Mapping[str, object], signal: str
+    ) -> None:
         """Tell the running workers of stored revocations, in the form that all releases read."""
         mark: dict[str, Any] = {FILTER_VALUE_HEADER: STORED}
+        if signal:
+            mark[SIGNAL_HEADER] = signal
         messages = [(Properties(headers=mark), id_.encode()) for id_ in ids]
         if stamps:
             messages.append((Properties(headers={**mark, STAMPS_HEADER: json.dumps(stamps)}), b""))
@@ -148,12 +164,12 @@ class RevocationStore:
     async def end_of_announcements(self) -> int:
         """Return the next announcement's number."""
         if (queue := self._context.catalog.model.queue(self._vhost, REVOCATION_STREAM)) is None:
-            raise queue_not_found(self._vhost, REVOCATION_STREAM)
+            return 0
         return await call_queue_leader(self._context, queue, read_local_end)
 
     async def report(self, names: Mapping[str, str]) -> None:
         """Store the state REVOKED in a worker's place, given the tasks' names by their IDs."""
-        if self._context.catalog.model.queue(self._vhost, RESULT_STREAM) is not None:
+        if self.keeps_results:
             await self._append(RESULT_STREAM, [revoked_message(*call) for call in names.items()])
 
     async def _append(self, stream: str, messages: Sequence[tuple[Properties, bytes]]) -> None:

@@ -33,6 +33,7 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import run_as_leader
 from leveret.management.operations.table import OperationError
+from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.locks import KEY_HEADER, OWNER_ARGUMENT, owner_hash
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 
@@ -55,6 +56,8 @@ class FoundCalls(msgspec.Struct):
     """The uids of the queues that have these messages."""
     holders: list[tuple[str, int | None]] = []
     """The ID of each call that a worker has, and that worker's node. None if it is disconnected."""
+    step_ids: list[str] = []
+    """The calls that are steps of workflows."""
     has_held_locks: bool = False
     """Whether a worker has a call whose unique key isn't free yet."""
     is_complete: bool = False
@@ -86,6 +89,7 @@ async def find_calls(
     for reply in replies.values():
         found.names |= reply.names
         found.holders += reply.holders
+        found.step_ids += reply.step_ids
         for id_, uids in reply.queues.items():
             found.queues.setdefault(id_, []).extend(uids)
         found.has_held_locks |= reply.has_held_locks
@@ -148,6 +152,8 @@ class _QueueSearch:
         found, holder = self._found, call.message.holder
         found.names[call.id] = call.name
         found.queues.setdefault(call.id, []).append(self._queue.uid)
+        if call.is_step:
+            found.step_ids.append(call.id)
         if call.message.place == "unacknowledged":
             found.holders.append((call.id, None if holder is None else holder[0]))
 
@@ -202,5 +208,6 @@ class _Call:
         self.id = self.keys[0]
         properties = Properties.decode(message.header)
         self.headers = properties.headers or {}
+        self.is_step = is_history_queue(properties.reply_to or "")
         is_own_id = self.headers.get("id") == self.id  # a caller can choose the correlation ID
         self.name = str(self.headers.get("task") or "") if is_own_id else ""

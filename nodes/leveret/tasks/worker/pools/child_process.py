@@ -186,6 +186,16 @@ class _TaskLoop:
 
     build_next_attempt = staticmethod(follow_ups.build_next_attempt)
 
+    is_revoked = False  # only the worker knows
+
+    @property
+    def is_terminated(self) -> bool:
+        """Whether the worker is ending the task. It writes to the pipe before it sends a signal."""
+        return self._pipe.is_readable()
+
+    def stop_if_terminated(self, task: Any) -> None:
+        """Do nothing, because the worker's signal stops the task."""
+
     def pause(self, task: Any, request: Request, result: TaskResult) -> None:
         """Run the worker's calls, as `TaskContext.pause` does in a thread."""
         app, calls_errbacks = task.app, result.is_failure and self._calls_errbacks
@@ -241,8 +251,8 @@ class _TaskLoop:
         start_new_thread(repeat, ())  # `Thread` takes locks, which the interrupted code may hold
 
     def _on_stop_signal(self, *_: object) -> None:
-        """End the task if the worker sent the signal. It writes to the pipe before it does so."""
-        if self._is_interruptible and self._pipe.is_readable():
+        """End the task if the worker sent the signal."""
+        if self._is_interruptible and self.is_terminated:
             raise TaskKilled
 
     def _leave_after_fork(self) -> None:

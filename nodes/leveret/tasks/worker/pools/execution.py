@@ -115,6 +115,11 @@ class ExecutionPools:
         return self._default_pool == PROCESSES
 
     @property
+    def interrupts_functions(self) -> bool:
+        """Whether functions in the worker's own process can be interrupted, unlike in threads."""
+        return self._run_function is not None
+
+    @property
     def sends_process_signals(self) -> bool:
         """Whether the worker's own process sends `worker_process_init` and `_shutdown`."""
         return self.runs_in_worker_process and self.celery_pool in {None, PREFORK}

@@ -1,0 +1,43 @@
+"""What a caller does itself to revoke calls, if the broker is RabbitMQ or an older Leveret."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from leveret.client import Properties
+from leveret.task_protocol.names import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
+from leveret.task_protocol.results import TaskMeta
+from leveret.task_protocol.revocations import SIGNAL_HEADER, STAMPS_HEADER
+
+from .batch import OutgoingBatch
+from .operations import OperationChannel
+from .result_cache import describe_run, state_message
+
+
+async def announce(
+    channel: OperationChannel, ids: Sequence[str], stamps: Mapping[str, object] | None, signal: str
+) -> None:
+    """Publish to the stream that workers follow. It keeps one day."""
+    await channel.declare_queue(REVOCATION_STREAM, arguments=REVOCATION_STREAM_ARGUMENTS)
+    headers: dict[str, Any] = {SIGNAL_HEADER: signal} if signal else {}
+    for id_ in ids:
+        properties = Properties(headers=headers or None)
+        await channel.publish(id_.encode(), REVOCATION_STREAM, properties=properties)
+    if stamps:
+        properties = Properties(headers={**headers, STAMPS_HEADER: json.dumps(stamps)})
+        await channel.publish(b"", REVOCATION_STREAM, properties=properties)
+
+
+def report_batch(
+    metas: Sequence[TaskMeta], names: Mapping[str, str], reply_to: str, serializer: str
+) -> OutgoingBatch:
+    """Return the messages that store these states, given the tasks' names by their IDs."""
+    batch = OutgoingBatch()
+    for meta in metas:
+        headers = describe_run(names[meta.task_id] or None, None, None)
+        batch.messages.append(
+            state_message(meta, reply_to, meta.task_id, serializer, run_headers=headers)
+        )
+    return batch

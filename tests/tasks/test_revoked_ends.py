@@ -1,0 +1,228 @@
+"""Whoever holds a revoked call writes its end, and only the follow-ups of that end run."""
+
+import asyncio
+import threading
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from leveret.client import connect
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import STATE_HEADER
+from leveret.tasks import chord, states
+from leveret.tasks.endpoint.operations import OperationChannel
+from leveret.tasks.endpoint.revocations import revoke
+from leveret.tasks.exceptions import ChordError, TaskRevokedError
+from leveret.tasks.routing import Queue
+from leveret.testing.tasks import worker
+from tests.tasks.shop import Shop
+
+
+@asynccontextmanager
+async def open_channel(url):
+    async with connect(url) as connection, connection.channel() as channel:
+        yield channel
+
+
+async def cancel(url, id_, signal=""):
+    """Revoke a call without a broadcast. Return whether the node says that it ended so."""
+    async with open_channel(url) as channel:
+        revocation = await revoke(OperationChannel(channel), [id_], signal=signal, reports=True)
+    return revocation.names[id_] is not None
+
+
+async def stored_ends(url, id_):
+    found = set()
+    async with open_channel(url) as channel:
+        async for message in channel.consume(RESULT_STREAM, offset="first", timeout_s=0.1):
+            await message.ack()
+            if message.properties.correlation_id == id_:
+                found.add(message.headers[STATE_HEADER])
+    return found & states.READY_STATES
+
+
+@pytest.fixture
+def shop(leveret_broker, autojump_clock):
+    return Shop(leveret_broker.url)
+
+
+@pytest.mark.parametrize("ending", ["succeeds", "fails", "retries"])
+async def test_a_running_call_is_revoked_whatever_its_function_does(shop, ending):
+    ship = shop.ship.s().set(link=shop.note.s(), link_error=shop.refund.s())
+    async with shop.running(ship | shop.note.s()) as result:
+        assert await cancel(shop.url, result.parent.id)
+        assert {"REVOKED"} == await stored_ends(shop.url, result.parent.id)
+        await shop.end("first", ending)
+
+        with pytest.raises(TaskRevokedError):
+            await result
+        assert {"REVOKED"} == await stored_ends(shop.url, result.parent.id)
+        assert (["first"], [], 0) == (shop.runs, shop.notes, await shop.count_failed_calls())
+
+
+@pytest.mark.parametrize("is_taken_over", [False, True])
+async def test_a_revoked_member_fails_its_chord(shop, is_taken_over):
+    body = shop.note.s().set(link_error=shop.refund.s())
+    async with shop.running(chord([shop.ship.s()], body)) as result:
+        await cancel(shop.url, result.parent.results[0].id)
+        if is_taken_over:
+            shop.networks["first"].cut()
+            await trio.sleep(30)
+            await shop.mend("first")
+        await shop.end("first")
+
+        with pytest.raises((ChordError, TaskRevokedError)):
+            await result
+        await trio.sleep(1)
+        assert (["first"], ["refund"]) == (shop.runs, shop.notes)
+
+
+@pytest.mark.parametrize("how", ["stored", "by Celery", "finishes meanwhile"])
+async def test_a_cancel_reaches_a_worker_that_is_reconnecting(shop, how):
+    async with shop.running(shop.ship.s().set(link=shop.note.s())) as result:
+        network = shop.networks["first"]
+        network.cut()
+        await trio.sleep(0.1)
+        network.mended.set()  # the worker notices the cut, but can't connect yet
+        network.mended = trio.Event()
+        if how == "by Celery":
+            async with open_channel(shop.url) as channel:
+                request = {"method": "terminate", "arguments": {"task_id": result.id}}
+                await channel.publish(request, "", exchange="celery.pidbox")
+        else:
+            await cancel(shop.url, result.id, "SIGTERM" if how == "stored" else "")
+        await trio.sleep(0.1)
+        if how == "finishes meanwhile":
+            await shop.end("first")
+        await shop.mend("first")
+
+        running = shop.first_worker.registry.active
+        await shop.end("first")
+        assert ([], ["first"], []) == (running, shop.runs, shop.notes)
+        assert {"REVOKED"} == await stored_ends(shop.url, result.id)
+
+
+@pytest.mark.parametrize("acks_late", [True, False])
+async def test_a_cancel_waits_for_an_end_that_has_effects_and_others_do_not(
+    app, leveret_broker, autojump_clock, acks_late
+):
+    limit = {"x-max-length": 1, "x-overflow": "reject-publish"}
+    app.conf.task_queues = [Queue("celery"), Queue("full", queue_arguments=limit)]
+    url = leveret_broker.url
+
+    @app.task(acks_late=acks_late)
+    async def pay(*_):
+        return "paid"
+
+    async with worker(app, url, queues=["celery"]) as running:
+        await pay.s().set(queue="full").send()
+        paid = (await (pay.s() | pay.s().set(queue="full")).send()).parent
+        later = await pay.s().set(queue="elsewhere").send()
+        await trio.sleep(1)
+
+        assert not await cancel(url, paid.id)
+        await cancel(url, "unsent")
+        await trio.sleep(10)
+        assert await cancel(url, later.id)
+        assert set() == await stored_ends(url, paid.id)
+
+        await running.add_queue(app.routes.queue("full"))
+        assert "paid" == await paid
+        await trio.sleep(10)
+        assert not await cancel(url, paid.id)
+        assert {"SUCCESS"} == await stored_ends(url, paid.id)
+        assert {"REVOKED"} == await stored_ends(url, "unsent")
+
+
+async def test_a_running_step_ends_with_its_result(app, leveret_broker, autojump_clock):
+    ids = []
+
+    @app.task(bind=True)
+    async def charge(self):
+        ids.append(self.request.id)
+        await trio.sleep(10)
+        return "charged"
+
+    @app.workflow
+    async def order(flow):
+        return await flow.call(charge)
+
+    async with worker(app, leveret_broker.url):
+        run = await order.send()
+        await trio.sleep(2)
+
+        assert not await cancel(leveret_broker.url, ids[0])
+        assert "charged" == await run
+        await trio.sleep(10)
+        assert set() == await stored_ends(leveret_broker.url, ids[0])
+
+
+@pytest.mark.parametrize("terminate", [True, False])
+@pytest.mark.parametrize("kind", ["def", "def that asks", "asyncio", "trio"])
+def test_only_a_terminate_stops_a_thread(app, leveret_blocking_broker, kind, terminate):
+    app.conf.broker_url = leveret_blocking_broker.url
+    started, may_go_on, has_ended = threading.Event(), threading.Event(), threading.Event()
+    rows = []
+
+    def write(task):
+        started.set()
+        may_go_on.wait()
+        try:
+            for row in range(3):
+                if kind == "def that asks" and task.is_terminated():
+                    return
+                if kind != "def that asks":
+                    task.progress(row)
+                rows.append(row)
+        finally:
+            if kind != "def that asks":
+                task.progress(3)
+            has_ended.set()
+
+    async def on_asyncio(task):
+        await asyncio.to_thread(write, task)
+
+    async def on_trio(task):
+        await trio.to_thread.run_sync(write, task)
+
+    function = {"asyncio": on_asyncio, "trio": on_trio}.get(kind, write)
+    load = app.task(name="load", bind=True, async_library=kind if "io" in kind else None)(function)
+    echo = app.task(name="echo")(lambda value: value)
+
+    with app, worker(app, app.conf.broker_url):
+        try:
+            result = (load.s() | echo.s()).delay()
+            started.wait()
+            result.parent.revoke(terminate=terminate)
+            assert "REVOKED" == result.parent.state
+        finally:
+            may_go_on.set()
+        with pytest.raises(TaskRevokedError):
+            result.get(timeout=60)
+        assert has_ended.wait(60)
+        assert 7 == echo.delay(7).get(timeout=60)
+
+    assert ([] if terminate else [0, 1, 2]) == rows
+
+
+def test_the_reply_to_a_terminate_by_stamp_counts_the_tasks(app, leveret_blocking_broker):
+    app.conf.broker_url = leveret_blocking_broker.url
+    started = threading.Event()
+
+    @app.task
+    async def wait():
+        started.set()
+        await trio.sleep_forever()
+
+    with app, worker(app, app.conf.broker_url):
+        (call := wait.s()).stamp(customer="hare")
+        result = call.delay()
+        started.wait()
+        [reply] = app.control.revoke_by_stamped_headers(
+            {"customer": "hare"}, terminate=True, reply=True, limit=1, timeout=60
+        )
+        with pytest.raises(TaskRevokedError):
+            result.get(timeout=60)
+
+    assert "1 running tasks ended" in str(reply)
