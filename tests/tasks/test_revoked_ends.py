@@ -1,4 +1,4 @@
-"""Whoever holds a revoked call writes its end, and only the follow-ups of that end run."""
+"""A revoked call has one end, and only the follow-ups of that end run."""
 
 import asyncio
 import threading

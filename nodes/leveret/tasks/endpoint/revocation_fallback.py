@@ -1,4 +1,4 @@
-"""What a caller does itself to revoke calls, if the broker is RabbitMQ or an older Leveret."""
+"""Revokes calls from the caller's side, if the broker is RabbitMQ or an older Leveret."""
 
 from __future__ import annotations
 
