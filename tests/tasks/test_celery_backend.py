@@ -2,23 +2,26 @@
 
 from __future__ import annotations
 
+import itertools
 import pickle
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from datetime import timedelta
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
 from leveret.amqp import errors, spec
 from leveret.broker.publishing.alarm_reserve import RESERVE_BYTES
 from leveret.broker.queues.leader.key_watch import KeyWatch
+from leveret.client import AuthenticationRefused, ConnectFailed
 from leveret.client.address import parse_url
 from leveret.client.blocking import Channel, Message, connect
 from leveret.task_protocol import clock
 from leveret.task_protocol.results import state_properties
 from leveret.tasks.calls.chord_queue import ChordQueue
+from leveret.tasks.endpoint import blocking_transport
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from leveret.testing.blocking import broker
 from leveret.testing.disk import MemoryDisk
@@ -27,6 +30,7 @@ celery = pytest.importorskip("celery", reason="celery is not installed: pip inst
 
 from celery.app.task import Context  # noqa: E402
 from celery.exceptions import ChordError, ImproperlyConfigured  # noqa: E402
+from kombu.exceptions import OperationalError  # noqa: E402
 
 from leveret.tasks.backends import celery_backend  # noqa: E402
 
@@ -496,3 +500,56 @@ def test_a_result_beyond_the_reserve_waits_for_the_end_of_the_alarm(
     context.run(backend.mark_as_done, "task", 1)
 
     assert "SUCCESS" == backend.get_state("task")
+
+
+@pytest.mark.parametrize(
+    "use",
+    [
+        lambda backend: backend.mark_as_done("task", 1),
+        lambda backend: backend.get_state("task"),
+        lambda backend: start_chord(backend, 1),
+    ],
+    ids=["store", "read", "chord"],
+)
+def test_the_first_connection_waits_for_a_restarting_node(backend, monkeypatch, use):
+    refusals = [ConnectFailed([("node", "connection refused")])] * 3
+
+    def connect_later(*args, **options):
+        if refusals:
+            raise refusals.pop()
+        return connect(*args, **options)
+
+    monkeypatch.setattr(blocking_transport, "connect", connect_later)
+    monkeypatch.setattr(blocking_transport, "RETRY_DELAY_S", 0)
+
+    use(backend)
+
+    assert not refusals
+
+
+def test_a_wrong_password_fails_at_once_and_a_wrong_address_after_one_wait(backend, monkeypatch):
+    monkeypatch.setattr(celery_backend, "REQUEST_TIMEOUT_S", 3600)
+    clock_s = itertools.count(step=100)
+    attempts = Mock(side_effect=AuthenticationRefused("wrong password"))
+    fake_time = Mock(monotonic=lambda: next(clock_s))
+    monkeypatch.setattr(blocking_transport, "connect", attempts)
+    monkeypatch.setattr(blocking_transport, "time", fake_time)
+    counts = []
+
+    for reason in "wrong password", "nowhere", "nowhere":
+        attempts.reset_mock()
+        with pytest.raises(OperationalError, match=reason):
+            backend.get_state("task")
+        counts.append(attempts.call_count)
+        attempts.side_effect = ConnectFailed([("nowhere", "connection refused")])
+
+    assert [1, 37, 1] == counts
+
+
+def test_a_reused_id_of_an_earlier_release_without_expiry_has_its_new_result(backend, monkeypatch):
+    backend.expires = None
+    monkeypatch.setattr(celery_backend, "REUSABLE_HEADER", "unknown")
+    backend.mark_as_failure("task", KeyError("fox"))
+    finish(backend, "task")
+
+    assert 1 == backend.get_result("task")

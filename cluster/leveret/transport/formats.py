@@ -103,6 +103,7 @@ class Format:
     POLICIES_V3: Final = 10
     WAITS_BY_CLIENT: Final = 11
     SINGLE_ANNOUNCEMENTS: Final = 11  # a node can wait for the acknowledgements of one cancel
+    CALL_STATES: Final = 11
 
 
 @dataclass(frozen=True, slots=True)

@@ -28,6 +28,12 @@ NOT_A_TASK_HEADER: Final = "told-no-task"
 """Marks a workflow run's reports and replies, so that tools that list tasks skip them."""
 RUNTIME_HEADER: Final = "told-runtime"
 """The header with the task's run time in seconds. Tools that list results show it."""
+EXPIRY_HEADER: Final = "told-expires"
+"""The header with the time at which a result of `leveret://` expires, in seconds since 1970. The
+stream may keep the result for longer, because another app may have declared it."""
+REUSABLE_HEADER: Final = "told-reusable"
+"""Marks the states of Celery's calls, whose ID may be used again until it succeeds.
+`EXPIRY_HEADER` implies it."""
 
 
 @dataclass
@@ -53,6 +59,8 @@ class TaskMeta:
     """The entries of `history`, once it has several."""
     attempt: int = field(default=-1, compare=False)
     """The number of the attempt that this state ends, if a message's header gave it."""
+    is_reusable: bool = field(default=False, compare=False, kw_only=True, repr=False)
+    """See `REUSABLE_HEADER`."""
 
     @property
     def is_ready(self) -> bool:

@@ -27,6 +27,7 @@ from .endpoint.result_cache import decoded_result, discarded_error
 from .endpoint.updates import Subscription, Update, Updates
 from .exceptions import (
     ImproperlyConfigured,
+    OperationalError,
     TaskRevokedError,
     TimeoutError,  # noqa: A004
 )
@@ -220,6 +221,8 @@ class AsyncResult(ResultBase, Generic[T]):
         self._check_results_enabled()
         if (own_meta := finishing_task_meta(self.id)) is not None:
             return self._value_or_raise(own_meta, propagate=propagate)
+        if self.app._has_stale_end(self.id):
+            self.app._refresh_end(self.id, Deadline(timeout))
         meta = self.app.replies.meta(self.id)
         if on_message is not None or not meta.is_ready:
             meta = self._wait_blocking(timeout, interval, on_message, on_interval)
@@ -278,6 +281,9 @@ class AsyncResult(ResultBase, Generic[T]):
         if self.ignored:
             return cast("T", None)
         self._check_results_enabled()
+        if self.app._has_stale_end(self.id):
+            with suppress(OperationalError):  # The cached end is the best answer then.
+                await self.app._poll_async(self.id)
         replies = self.app.replies
         future = replies.when_ready(self.id)
         stop_watching = None

@@ -19,11 +19,13 @@ from typing import Any, Final, NamedTuple, cast
 import trio
 
 from leveret.amqp.delivery import Record
+from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.catalog.model import Queue
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.direct_channel import DirectChannel
 from leveret.task_protocol import states
 from leveret.task_protocol.events import State, Task, Worker
+from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.results import (
     NOT_A_TASK_HEADER,
     RUNTIME_HEADER,
@@ -61,6 +63,7 @@ _EVENT_TYPES: Final = {
     states.REJECTED: "rejected",
 }
 """The event type for each task state."""
+_SUCCESS: Final = Report(states.SUCCESS)
 _RESULT_PREFIX: Final = re.compile(
     r'\s*\{"task_id":\s*"([^"]+)",\s*"status":\s*"(\w+)"(?:,\s*"result":\s*)?'
 )
@@ -125,6 +128,14 @@ class _Result(NamedTuple):
         return add_result(State(), meta, headers_of(self.record))
 
 
+class _End(NamedTuple):
+    """How a finished task was counted."""
+
+    report: Report
+    name: str
+    is_found: bool
+
+
 class ResultScan:
     """Reads all stored results. It counts them by task name, or it finds those that match a filter.
 
@@ -145,8 +156,7 @@ class ResultScan:
         """The matches that aren't in `latest` yet. Most are replaced before anybody sees them."""
         self._removed_count = removed_count
         self._next_offset = 0
-        self._finished_ids: OrderedDict[str, bool] = OrderedDict()
-        """For each task, whether it was counted as revoked without a name."""
+        self._ends: OrderedDict[str, _End] = OrderedDict()
         self._lock = trio.Lock()
 
     def is_outdated(self, removed_count: int, stored_count: int) -> bool:
@@ -163,37 +173,57 @@ class ResultScan:
                 self.is_complete = True
         self._decode_matches()
 
+    def end_of(self, task_id: str) -> str | None:
+        """Return the final state of a recent task, if the scan is up to date and has one."""
+        end = self._ends.get(task_id)
+        return end.report.state if end is not None and self.is_complete else None
+
     def _add(self, offset: int, record: Record) -> None:
         self._next_offset = offset + 1
-        # Markers and tombstones have no body.
-        if not record.body_size or (summary := summarize(record.header)) is None:
+        if (summary := summarize(record.header)) is None:
             return
         id_, state, name, runtime_s = summary
+        end = self._ends.get(id_)
+        if not record.body_size:  # a marker or a tombstone
+            if end is not None and DELETE_HEADER in headers_of(record):
+                self._take_back(id_)
+            return
         if not isinstance(state, str):  # from an older worker, or from Celery's rpc://
             meta = _decode_record(record)
             state = "" if meta is None else meta.status
-        if id_ in self._finished_ids:
-            if not (name and self._finished_ids[id_]):
-                return
-            self._take_back_unnamed(id_)
-            state = states.REVOKED
-        if is_final := state in states.READY_STATES:
-            self._finished_ids[id_] = state == states.REVOKED and not name
-            if len(self._finished_ids) > RECENT_IDS_MAX:
-                self._finished_ids.popitem(last=False)
-        elif state != states.RETRY:
+        if end is None and state != states.RETRY and state not in states.READY_STATES:
             return
-        name = name[:TEXT_LENGTH_MAX]
+        report = _SUCCESS  # Most records are first successes, whose other headers don't matter.
+        if end is not None or state != states.SUCCESS:
+            report = Report.from_headers(headers_of(record))._replace(state=state)
+        if end is not None:
+            if not report.replaces(end.report):
+                if end.name or not name or end.report.state != states.REVOKED:
+                    return
+                report = end.report  # It was revoked before it had a message, and so a name.
+            self._take_back(id_)
+        if report.is_final or report.state == states.RETRY:
+            result = _Result(id_, report.state, name[:TEXT_LENGTH_MAX], record)
+            self._count(result, report, runtime_s)
+
+    def _count(self, result: _Result, report: Report, runtime_s: object) -> None:
+        name = result.name
+        is_found = report.is_final
         if not self._has_filter:
             if name not in self.totals and len(self.totals) >= TASK_NAMES_MAX:
                 name = ""
-            self.totals[name].add(state, runtime_s)
-            self.found_count += is_final
-        elif is_final and self._wanted.state in {"", state}:
-            result = _Result(id_, state, name, record)
-            if result.contains(self._wanted.text):
-                self.found_count += 1
-                self._matches.append(result)
+            self.totals[name].add(result.state, runtime_s)
+        elif is_found := (
+            is_found
+            and self._wanted.state in {"", result.state}
+            and result.contains(self._wanted.text)
+        ):
+            self._matches.append(result)
+        self.found_count += is_found
+        if report.is_final:
+            self._ends[result.id] = _End(report, name, is_found)
+            if len(self._ends) > RECENT_IDS_MAX:
+                self._ends.popitem(last=False)
 
     def _decode_matches(self) -> None:
         while self._matches:
@@ -202,17 +232,17 @@ class ResultScan:
                 if len(self.latest) > TASKS_SHOWN_MAX:
                     self.latest.popitem(last=False)
 
-    def _take_back_unnamed(self, id_: str) -> None:
-        """Undo the count of a call that was revoked before it had a message, and so a name."""
-        del self._finished_ids[id_]
-        self._decode_matches()
-        if not self._has_filter:
-            self.totals[""].by_state[states.REVOKED] -= 1
-            if not self.totals[""].by_state.total():
-                del self.totals[""]
-            self.found_count -= 1
-        elif self.latest.pop(id_, None) or self._wanted == TaskFilter(states.REVOKED):
-            self.found_count -= 1
+    def _take_back(self, id_: str) -> None:
+        """Undo the count of a task's end."""
+        end = self._ends.pop(id_)
+        self.found_count -= end.is_found
+        if self._has_filter:
+            self._decode_matches()
+            self.latest.pop(id_, None)
+        else:
+            self.totals[end.name].by_state[end.report.state] -= 1
+            if not self.totals[end.name].by_state.total():
+                del self.totals[end.name]
 
 
 def _decode_record(record: Record) -> TaskMeta | None:

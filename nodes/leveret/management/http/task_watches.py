@@ -11,6 +11,7 @@ import itertools
 import json
 import logging
 import math
+from collections import OrderedDict
 from collections.abc import Mapping
 from datetime import UTC, datetime
 from typing import Any, Final
@@ -20,6 +21,7 @@ import trio
 from leveret.amqp import Properties
 from leveret.amqp.system_queues import system_mark
 from leveret.broker.outside_users import Rules
+from leveret.broker.stream_keys import DELETE_HEADER
 from leveret.management.operations.direct_channel import DirectChannel, direct_channel
 from leveret.management.operations.http_call import ApiCall, HttpError
 from leveret.management.operations.queues.listing import list_queues
@@ -30,11 +32,13 @@ from leveret.task_protocol.events import (
     EXCHANGE,
     MONITOR_QUEUE_OPTIONS,
     State,
+    Task,
     monitor_queue_name,
     parse_events,
 )
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import REPLY_EXCHANGE, REQUEST_EXCHANGE, RESULT_STREAM
+from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.results import TASK_NAME_HEADER
 from leveret.transport import Format
 
@@ -97,6 +101,8 @@ class TaskWatch:
         """How many messages the results stream has lost, and how many it has. None if it can't be
         scanned, because it is missing or the cluster has older nodes."""
         self._scans = scans
+        self._reports: OrderedDict[str, Report] = OrderedDict()
+        """The stored state of each of the latest tasks."""
 
     def keep_alive(self) -> None:
         """Restart the idle timeout."""
@@ -206,12 +212,38 @@ class TaskWatch:
     def _add_result(self, message: MessageInfo) -> None:
         """Record a result as if it were a task event. Pickled results aren't decoded."""
         meta = decode_result(message.payload)
-        if meta is not None:
-            known = self.state.tasks.get(meta.task_id)
-            if known is None or not (known.ready or meta.status == states.PENDING):
-                add_result(self.state, meta, message.headers)
-            elif not known.name:  # it was revoked before it had a message
+        if meta is None:
+            if DELETE_HEADER in message.headers:
+                self._reports.pop(str(message.properties.get("correlation_id")), None)
+            return
+        known = self.state.tasks.get(meta.task_id)
+        old = self._reports.get(meta.task_id)
+        report = Report.from_headers(message.headers)._replace(state=meta.status)
+        if not report.replaces(old):
+            if known is not None and not known.name:  # it was revoked before it had a message
                 known.name = short_repr(message.headers.get(TASK_NAME_HEADER))
+            return
+        self._reports[meta.task_id] = report
+        self._reports.move_to_end(meta.task_id)
+        if len(self._reports) > TRACKED_TASKS_MAX:
+            self._reports.popitem(last=False)
+        if known is not None and known.state != meta.status:
+            if report.is_final or (old is not None and old.is_final):
+                _set_state(known, meta.status)
+            elif known.ready or meta.status == states.PENDING:  # Its events are ahead.
+                return
+        add_result(self.state, meta, message.headers)
+
+    def apply_ends(self, scan: ResultScan) -> None:
+        """Give each task its stored end, whatever the workers' events have said since.
+
+        scan: has also read the results that the watch has skipped.
+        """
+        for task in self.state.tasks.values():
+            report = self._reports.get(task.uuid)
+            end = scan.end_of(task.uuid) or (report and report.is_final and report.state)
+            if end and end != task.state:
+                _set_state(task, end)
 
     async def scan_results(self, call: ApiCall, vhost: str, wanted: TaskFilter) -> ResultScan:
         """Continue the scan of all stored results for a filter, and return it."""
@@ -288,6 +320,15 @@ class TaskWatches:
         for uid, wanted in list(self._scans):
             if wanted != TaskFilter() or call.context.catalog.model.queue_by_uid(uid) is None:
                 del self._scans[uid, wanted]
+
+
+def _set_state(task: Task, state: str) -> None:
+    """Replace a task's state, and drop the details of the outcomes that it doesn't have."""
+    task.state = state
+    if state != states.SUCCESS:
+        task.result = None
+    if state != states.FAILURE:
+        task.exception = task.traceback = None
 
 
 async def broadcast_command(

@@ -103,6 +103,7 @@ async def list_tasks(
     everything = matching = await watch.scan_results(call, vhost, TaskFilter())
     if wanted != TaskFilter():
         matching = await watch.scan_results(call, vhost, wanted)
+    watch.apply_ends(everything)
     # The watch has the latest tasks, also unfinished ones. The scans have all finished tasks.
     found = [task for _, task in seen.tasks_by_timestamp() if wanted.matches(task)]
     found_count = matching.found_count + sum(not task.ready for task in found)

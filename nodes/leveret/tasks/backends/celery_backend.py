@@ -30,7 +30,13 @@ from leveret.client.core.message import BaseMessage
 from leveret.extensions.key_watches import WATCHED_KEYS_MAX
 from leveret.task_protocol.ids import id_text
 from leveret.task_protocol.names import CHORD_STREAM, RESULT_STREAM
-from leveret.task_protocol.results import STATE_HEADER, TIMESTAMP_HEADER, state_properties
+from leveret.task_protocol.result_reader import Report, ResultReader
+from leveret.task_protocol.results import (
+    EXPIRY_HEADER,
+    REUSABLE_HEADER,
+    TIMESTAMP_HEADER,
+    state_properties,
+)
 from leveret.tasks import exceptions
 from leveret.tasks.calls.chord_queue import (
     CHORD_STREAM_RETENTION_S,
@@ -44,16 +50,15 @@ from leveret.tasks.calls.chord_queue import (
 )
 from leveret.tasks.calls.planner import chord_parts_queue
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
-from leveret.tasks.endpoint.deadlines import BrokerTimeout, Deadline
+from leveret.tasks.endpoint.deadlines import NO_DEADLINE, BrokerTimeout, Deadline
 from leveret.tasks.endpoint.operations import Operation, OperationChannel
 from leveret.tasks.endpoint.publish_planner import declare_once, declare_stream
 from leveret.tasks.endpoint.result_cache import SAVED, describe_run
 from leveret.tasks.endpoint.result_queue import stream_queue
 from leveret.tasks.endpoint.result_store import (
-    EXPIRY_HEADER,
     StoredMessages,
+    add_skipped_ends,
     delete_key,
-    finished_attempt_of,
     read_recent,
     read_stored,
     start_index,
@@ -96,7 +101,9 @@ signals.task_prerun.connect(_record_start)
 @cache
 def _shared_transport(urls: tuple[str, ...]) -> BlockingTransport:
     """Return one transport for all backends of this process, because each thread has a backend."""
-    return BlockingTransport(urls, name="celery results", timeout_s=REQUEST_TIMEOUT_S)
+    return BlockingTransport(
+        urls, name="celery results", timeout_s=REQUEST_TIMEOUT_S, waits_for_node=True
+    )
 
 
 @contextmanager
@@ -214,7 +221,7 @@ class LeveretBackend(KeyValueStoreBackend):
         content_type, encoding, body = self._encode(meta)
         running_id, started_at = _task_start.get()
         has_run = running_id == task_id and state in states.READY_STATES
-        # Readers skip to the end of a long history, so a late state must not hide a success there.
+        # Older releases skip to the end of a long history, where a late state would hide a success.
         is_running = running_id == task_id and _finished_id.get() != task_id
         may_be_late = (getattr(request, "delivery_info", None) or {}).get("redelivered") or not (
             is_running or state in states.PROPAGATE_STATES or state == SAVED
@@ -230,6 +237,8 @@ class LeveretBackend(KeyValueStoreBackend):
         )
         if self.expires:
             headers[EXPIRY_HEADER] = time.time() + self.expires
+        else:
+            headers[REUSABLE_HEADER] = True
         properties = state_properties(task_id, state, content_type, encoding, headers)
 
         async def publish(channel: OperationChannel) -> None:
@@ -295,26 +304,33 @@ class LeveretBackend(KeyValueStoreBackend):
         meta.setdefault("date_done", message.headers.get(TIMESTAMP_HEADER) if is_ready else None)
         return meta
 
+    def _report_of(self, message: BaseMessage) -> Report:
+        """Return a record's report. Older releases have parts of it only in the body."""
+        report = Report.from_headers(message.headers)
+        if report.state and (report.is_reusable or report.attempt >= 0):
+            return report
+        meta = self._loads(message)
+        return Report(meta["status"], report.attempt, report.is_reusable or "date_done" in meta)
+
+    def _readers(
+        self, stored: StoredMessages, deadline: Deadline = NO_DEADLINE
+    ) -> dict[str, ResultReader[BaseMessage]]:
+        """Return a reader for each task that has a state."""
+        if stored.is_partial:
+            checked = self._transport.checked_offsets
+            search = partial(add_skipped_ends, stored=stored, checked=checked)
+            deadline.run(partial(self._run, search))
+        readers = {}
+        for id_, messages in stored.by_key.items():
+            readers[id_] = reader = ResultReader[BaseMessage]()
+            for message in messages:
+                reader.add(message, self._report_of(message))
+        return readers
+
     def _current_metas(self, stored: StoredMessages) -> dict[str, dict[str, Any]]:
         """Return each task's state."""
-        metas = {id_: self._winning_meta(messages) for id_, messages in stored.by_key.items()}
-        failed = [id_ for id_, meta in metas.items() if meta["status"] in states.EXCEPTION_STATES]
-        if failed and stored.is_partial:
-            metas |= self._current_metas(self._read(failed, in_full=True))
-        return metas
-
-    def _winning_meta(self, messages: Sequence[BaseMessage]) -> dict[str, Any]:
-        """Return the first success, as Celery's stores do, or else the last state.
-
-        A RETRY doesn't count if it was stored after a later attempt had already ended.
-        """
-        for one in messages[:-1]:
-            if (one.headers.get(STATE_HEADER) or self._loads(one)["status"]) == states.SUCCESS:
-                return self._meta_of(one)
-        last = self._meta_of(messages[-1])
-        if last["status"] == states.RETRY and finished_attempt_of(messages[-1]) >= 0:
-            return self._meta_of(max(reversed(messages), key=finished_attempt_of))
-        return last
+        readers = self._readers(stored)
+        return {id_: self._meta_of(reader.records[-1]) for id_, reader in readers.items()}
 
     def _stored_meta(self, key: object) -> dict[str, Any] | None:
         id_ = bytes_to_str(self.get_key_for_task(key))
@@ -371,21 +387,18 @@ class LeveretBackend(KeyValueStoreBackend):
                 ),
                 suppress(exceptions.OperationalError),
             ):
-                for id_, current in self._current_metas(stored).items():
-                    earlier = map(self._meta_of, stored.by_key[id_][:-1] if with_history else ())
-                    yield from (one for one in earlier if one["status"] not in states.READY_STATES)
-                    yield current
+                readers = self._readers(stored, deadline)
+                for reader in readers.values():
+                    yield from map(self._meta_of, reader.records[0 if with_history else -1 :])
+                reports = {id_: reader.current for id_, reader in readers.items()}
                 while remaining_s := deadline.wait_s:
                     if (message := receive(min(remaining_s, INTERVAL_S))) is None:
                         yield None
                     elif (id_ := message.properties.correlation_id or "") in wanted:
-                        # A reader of the newest states may have skipped a success.
-                        newest = StoredMessages({id_: [message]}, is_partial=True)
-                        yield (
-                            self._meta_of(message)
-                            if with_history
-                            else self._current_metas(newest)[id_]
-                        )
+                        report = self._report_of(message)
+                        if report.replaces(reports.get(id_)):
+                            reports[id_] = report
+                            yield self._meta_of(message)
             if not deadline.wait_s:
                 raise self.TimeoutError("The operation timed out.")
             with_history = False

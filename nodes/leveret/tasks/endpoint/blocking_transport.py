@@ -21,6 +21,7 @@ from typing import Any, Final, TypeVar, cast
 from leveret.amqp.blocked import is_cut_off
 from leveret.client import (
     ClientError,
+    ConnectFailed,
     ConnectionClosed,
     ConnectionLost,
     ConsumerCancelled,
@@ -97,12 +98,19 @@ class BlockingTransport:
     """An app's thread-based connection to the broker, opened on first use.
 
     timeout_s: how long a call waits for the broker's confirm.
+    waits_for_node: the first connection waits that long for a node too, as a lost one does.
     """
 
-    def __init__(self, urls: Sequence[str], *, name: str, timeout_s: float) -> None:
+    def __init__(
+        self, urls: Sequence[str], *, name: str, timeout_s: float, waits_for_node: bool = False
+    ) -> None:
         self._urls = list(urls)
         self._name = name
         self._timeout_s = timeout_s
+        self._waits_for_node = waits_for_node
+        self._gave_up_at_s = -inf
+        self.checked_offsets: dict[str, int] = {}
+        """The memory of `add_skipped_ends`."""
         self._reset()
 
     def _reset(self) -> None:
@@ -150,6 +158,25 @@ class BlockingTransport:
             self._reset()
         if (channel := self._channel) is not None:
             return channel  # an event loop must not wait for the lock
+        began_s = time.monotonic()
+        # After one call has waited in vain, the next ones fail fast, as in `_check_connection`.
+        may_wait = self._waits_for_node and began_s > self._gave_up_at_s + self._timeout_s
+        has_warned = False
+        while True:
+            try:
+                return self._connect()
+            except ConnectFailed as error:
+                if not may_wait:
+                    raise
+                if time.monotonic() > began_s + self._timeout_s:
+                    self._gave_up_at_s = time.monotonic()
+                    raise
+                if not has_warned:
+                    has_warned = True
+                    log.warning("waiting up to %g s for the broker: %s", self._timeout_s, error)
+            time.sleep(RETRY_DELAY_S)
+
+    def _connect(self) -> Channel:
         with self._lock:
             if self._channel is None:
                 if self._connection is not None:  # an earlier call was interrupted here
@@ -157,6 +184,7 @@ class BlockingTransport:
                 self._connection = connect(self._urls, name=self._name, timeout_s=self._timeout_s)
                 self._connection.mark_resent(RESENT_HEADER)
                 self._channel = self._connection.channel()
+                self._gave_up_at_s = -inf
             return self._channel
 
     @property
@@ -470,10 +498,21 @@ class BlockingTransport:
             stored,
             receive,
         ):
-            yield from stored.by_key.get(task_id, [])
+            yield from stored.states_of(task_id)
             while (message := receive(end_s - time.monotonic())) is not None:
                 if message.properties.correlation_id == task_id:
                     yield message
+
+    def poll(self, task_id: str) -> StoredMessages:
+        """Return what `poll_stored` does. Raise `OperationalError` if the broker is unreachable."""
+        return self.run_on_idle_channel(
+            partial(
+                poll_stored,
+                keys=[task_id],
+                has_index=self.has_stream_index,
+                checked=self.checked_offsets,
+            )
+        )
 
     def read_states(self, task_id: str, *, is_poll: bool = False) -> Generator[BaseMessage]:
         """Yield a task's stored state messages from the result stream.
@@ -483,16 +522,15 @@ class BlockingTransport:
             OperationalError: the broker is unreachable.
         """
         read = partial(read_stored, keys=[task_id], has_index=self.has_stream_index)
-        poll = partial(poll_stored, keys=[task_id], has_index=self.has_stream_index)
-        stored = self.run_on_idle_channel(poll if is_poll else read)
-        messages = stored.by_key.get(task_id, [])
+        stored = self.poll(task_id) if is_poll else self.run_on_idle_channel(read)
+        messages = stored.states_of(task_id)
         if stored.is_partial:
             raise LongHistory(*messages)
         yield from messages
         if delay_s := result_store_wait_s(task_id):
             time.sleep(delay_s)
             self.run_on_idle_channel(await_earlier_results)
-            yield from self.run_on_idle_channel(read).by_key.get(task_id, [])[len(messages) :]
+            yield from self.run_on_idle_channel(read).states_of(task_id)
 
     def run_watch(self, watcher: ResultWatcher[Any]) -> None:
         """Run a watcher's consumer, until it is unused.

@@ -22,9 +22,10 @@ from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.ids import is_celery_address, is_own_id
 from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.results import TIMESTAMP_HEADER, TaskMeta
 from leveret.tasks import states
-from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
 from leveret.tasks.protocol import serialization
 from leveret.tasks.routing import Routes
 
@@ -36,7 +37,14 @@ from .deadlines import NO_DEADLINE, Deadline
 from .direct_reply import result_store_wait_s
 from .result_cache import SAVED, SMALL_RESULT_BYTES_MAX, ResultCache, state_message
 from .result_queue import DELETE_HEADER, ResultQueue, choose_result_queue
-from .result_store import LongHistory, delete_result, finished_attempt_of, start_index, watch_states
+from .result_store import (
+    LongHistory,
+    StoredMessages,
+    delete_result,
+    poll_stored,
+    start_index,
+    watch_states,
+)
 from .result_watcher import L, ResultWatcher
 from .state_listeners import RECENT_STATES, AwaitedTask, FollowedTask
 from .urls import add_url_parameters, configured_urls, is_shared_with_celery, results_enabled
@@ -296,7 +304,9 @@ class Endpoint:
         is_poll: the state's `history` may be incomplete.
         deadline: limits the requests that start a wait.
         """
-        if (
+        if timeout is None and self._has_stale_end(task_id):
+            self._refresh_end(task_id, deadline)
+        elif (
             self.has_results
             and not self._receives_states_of(task_id)
             and not self.replies.has_final_state(task_id)
@@ -314,15 +324,50 @@ class Endpoint:
                         if self.replies.has_final_state(task_id):
                             break
             except LongHistory as newest:
-                meta = self._decode_states(task_id, newest.args)
-                meta.is_history_partial = True
-                if meta.is_ready:  # any other state would get ahead of those that `get` reads
-                    self.replies.record(meta, meta.date_done and meta.date_done.isoformat())
-                return meta
+                return self._take_newest(task_id, newest.args)
         meta = self.replies.meta(task_id)
         if meta.is_history_partial and timeout is None and not is_poll:
             meta.history = self._decode_states(task_id, self.link.read_states(task_id)).history
             meta.is_history_partial = False
+        return meta
+
+    def _has_stale_end(self, task_id: str) -> bool:
+        """Return whether a new run may have replaced a cached end, without the cache noticing."""
+        end = self.replies.end_of(task_id)
+        if end is None or end.is_permanent or self._receives_states_of(task_id):
+            return False
+        queue = self._consumed_result_queue()
+        return queue is not None and queue.is_stream
+
+    def _refresh_end(self, task_id: str, deadline: Deadline) -> None:
+        """Read a cached end again, unless that would block the app's event loop."""
+        transport = self._async_transport
+        if transport is None or not transport.background.is_in_loop_thread:
+            with suppress(OperationalError):  # The cached end is the best answer then.
+                self._take_polled(task_id, deadline.run(partial(self.link.poll, task_id)))
+
+    async def _poll_async(self, task_id: str) -> TaskMeta:
+        """Read a task's current state from the result stream, in trio or asyncio code."""
+        transport = self._async_transport
+        if transport is None:
+            return self._take_polled(task_id, await run_in_thread(partial(self.link.poll, task_id)))
+        poll = partial(
+            poll_stored, keys=[task_id], has_index=transport.has_stream_index, checked={}
+        )
+        return self._take_polled(task_id, await self._run_operation_async(poll))
+
+    def _take_polled(self, task_id: str, stored: StoredMessages) -> TaskMeta:
+        if stored.is_partial:
+            return self._take_newest(task_id, stored.states_of(task_id))
+        for reply in stored.states_of(task_id):
+            self.take_reply(reply)
+        return self.replies.meta(task_id)
+
+    def _take_newest(self, task_id: str, newest: Iterable[BaseMessage]) -> TaskMeta:
+        meta = self._decode_states(task_id, newest)
+        meta.is_history_partial = True
+        if meta.is_ready:  # any other state would get ahead of those that `get` reads
+            self.replies.record(meta, meta.date_done and meta.date_done.isoformat())
         return meta
 
     def _reply_to_within(self, deadline: Deadline) -> str | None:
@@ -354,7 +399,8 @@ class Endpoint:
     ) -> tuple[FollowedTask, Callable[[], None]]:
         """Read a task's current and later states, until the returned function is called."""
         make_listener = partial(FollowedTask, self.replies, self._decode_reply)
-        is_cached = self._receives_states_of(task_id) or self.replies.has_final_state(task_id)
+        has_end = self.replies.has_final_state(task_id) and not self._has_stale_end(task_id)
+        is_cached = has_end or self._receives_states_of(task_id)
         if not (is_task and is_cached):
             return self._watch(task_id, make_listener, -RECENT_STATES, blocks=blocks)
         task = make_listener(task_id)
@@ -448,9 +494,9 @@ class Endpoint:
         if DELETE_HEADER in headers:
             self.replies.forget(properties.correlation_id or "")
             return
-        attempt = finished_attempt_of(reply)
         cache = self.replies if cache is None else cache
-        if cache.has_final_state(properties.correlation_id or "", attempt):
+        end = cache.end_of(properties.correlation_id or "")
+        if end is not None and not Report.from_headers(headers).replaces(end):
             return  # a direct reply usually arrives a second time, once it is stored
         if len(reply.body) > SMALL_RESULT_BYTES_MAX:
             queue = self._consumed_result_queue()
@@ -460,7 +506,6 @@ class Endpoint:
             ):
                 return
         if (meta := self._decode_reply(reply)) is not None:
-            meta.attempt = attempt
             try:
                 cache.record(meta, headers.get(TIMESTAMP_HEADER))
             except ValueError as error:
@@ -472,12 +517,14 @@ class Endpoint:
         )
         try:
             types = reply.headers.get(TYPES_HEADER)
-            return TaskMeta.from_wire(
+            meta = TaskMeta.from_wire(
                 serialization.decode(reply.properties.content_type, reply.body, accept, types)
             )
         except Exception as error:  # noqa: BLE001 - anybody may write into the stream of results
             log.warning("skipped a result, because it cannot be read: %r", error)
             return None
+        _, meta.attempt, meta.is_reusable = Report.from_headers(reply.headers)
+        return meta
 
     def keep_result(
         self, id_: str, value: object, state: str = states.SUCCESS, traceback: str | None = None
@@ -492,7 +539,7 @@ class Endpoint:
             raise ImproperlyConfigured(
                 "this app does not store results: create the app with backend='rpc://'"
             )
-        # A poll skips to the end of a long history, where this state would hide a final one.
+        # The polls of older releases skip to the newest state, which would hide a final one.
         may_hide = reply_to == RESULT_STREAM and state not in {*states.READY_STATES, SAVED}
         if may_hide and self.look_up(id_, is_poll=True).is_ready:
             return

@@ -19,6 +19,7 @@ from leveret.client.blocking.interruptible import InterruptibleFuture, interrupt
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import id_upper_bound, is_own_id
 from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.results import (
     RUNTIME_HEADER,
     TASK_NAME_HEADER,
@@ -192,23 +193,24 @@ class ResultCache:
             self._newest_evicted_id, self._last_gap = id_upper_bound(), object()
 
     def record(self, meta: TaskMeta, timestamp: object = None) -> None:
-        """Record a reported state. States that arrive after a final state are ignored.
+        """Record a reported state, if it replaces the cached one.
 
         timestamp: the time from the message's header; by default, the current time.
         """
         now = datetime.fromisoformat(timestamp) if isinstance(timestamp, str) else clock.now()
         with self._lock:
             old = self._metas.get(meta.task_id)
-            if old is not None and (old.is_ready or meta.status == states.PENDING):
-                if old.status != states.FAILURE or meta.attempt <= old.attempt:
-                    return
-                old.history = old.history[:-1]  # an operator has run the failed call again
-                old.history_index = None
             if old is None:
                 meta.history = [(meta.status, now)]
+            elif not Report.from_meta(meta).replaces(Report.from_meta(old)):
+                return
             else:
-                entry, known = (meta.status, now), old.history_index or set(old.history)
+                entry = meta.status, now
+                known = old.history_index or set(old.history)
                 if entry not in known:
+                    if old.is_ready:  # A new run replaces that end.
+                        known.difference_update(old.history[-1:])
+                        old.history = old.history[:-1]
                     known.add(entry)
                     old.history.append(entry)
                 elif old.history[-1:] != [entry]:
@@ -258,14 +260,15 @@ class ResultCache:
         with self._lock:
             return task_id in self._evicted_ids and task_id not in self._metas
 
-    def has_final_state(self, task_id: str, attempt: int = -1) -> bool:
-        """Return whether the cache holds a final state, which this attempt doesn't replace."""
+    def has_final_state(self, task_id: str) -> bool:
+        """Return whether the cache holds a final state."""
         cached = self._metas.get(task_id)
-        return (
-            cached is not None
-            and cached.is_ready
-            and not (cached.status == states.FAILURE and attempt > cached.attempt)
-        )
+        return cached is not None and cached.is_ready
+
+    def end_of(self, task_id: str) -> Report | None:
+        """Return the report of the cached state, if that is final."""
+        cached = self._metas.get(task_id)
+        return Report.from_meta(cached) if cached is not None and cached.is_ready else None
 
     def meta(self, task_id: str) -> TaskMeta:
         """Return a task's cached state, or PENDING if there is none."""

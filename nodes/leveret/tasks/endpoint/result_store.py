@@ -5,26 +5,27 @@ A result's key is its task ID, and the broker finds it in the stream's index.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from typing import Final
 
-from leveret.amqp.fields import SHORTSTR_MAX
+from leveret.amqp.fields import SHORTSTR_MAX, Table
 from leveret.client import PreconditionFailed, Properties, TimedOut
 from leveret.client.core.message import BaseMessage
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.result_reader import Report, ResultReader
 from leveret.task_protocol.results import (
+    EXPIRY_HEADER,
     FILTER_VALUE_HEADER,
     FINISHED_ATTEMPT_HEADER,
     STATE_HEADER,
     result_headers,
 )
-from leveret.task_protocol.states import FAILURE
 from leveret.tasks import states
 
 from .legacy.scan import scan
@@ -32,14 +33,14 @@ from .operations import AnyDeliveries, OperationChannel
 from .result_queue import DELETE_HEADER, RESULT_PREFETCH
 
 KEY_ARGUMENT: Final = "x-stream-key"
+HEADERS_ARGUMENT: Final = "x-stream-headers"
 NEWEST_ARGUMENT: Final = "x-stream-newest"
-EXPIRY_HEADER: Final = "told-expires"
-"""The header with the time at which a result expires, in seconds since 1970. The stream may keep
-the result for longer, because another app may have declared it."""
 KEYS_PER_CONSUMER_MAX: Final = 1000
 """The broker's limit."""
 POLLED_STATES_MAX: Final = 8
 """If a task has more states, a poll skips to the newest."""
+CHECKED_KEYS_MAX: Final = 1000
+"""For how many long histories a connection remembers how far it has looked for an end."""
 READ_TIMEOUT_S: Final = 60.0
 """How long a read waits for its next message."""
 LATE_RESULT_TIMEOUT_S: Final = 2.0
@@ -47,7 +48,7 @@ LATE_RESULT_TIMEOUT_S: Final = 2.0
 
 
 class LongHistory(Exception):
-    """A poll has skipped to a task's newest state, which is the argument unless it is deleted."""
+    """A poll has skipped to a task's current state, which is the argument unless it is deleted."""
 
 
 @dataclass
@@ -67,20 +68,15 @@ class StoredMessages:
         if has_expired or DELETE_HEADER in message.headers:
             self.forget(key)
         elif message.body:
-            kept = self.by_key.setdefault(key, [])
-            if kept and (attempt := finished_attempt_of(message)) >= 0:
-                # An operator may have run a failed call again.
-                kept[:] = [
-                    one
-                    for one in kept
-                    if one.headers.get(STATE_HEADER) != FAILURE
-                    or finished_attempt_of(one) >= attempt
-                ]
-            kept.append(message)
+            self.by_key.setdefault(key, []).append(message)
 
     def forget(self, key: str) -> None:
         """Drop a key's messages."""
         self.by_key.pop(key, None)
+
+    def states_of(self, key: str) -> list[BaseMessage]:
+        """Return the messages of a task that count. The last one is its state."""
+        return counted(self.by_key.get(key, ()))
 
     def pass_to(self, take: Callable[[BaseMessage], None]) -> None:
         """Give all messages to `take`, and don't keep them."""
@@ -89,10 +85,13 @@ class StoredMessages:
                 take(message)
 
 
-def finished_attempt_of(message: BaseMessage) -> int:
-    """Return the number of the attempt that a state ends, or -1."""
-    attempt = message.headers.get(FINISHED_ATTEMPT_HEADER)
-    return attempt if isinstance(attempt, int) else -1
+def counted(messages: Iterable[BaseMessage]) -> list[BaseMessage]:
+    """Return those of a task's messages that count. The last one is its state."""
+    reader: ResultReader[BaseMessage] = ResultReader()
+    for message in messages:
+        if message.body:
+            reader.add(message, Report.from_headers(message.headers))
+    return reader.records
 
 
 async def read_stored(
@@ -152,16 +151,57 @@ async def read_recent(
 
 
 async def poll_stored(
-    channel: OperationChannel, keys: Sequence[str], *, has_index: bool
+    channel: OperationChannel, keys: Sequence[str], *, has_index: bool, checked: dict[str, int]
 ) -> StoredMessages:
-    """Read the states of one task, or only the newest if there are many."""
+    """Read the states of one task, or only the newest if there are many, and none is an end."""
     stored = await read_recent(channel, keys, has_index=has_index)
-    if stored.is_partial and any(
-        _is_final(one) and finished_attempt_of(one) < 0 for one in stored.by_key.get(keys[0], ())
-    ):
-        # Somebody may have revoked a finished task, and the first final state counts.
-        return await read_stored(channel, keys, has_index=has_index)
+    if stored.is_partial and await add_skipped_ends(channel, stored, checked):
+        stored.is_partial = False
     return stored
+
+
+async def add_skipped_ends(
+    channel: OperationChannel, stored: StoredMessages, checked: dict[str, int]
+) -> bool:
+    """Complete the histories in which a partial read has skipped an end. Return whether it has.
+
+    The node searches for the ends, so a long history without one isn't sent.
+
+    checked: for each key, the offset before which it has no end. This function maintains it.
+    """
+    firsts = {
+        key: messages[0].offset or 0
+        for key, messages in stored.by_key.items()
+        if any(Report.from_headers(message.headers).may_hide_end for message in messages)
+    }
+    keys = list(firsts)
+    ended = set()
+    for index in range(0, len(keys), KEYS_PER_CONSUMER_MAX):
+        chunk = keys[index : index + KEYS_PER_CONSUMER_MAX]
+        # A higher offset is from a stream that has been deleted since.
+        starts = (start if (start := checked.get(key, 0)) <= firsts[key] else 0 for key in chunk)
+        arguments: Table = {
+            KEY_ARGUMENT: [*chunk],
+            HEADERS_ARGUMENT: {STATE_HEADER: [*sorted(states.READY_STATES)]},
+            "x-stream-offset": min(starts),
+        }
+        deliveries = await channel.consume(
+            RESULT_STREAM, prefetch=RESULT_PREFETCH, arguments=arguments
+        )
+        while not (message := await _receive(channel, deliveries)).is_end_marker:
+            key = message.properties.correlation_id or ""
+            if (message.offset or 0) < firsts.get(key, 0):
+                ended.add(key)
+        await channel.cancel(deliveries)
+    if len(checked) > CHECKED_KEYS_MAX:
+        checked.clear()
+    checked.update((key, firsts[key]) for key in keys[:CHECKED_KEYS_MAX] if key not in ended)
+    if ended:
+        complete = await read_stored(channel, sorted(ended), has_index=True)
+        for key in ended:
+            stored.forget(key)
+        stored.by_key |= complete.by_key
+    return bool(ended)
 
 
 def is_valid_key(key: str) -> bool:
@@ -281,4 +321,4 @@ async def delete_result(
 def _is_final(message: BaseMessage) -> bool:
     if STATE_HEADER not in message.headers:  # from an older worker
         return FINISHED_ATTEMPT_HEADER in message.headers
-    return message.headers[STATE_HEADER] in states.READY_STATES
+    return Report.from_headers(message.headers).is_final

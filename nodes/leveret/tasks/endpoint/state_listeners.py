@@ -6,11 +6,11 @@ from collections import deque
 from typing import TYPE_CHECKING, Final
 
 from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
+from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.results import TaskMeta
-from leveret.tasks import states
 
 from .result_cache import ResultCache, discarded_error
-from .result_store import finished_attempt_of
+from .result_store import counted
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -19,8 +19,7 @@ if TYPE_CHECKING:
     from leveret.client.core.message import BaseMessage
 
 RECENT_STATES: Final = 16
-"""How many stored states a follower reads. The newest isn't enough, because the first final state
-counts, and somebody may have revoked a finished task."""
+"""How many stored states a follower reads. If there may be more, it also polls for an end."""
 UNREAD_STATES_MAX: Final = 1_000
 """A follower that is further behind skips its oldest states."""
 
@@ -36,9 +35,8 @@ class AwaitedTask:
         self._task_id = task_id
 
     def on_messages(self, messages: Sequence[BaseMessage]) -> None:
-        for message in messages:
-            if message.body:
-                self._take(message)
+        for message in counted(messages):
+            self._take(message)
 
     def on_no_stream(self) -> None:
         if self._cache.was_evicted(self._task_id):
@@ -67,6 +65,7 @@ class FollowedTask:
         self._wakeups: dict[object, Future[None]] = {}
         self._cache_wait: Future[TaskMeta] | None = None
         self._is_closed = False
+        self._may_miss_end = False
 
     # For followers
 
@@ -81,15 +80,31 @@ class FollowedTask:
             del self._unread[follower]
             self._wakeups.pop(follower, None)
 
-    def take(self, follower: object) -> TaskMeta | Future[None]:
-        """Return a follower's next state, or a future after which to try again."""
+    def take(self, follower: object) -> TaskMeta | Future[None] | None:
+        """Return a follower's next state, or a future after which to try again.
+
+        Return None if the follower must call `confirm` first.
+        """
         with self._lock:
+            current = self._current
+            if self._may_miss_end and current and Report.from_meta(current).may_hide_end:
+                return None
             if unread := self._unread[follower]:
                 return unread.popleft()
             if self._error is not None:
                 raise self._error.with_traceback(None)
             wakeup = self._wakeups[follower] = InterruptibleFuture()
             return wakeup
+
+    def confirm(self, polled: TaskMeta | None) -> None:
+        """Take the state that a poll has found, if the states that were skipped hide an end."""
+        with self._lock:
+            self._may_miss_end = False
+            if polled is not None and polled.is_ready:
+                self._current = polled
+                for unread in self._unread.values():
+                    unread.clear()
+                    unread.append(polled)
 
     # For the watcher
 
@@ -99,12 +114,10 @@ class FollowedTask:
         elif messages[-1].is_tombstone:
             self._current = TaskMeta(self._task_id)
         else:
-            reported = []
-            for message in messages:
-                if message.body and (meta := self._decode(message)):
-                    meta.attempt = finished_attempt_of(message)
-                    reported.append(meta)
-            self._advance(reported)
+            if len(messages) >= RECENT_STATES:
+                self._may_miss_end = True
+            decoded = (self._decode(message) for message in messages if message.body)
+            self._advance([meta for meta in decoded if meta is not None])
 
     def on_no_stream(self) -> None:
         """Take the states from the cache."""
@@ -138,7 +151,7 @@ class FollowedTask:
         with self._lock:
             current = self._current or TaskMeta(self._task_id)
             for meta in reported:
-                if _replaces(meta, current):
+                if Report.from_meta(meta).replaces(Report.from_meta(current)):
                     current = meta
             if current is not self._current:
                 self._current = current
@@ -149,9 +162,3 @@ class FollowedTask:
     def _wake_followers(self) -> None:
         while self._wakeups:
             self._wakeups.popitem()[1].set_result(None)
-
-
-def _replaces(new: TaskMeta, old: TaskMeta) -> bool:
-    if old.is_ready:  # An operator may run a failed call again.
-        return old.status == states.FAILURE and new.attempt > old.attempt
-    return new.status != states.PENDING

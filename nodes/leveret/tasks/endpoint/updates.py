@@ -7,7 +7,6 @@ import threading
 import time
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Protocol, Self
 from weakref import finalize
@@ -76,11 +75,16 @@ class Subscription:
     """
 
     def __init__(self, app: Endpoint, key: str, *, is_task: bool = False) -> None:
-        self._start = partial(app._follow, key, is_task=is_task)
+        self._app = app
+        self._key = key
+        self._is_task = is_task
         self._reading: tuple[FollowedTask, Callable[[], None]] | None = None
 
     def next(self, timeout_s: float) -> TaskMeta | None:
         while not isinstance(taken := self._take(blocks=True), TaskMeta):
+            if taken is None:
+                self._confirm(self._app.look_up(self._key, is_poll=True) if self._is_task else None)
+                continue
             try:
                 taken.result(min(timeout_s, threading.TIMEOUT_MAX))
             except builtins.TimeoutError:
@@ -91,13 +95,20 @@ class Subscription:
         loop = current_loop()
         with loop.cancel_scope(loop.now() + timeout_s):
             while not isinstance(taken := self._take(blocks=False), TaskMeta):
-                await await_future(taken)
+                if taken is None:
+                    self._confirm(await self._app._poll_async(self._key) if self._is_task else None)
+                else:
+                    await await_future(taken)
             return taken
         return None
 
-    def _take(self, *, blocks: bool) -> TaskMeta | Future[None]:
+    def _confirm(self, polled: TaskMeta | None) -> None:
+        if (reading := self._reading) is not None:
+            reading[0].confirm(polled)
+
+    def _take(self, *, blocks: bool) -> TaskMeta | Future[None] | None:
         if self._reading is None:
-            self._reading = self._start(blocks=blocks)
+            self._reading = self._app._follow(self._key, is_task=self._is_task, blocks=blocks)
             self._reading[0].join(self)
         return self._reading[0].take(self)
 

@@ -23,7 +23,7 @@ from leveret.client.tracing import extracted
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import RESULT_STREAM
-from leveret.task_protocol.results import TaskMeta
+from leveret.task_protocol.results import REUSABLE_HEADER, TaskMeta
 from leveret.tasks import states
 from leveret.tasks.calls.chord_queue import (
     TASK_ID_HEADER,
@@ -667,6 +667,8 @@ class TaskFinalizer:
             }
         run_headers = describe_run(request.task, request.hostname, runtime_s)
         addressing = destination, request.correlation_id, self._app.conf.result_serializer
+        if destination != request.reply_to and state != states.REVOKED:  # Celery has called it.
+            run_headers[REUSABLE_HEADER] = True
         is_branch = message.BRANCH_HEADER in request.headers
         if is_retried_in_place and not is_branch:
             run_headers[RETRIED_ATTEMPT_HEADER] = attempt_number(request)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import abstractmethod
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 from leveret.broker.queues.messages import QueueGone
 from leveret.broker.queues.replicated.key_index import hash_key
@@ -13,9 +13,11 @@ from .action import LeaderAction, NotLeader, R
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from leveret.broker.queues.leader.key_indexer import KeyIndexer
+    from leveret.broker.queues.leader.key_indexer import KeyedMessage, KeyIndexer
     from leveret.broker.queues.leader.queue_leader import QueueLeader
     from leveret.broker.queues.leader.stream_leader import StreamLeader
+
+STEP_READS: Final = 256
 
 
 class _IndexRead(LeaderAction[R]):
@@ -55,6 +57,31 @@ class ReadNewestHeaders(_IndexRead[dict[str, bytes]]):
                     headers[key] = message.header
                     break
         return headers
+
+
+class ReadKeyHistory(_IndexRead[tuple[list["KeyedMessage"], tuple[int, int] | None]]):
+    """Returns some of the keys' messages, oldest first, and the position to go on from, if any.
+
+    position: an index into `keys`, and a sequence number.
+    """
+
+    def __init__(self, keys: Sequence[str], position: tuple[int, int]) -> None:
+        super().__init__()
+        self._keys = keys
+        self._position = position
+
+    def _read(self, indexer: KeyIndexer) -> tuple[list[KeyedMessage], tuple[int, int] | None]:
+        messages: list[KeyedMessage] = []
+        first, start = self._position
+        for number in range(first, len(self._keys)):
+            encoded = self._keys[number].encode()
+            for sequence in indexer.candidates(hash_key(encoded), start, indexer.next_sequence):
+                if len(messages) == STEP_READS:
+                    return messages, (number, sequence)
+                if (message := indexer.read(sequence)) is not None and message.key == encoded:
+                    messages.append(message)
+            start = 0
+        return messages, None
 
 
 class ListKeyHashes(_IndexRead[tuple[list[int], int | None]]):

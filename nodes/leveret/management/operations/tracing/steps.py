@@ -319,15 +319,18 @@ def sort_steps(steps: Iterable[TimelineStep]) -> list[TimelineStep]:
     )
 
 
-def summarize_timeline(steps: Sequence[TimelineStep]) -> str:
-    """Return one sentence on how the last traced message ended, or where it is now."""
+def summarize_timeline(steps: Sequence[TimelineStep], end: TimelineStep | None = None) -> str:
+    """Return one sentence on how the last traced message ended, or where it is now.
+
+    end: the step that is the task's end, if later ones have other states.
+    """
     own = [step for step in steps if not step.is_child] or steps
     if not own:
         return ""
     last = own[-1]
     for step in reversed(own):
         if step.id == last.id and step.state in _FINAL_STATES:
-            return f"{step.text}."
+            return f"{(end or step).text}."
         if step.kind in {"published", "moved", "workflow"}:
             # The task may run again after this step, so earlier results are no longer final.
             break

@@ -6,7 +6,7 @@ import math
 import re
 import zlib
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
@@ -17,9 +17,12 @@ import msgspec
 import trio
 
 from leveret.actors import paced
+from leveret.amqp import Properties
+from leveret.amqp.delivery import Record
+from leveret.amqp.errors import AmqpError
 from leveret.broker.access import AccessRight, ResourceKind, ResourceRefused
 from leveret.broker.outside_users import Subject, settle
-from leveret.broker.stream_keys import KEY_ARGUMENT
+from leveret.broker.stream_keys import DELETE_HEADER, KEY_ARGUMENT
 from leveret.broker.tracing.archive import TracePageKey, unpack_event_groups
 from leveret.broker.tracing.fingerprints import parse_fingerprint
 from leveret.management.operations.access_rules import (
@@ -41,6 +44,7 @@ from leveret.management.operations.table import (
 from leveret.management.operations.workflows.history import is_run
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.result_reader import Report, ResultReader
 from leveret.task_protocol.states import READY_STATES
 from leveret.transport import Format, NodeId
 
@@ -249,7 +253,7 @@ async def trace(
         steps += (step for one in waiting.values() for step in one.steps)
     steps = with_errors(sort_steps(await scope.readable(steps)), errors)
     return Timeline(
-        summary=summarize_timeline(steps),
+        summary=summarize_timeline(steps, await _find_end(scope, steps)),
         steps=steps[-TIMELINE_STEPS_MAX:],
         is_cut=len(steps) > TIMELINE_STEPS_MAX
         or len(tasks) > RELATED_TASKS_MAX
@@ -258,6 +262,28 @@ async def trace(
         since_ms=max(oldest.since_ms, forgotten_ms),
         silent=silent,
     )
+
+
+async def _find_end(scope: _SearchScope, steps: list[TimelineStep]) -> TimelineStep | None:
+    """Return the step that is the last traced task's end, if several claim to be."""
+    own = [step for step in steps if not step.is_child]
+    ends = [step for step in own if step.id == own[-1].id and step.state in READY_STATES]
+    if len(ends) <= 1:
+        return None
+    reader: ResultReader[None] = ResultReader(keeps_history=False)
+
+    def take(vhost: str, _: int, result: Record) -> None:
+        nonlocal reader
+        with suppress(AmqpError):
+            headers = Properties.decode(result.header).headers or {}
+            if vhost == ends[-1].vhost and DELETE_HEADER in headers:
+                reader = ResultReader(keeps_history=False)
+            elif vhost == ends[-1].vhost:
+                reader.add(None, Report.from_headers(headers))
+
+    await _read_results(scope, [ends[-1].id], take)
+    state = reader.current and reader.current.state
+    return next((step for step in reversed(ends) if step.state == state), None)
 
 
 async def _add_stored_steps(
@@ -308,9 +334,25 @@ async def _stored_states(scope: _SearchScope, ids: list[str], errors: Errors) ->
 
     Their error messages are added to `errors`.
     """
-    model, steps = scope.context.catalog.model, deque[TimelineStep](maxlen=TIMELINE_STEPS_MAX)
+    steps = deque[TimelineStep](maxlen=TIMELINE_STEPS_MAX)
+
+    def take(vhost: str, offset: int, result: Record) -> None:
+        if step := stored_state_step(vhost, offset, result):
+            steps.append(step)
+            if step.state in {"FAILURE", "RETRY"}:
+                errors[vhost, step.id, step.state] = result_error(result)
+
+    await _read_results(scope, ids, take)
+    return list(steps)
+
+
+async def _read_results(
+    scope: _SearchScope, ids: list[str], take: Callable[[str, int, Record], None]
+) -> None:
+    """Pass the tasks' stored results to `take`, each with its virtual host and offset."""
+    model = scope.context.catalog.model
     if not scope.context.services.supports_format(Format.STREAM_KEYS):
-        return []
+        return
     # A channel needs a user. The node's owner may act as any of them.
     users: list[Subject] = (
         [one.name for one in model.users()] if scope.user is None else [scope.user]
@@ -329,11 +371,7 @@ async def _stored_states(scope: _SearchScope, ids: list[str], errors: Errors) ->
                     await channel.consume_stream(RESULT_STREAM, {KEY_ARGUMENT: ids})
                     while (batch := await channel.next_stored_batch()) is not None:
                         for offset, result in batch:
-                            if step := stored_state_step(vhost, offset, result):
-                                steps.append(step)
-                                if step.state in {"FAILURE", "RETRY"}:
-                                    errors[vhost, step.id, step.state] = result_error(result)
-    return list(steps)
+                            take(vhost, offset, result)
 
 
 def _id_variants(value: str) -> list[str]:

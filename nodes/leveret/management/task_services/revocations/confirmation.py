@@ -23,11 +23,12 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
 from leveret.management.operations.table import OperationError
 from leveret.task_protocol import states
-from leveret.task_protocol.names import RESULT_STREAM, REVOCATION_STREAM
+from leveret.task_protocol.names import REVOCATION_STREAM
 from leveret.task_protocol.results import STATE_HEADER, TASK_NAME_HEADER
 from leveret.transport import Format
 
-from .store import RevocationStore, read_newest
+from .call_states import read_deciding
+from .store import RevocationStore
 from .waiting_calls import FoundCalls, find_calls
 
 WAIT_S: Final = 2.0
@@ -128,7 +129,7 @@ async def read_states(
     context: NodeContext, vhost: str, ids: Collection[str]
 ) -> dict[str, StoredState]:
     """Return the states of those calls that have one."""
-    found = await read_newest(context, vhost, RESULT_STREAM, ids)
+    found = await read_deciding(context, vhost, ids)
     headers = {id_: properties.headers or {} for id_, properties in found.items()}
     return {
         id_: StoredState(str(told.get(STATE_HEADER)), str(told.get(TASK_NAME_HEADER) or ""))

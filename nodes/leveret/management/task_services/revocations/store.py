@@ -56,25 +56,25 @@ class NewestHeaders(msgspec.Struct, frozen=True):
 @operation(name="node read_newest_headers")
 async def read_local_headers(context: NodeContext, uid: int, keys: list[str]) -> NewestHeaders:
     """Look up keys in a stream that this node leads."""
-    await _pass_barrier(context, uid)
+    await pass_barrier(context, uid)
     return NewestHeaders(await run_as_leader(context, uid, ReadNewestHeaders(keys)))
 
 
 @operation(name="node list_key_hashes")
 async def list_local_hashes(context: NodeContext, uid: int, cursor: int, count: int) -> Hashes:
     """List some hashes of the keys in a stream that this node leads."""
-    await _pass_barrier(context, uid)
+    await pass_barrier(context, uid)
     return Hashes(*await run_as_leader(context, uid, ListKeyHashes(cursor, count)))
 
 
 @operation(name="node start_filter_index")
 async def read_local_end(context: NodeContext, uid: int) -> int:
     """Return where a stream ends that this node leads. A node of 1.3.0 also starts its index."""
-    await _pass_barrier(context, uid)
+    await pass_barrier(context, uid)
     return await run_as_leader(context, uid, ReadNextSequence())
 
 
-async def _pass_barrier(context: NodeContext, uid: int) -> None:
+async def pass_barrier(context: NodeContext, uid: int) -> None:
     """Catch up with a queue's shard, or a deposed leader could miss a confirmed message."""
     if (queue := context.catalog.model.queue_by_uid(uid)) is not None and queue.shard:
         await catch_up(context, queue.shard)

@@ -1,0 +1,111 @@
+"""Decides which of a call's records is its state. Every reader of results uses this rule.
+
+A call ends with its first final record. Only a new run under the same ID replaces that end: an
+operator's retry of a failure, or a call from Celery that reuses the ID.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Generic, NamedTuple, Self, TypeVar
+
+from . import states
+from .results import EXPIRY_HEADER, FINISHED_ATTEMPT_HEADER, REUSABLE_HEADER, STATE_HEADER, TaskMeta
+
+R = TypeVar("R")
+
+
+class Report(NamedTuple):
+    """The facts about a record that decide whether it counts."""
+
+    state: str
+    """Empty if it is unknown, because older workers name it only in the body."""
+    attempt: int = -1
+    """The number of the attempt that the record ends, if it ends one."""
+    is_reusable: bool = False
+    """Whether the record follows Celery's rule, under which an ID is free until it succeeds."""
+
+    @classmethod
+    def from_headers(cls, headers: Mapping[str, object]) -> Self:
+        """Return the report in a record's headers."""
+        state = headers.get(STATE_HEADER)
+        attempt = headers.get(FINISHED_ATTEMPT_HEADER)
+        return cls(
+            state if isinstance(state, str) else "",
+            attempt if isinstance(attempt, int) else -1,
+            REUSABLE_HEADER in headers or EXPIRY_HEADER in headers,
+        )
+
+    @classmethod
+    def from_meta(cls, meta: TaskMeta) -> Self:
+        """Return the report of a decoded record."""
+        return cls(meta.status, meta.attempt, meta.is_reusable)
+
+    @property
+    def is_final(self) -> bool:
+        """Whether the state ends a call."""
+        return self.state in states.READY_STATES
+
+    @property
+    def is_permanent(self) -> bool:
+        """Whether the state is an end that not even a new run replaces."""
+        return self.state == states.SUCCESS or (
+            self.state == states.REVOKED and not self.is_reusable
+        )
+
+    @property
+    def may_hide_end(self) -> bool:
+        """Whether a reader that has skipped to this record must look for an earlier end.
+
+        Leveret's workers stop reporting progress once a call has ended, but Celery's don't.
+        """
+        return self.is_final or self.is_reusable
+
+    def replaces(self, old: Report | None) -> bool:
+        """Return whether this record becomes the call's state, if that was `old` before.
+
+        Examples:
+            >>> Report("SUCCESS", 0).replaces(Report("REVOKED"))
+            False
+            >>> Report("SUCCESS", 1).replaces(Report("FAILURE", 0))
+            True
+        """
+        if old is None:
+            return True
+        if old.is_permanent or (self.state == states.RETRY and 0 <= self.attempt < old.attempt):
+            return False
+        if not old.is_final:  # A caller's PENDING may arrive after its worker's states.
+            return self.state != states.PENDING or self.is_reusable
+        if old.state == states.FAILURE and self.attempt > old.attempt:
+            return True
+        # Celery's workers store REVOKED for any ID that is revoked, even after its end.
+        is_new_run = self.is_reusable and self.state != states.REVOKED
+        return is_new_run and (old.is_reusable or self.is_final)
+
+
+class ResultReader(Generic[R]):
+    """Reads one call's records in their stored order.
+
+    Examples:
+        >>> reader = ResultReader()
+        >>> [reader.add(state, Report(state)) for state in ("STARTED", "REVOKED", "SUCCESS")]
+        [True, True, False]
+        >>> reader.records
+        ['STARTED', 'REVOKED']
+    """
+
+    def __init__(self, *, keeps_history: bool = True) -> None:
+        self.records: list[R] = []
+        """The records that count. The last one is the call's state, and no other is final."""
+        self.current: Report | None = None
+        self._keeps_history = keeps_history
+
+    def add(self, record: R, report: Report) -> bool:
+        """Read the next record, and return whether it is now the call's state."""
+        if not report.replaces(self.current):
+            return False
+        if self.current is not None and (self.current.is_final or not self._keeps_history):
+            self.records.pop()
+        self.records.append(record)
+        self.current = report
+        return True

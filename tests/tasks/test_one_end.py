@@ -1,0 +1,153 @@
+"""Whatever records a call has, all readers name the same end."""
+
+from __future__ import annotations
+
+import pytest
+
+from leveret.client import connect
+from leveret.client.blocking import connect as connect_blocking
+from leveret.management.http import task_watches
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import REUSABLE_HEADER, TaskMeta
+from leveret.tasks.endpoint.result_cache import describe_run, state_message
+from leveret.tasks.exceptions import TaskRevokedError
+from leveret.testing.blocking import broker
+from tests.support.http_api import managed
+from tests.support.management.results import FOX, store
+from tests.support.tasks.stored_results import another_process
+
+LONG = "PROGRESS " * 20
+# A number is the attempt that a record ends, and `*` marks the records of Celery's calls.
+HISTORIES = {
+    "revoked while running": ("STARTED REVOKED SUCCESS:0", "REVOKED"),
+    "revoked in a long run": (f"{LONG} REVOKED {LONG} SUCCESS:0", "REVOKED"),
+    "revoked under Celery": (f"{LONG} REVOKED {'PROGRESS* ' * 20}", "REVOKED"),
+    "revoked, and finished by Celery": ("REVOKED SUCCESS*", "REVOKED"),
+    "revoked after a failure": (f"{LONG} FAILURE:0 REVOKED REVOKED*", "FAILURE"),
+    "revoked after a success": (f"SUCCESS:0 {LONG} REVOKED", "SUCCESS"),
+    "failed, and a late copy": ("FAILURE:1 RETRY:0 SUCCESS:1", "FAILURE"),
+    "retried by an operator": (f"FAILURE:0 REVOKED RETRY:9 {LONG} SUCCESS:10", "SUCCESS"),
+    "retried on Celery": ("FAILURE:0 SUCCESS*", "SUCCESS"),
+    "reused by Celery": ("FAILURE* STARTED* SUCCESS* FAILURE*", "SUCCESS"),
+}
+ENDS = {id_: end for id_, (_, end) in HISTORIES.items()}
+
+
+def records(id_: str, history: str):
+    """Yield the arguments of `publish` for each state."""
+    for word in history.split():
+        state, _, attempt = word.rstrip("*").partition(":")
+        value = {"FAILURE": FOX, "RETRY": FOX, "SUCCESS": "hay"}.get(state)
+        if state == "REVOKED":
+            value = {
+                **FOX,
+                "exc_type": "TaskRevokedError",
+                "exc_module": TaskRevokedError.__module__,
+            }
+        headers = describe_run("eat", "w1", 0.5) | ({REUSABLE_HEADER: True} if "*" in word else {})
+        outgoing = state_message(
+            TaskMeta(id_, state, value),
+            RESULT_STREAM,
+            id_,
+            "json",
+            finished_attempt=int(attempt) if attempt else None,
+            run_headers=headers,
+        )
+        yield {
+            "body": outgoing.body,
+            "routing_key": RESULT_STREAM,
+            "properties": outgoing.properties,
+        }
+
+
+def publish(url: str, id_: str, history: str) -> None:
+    with connect_blocking(url) as connection, connection.channel() as channel:
+        for record in records(id_, history):
+            channel.publish(**record)
+
+
+@pytest.fixture(scope="module")
+def url():
+    with broker() as running, another_process(running.url) as app:
+        app.reply_to()
+        for id_, (history, _) in HISTORIES.items():
+            publish(running.url, id_, history)
+        yield running.url
+
+
+def end_by_get(result) -> str:
+    value = result.get(30, propagate=False)
+    if isinstance(value, Exception):
+        return "REVOKED" if isinstance(value, TaskRevokedError) else "FAILURE"
+    return "SUCCESS"
+
+
+READERS = {
+    "state": lambda result: result.state,
+    "history": lambda result: result.history[-1][0],
+    "get": end_by_get,
+    "follow": lambda result: [update.state for update in result.follow(30)][-1],
+}
+
+
+@pytest.mark.parametrize("reader", READERS)
+def test_a_new_process_reads_the_end(url, reader):
+    with another_process(url) as app:
+        assert ENDS == {id_: READERS[reader](app.AsyncResult(id_)) for id_ in ENDS}
+
+
+@pytest.mark.parametrize("reader", READERS)
+def test_a_process_that_has_read_a_failure_sees_an_operators_retry(url, reader):
+    with another_process(url) as app:
+        result = app.AsyncResult(reader)
+        publish(url, reader, "FAILURE:0")
+        assert "FAILURE" == end_by_get(result)
+        publish(url, reader, "SUCCESS:9")
+
+        assert "SUCCESS" == READERS[reader](result)
+
+
+def test_celerys_backend_reads_the_end(url):
+    celery = pytest.importorskip("celery", reason="celery is not installed: pip install celery")
+    from leveret.tasks.backends.celery_backend import LeveretBackend  # noqa: PLC0415
+
+    backend = LeveretBackend(celery.Celery(broker=url, set_as_current=False), url="leveret://")
+    try:
+        assert ENDS == {id_: backend.get_state(id_) for id_ in ENDS}
+        assert ENDS == {id_: meta["status"] for id_, meta in backend.get_many(ENDS, 30)}
+    finally:
+        backend._transport.close()
+
+
+@pytest.mark.parametrize("watched_count", [2, 300])
+async def test_the_page_traces_and_async_code_read_the_end(
+    autojump_clock, monkeypatch, watched_count
+):
+    monkeypatch.setattr(task_watches, "RESULTS_PER_REQUEST_MAX", watched_count)
+    async with managed() as here, connect(here.cluster.url) as link, link.channel() as channel:
+        await store(channel, TaskMeta("first", "SUCCESS"), "eat", 0.5)
+        for id_, (history, _) in HISTORIES.items():
+            for record in records(id_, history):
+                await channel.publish(**record)
+            await here.api.get("/api/tasks/%2F")
+        listed = {}
+        for state in set(ENDS.values()):
+            page = await here.api.get("/api/tasks/%2F", state=state)
+            assert len(page["tasks"]) == page["found"] == page["states"][state]
+            listed |= {task["id"]: task["state"] for task in page["tasks"]}
+        trace = await here.api.get("/api/trace/revoked%20while%20running")
+        app = another_process(here.cluster.url)
+        async with app.open():
+            followed = {
+                id_: [update.state async for update in app.AsyncResult(id_).follow(30)][-1]
+                for id_ in ENDS
+            }
+            with pytest.raises(ValueError, match="fox"):
+                await app.AsyncResult("failed, and a late copy")
+            for record in records("failed, and a late copy", "SUCCESS:9"):
+                await channel.publish(**record)
+            assert "hay" == await app.AsyncResult("failed, and a late copy")
+
+    assert {**ENDS, "first": "SUCCESS"} == listed
+    assert ENDS == followed
+    assert "revoked" in trace["summary"]
