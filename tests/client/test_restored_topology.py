@@ -214,6 +214,30 @@ async def test_a_reconnect_restores_a_deleted_exchange_upstream_of_a_consumer(le
             assert b"hay" == (await anext(messages)).body
 
 
+@pytest.mark.parametrize("exchange", ["", "b"])
+async def test_a_reconnect_restores_the_way_of_a_consumers_dead_letters(leveret_broker, exchange):
+    arguments = {
+        "x-expires": 60_000,
+        "x-message-ttl": 100,
+        "x-dead-letter-exchange": exchange,
+        "x-dead-letter-routing-key": "q",
+    }
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        await declare_chain(channel, "b", "q")
+        await channel.declare_exchange("a", "fanout", auto_delete=True)
+        for name in "delay", "one job":
+            await channel.declare_queue(name, arguments=arguments)
+        await channel.bind_queue("delay", "a")
+        async with channel.consume("q", no_ack=True) as messages:
+            await trio.sleep(65)
+            await leveret_broker.restart()
+            await trio.sleep(10)
+            await channel.publish(b"hay", exchange="a", mandatory=True)
+            assert b"hay" == (await anext(messages)).body
+        with pytest.raises(NotFound):
+            await channel.declare_queue("one job", passive=True)
+
+
 def test_deleted_exchanges_are_forgotten_once_their_consumers_have_ended():
     topology = Topology()
     for job in range(10 * deletions.DELETIONS_MAX):

@@ -103,38 +103,52 @@ class Topology:
             return
         declaration = self._exchanges.get(name)
         # It may have gone with a lost queue, which its consumer restores.
-        if (declaration is None or declaration.auto_delete) and self._feeds_consumer(name):
+        if (declaration is None or declaration.auto_delete) and self._feeds_consumer((kind, name)):
             self.deleted.add((EXCHANGE, name))
         else:
             self._on_exchange_gone(name)
         if len(self.deleted) > max(DELETIONS_MAX, 2 * self._needed_count):
             self._release_exchanges()
 
-    def _feeds_consumer(self, exchange: str, *, by_alternates: bool = False) -> bool:
-        """Return whether a consumer is downstream of an exchange, at any distance."""
-        pending = [exchange]
-        seen = {exchange}
+    def _feeds_consumer(self, resource: Resource, *, by_arguments: bool = False) -> bool:
+        """Return whether a consumer is downstream, at any distance.
+
+        by_arguments: also follow alternate exchanges and dead letters.
+        """
+        pending = [resource]
+        seen = {resource}
         while pending:
-            name = pending.pop()
-            targets = set()
-            for (kind, target), source, _, _ in self._bindings_of.get((EXCHANGE, name), ()):
-                if kind == QUEUE and target in self._consumer_counts:
+            current = pending.pop()
+            for target in self._targets_of(current, by_arguments=by_arguments):
+                if target[0] == QUEUE and target[1] in self._consumer_counts:
                     return True
-                if kind == EXCHANGE and source[1] == name:
-                    targets.add(target)
-            if by_alternates and (declaration := self._exchanges.get(name)):
-                alternate = declaration.arguments.get("alternate-exchange")
-                if isinstance(alternate, str):
-                    targets.add(alternate)
-            pending += targets - seen
-            seen |= targets
+                if target not in seen:
+                    seen.add(target)
+                    pending.append(target)
         return False
+
+    def _targets_of(self, resource: Resource, *, by_arguments: bool) -> Iterator[Resource]:
+        kind, name = resource
+        if kind == EXCHANGE:
+            yield from (key[0] for key in self._bindings_of.get(resource, ()) if key[1] == resource)
+        declaration = (self._exchanges if kind == EXCHANGE else self._queues).get(name)
+        if not by_arguments or declaration is None:
+            return
+        arguments = declaration.arguments
+        match arguments.get("alternate-exchange" if kind == EXCHANGE else "x-dead-letter-exchange"):
+            case "":
+                yield QUEUE, self._original_name(str(arguments.get("x-dead-letter-routing-key")))
+            case str(exchange):
+                yield EXCHANGE, exchange
+            case _:
+                pass
 
     def _release_exchanges(self) -> None:
         """Stop keeping the deleted exchanges whose consumers have ended."""
-        for kind, name in sorted(self.deleted):
-            if kind == EXCHANGE and (kind, name) in self.deleted and not self._feeds_consumer(name):
-                self._on_exchange_gone(name)
+        for resource in sorted(self.deleted):
+            is_kept_exchange = resource[0] == EXCHANGE and resource in self.deleted
+            if is_kept_exchange and not self._feeds_consumer(resource):
+                self._on_exchange_gone(resource[1])
         self._needed_count = len(self.deleted)
 
     def _on_queue_gone(self, name: str) -> None:
@@ -177,15 +191,18 @@ class Topology:
     def forget_unneeded(self) -> None:
         """Forget the deleted queues and exchanges that a reconnect must not restore."""
         self._release_exchanges()
-        # Alternates count only here, or one that all jobs' exchanges share would keep them all.
-        self._forget_all(self.recent_deletions.unneeded(), by_alternates=True)
+        # Arguments count only here, or an exchange that all jobs name would keep all their objects.
+        self._forget_all(self.recent_deletions.unneeded(), by_arguments=True)
 
-    def _forget_all(self, resources: list[Resource], *, by_alternates: bool = False) -> None:
+    def _forget_all(self, resources: list[Resource], *, by_arguments: bool = False) -> None:
         """Forget these deleted queues and exchanges, unless they are upstream of a consumer."""
         for kind, name in resources:
+            feeds_consumer = self._feeds_consumer((kind, name), by_arguments=by_arguments)
             if kind == QUEUE:
-                self.forget_queue(name)
-            elif self._feeds_consumer(name, by_alternates=by_alternates):
+                # One without a binding has usually delayed the messages of a single job.
+                if not (feeds_consumer and (kind, name) in self._bindings_of):
+                    self.forget_queue(name)
+            elif feeds_consumer:
                 self.recent_deletions.discard((kind, name))
                 self.deleted.add((kind, name))
             else:
