@@ -19,7 +19,7 @@ RESUME_S = 2
 
 
 @asynccontextmanager
-async def gateway(count, *, nodes=1):
+async def gateway(count, *, nodes=1, shared_prefetch=0):
     """Yield a channel that holds one message of each queue, and a rival for the last queue."""
     names = [f"device-{number}" for number in range(count)]
     link = Link()
@@ -33,7 +33,12 @@ async def gateway(count, *, nodes=1):
         for name in names:
             await other.declare_queue(name)
         await other.publish_all(("", name, None, b"", True) for name in names)
-        consumers = [await enter(channel.consume(name, resumable=True)) for name in names]
+        if shared_prefetch:
+            await channel.set_prefetch(shared_prefetch)
+        consumers = [
+            await enter(channel.consume(name, resumable=True, prefetch=10 + number % 2))
+            for number, name in enumerate(names)
+        ]
         messages = [await anext(consumer) for consumer in consumers]
         rival = await enter(other.consume(names[-1]))
         yield SimpleNamespace(**locals())
@@ -81,10 +86,12 @@ async def test_the_grace_ends_if_the_client_stops_resuming(autojump_clock, slow_
         assert 1 == scene.rival.buffered
 
 
-@pytest.mark.parametrize("is_cancelled", [False, True])
-async def test_a_resume_costs_the_same_beside_many_others(autojump_clock, is_cancelled):
+@pytest.mark.parametrize(("is_cancelled", "shared_prefetch"), [(False, 0), (True, 0), (False, 999)])
+async def test_a_resume_costs_the_same_beside_many_others(
+    autojump_clock, is_cancelled, shared_prefetch
+):
     async def lines_per_consumer(count):
-        async with gateway(count) as scene:
+        async with gateway(count, shared_prefetch=shared_prefetch) as scene:
             with counting_lines("/broker/channels/", "/client/core/") as lines:
                 for consumer in scene.consumers if is_cancelled else ():
                     await consumer.cancel()
@@ -97,3 +104,15 @@ async def test_a_resume_costs_the_same_beside_many_others(autojump_clock, is_can
             return lines.total() / count
 
     assert await lines_per_consumer(40) < 1.05 * await lines_per_consumer(10)
+
+
+async def test_an_ack_of_several_messages_costs_the_same_beside_many_consumers(autojump_clock):
+    async def lines_beside(count):
+        async with gateway(count) as scene:
+            by_tag = sorted(scene.messages, key=lambda message: message.delivery_tag)
+            with counting_lines("/client/core/sessions") as lines:
+                await by_tag[2].ack(multiple=True)
+            assert [True] * 3 + [False] * (count - 3) == [held.is_settled for held in by_tag]
+            return lines.total()
+
+    assert await lines_beside(4) == await lines_beside(12)

@@ -10,6 +10,7 @@ If there is only one consumer, it gets the whole limit, and its queue's leader e
 
 from __future__ import annotations
 
+import itertools
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -28,10 +29,13 @@ class _ConsumerShare:
         "is_paused",
         "is_waiting",
         "own_prefetch",
+        "turn",
         "unacked_count",
     )
 
-    def __init__(self, own_prefetch: int, held: int, *, is_auto_ack: bool) -> None:
+    def __init__(self, own_prefetch: int, held: int, turn: int, *, is_auto_ack: bool) -> None:
+        self.turn = turn
+        """Higher for a consumer that was served more recently."""
         self.own_prefetch = own_prefetch
         """The consumer's own prefetch limit. 0 means unlimited."""
         self.unacked_count = held
@@ -58,6 +62,8 @@ class PrefetchAllocator:
         self._used_slots = used
         self._shares: dict[LocalConsumer, _ConsumerShare] = {}
         """The share of each consumer, ordered from least to most recently served."""
+        self._turns = itertools.count()
+        self._may_be_contended = False
 
     @property
     def free_slots(self) -> int:
@@ -68,8 +74,10 @@ class PrefetchAllocator:
         self, consumer: LocalConsumer, own_prefetch: int, *, held: int = 0, is_auto_ack: bool
     ) -> None:
         """Add a consumer that already holds `held` of the channel's messages."""
-        self._shares[consumer] = _ConsumerShare(own_prefetch, held, is_auto_ack=is_auto_ack)
+        turn = next(self._turns)
+        self._shares[consumer] = _ConsumerShare(own_prefetch, held, turn, is_auto_ack=is_auto_ack)
         consumer.prefetch = min(own_prefetch or self.limit, self.limit)
+        self._may_be_contended |= is_auto_ack
 
     def remove_consumer(self, consumer: LocalConsumer) -> None:
         """Remove a consumer. Its messages count against the limit until they are settled."""
@@ -86,7 +94,11 @@ class PrefetchAllocator:
         offered: the number of messages available for each consumer.
         """
         order: list[LocalConsumer] = []
-        left = {consumer: offered[consumer] for consumer in self._shares if consumer in offered}
+        known = filter(self._shares.__contains__, offered)
+        left = {
+            consumer: offered[consumer]
+            for consumer in sorted(known, key=lambda consumer: self._shares[consumer].turn)
+        }
         while left and self.free_slots:
             for consumer in list(left):
                 if not self.free_slots:
@@ -102,12 +114,15 @@ class PrefetchAllocator:
                     del left[consumer]
         for consumer in reversed(dict.fromkeys(reversed(order))):
             consumer_share = self._shares[consumer] = self._shares.pop(consumer)
+            consumer_share.turn = next(self._turns)
             consumer_share.is_waiting = (
                 not consumer_share.is_auto_ack and consumer_share.unacked_count >= consumer.prefetch
             )
+            self._may_be_contended |= consumer_share.is_waiting
         for consumer in left:
             consumer_share = self._shares[consumer]
             consumer_share.is_waiting = consumer_share.had_excess_deliveries = True
+            self._may_be_contended = True
         return order
 
     def allocate_to_sole_consumer(self, consumer: LocalConsumer, count: int) -> bool:
@@ -129,6 +144,7 @@ class PrefetchAllocator:
         if channel_room < 0 or own_room < 0 or (channel_room and not own_room):
             return False
         consumer_share.is_waiting = not own_room
+        self._may_be_contended |= not own_room
         consumer_share.granted_count = max(consumer_share.granted_count - count, 0)
         consumer_share.unacked_count += count
         self._used_slots += count
@@ -137,6 +153,8 @@ class PrefetchAllocator:
     @property
     def is_uncontended(self) -> bool:
         """Whether no consumer waits for a turn, so that `rebalance` has nothing to do."""
+        if not self._may_be_contended:
+            return True
         for consumer_share in self._shares.values():
             if (
                 consumer_share.is_waiting
@@ -144,6 +162,7 @@ class PrefetchAllocator:
                 or consumer_share.had_excess_deliveries
             ):
                 return False
+        self._may_be_contended = False
         return True
 
     def on_resumed(self, consumer: LocalConsumer, count: int) -> None:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from leveret.amqp import spec
@@ -260,7 +261,10 @@ class ChannelConsumers:
         if self.qos is not None:
             self._send_call(MethodCall(self.qos, spec.BasicQosOk, is_internal=True))
         self.sessions.on_reopened()
-        for consumer in sorted(self.active.values(), key=_is_postponed):
+        consumers = list(self.active.values())
+        if self.qos is not None:  # Each other limit makes the broker divide the shared one anew.
+            consumers.sort(key=attrgetter("prefetch"))
+        for consumer in sorted(consumers, key=_is_postponed):
             self._send_consume(consumer)
         self.sessions.resume_postponed()
 
@@ -289,7 +293,7 @@ class ChannelConsumers:
         if consumer.must_redeclare:
             for declaration in self._topology.queue_with_bindings(consumer.queue):
                 self._send_call(MethodCall(declaration, DECLARATION_REPLIES, is_internal=True))
-        if not consumer.no_ack and (self.qos or consumer.prefetch != self._sent_prefetch):
+        if not consumer.no_ack and consumer.prefetch != self._sent_prefetch:
             # basic.qos applies to the consumers that are started after it.
             qos = spec.BasicQos(prefetch_count=consumer.prefetch)
             self._send_call(MethodCall(qos, spec.BasicQosOk, is_internal=True))

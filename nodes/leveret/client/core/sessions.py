@@ -65,6 +65,8 @@ class ChannelSessions:
         self._cancelled: OrderedDict[Session, None] = OrderedDict()
         """The sessions without a consumer, least recently checked first."""
         self._suspended: set[Session] = set()
+        self.held: OrderedDict[BaseMessage, None] = OrderedDict()
+        """The messages of all sessions, oldest first."""
         self._started_count = 0
         self.on_started: Callable[[str, str], object] | None = None
 
@@ -144,12 +146,9 @@ class ChannelSessions:
     ) -> bool:
         position = self.loss_count, tag
         last = arrival or position
-        for session in list(self._sessions):
-            for message in list(
-                takewhile(lambda held: held._arrival < last, session.held.values())
-            ):
-                if not message.is_settled:
-                    message._settle(refuse=refuse, requeue=requeue)
+        for message in list(takewhile(lambda held: held._arrival < last, self.held)):
+            if not message.is_settled:
+                message._settle(refuse=refuse, requeue=requeue)
         return last == position
 
 
@@ -208,7 +207,11 @@ class Session:
         message._is_dropped = False
         message._arrival = self._channel.loss_count, tag
         self.held[delivery_id] = message
+        self._channel.held[message] = None
         return True
+
+    def _remove_held(self, message: BaseMessage) -> None:
+        del self.held[message._delivery_id], self._channel.held[message]
 
     def on_settled(
         self, message: BaseMessage, settlement: Settlement | None, *, is_sent: bool
@@ -216,7 +219,7 @@ class Session:
         """Remember how a message was settled. Return False if it wasn't held any more."""
         if message._is_dropped:
             return False
-        del self.held[message._delivery_id]
+        self._remove_held(message)
         if settlement is None or not settlement.requeues:
             if not is_sent:
                 self._channel.has_unsent_settlements = True
@@ -235,7 +238,7 @@ class Session:
             self._unconfirmed_acks[message._delivery_id] = self.epoch, answer
             return
         if took_effect and not message._is_dropped:
-            del self.held[message._delivery_id]
+            self._remove_held(message)
         else:
             self.drop(message)
         answer.succeed(took_effect)
@@ -243,7 +246,7 @@ class Session:
     def drop(self, message: BaseMessage) -> None:
         """Stop tracking a held message, so that it is stale once its channel is lost."""
         if self.held.get(message._delivery_id) is message:
-            del self.held[message._delivery_id]
+            self._remove_held(message)
             message._is_dropped = True
 
     def end(self) -> None:

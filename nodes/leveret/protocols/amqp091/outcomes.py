@@ -90,9 +90,10 @@ def _count_retry(channel: ChannelState, name: str, attempt: tuple[int, str, str]
     queue = channel.services.catalog.model.queue(channel.vhost, name)
     if queue is None or not channel.services.supports_format(Format.OUTCOMES):
         return
-    for entry in channel.consumers.values():
-        if entry.uid == queue.uid and entry.consumer.stream is None:
-            retry = protocol.Replaced(entry.consumer.number, [], *attempt)
+    for consumer in channel.services.directory.consumers(queue.uid):
+        entry = channel.consumers.get(consumer.tag or "")
+        if entry is not None and entry.consumer is consumer and consumer.stream is None:
+            retry = protocol.Replaced(consumer.number, [], *attempt)
             send_to_queue(channel.connection, queue.uid, retry)
             return
 
