@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from leveret.client import Properties, connect
-from leveret.management.operations import call_index
+from leveret.management.operations import call_index, task_queues
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.revocations import revoke
 from leveret.testing import cluster
@@ -83,6 +83,39 @@ async def test_a_call_is_found_whatever_its_queue_was_before(
         assert not await is_found(channel, "second")
         assert await is_found(channel, "fourth")
         await channel.ack_confirmed([await channel.get("jobs")])
+
+
+async def test_a_revoke_reads_no_queue_that_has_only_grown(autojump_clock):
+    async with open_channel() as (_, channel):
+        await channel.declare_queue("readings")
+        for read_count in 1, 0, 0:
+            await channel.publish(b"reading", "readings")
+            with counting_lines("/queues/interfaces") as lines:
+                await is_found(channel, "finished")
+            assert read_count == bool(lines["read_record"])
+
+
+@pytest.mark.parametrize("lost", [b"another call", b"no call"])
+async def test_what_was_read_under_an_earlier_leader_hides_no_call(
+    autojump_clock, monkeypatch, lost
+):
+    async with open_channel() as (_, channel):
+        await channel.declare_queue("jobs")
+        await send_call(channel, "jobs", "waiting")
+        shards = []
+
+        def read_lost(log, _):
+            shards.append(log)
+            return b'"task"' if lost == b"another call" else lost
+
+        # An uncommitted message may be lost, and leave its number to another.
+        with monkeypatch.context() as patch:
+            patch.setattr(task_queues, "read_record", read_lost)
+            patch.setattr(call_index, "keys_of", lambda _: ["lost"])
+            assert not await is_found(channel, "lost")
+        shards[0]._announce_role()
+        await trio.sleep(1)
+        assert await is_found(channel, "waiting")
 
 
 async def test_a_new_leader_finds_the_calls_that_came_while_it_followed(autojump_clock):

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from leveret.broker.clients.services import BrokerServices
     from leveret.broker.queues.messages import LocalConsumer
+    from leveret.broker.queues.interfaces import QueueLog
     from leveret.broker.queues.replicated.state import QueueState
     from leveret.catalog.model import Queue
 
@@ -54,6 +55,9 @@ def keys_of(header: bytes) -> list[str]:
 @dataclass(slots=True)
 class _QueueIndex:
     vhost: str
+    log: QueueLog
+    leader_epoch: int
+    """Another leader may have given the numbers of uncommitted messages to other ones."""
     keys: KeyIndex = field(default_factory=KeyIndex)
     message_count: int = 0
     listed: set[int] | None = field(default_factory=set)
@@ -77,14 +81,18 @@ class CallIndex:
         """By virtual host, the announcements for which each slow worker was last awaited."""
 
     def drop_outdated(self) -> None:
-        """Drop each index whose messages have mostly left their queue."""
+        """Drop each index whose messages have mostly left their queue, or may have changed."""
         for uid in list(self._indexes):
             self._drop_if_outdated(uid)
 
     def _drop_if_outdated(self, uid: int) -> None:
         index = self._indexes.get(uid)
         state = self._services.queue_state(uid)
-        if index is not None and (state is None or index.message_count > 2 * state.live_count):
+        if index is not None and (
+            state is None
+            or index.message_count > 2 * state.live_count
+            or index.leader_epoch != index.log.leader_epoch
+        ):
             del self._indexes[uid]
             self._unlist(uid, index)
             queues = self._task_queues.vhosts[index.vhost]
@@ -105,7 +113,8 @@ class CallIndex:
         self._drop_if_outdated(queue.uid)
         if (state := self._services.queue_state(queue.uid)) is None:
             return []
-        index = self._indexes.setdefault(queue.uid, _QueueIndex(queue.vhost))
+        log = self._services.logs.log_for(queue)
+        index = self._indexes.setdefault(queue.uid, _QueueIndex(queue.vhost, log, log.leader_epoch))
         new_count = state.live_count_from(index.keys.next_sequence)
         async for _ in paced(range(0, new_count, STEP_MESSAGES)):
             if (state := self._services.queue_state(queue.uid)) is None:
@@ -121,12 +130,11 @@ class CallIndex:
         return sorted(found)
 
     def _extend(self, index: _QueueIndex, queue: Queue, state: QueueState) -> None:
-        log = self._services.logs.log_for(queue)
         entries = {}
         messages = list(islice(state.live_from(index.keys.next_sequence), STEP_MESSAGES))
         for sequence, (entry, offset, size) in messages:
             if entry not in entries:
-                entries[entry] = read_heads(log, entry, size)
+                entries[entry] = read_heads(index.log, entry, size)
             keys = keys_of(Record(entries[entry][offset : offset + size]).header)
             hashes = [hash_key(key.encode()) for key in keys]
             index.keys.extend(sequence + 1, [(key_hash, [sequence]) for key_hash in hashes])

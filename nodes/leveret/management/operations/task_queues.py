@@ -1,7 +1,7 @@
 """Knows which of the queues that a node leads hold tasks.
 
 It examines a queue on demand, and again only after the queue has changed. So a search costs nothing
-for the queues that are as they were.
+for the queues that are as they were, and reads a queue's first message only once.
 """
 
 from __future__ import annotations
@@ -44,6 +44,8 @@ class TaskQueues:
     def __init__(self, services: BrokerServices) -> None:
         self._services = services
         self.vhosts: defaultdict[str, VhostQueues] = defaultdict(VhostQueues)
+        self._first_messages: dict[int, tuple[int, bool]] = {}
+        """By uid, the sequence number of the message that was read last, and if it is a task."""
         self._roles: object = None
         self._next_uid = 0
         self._added_count = 0
@@ -79,7 +81,10 @@ class TaskQueues:
                 services.policies.system_queues.version,
                 [(shard.leader_epoch, shard.is_leader) for shard in services.logs.shards.values()],
             )
-            first_uid = self._next_uid if roles == self._roles else 0
+            first_uid = self._next_uid
+            if roles != self._roles:
+                first_uid = 0
+                self._first_messages.clear()
             next_uid = services.catalog.model.next_queue_uid
             new_uids = range(first_uid, next_uid)
             async for uid in paced(new_uids if len(new_uids) < len(queues) else list(queues)):
@@ -93,10 +98,10 @@ class TaskQueues:
 
     async def _forget_deleted(self) -> None:
         existing = self._services.queues_without_histories
-        watches = self._services.directory.change_watches
-        async for uid in paced(list(watches)):
-            if uid not in existing:
-                watches.pop(uid, None)
+        for by_uid in self._services.directory.change_watches, self._first_messages:
+            async for uid in paced(list(by_uid)):
+                if uid not in existing:
+                    by_uid.pop(uid, None)
         async for queues in paced(list(self.vhosts.values())):
             for uids in queues.unexamined, queues.with_tasks, queues.unindexed:
                 uids.intersection_update(list(filter(existing.__contains__, uids)))
@@ -123,5 +128,10 @@ class TaskQueues:
         state = logs.state(queue)
         if state is None or not state.live_count or is_stream(queue):
             return False
-        _, location = next(state.live_from(1))
-        return bool(_TASK.search(read_record(logs.log_for(queue), location), 0, READ_BYTES_MAX))
+        sequence, location = next(state.live_from(1))
+        read_sequence, is_task = self._first_messages.get(uid, (0, False))
+        if sequence != read_sequence:
+            record = read_record(logs.log_for(queue), location)
+            is_task = bool(_TASK.search(record, 0, READ_BYTES_MAX))
+            self._first_messages[uid] = sequence, is_task
+        return is_task
