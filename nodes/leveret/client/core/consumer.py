@@ -262,7 +262,7 @@ class ChannelConsumers:
             self._send_call(MethodCall(self.qos, spec.BasicQosOk, is_internal=True))
         self.sessions.on_reopened()
         consumers = list(self.active.values())
-        if self.qos is not None:  # Each other limit makes the broker divide the shared one anew.
+        if self.qos is not None:  # Each change of prefetch makes the broker visit all consumers.
             consumers.sort(key=attrgetter("prefetch"))
         for consumer in sorted(consumers, key=_is_postponed):
             self._send_consume(consumer)

@@ -27,8 +27,8 @@ if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from leveret.broker.clients.services import BrokerServices
-    from leveret.broker.queues.messages import LocalConsumer
     from leveret.broker.queues.interfaces import QueueLog
+    from leveret.broker.queues.messages import LocalConsumer
     from leveret.broker.queues.replicated.state import QueueState
     from leveret.catalog.model import Queue
 
