@@ -103,6 +103,18 @@ async def test_a_cancel_reaches_a_worker_that_is_reconnecting(shop, how):
         assert {"REVOKED"} == await stored_ends(shop.url, result.id)
 
 
+async def test_a_terminate_stops_a_call_that_was_revoked_before(shop):
+    async with shop.running(shop.ship.s()) as result:
+        for signal in "", "", "SIGTERM":
+            assert 1 == len(shop.first_worker.registry.active)
+            assert await cancel(shop.url, result.id, signal)
+            await trio.sleep(1)
+
+        running = shop.first_worker.registry.active
+        await shop.end("first")
+        assert [] == running
+
+
 @pytest.mark.parametrize("acks_late", [True, False])
 async def test_a_cancel_waits_for_an_end_that_has_effects_and_others_do_not(
     app, leveret_broker, autojump_clock, acks_late

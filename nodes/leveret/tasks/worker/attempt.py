@@ -108,11 +108,11 @@ class Attempt:
         is_waiting = claim.close(only_if_waiting=True) or claim.started_at is None
         is_running = not (is_waiting or claim.has_stopped)
         # A run needs the result of a step that has begun, to undo it.
-        if is_step(self.request) and not (is_waiting or (is_running and terminate)):
-            if claim.has_stopped:
-                self.end_stored = self.end_stored or trio.Event()
+        must_finish = is_step(self.request) and not (is_waiting or (is_running and terminate))
+        if self.end_stored is None and not (must_finish and is_running):
+            self.end_stored = trio.Event()
+        if must_finish:
             return
-        self.end_stored = self.end_stored or trio.Event()
         if claim.revoke() and is_running and self.report_revoked and context:
             context.is_revoked = True
             if not is_step(self.request):
