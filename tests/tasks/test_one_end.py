@@ -1,17 +1,23 @@
-"""Whatever records a call has, all readers name the same end."""
+"""All readers name the same end of a call, whatever records it has."""
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+from uuid import uuid4
+
 import pytest
+import trio
 
 from leveret.client import connect
 from leveret.client.blocking import connect as connect_blocking
 from leveret.management.http import task_watches
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import REUSABLE_HEADER, TaskMeta
+from leveret.tasks import App
 from leveret.tasks.endpoint.result_cache import describe_run, state_message
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.testing.blocking import broker
+from leveret.testing.tasks import worker
 from tests.support.http_api import managed
 from tests.support.management.results import FOX, store
 from tests.support.tasks.stored_results import another_process
@@ -151,3 +157,19 @@ async def test_the_page_traces_and_async_code_read_the_end(
     assert {**ENDS, "first": "SUCCESS"} == listed
     assert ENDS == followed
     assert "revoked" in trace["summary"]
+
+
+@pytest.mark.parametrize("first", ["fails", "expires"])
+async def test_celery_may_reuse_an_id_on_our_workers(leveret_broker, autojump_clock, first):
+    app = App("farm", broker=leveret_broker.url, backend="leveret://", set_as_current=False)
+    invert = app.task(name="invert")(lambda number: 1 / number)
+    from_celery = {"task_id": "nightly", "reply_to": str(uuid4())}
+    expires = datetime(2000, 1, 1, tzinfo=UTC) if first == "expires" else None
+    async with worker(app, leveret_broker.url):
+        await app.call_async(invert.s(0), expires=expires, **from_celery)
+        with pytest.raises((ZeroDivisionError, TaskRevokedError)):
+            await app.AsyncResult("nightly")
+        await app.call_async(invert.s(2), **from_celery)
+        await trio.sleep(60)
+
+        assert 0.5 == await app.AsyncResult("nightly")

@@ -68,6 +68,7 @@ from . import follow_ups
 from .brief_results import cut_results, is_call
 from .delays import limit_blocking_delay
 from .duplicates import DELIVERY_HEADER, RETRIED_ATTEMPT_HEADER, attempt_number
+from .events import REASON_EXPIRED
 from .held_messages import HeldMessages, RequeueMessage
 from .ownership import TaskOwnership
 from .pools import thread_pool
@@ -667,7 +668,7 @@ class TaskFinalizer:
             }
         run_headers = describe_run(request.task, request.hostname, runtime_s)
         addressing = destination, request.correlation_id, self._app.conf.result_serializer
-        if destination != request.reply_to and state != states.REVOKED:  # Celery has called it.
+        if destination != request.reply_to and not _is_cancel(state, value):  # from Celery
             run_headers[REUSABLE_HEADER] = True
         is_branch = message.BRANCH_HEADER in request.headers
         if is_retried_in_place and not is_branch:
@@ -689,6 +690,12 @@ class TaskFinalizer:
                 meta, *addressing, finished_attempt=attempt, run_headers=run_headers
             )
         batch.messages += convert_result_for_destination(outgoing, request.id, meta.status)
+
+
+def _is_cancel(state: str, value: Any) -> bool:
+    """Return whether a state reports a cancel. An expiry has the same state."""
+    reason = value.get("exc_message") if isinstance(value, dict) else None
+    return state == states.REVOKED and reason not in ([REASON_EXPIRED], (REASON_EXPIRED,))
 
 
 def _failure_details(request: Request, result: TaskResult) -> tuple[str, object, str | None]:
