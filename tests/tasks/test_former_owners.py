@@ -192,7 +192,8 @@ async def test_current_workers_need_neither_leases_nor_the_version_of_an_id(
     shop, away_s, monkeypatch
 ):
     looks = []
-    monkeypatch.setattr("leveret.task_protocol.ids.UUID", looks.append)
+    spy = type("UUID", (), {"__init__": lambda _, text: looks.append(text)})
+    monkeypatch.setattr("leveret.task_protocol.ids.UUID", spy)
     async with shop.running(shop.ship.s()) as result:
         await trio.sleep(12)
         shop.networks["first"].cut()

@@ -31,8 +31,9 @@ UNREPEATED = {
             freeze from_dict link link_error of on_error read_inner replace reprcall set
             set_immutable stamp take""",
         "SuperStream": "routing_key",
-        "Task": """AsyncResult applies_after_commit backoff check ignores_result is_ignored s
-            shadow_name si signature signature_from_request stores_eager_result takes_failure""",
+        "Task": """AsyncResult applies_after_commit backoff check ignores_result is_ignored
+            is_terminated s shadow_name si signature signature_from_request stores_eager_result
+            takes_failure""",
         "UnknownRun": "named without_history",
         "Workflow": "check check_history message_for misfit s start_message",
         "blocking_Connection": "statistics",
