@@ -55,6 +55,13 @@ class SessionClients:
         self._confirmed: set[bytes] = set()
         self._starts: dict[bytes, list[_Job]] = defaultdict(list)
         self._problems: list[str] = []
+        self._purge_rng = clients.world.rng("session purges")
+        self._purge_chance = self._purge_rng.choice((0, 0.15))
+        self._unanswered_purges = 0
+        self._purged_below = 0
+        """The number of the first message that was published after the last answered purge."""
+        self._never_again: dict[bytes, int] = {}
+        """How often each message had been delivered when it was purged and then not resumed."""
 
     async def run(self) -> None:
         """Work until publishing stops."""
@@ -68,6 +75,9 @@ class SessionClients:
         while True:
             with suppress(ConnectionLost, ChannelClosed):
                 async with self._clients.connected(rng.choice(self._clients.world.nodes)) as client:
+                    session.epoch += 1
+                    if self._purge_rng.random() < self._purge_chance:
+                        await self._purge(client, session)
                     await self._resume(client, session)
                     if not self._clients.is_publishing:
                         return
@@ -75,8 +85,22 @@ class SessionClients:
                     raise ConnectionLost("dropped on purpose")
             await trio.sleep(GRACE_S if rng.random() < 0.02 else rng.uniform(0, 0.6))
 
+    async def _purge(self, client: SimulationClient, session: _Session) -> None:
+        """Purge the queue while it keeps the session's jobs, and forget some of them."""
+        keep_waiting = resumption.Resume(QUEUE, session.name, session.epoch, [], [], is_last=False)
+        await _ask(client, keep_waiting)
+        self._unanswered_purges += 1
+        await client.call(spec.QueuePurge(queue=QUEUE), spec.QueuePurgeOk)
+        self._unanswered_purges -= 1
+        self._purged_below = next(self._numbers)
+        unbroken_since = (await _ask(client, keep_waiting)).unbroken_since
+        for job in list(session.jobs):
+            if not job.is_acked and self._purge_rng.random() < 0.7:
+                session.jobs.remove(job)
+                if unbroken_since <= job.first_epoch:
+                    self._never_again[job.body] = len(self._starts[job.body])
+
     async def _resume(self, client: SimulationClient, session: _Session) -> None:
-        session.epoch += 1
         await client.call(spec.BasicQos(prefetch_count=PREFETCH), spec.BasicQosOk)
         # Without a consumer, the session ends with its last acknowledgement.
         may_end = self._rng.random() < 0.2
@@ -92,9 +116,7 @@ class SessionClients:
         if may_end:
             session.resumed_s = -inf
         sent_s = trio.current_time()
-        method = spec.BasicRequest(payload=requests.encode(request))
-        reply = requests.decode_reply((await client.call(method, spec.BasicRequestOk)).payload)
-        assert isinstance(reply, resumption.Resumed)
+        reply = await _ask(client, request)
         if trio.current_time() < safe_until_s and reply.unbroken_since > session.resumed_epoch:
             self._problems.append(f"sessions: the grace of {session.name} has ended early")
         if not may_end:
@@ -139,11 +161,22 @@ class SessionClients:
         left = set(await self._clients.read_and_delete(QUEUE))
         for body in sorted(self._confirmed):
             starts = self._starts[body]
-            if not (body in left or any(job.is_acked for job in starts)):
+            may_be_purged = self._unanswered_purges or int(body) < self._purged_below
+            if not (body in left or may_be_purged or any(job.is_acked for job in starts)):
                 self._problems.append(f"sessions: message {body!r} was lost")
             if sum(job.is_finished_in_time for job in starts) + (body in left) > 1:
                 self._problems.append(f"sessions: message {body!r} came again after {starts}")
+        for body, start_count in self._never_again.items():
+            if body in left or len(self._starts[body]) > start_count:
+                self._problems.append(f"sessions: message {body!r} came again after a purge")
         return self._problems
+
+
+async def _ask(client: SimulationClient, request: resumption.Resume) -> resumption.Resumed:
+    method = spec.BasicRequest(payload=requests.encode(request))
+    reply = requests.decode_reply((await client.call(method, spec.BasicRequestOk)).payload)
+    assert isinstance(reply, resumption.Resumed)
+    return reply
 
 
 def _ids(jobs: list[_Job]) -> list[str]:

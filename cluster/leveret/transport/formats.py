@@ -104,6 +104,7 @@ class Format:
     WAITS_BY_CLIENT: Final = 11
     SINGLE_ANNOUNCEMENTS: Final = 11  # a node can wait for the acknowledgements of one cancel
     CALL_STATES: Final = 11
+    PURGE_MARKS: Final = 11
 
 
 @dataclass(frozen=True, slots=True)

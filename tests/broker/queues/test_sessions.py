@@ -373,23 +373,97 @@ async def test_an_announcement_lasts_as_long_as_its_session(ending):
         assert (await ann.ask(request)).is_held == [False, False]
 
 
+async def purge(url):
+    client = await Client("").connect(url)
+    return (await client.call(spec.QueuePurge(queue="q"), spec.QueuePurgeOk)).message_count
+
+
 @pytest.mark.parametrize("restarts", [False, True])
-async def test_a_kept_message_blocks_its_group_and_survives_a_purge(restarts):
+async def test_a_kept_message_blocks_its_group(restarts):
     async with testing.broker() as b:
         ordered = {"headers": {"x-message-group": "g"}, "arguments": {"x-group-limit": 1}}
         ann = await holding(b.url, "a", **ordered)
         ann.wire.drop()
         if restarts:
             await b.restart()
+            bob = await Client("").connect(b.url)
+            with pytest.raises(ChannelClosed, match="not empty"):  # It may never have been sent.
+                await bob.call(spec.QueueDelete(queue="q", if_empty=True), spec.QueueDeleteOk)
         await publish(b.url, "b", **ordered)
         bob = await Client("bob").consume(b.url)
         assert await bob.receive() == ""
-        assert (await bob.call(spec.QueuePurge(queue="q"), spec.QueuePurgeOk)).message_count == 1
-        if restarts:  # Nobody knows whether it was delivered.
-            with pytest.raises(ChannelClosed, match="not empty"):
-                await bob.call(spec.QueueDelete(queue="q", if_empty=True), spec.QueueDeleteOk)
-            bob = await Client("cid").consume(b.url)
         assert await bob.receive(GRACE_S) == "a"
+
+
+@pytest.mark.parametrize("restart", ["never", "before", "after", "after the resume"])
+@pytest.mark.parametrize(
+    ("resumed", "arguments"),
+    [("", {}), ("a", {"x-max-priority": 3}), ("a", {"x-queue-type": "quorum"})],
+    ids=str,
+)
+async def test_a_purge_removes_the_kept_messages_that_nobody_resumes(restart, resumed, arguments):
+    async with managed() as (cluster, apis, *_):
+
+        async def restart_if(moment):
+            if restart == moment:
+                await cluster.kill(1)
+                await cluster.start(1)
+
+        ann = await holding(cluster.url, "abcd", prefetch=3, arguments=arguments)
+        ann.wire.drop()
+        await trio.sleep(1)
+        await restart_if("before")
+        assert [await purge(cluster.url), await purge(cluster.url)] == [4, 0]
+        await restart_if("after")
+        await publish(cluster.url, "n", arguments=arguments)
+        if resumed:
+            await ann.connect(cluster.url)
+            assert (await ann.resume(resumed)).held == [HELD]
+            await trio.sleep(1)
+            ann.wire.drop()
+        await restart_if("after the resume")
+        await trio.sleep(GRACE_S + 1)
+
+        bob = await Client("bob").consume(cluster.url)
+        assert await bob.receive() == resumed + "n"
+        balance = (await apis[1].get("/api/queues/%2F/q"))["balance"]
+        assert balance["dropped"] == {"purged": 4 - len(resumed)}
+
+
+@pytest.mark.parametrize("node", [1, 2, 3])
+@pytest.mark.sample(cases=1)
+async def test_a_purge_of_kept_messages_outlasts_their_leader(node):
+    async with testing.cluster(3) as c:
+        other = c.urls[node % 3]
+        (await holding(other, "ab")).wire.drop()
+        await trio.sleep(1)
+        assert await purge(other) == 2
+        await c.kill(node)
+        await publish(other, "n")
+        bob = await Client("bob").consume(other)
+        assert await bob.receive() + await bob.receive(2 * GRACE_S) == "n"
+
+
+async def test_a_purge_of_a_group_removes_only_its_own_kept_messages():
+    async with managed() as (cluster, apis, *_):
+        await publish(cluster.url, "a", headers={"x-message-group": "g"})
+        await publish(cluster.url, "b", headers={"x-message-group": "h"})
+        ann = await Client("ann").consume(cluster.url)
+        assert await ann.receive() == "ab"
+        ann.wire.drop()
+        await trio.sleep(1)
+        await apis[1].call("DELETE", "/api/queues/%2F/q/groups/g/contents")
+        bob = await Client("bob").consume(cluster.url)
+        assert await bob.receive(2 * GRACE_S) == "b"
+
+
+async def test_a_queue_is_empty_once_its_unclaimed_messages_are_purged():
+    async with testing.broker() as b:
+        await holding(b.url, "a")
+        await b.restart()
+        assert await purge(b.url) == 1
+        bob = await Client("").connect(b.url)
+        await bob.call(spec.QueueDelete(queue="q", if_empty=True), spec.QueueDeleteOk)
 
 
 @pytest.mark.parametrize("is_late", [False, True])

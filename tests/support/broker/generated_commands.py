@@ -48,7 +48,11 @@ def history(seed: int, newest_format: int) -> Iterator[commands.QueueCommand]:
             uids = [STREAM]
         elif kind in FOR_BOTH:
             uids.append(STREAM)
-        yield draw(rng, kind, _choices(rng, rng.choice(uids)))
+        command = draw(rng, kind, _choices(rng, rng.choice(uids)))
+        if isinstance(command, commands.Exempt) and newest_format > 10:
+            # Only formats before 7 use it, and their snapshots omit the bytes without a count.
+            command.body_bytes = 0
+        yield command
 
 
 def _choices(rng: Random, uid: int) -> dict[str, list[object]]:
@@ -77,6 +81,10 @@ def _choices(rng: Random, uid: int) -> dict[str, list[object]]:
         "SetSession.key": [b"a", b"b"],
         "SetSession.term": [0, 0, 99],
         "SetShared.term": [0, 0, 99],
+        "MarkPurged.term": [0, 0, 99],
+        "UnmarkPurged.term": [0, 0, 99],
+        "MarkPurged.bounds": [(1, first + 4)],
+        "UnmarkPurged.bounds": [(1, first + 4)],
         "added": [[(1, (1,)), (2, (2,))]],
         "removed": [[(1, (1,))], [(2, (2,))]],
         "member": [(1, 1, 1), (2, 1, 1)],

@@ -109,6 +109,11 @@ class QueueFormat:
         return self._version() >= Format.PURGE
 
     @property
+    def has_purge_marks(self) -> bool:
+        """Whether the log knows which deliveries a purge has found kept for lost consumers."""
+        return self._version() >= Format.PURGE_MARKS
+
+    @property
     def can_set_deadline(self) -> bool:
         """Whether the expiry time of a stored message can be replaced."""
         return self._version() >= Format.SET_DEADLINE

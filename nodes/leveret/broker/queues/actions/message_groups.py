@@ -151,7 +151,6 @@ class PurgeGroup(LeaderAction[int]):
                 partial(self._purge_if_intact, leader, groups, candidates, unverified)
             )
         else:
-            leader.settler.purge(
-                leader.incremental_work, self.reply, candidates, groups.select_purged
-            )
+            reply = leader.purge_kept(self.reply, select=partial(groups.members_among, self._name))
+            leader.settler.purge(leader.incremental_work, reply, candidates, groups.select_purged)
             leader.schedule_flush()

@@ -566,7 +566,13 @@ class GroupScheduler:
         if group is None:
             return []
         retries = filter(self._messages.is_delayed, self._occupying)
-        return group.heap + [one for one in retries if self._group_of[one] is group]
+        return group.heap + self.members_among(name, retries)
+
+    def members_among(self, name: bytes, sequences: Iterable[int]) -> list[int]:
+        """Return which of these messages belong to a group."""
+        if (group := self.by_name.get(name)) is None:
+            return []
+        return [sequence for sequence in sequences if self._group_of.get(sequence) is group]
 
     def verify_some(self, candidates: list[int]) -> None:
         """Remove a step's worth of purge candidates. Raise `DamagedEntry` if one is damaged."""

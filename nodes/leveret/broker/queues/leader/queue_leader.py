@@ -891,6 +891,8 @@ class QueueLeader(Leader):
         elif consumer is not None:
             self.incremental_work.run(partial(handler.handle, consumer, outcome), outcome.sequences)
         elif outcome.consumer == protocol.NO_CONSUMER:
+            if self._keeper:
+                self._sessions.unmark_purged(outcome.sequences)
             self.incremental_work.run(partial(handler.handle_repeated, outcome), outcome.sequences)
 
     def _is_needed_for_submitted(self, consumer: Consumer) -> bool:
@@ -992,6 +994,8 @@ class QueueLeader(Leader):
 
     def _on_claimed(self, consumer: Consumer) -> None:
         self._unfinished_claims -= 1
+        if self._keeper:
+            self._sessions.unmark_purged(consumer.held_messages)
         self.dispatcher.park_if_busy(consumer)
 
     def _with_submitted(self, ready: int) -> int:
@@ -1099,11 +1103,19 @@ class QueueLeader(Leader):
             self._waiting.add(Kind.NEXT_STEP, partial(self._purge, node, message))
             return
         reply = partial(self._sender.send_reply, node, message.request)
-        self.settler.purge(
-            self.incremental_work,
-            lambda count: reply(protocol.Purged(count)),
-            purge_id=message.purge_id,
-        )
+        done = self.purge_kept(lambda count: reply(protocol.Purged(count)), message.purge_id)
+        self.settler.purge(self.incremental_work, done, purge_id=message.purge_id)
+
+    def purge_kept(
+        self,
+        reply: Callable[[int], None],
+        purge_id: str = "",
+        select: Callable[[list[int]], list[int]] = list,
+    ) -> Callable[[int], None]:
+        """Purge what is kept for lost consumers. Return the `reply` for the rest of the purge."""
+        if self._keeper and (kept := select(self.messages.kept())):
+            return self._sessions.mark_purged(kept, purge_id, reply)
+        return reply
 
     def _annotate(self, node: int, message: protocol.Annotate, sequences: Iterable[int]) -> None:
         consumer = self.dispatcher.consumers.get((node, message.consumer))

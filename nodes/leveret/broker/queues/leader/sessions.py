@@ -3,6 +3,7 @@
 A session is *awaited* from the loss of its consumer until its node has reported all that its client
 holds, or its grace period ends. Its messages stay held meanwhile, by consumers that are *away*.
 A new leader doesn't know who has what. So it holds, as *unclaimed*, what its sessions may have.
+A purge *marks* the messages that are kept like this. They are dropped, unless they are resumed.
 
 Spec: docs/decisions/0022-tasks-use-ordinary-messaging.md.
 """
@@ -21,6 +22,7 @@ from leveret.broker.queues import protocol
 from leveret.broker.queues.delivery_ids import NO_MESSAGE, stamp_of
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
+from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.sessions import UNBOUNDED, StoredSession, StoredSessions
 from leveret.extensions.resumption import GRACE_S, RECONNECT_DELAY_MAX_S, RECONNECT_S, Status
 
@@ -29,7 +31,7 @@ from .earlier_copies import find_earlier_copies
 from .late_sessions import LateSessions
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Callable, Iterable, Sequence
 
     from leveret.broker.queues.interfaces import QueueContext, QueueLog
 
@@ -109,8 +111,9 @@ class SessionKeeper:
 
     @property
     def unclaimed_count(self) -> int:
-        """The number of held messages that may never have been delivered."""
-        return len(self._unclaimed.held_messages)
+        """The number of held messages that may never have been delivered, and aren't purged."""
+        held = self._unclaimed.held_messages
+        return len(held) - len(held.keys() & self._messages.purge_marks)
 
     def is_waiting(self) -> bool:
         """Return whether a consumer may still come back."""
@@ -127,8 +130,11 @@ class SessionKeeper:
 
     def take_over(self, stored: StoredSessions, last_entry: float) -> None:
         """Hold what an earlier leader may have delivered. It knew no entry after `last_entry`."""
-        if not stored.by_key:
-            return
+        if stored.by_key:
+            self._await_sessions(stored, last_entry)
+        self._work.run(self._drop_returned, sorted(self._messages.purge_marks))
+
+    def _await_sessions(self, stored: StoredSessions, last_entry: float) -> None:
         state = self._messages.state
         for key, fields in sorted(stored.by_key.items()):
             session = self._sessions[key] = _Session(key, *fields)
@@ -165,7 +171,7 @@ class SessionKeeper:
         at = bisect_left(self._candidates, first)
         free = self._candidates[at:]
         self._candidates = self._candidates[:at]
-        self._work.run(partial(self._messages.release, self._unclaimed, marks=False), free)
+        self._give_back(self._unclaimed, free, partial(self._messages.release, marks=False))
 
     def _remove_claimant(self, key: bytes) -> None:
         below = self._claimants.pop(key, 0)
@@ -403,8 +409,64 @@ class SessionKeeper:
         away = session.away
         session.away = set()
         for holder in sorted(away, key=lambda holder: min(holder.held_messages, default=0)):
-            self._work.run(partial(requeue, holder), list(holder.held_messages))
+            self._give_back(holder, list(holder.held_messages), requeue)
         self._remove_claimant(session.key)
+
+    def _give_back(
+        self,
+        holder: Consumer,
+        sequences: Sequence[int],
+        requeue: Callable[[Consumer, Sequence[int]], None],
+    ) -> None:
+        """Requeue kept messages, but drop those that a purge has marked."""
+
+        def give_back(part: Sequence[int]) -> None:
+            if marked := self._messages.purge_marks.intersection(part):
+                self._leader.settler.drop_purged(self._messages.withdraw_held(holder, marked))
+                part = [sequence for sequence in part if sequence not in marked]
+            requeue(holder, part)
+
+        self._work.run(give_back, sequences)
+
+    # Purges
+
+    def mark_purged(
+        self, kept: Sequence[int], purge_id: str, reply: Callable[[int], None]
+    ) -> Callable[[int], None]:
+        """Mark kept messages. Return a `reply` for the rest of the purge, which counts them too."""
+        marks = self._messages.purge_marks
+        bound = self._leader.settler.purge_bound()
+        new = [sequence for sequence in kept if sequence < bound and sequence not in marks]
+        marks.update(new)
+        is_stored = self._context.format.has_purge_marks
+
+        def store(part: Sequence[int]) -> None:
+            bounds = commands.to_bounds(to_ranges(part))
+            command = commands.MarkPurged(self._leader.uid, bounds, self._term, purge_id)
+            self._submit(command.encode(), None)
+
+        if is_stored and new:
+            self._work.run(store, new)
+        uncounted = 0 if is_stored and purge_id else len(new)
+        # The log ignores a former leader's marks, so that one must not reply.
+        return lambda count: self.after_log(partial(reply, count + uncounted))
+
+    def unmark_purged(self, sequences: Iterable[int]) -> None:
+        """Note that these messages have been resumed, so that no earlier purge applies to them."""
+        marks = self._messages.purge_marks
+        if marks and (resumed := marks.intersection(sequences)):
+            marks -= resumed
+            if self._context.format.has_purge_marks:
+                bounds = commands.to_bounds(to_ranges(sorted(resumed)))
+                command = commands.UnmarkPurged(self._leader.uid, bounds, self._term)
+                self._submit(command.encode(), None)
+
+    def _drop_returned(self, marked: Sequence[int]) -> None:
+        """Drop the marked messages whose sessions have ended under an earlier leader."""
+        messages = self._messages
+        returned = [*messages.ready.among(marked), *filter(messages.is_delayed, marked)]
+        messages.withdraw(returned)
+        self._leader.settler.drop_purged(returned)
 
     # Requests
 

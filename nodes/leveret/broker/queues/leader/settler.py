@@ -192,13 +192,22 @@ class Settler:
                 ready += self._messages.withdraw_held(holder, (sequence,))
         self.dead_letter_or_drop(ready, "rejected")
 
-    def finish_requeue(self, sequences: Iterable[int]) -> None:
+    def drop_purged(self, sequences: Iterable[int], purge_id: str = "") -> int:
+        """Remove withdrawn messages for a purge. Return their number."""
+        if live := sorted(filter(self._messages.state.is_live, sequences)):
+            self.prepare_removal_trace(live).report("purged")
+            self.drop(live, encode_removal("purged"), purge_id=purge_id)
+        return len(live)
+
+    def finish_requeue(self, sequences: Sequence[int]) -> None:
         """Make requeued messages ready, or dead-letter those over the delivery limit."""
         state, limit = self._messages.state, self._messages.features.delivery_limit
+        if marks := self._messages.purge_marks:
+            self.drop_purged(self._messages.withdraw_settling(marks.intersection(sequences)))
         over_limit: list[int] = []
         to_requeue: list[int] = []
         for sequence in sequences:
-            if state.is_live(sequence):
+            if state.is_live(sequence) and sequence not in marks:
                 is_over_limit = limit is not None and state.requeue_counts.get(sequence, 0) > limit
                 (over_limit if is_over_limit else to_requeue).append(sequence)
         if over_limit:
@@ -227,6 +236,11 @@ class Settler:
         has_credit = self._context.format.has_admission
         self.limit_exemption.update(state, count, body_bytes, credit if has_credit else None)
 
+    def purge_bound(self) -> int:
+        """Return from which message on a purge removes none. Uncommitted ones count as later."""
+        state = self._messages.state
+        return self._first_reusable_sequence() if state.speculation else state.next_sequence
+
     def purge(
         self,
         incremental_work: IncrementalWork,
@@ -246,8 +260,8 @@ class Settler:
         counts: list[int] = []
         state = self._messages.state
         waiting_retries = self._messages.waiting_retries.sizes
-        stop = self._first_reusable_sequence() if state.speculation else state.next_sequence
-        has_uncommitted = stop < state.next_sequence  # These count as published after the purge.
+        stop = self.purge_bound()
+        has_uncommitted = stop < state.next_sequence
 
         def remove(sequences: Sequence[int]) -> None:
             if only is not None:
@@ -271,10 +285,7 @@ class Settler:
             remove_withdrawn(removed)
 
         def remove_withdrawn(sequences: Sequence[int]) -> None:
-            if live := list(filter(self._messages.state.is_live, sequences)):
-                counts.append(len(live))
-                self.prepare_removal_trace(live).report("purged")
-                self.drop(live, encode_removal("purged"), purge_id=purge_id)
+            counts.append(self.drop_purged(sequences, purge_id))
 
         def on_done() -> None:
             # An empty command acts as a barrier, because it is applied after the last removal.

@@ -109,6 +109,7 @@ class MessageTracker:
         "is_ready",
         "now_ms",
         "order",
+        "purge_marks",
         "ready",
         "selections",
         "state",
@@ -154,6 +155,8 @@ class MessageTracker:
         self._held_redelivered: dict[int, bool] = {}
         """The held messages that were sent with the redelivered flag, and whether each keeps it.
         A flag that only excuses the order belongs to one delivery."""
+        self.purge_marks = set(state.purge_marks or ())
+        """The kept messages that a purge has marked. They are dropped instead of requeued."""
         self._acked: dict[int, Consumer] = {}
         self._settling: dict[int, Consumer] = {}
         self._withdrawn: set[int] = set()
@@ -280,6 +283,11 @@ class MessageTracker:
     def held_below(self, stop: int) -> list[int]:
         """Return the held messages whose sequence numbers are below `stop`."""
         return [sequence for sequence in self._holders if sequence < stop]
+
+    def kept(self) -> list[int]:
+        """Return the messages of consumers that are away, including those being requeued."""
+        slots = chain(self._holders.items(), self._settling.items())
+        return sorted(sequence for sequence, consumer in slots if consumer.is_away)
 
     def is_acked(self, sequence: int) -> bool:
         """Return whether a message was acknowledged, and its removal is pending."""
@@ -791,6 +799,7 @@ class MessageTracker:
                 self._new_attempts,
                 self._ready_retries,
                 self._exempt_retries,
+                self.purge_marks,
             ):
                 if sequences:
                     sequences.difference_update(removed)
@@ -824,6 +833,7 @@ class MessageTracker:
         used = {(sequence, one) for one in owners for sequence in one.held_messages}
         assert used == slots.items(), "the prefetch slots aren't those of the held messages"
         assert not has_all or {*self._holders.values()} <= {*consumers}, "a holder was removed"
+        assert not has_all or self.purge_marks.isdisjoint(ready), "a purged message has come back"
         assert self._held_redelivered.keys() <= slots.keys(), "a flag has outlived its delivery"
 
         if not self._unseen_removals:

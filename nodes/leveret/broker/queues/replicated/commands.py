@@ -479,6 +479,21 @@ class SetShared(QueueCommand, tag=81):
     sequence: int
 
 
+@_declare(Format.PURGE_MARKS, Waits.ALL_DELIVERIES)
+class MarkPurged(ChangeRanges, tag=86):
+    """Mark kept messages, so that they never return to the queue. They count for `purge_id`."""
+
+    term: int
+    purge_id: str
+
+
+@_declare(Format.PURGE_MARKS, Waits.ALL_DELIVERIES)
+class UnmarkPurged(ChangeRanges, tag=87):
+    """Undo `MarkPurged` for messages that their consumer has resumed."""
+
+    term: int
+
+
 # Streams
 
 

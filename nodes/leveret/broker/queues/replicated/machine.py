@@ -45,12 +45,12 @@ from .speculation import Speculation
 from .state import ProvisionalDeadline, QueueState, Range, RetryState
 from .stream_state import GroupMember, store_reference
 
-SNAPSHOT_VERSION: Final = 12
+SNAPSHOT_VERSION: Final = 13
 """The newest snapshot version. Version 2 added publishers, 3 message attributes, 4 pauses and
 fences, 5 streams, 6 the stream protocol and notes, 7 key indexes, 8 message groups, 9
 labels, the consumers' credit, purge counts and the watermark of delayed messages, 10
-balances, 11 the state for transient messages, provisional deadlines and owners, and 12 ordinary
-retries."""
+balances, 11 the state for transient messages, provisional deadlines and owners, 12 ordinary
+retries and sessions, and 13 purge marks."""
 
 OK: Final = "ok"
 GONE: Final = "gone"
@@ -146,6 +146,18 @@ def _handle(
 def _renewed_owner(queue: QueueState, number: int) -> Owner | None:
     """Return the queue's owner, if it has this number."""
     return queue.owners.of_queue if queue.owners and queue.owners.of_queue.renew(number) else None
+
+
+def _count_for_purge(queue: QueueState, purge_id: str, count: int) -> None:
+    if count:
+        counts = dict(queue.purge_counts)
+        counts[purge_id] = counts.pop(purge_id, 0) + count
+        queue.purge_counts = tuple(counts.items())[-PURGE_COUNTS_MAX:]
+
+
+def _live_sequences(queue: QueueState, bounds: commands.Bounds) -> set[int]:
+    ranges = (live for pair in from_bounds(bounds) for live in queue.live_ranges(*pair))
+    return {sequence for low, high in ranges for sequence in range(low, high + 1)}
 
 
 def _owner_reply(owner: Owner) -> object:
@@ -375,13 +387,8 @@ class ShardMachine:
         )
 
     def _purge(self, queue: QueueState, _: _Origin, command: commands.Purge) -> object:
-        if removed := sum(
-            high - low + 1
-            for low, high in self._remove(queue, from_bounds(command.bounds), command.removal_code)
-        ):
-            counts = dict(queue.purge_counts)
-            counts[command.purge_id] = counts.pop(command.purge_id, 0) + removed
-            queue.purge_counts = tuple(counts.items())[-PURGE_COUNTS_MAX:]
+        removed = self._remove(queue, from_bounds(command.bounds), command.removal_code)
+        _count_for_purge(queue, command.purge_id, sum(high - low + 1 for low, high in removed))
         return queue.purge_count(command.purge_id)
 
     def _remove(self, queue: QueueState, ranges: Iterable[Range], removal_code: int) -> list[Range]:
@@ -610,6 +617,25 @@ class ShardMachine:
         queue.sessions.shared_below = command.sequence
         return OK
 
+    def _mark_purged(self, queue: QueueState, _: _Origin, command: commands.MarkPurged) -> object:
+        if command.term not in (0, self.term):
+            return STALE
+        marks = queue.purge_marks or set()
+        new = _live_sequences(queue, command.bounds) - marks
+        marks |= new
+        queue.purge_marks = marks or None
+        if command.purge_id:
+            _count_for_purge(queue, command.purge_id, len(new))
+        return OK
+
+    def _unmark_purged(
+        self, queue: QueueState, _: _Origin, command: commands.UnmarkPurged
+    ) -> object:
+        if command.term not in (0, self.term):
+            return STALE
+        queue.forget_purge_marks(_live_sequences(queue, command.bounds))
+        return OK
+
     # Streams
 
     def _index_keys(self, queue: QueueState, _: _Origin, command: commands.IndexKeys) -> object:
@@ -702,6 +728,8 @@ class ShardMachine:
             _handle(commands.EnqueueAsOwner, _enqueue_as_owner),
             _handle(commands.SetSession, _set_session),
             _handle(commands.SetShared, _set_shared),
+            _handle(commands.MarkPurged, _mark_purged),
+            _handle(commands.UnmarkPurged, _unmark_purged),
             _handle(commands.IndexKeys, _index_keys),
             _handle(commands.IndexFilterValues, _index_keys),
             _handle(commands.RemoveKeyed, _remove_keyed),

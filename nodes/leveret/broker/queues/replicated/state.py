@@ -256,6 +256,7 @@ class QueueState:
         "previous_watermark",
         "provisional",
         "purge_counts",
+        "purge_marks",
         "removal_counts",
         "requeue_counts",
         "retries",
@@ -299,6 +300,8 @@ class QueueState:
         """How many duplicates this replica has dropped since it was loaded. It isn't stored."""
         self.purge_counts: tuple[tuple[str, int], ...] = ()
         """The IDs of the latest purges, oldest first, and how many messages each has removed."""
+        self.purge_marks: set[int] | None = None
+        """The live messages that a purge has found kept for lost consumers, if there are any."""
         self.labels: list[tuple[int, str]] | None = None
         """The labels of the messages (see `labels`), or None until a consumer needs them."""
         self.attribute_names: AbstractSet[AttributeName] = _NO_ATTRIBUTES
@@ -571,6 +574,9 @@ class QueueState:
             for low, high in removed:
                 for sequence in self.notes.keys() & range(low, high + 1):
                     del self.notes[sequence]
+        if self.purge_marks:
+            for low, high in removed:
+                self.forget_purge_marks(range(low, high + 1))
         if isinstance(self.cleared, set):
             for low, high in removed:
                 self.cleared.difference_update(range(low, high + 1))
@@ -621,6 +627,12 @@ class QueueState:
     def has_operator_state(self) -> bool:
         """Whether the queue is paused or has ever been fenced for an operator action."""
         return self.is_paused or self.last_fencing_token > 0
+
+    def forget_purge_marks(self, sequences: Iterable[int]) -> None:
+        """Remove the purge marks of these messages."""
+        if self.purge_marks:
+            self.purge_marks.difference_update(sequences)
+        self.purge_marks = self.purge_marks or None
 
     def purge_count(self, purge_id: str) -> int:
         """Return how many messages a recent purge has removed so far, under any leader."""
@@ -1118,6 +1130,12 @@ _OPTIONAL_FIELDS: Final = (
         version=12,
         encode=lambda state: state.sessions and state.sessions.to_wire(),
         decode=lambda wire: {"sessions": StoredSessions.from_wire(wire)},
+    ),
+    _OptionalField(
+        is_present=attrgetter("purge_marks"),
+        version=13,
+        encode=lambda state: sorted(state.purge_marks or ()),
+        decode=lambda wire: {"purge_marks": set(wire)},
     ),
 )
 
