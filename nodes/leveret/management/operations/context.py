@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
+
+import trio
 
 from leveret.broker.global_parameters import cluster_display_name
 
@@ -50,6 +52,27 @@ class KnownRunState(NamedTuple):
     end_sequence: int
     input_id: str
     input_at_ms: int
+
+
+class RunRequests:
+    """The runs that a background service is asked to look at, by virtual host and queue name."""
+
+    def __init__(self) -> None:
+        self._runs: dict[tuple[str, str], None] = {}
+        self.is_pending = trio.Event()
+
+    def add(self, vhost: str, runs: Iterable[str]) -> None:
+        """Wake the service, if there are any runs."""
+        for run in runs:
+            self._runs[vhost, run] = None
+            self.is_pending.set()
+
+    def take(self) -> list[tuple[str, str]]:
+        """Return the requests, oldest first, and forget them."""
+        runs = list(self._runs)
+        self._runs = {}
+        self.is_pending = trio.Event()
+        return runs
 
 
 @dataclass(kw_only=True)
@@ -97,6 +120,9 @@ class NodeContext:
     task_queues: TaskQueues
     step_tasks: StepTaskIndex
     run_states: OrderedDict[int, KnownRunState] = field(default_factory=OrderedDict)
+    runs_with_revocations: RunRequests = field(default_factory=RunRequests)
+    cancelled_runs: RunRequests = field(default_factory=RunRequests)
+    """The runs whose wake-ups should overtake the others, in the queues that this node leads."""
     calls: CallIndex
     endpoints: Endpoints
     phase: NodePhase = "starting"

@@ -17,7 +17,12 @@ from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.endpoint.result_cache import decoded_result
-from leveret.tasks.exceptions import ContentDisallowed, InvalidTaskError, UnusableValue
+from leveret.tasks.exceptions import (
+    ContentDisallowed,
+    InvalidTaskError,
+    TaskRevokedError,
+    UnusableValue,
+)
 from leveret.tasks.protocol import serialization
 from leveret.tasks.runtime.send_guard import send_guard
 
@@ -277,6 +282,11 @@ class Replay:
                 f"the new workflow code does not match this run's history at step {step.step_id}. "
                 "Restore the old code, or wrap your change in `if flow.version(…)`"
             )
+        is_revoked = step.kind == "task" and record.reason == records.CANCEL
+        if is_revoked and record.content_type not in self._accept:
+            # A node has ended a revoked task. It writes JSON, whatever the app accepts.
+            self.scheduler.complete_step(step, Error(TaskRevokedError("revoked")))
+            return
         if kind in {records.STEP_DONE, records.STEP_FAILED}:
             value: Any = (
                 decoded_result(TaskMeta.from_wire(self.decode_body(record)))

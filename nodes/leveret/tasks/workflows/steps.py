@@ -22,6 +22,7 @@ from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.results import TaskMeta
 from leveret.task_protocol.work_reports import RunningWork
 from leveret.tasks import states
+from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.exceptions import UnusableValue
 from leveret.tasks.execution.runner import unstorable_result_error
@@ -405,7 +406,7 @@ class StepExecutor:
         await self._writer.write(record)
 
     async def _set_timer(self, step: Step) -> None:
-        record = self._make_record(records.STEP_SENT, step)
+        record = self._sent_record(step)
         record.due_ms = step.retry_at_ms if step.begun_record is None else step.begun_record.due_ms
         timer = Record(records.TIMER, place=step.step_id, epoch=self._writer.epoch)
         await self._writer.wake_at(timer, record.due_ms)
@@ -451,7 +452,7 @@ class StepExecutor:
             if step.begun_record.due_ms:
                 await self._set_timer(step)
             else:
-                await self._writer.write(self._make_record(records.STEP_SENT, step))
+                await self._writer.write(self._sent_record(step))
 
     async def _send_to_other_run(self, step: Step) -> None:
         """Start an independent run or send a signal. The receiver ignores a repeated message."""
@@ -552,6 +553,14 @@ class StepExecutor:
             record.qualname, record.arguments = step.qualname, step.arguments
             record.key = "" if step.key_name == step.step_id else step.key_name
             record.child = step.options.run_id
+        return record
+
+    def _sent_record(self, step: Step) -> Record:
+        record = self._make_record(records.STEP_SENT, step)
+        if step.kind == "task":
+            task = self._writer.app.tasks.find(step.name)
+            acks_late = task is not None and resolve_option(task, "acks_late", self._conf)
+            record.reason = records.ACKS_LATE if acks_late else records.OTHER_TASK
         return record
 
     async def record_result(self, step: Step, meta: TaskMeta, retry_at_ms: int = 0) -> None:

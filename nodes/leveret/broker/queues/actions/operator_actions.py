@@ -138,6 +138,35 @@ class ExemptMessages(LeaderAction[None]):
         leader.submit(command.encode(), on_applied)
 
 
+class DeliverFirst(LeaderAction[None]):
+    """Lets ready messages without a group overtake the others, under this leader."""
+
+    def __init__(self, sequences: Iterable[int]) -> None:
+        super().__init__()
+        self._sequences = sequences
+
+    def execute(self, leader: QueueLeader) -> None:
+        """Reply when the log has cleared the messages for delivery."""
+        ready = leader.messages.ready
+        leader.scan_new_messages()
+        chosen = sorted(ready.among(set(self._sequences) - ready.urgent.keys()))
+        if leader.messages.is_catching_up:
+            leader.defer_while_busy(lambda: self.execute(leader))
+            return
+        if (groups := leader.messages.groups) is not None:
+            chosen = groups.members_among(b"", chosen)
+        if not chosen:
+            self.reply(None)
+            return
+
+        def on_applied(_: object) -> None:
+            ready.urgent |= dict.fromkeys(chosen)
+            leader.schedule_flush()
+            self.reply(None)
+
+        leader.submit(commands.AdvanceWatermark(leader.uid, 0, chosen).encode(), on_applied)
+
+
 def select_ready_or_delayed(leader: QueueLeader, sequences: Iterable[int]) -> list[int]:
     """Return the given sequence numbers that are ready or delayed, in ascending order."""
     leader.scan_new_messages()

@@ -51,13 +51,19 @@ async def _announced_digests(context: NodeContext) -> set[bytes]:
     return digests
 
 
+def leased_tasks(context: NodeContext) -> set[str]:
+    """Return the running tasks whose workers have taken a lease, as they can't announce them."""
+    model = context.catalog.model
+    return {
+        lease.routing_key.rpartition(".")[0]
+        for vhost in model.vhosts()
+        for lease in model.bindings_from(vhost.name, LEASE_EXCHANGE)
+    }
+
+
 async def missing_tasks(context: NodeContext, ids: Collection[str]) -> set[str]:
     """Return the tasks that are neither in a queue nor running. If in doubt, a task exists."""
-    model, missing = context.catalog.model, set(ids)
-    for vhost in model.vhosts():
-        # Workers that can't announce a task that they have acknowledged take a lease instead.
-        leases = model.bindings_from(vhost.name, LEASE_EXCHANGE)
-        missing -= {lease.routing_key.rpartition(".")[0] for lease in leases}
+    missing = set(ids) - leased_tasks(context)
     groups = {group.group_id for group in context.groups if group.group_id}
     unleased = sorted(missing)
     for start in range(0, len(unleased), IDS_PER_REQUEST):

@@ -90,6 +90,7 @@ async def _revoke(
     # Revoke the matching calls by ID, too. A revoked stamp doesn't apply to calls that are made
     # much later, and not every call says when it was made.
     await store.add([id_ for id_ in found.names if id_ not in keys], request.signal)
+    context.runs_with_revocations.add(vhost, found.runs)
     names = await _end_calls(context, vhost, request, ids, found, start)
     return revocations.Revoked(
         [_shorten(names[id_]) if id_ in names else None for id_ in request.ids],

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
+from functools import cached_property
 from typing import Final, Literal
 
 import msgspec
@@ -27,6 +28,7 @@ from leveret.broker.queues.actions.peek import PeekedMessage, PeekSequences
 from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
+from leveret.extensions.resumption import digest_of
 from leveret.management.operations.call_index import keys_of
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
@@ -58,6 +60,10 @@ class FoundCalls(msgspec.Struct):
     """The ID of each call that a worker has, and that worker's node. None if it is disconnected."""
     step_ids: list[str] = []
     """The calls that are steps of workflows."""
+    runs: list[str] = []
+    """The history queues of those steps."""
+    waiting_ids: list[str] = []
+    """The ID of each ready or delayed message of a step, unless a worker has announced the step."""
     has_held_locks: bool = False
     """Whether a worker has a call whose unique key isn't free yet."""
     is_complete: bool = False
@@ -90,6 +96,8 @@ async def find_calls(
         found.names |= reply.names
         found.holders += reply.holders
         found.step_ids += reply.step_ids
+        found.runs += reply.runs
+        found.waiting_ids += reply.waiting_ids
         for id_, uids in reply.queues.items():
             found.queues.setdefault(id_, []).extend(uids)
         found.has_held_locks |= reply.has_held_locks
@@ -148,12 +156,21 @@ class _QueueSearch:
             if mode == "release":
                 await self._release(calls)
 
+    @cached_property
+    def _announced_digests(self) -> set[bytes]:
+        state = self._context.services.queue_state(self._queue.uid)
+        return state.sessions.announced_digests() if state and state.sessions else set()
+
     def _record(self, call: _Call) -> None:
         found, holder = self._found, call.message.holder
         found.names[call.id] = call.name
         found.queues.setdefault(call.id, []).append(self._queue.uid)
-        if call.is_step:
+        if is_history_queue(call.reply_to):
             found.step_ids.append(call.id)
+            found.runs.append(call.reply_to)
+            is_waiting = call.message.place in {"ready", "delayed"}
+            if is_waiting and digest_of(call.id) not in self._announced_digests:
+                found.waiting_ids.append(call.id)
         if call.message.place == "unacknowledged":
             found.holders.append((call.id, None if holder is None else holder[0]))
 
@@ -208,6 +225,6 @@ class _Call:
         self.id = self.keys[0]
         properties = Properties.decode(message.header)
         self.headers = properties.headers or {}
-        self.is_step = is_history_queue(properties.reply_to or "")
+        self.reply_to = properties.reply_to or ""
         is_own_id = self.headers.get("id") == self.id  # a caller can choose the correlation ID
         self.name = str(self.headers.get("task") or "") if is_own_id else ""

@@ -1,7 +1,8 @@
 """Finds the runs that have expired or left something behind, without looking at the other runs.
 
 Each node serves the wake-up queues that it leads. The messages in them are the durable list of what
-remains to be done, so a new leader needs nothing from the old one.
+remains to be done, so a new leader needs nothing from the old one. The same index of these messages
+lets the wake-ups of cancelled runs overtake a backlog.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from leveret.transport import Format
 
 from .leftovers import Leftovers
 from .lost_expiries import LostExpiries
+from .urgent_runs import UrgentRuns
 from .wakeup_index import STEP_MESSAGES, WakeupIndex
 
 log = logging.getLogger(__name__)
@@ -58,13 +60,24 @@ class RunCleaner:
     async def run(self) -> None:
         """Sweep periodically and after deletions, until cancelled."""
         self._context.catalog.on_change(self._on_catalog_changed, include_bindings=True)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._follow_cancels)
+            while True:
+                self._has_work = trio.Event()
+                await self._find_workflows()
+                await self._sweep()
+                with trio.move_on_after(SWEEP_INTERVAL_S if self._queues else math.inf):
+                    await self._has_work.wait()
+                    await trio.sleep(BATCH_DELAY_S)
+
+    async def _follow_cancels(self) -> None:
+        requests = self._context.cancelled_runs
         while True:
-            self._has_work = trio.Event()
-            await self._find_workflows()
-            await self._sweep()
-            with trio.move_on_after(SWEEP_INTERVAL_S if self._queues else math.inf):
-                await self._has_work.wait()
-                await trio.sleep(BATCH_DELAY_S)
+            await requests.is_pending.wait()
+            for vhost, run in requests.take():
+                if (workflow := self._workflows.get((vhost, run.partition("/")[0]))) is not None:
+                    workflow.urgent.add(run)
+            self._has_work.set()
 
     def _on_catalog_changed(self, event: Event) -> None:
         match event:
@@ -137,6 +150,7 @@ class _WorkflowCleaner:
         """The failed runs that will soon be deleted."""
         self._context = context
         self._queue = queue
+        self.urgent = UrgentRuns(context, queue)
         self._lost_expiries = LostExpiries(context, queue)
         self._to_check: dict[str, None] = {}
         self._to_recheck: dict[str, None] = {}
@@ -155,6 +169,8 @@ class _WorkflowCleaner:
             queue_log = self._context.services.logs.log_for(self._queue)
             self.index = WakeupIndex(self.index.state, queue_log)
         await self._read_new_wakeups()
+        with trio.move_on_after(BATCH_TIMEOUT_S), suppress(OperationError):
+            await self.urgent.hurry(self.index)
         with trio.move_on_after(BATCH_TIMEOUT_S), suppress(OperationError, AmqpError):
             await self._lost_expiries.renew_some(self.index)
         async for sequence in paced(self.index.take_due()):
@@ -170,13 +186,14 @@ class _WorkflowCleaner:
         while runs and trio.current_time() < now_s + SWEEP_INTERVAL_S:
             await self._check_batch(runs)
         self._to_check |= runs
-        return bool(runs)
+        return bool(runs) or self.urgent.expects_wakeups
 
     async def _read_new_wakeups(self) -> None:
         model = self._context.catalog.model
         with_timers: dict[str, Queue] = {}
         async for _ in paced(range(0, self.index.unread_count, STEP_MESSAGES)):
             for wakeup in self.index.read_more():
+                self.urgent.on_wakeup(wakeup)
                 if (history := model.queue(self._queue.vhost, wakeup.run)) is None:
                     self._to_check[wakeup.run] = None
                 elif wakeup.kind == records.TIMER:

@@ -40,6 +40,7 @@ async def revoke_steps(context: NodeContext, run: Queue) -> None:
             ids = [key for step, key in steps if step.step == "task"]
             for start in range(0, len(ids), KEYS_MAX):
                 await serve_revocations(context, run.vhost, Revoke(ids[start : start + KEYS_MAX]))
+            context.runs_with_revocations.add(run.vhost, [parent.name])
             for step, key in steps:
                 name = records.history_queue_name(step.name, step.child or key)
                 child = context.catalog.model.queue(run.vhost, name)

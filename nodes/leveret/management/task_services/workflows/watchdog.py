@@ -45,6 +45,7 @@ from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 
+from .revoked_steps import MISSING_GRACE_MS, find_revoked
 from .waits import NO_WAITS, Waits, waits_of
 
 log = logging.getLogger(__name__)
@@ -58,8 +59,6 @@ READ_TIME_MAX_S: Final = 5.0
 TIMER_GRACE_MS: Final = 4_000
 """How late a timer may be before it counts as lost."""
 REPEAT_WAKEUP_MS: Final = 30_000
-MISSING_GRACE_MS: Final = 20_000
-"""How long a task or a start record must be missing. A running task is announced within 10 s."""
 WAKEUPS_PER_BATCH: Final = 1_000
 BACKLOG_WAKEUPS_MAX: Final = 100
 """The number of runs that one sweep wakes while their workflow's workers have a backlog. The
@@ -313,6 +312,7 @@ class RunWatchdog:
             await read_catalog(self._context)  # This node may not know a new child yet.
         ids = [id_ for _, watch in active for id_, _ in watch.waits.tasks]
         missing = await missing_tasks(self._context, ids) if ids else set()
+        revoked = await self._find_revoked(active)
         now_ms = self._services.now_ms()
         async for queue, watch in paced(active):
             for child, step in watch.waits.children:
@@ -321,11 +321,26 @@ class RunWatchdog:
             lost = next((task for task in watch.waits.tasks if task[0] in missing), None)
             if lost != watch.lost_task:
                 watch.missing_since_ms, watch.lost_task = now_ms if lost else 0, lost
-            if lost is not None and now_ms >= watch.missing_since_ms + MISSING_GRACE_MS:
+            grace_ms = MISSING_GRACE_MS
+            if not revoked.isdisjoint(id_ for id_, _ in watch.waits.tasks):
+                self._context.runs_with_revocations.add(queue.vhost, [queue.name])
+                grace_ms *= 2  # The step will probably end before that.
+            if lost is not None and now_ms >= watch.missing_since_ms + grace_ms:
                 self._to_pause[queue] = (
                     f"{lost[1]}, which is neither in a queue nor running.\nIts message may have "
-                    f"expired, or been purged or dead-lettered. {_RETRY_OR_CANCEL}"
+                    "expired, or been purged or dead-lettered. Retry the run from this step, or "
+                    "cancel the run."
                 )
+
+    async def _find_revoked(self, active: list[tuple[Queue, _Watch]]) -> set[str]:
+        ids_by_vhost = defaultdict[str, list[str]](list)
+        for queue, watch in active:
+            ids_by_vhost[queue.vhost] += (id_ for id_, _ in watch.waits.tasks)
+        revoked: set[str] = set()
+        for vhost, ids in ids_by_vhost.items():
+            with trio.move_on_after(CHANGE_TIMEOUT_S), suppress(OperationError):
+                revoked.update(await find_revoked(self._context, vhost, ids))
+        return revoked
 
     async def _check_turns(self, active: list[tuple[Queue, _Watch]]) -> None:
         """Pause the ordered runs whose wake-ups are lost. New ones might come in another order."""

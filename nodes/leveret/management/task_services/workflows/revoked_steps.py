@@ -1,0 +1,191 @@
+"""Ends the steps whose tasks are revoked, so that no run waits for a worker to reach a message.
+
+A step that has begun must end with its result. So a node first makes sure that no worker can start
+the task any more, and only then that none has it. The first result in a history wins, and a worker
+stores its own before it lets go of the message.
+
+Requests are kept in memory. If one is lost, the watchdog repeats it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from itertools import islice
+from typing import Final, NamedTuple
+
+import trio
+
+from leveret.amqp.errors import AmqpError
+from leveret.catalog.model import Queue
+from leveret.extensions.revocations import KEYS_MAX
+from leveret.management.operations.context import NodeContext
+from leveret.management.operations.queues.leaders import call_queue_leader
+from leveret.management.operations.table import OperationError
+from leveret.management.operations.task_index import FRESH_S
+from leveret.management.operations.workflows.history import is_run, load_history
+from leveret.management.operations.workflows.publishing import publish_records
+from leveret.management.operations.workflows.step_tasks import leased_tasks, missing_tasks
+from leveret.management.task_services.revocations.confirmation import find_unconfirmed
+from leveret.management.task_services.revocations.store import RevocationStore
+from leveret.management.task_services.revocations.waiting_calls import FoundCalls, find_calls
+from leveret.task_protocol.histories import records
+from leveret.task_protocol.histories.history import History
+from leveret.task_protocol.histories.records import Record
+from leveret.task_protocol.results import revoked_message
+
+from .urgent_runs import hurry_local_runs
+
+log = logging.getLogger(__name__)
+
+RETRY_DELAYS_S: Final = (0, 0.3, 1.0, 2.0)
+"""A task may still be on its way to its queue, or its worker may be slow to hear of the cancel."""
+BATCH_RUNS: Final = 100
+BATCH_TIMEOUT_S: Final = 30.0
+CONCURRENT_BATCHES_MAX: Final = 4
+MISSING_GRACE_MS: Final = 20_000
+"""How long a task or a start record must be missing. A running task is announced within 10 s."""
+_JSON: Final = "application/json"
+
+
+class _Step(NamedTuple):
+    run: Queue
+    is_visible: bool
+    """Whether nodes would see its task running. One that is acknowledged early has no message,
+    and its worker announces it only after a while."""
+
+
+async def serve_revoked_steps(context: NodeContext) -> None:
+    """Look at the runs in `context.runs_with_revocations`, until cancelled."""
+    requests = context.runs_with_revocations
+    limit = trio.Semaphore(CONCURRENT_BATCHES_MAX)
+    async with trio.open_nursery() as nursery:
+        while True:
+            await requests.is_pending.wait()
+            async with limit:  # While the node is busy, requests add up to larger batches.
+                by_vhost = defaultdict[str, list[str]](list)
+                for vhost, run in requests.take():
+                    by_vhost[vhost].append(run)
+            for vhost, runs in by_vhost.items():
+                for start in range(0, len(runs), BATCH_RUNS):
+                    batch = runs[start : start + BATCH_RUNS]
+                    nursery.start_soon(_serve_batch, context, vhost, batch, limit)
+
+
+async def _serve_batch(
+    context: NodeContext, vhost: str, runs: Collection[str], limit: trio.Semaphore
+) -> None:
+    for delay_s in RETRY_DELAYS_S:
+        await trio.sleep(delay_s)
+        async with limit:
+            try:
+                with trio.move_on_after(BATCH_TIMEOUT_S), suppress(OperationError, AmqpError):
+                    runs = await _end_steps(context, vhost, runs)
+            except Exception:
+                log.exception("could not end the revoked steps of workflow runs; trying again")
+        if not runs:
+            return
+
+
+async def _end_steps(context: NodeContext, vhost: str, runs: Collection[str]) -> set[str]:
+    """End the revoked steps that no worker has. Return the runs that still have others."""
+    steps: dict[str, _Step] = {}
+    cancelled: list[str] = []
+    for name in runs:
+        run = context.catalog.model.queue(vhost, name)
+        if run is not None and is_run(context, run):
+            with suppress(OperationError):  # The other runs needn't wait for this one's leader.
+                history = await load_history(context, run)
+                steps.update(_open_task_steps(run, history))
+                if any(event.kind == records.CANCEL for event in history.events):
+                    cancelled.append(name)
+    await _hurry(context, vhost, cancelled)
+    revoked = await find_revoked(context, vhost, steps)
+    now_ms = context.services.now_ms()
+    for key, revoked_s in revoked.items():
+        if now_ms >= 1000 * revoked_s + MISSING_GRACE_MS:
+            steps[key] = steps[key]._replace(is_visible=True)
+    remaining = iter(revoked)
+    while part := {key: steps[key] for key in islice(remaining, KEYS_MAX)}:
+        by_run = defaultdict[Queue, list[Record]](list)
+        for key in await _find_unstartable(context, vhost, part):
+            run = steps.pop(key).run
+            by_run[run].append(_revoked_record(run, key))
+        for run, ends in by_run.items():
+            await publish_records(context, vhost, ends, run.name, run.name.partition("/")[0])
+    return {steps[key].run.name for key in revoked if key in steps}
+
+
+async def find_revoked(context: NodeContext, vhost: str, ids: Collection[str]) -> dict[str, int]:
+    """Return when the revoked ones among these tasks were revoked, in seconds since 1970."""
+    store = RevocationStore(context, vhost)
+    revoked: dict[str, int] = {}
+    remaining = iter(ids)
+    while part := list(islice(remaining, KEYS_MAX)):
+        revoked |= await store.look_up(part)
+    return revoked
+
+
+def _open_task_steps(run: Queue, history: History) -> Iterator[tuple[str, _Step]]:
+    if history.start is None or history.end_record is not None:
+        return
+    sent = {event.place: event for event in history.events if event.kind == records.STEP_SENT}
+    for step_id, step in history.steps.items():
+        reason = sent[step_id].reason if step_id in sent else ""
+        is_open = step_id not in history.results and step_id not in history.closed_steps
+        # Workers before 1.4 can read a node's record only if their app accepts JSON.
+        if step.step == "task" and is_open and (reason or history.start.content_type == _JSON):
+            yield history.step_key(step_id), _Step(run, reason == records.ACKS_LATE)
+
+
+async def _hurry(context: NodeContext, vhost: str, runs: list[str]) -> None:
+    by_workflow = defaultdict[str, list[str]](list)
+    for run in runs:
+        by_workflow[run.partition("/")[0]].append(run)
+    for name, its_runs in by_workflow.items():
+        if (wakeups := context.catalog.model.queue(vhost, name)) is not None:
+            with suppress(OperationError):  # Its leader also finds them by itself.
+                await call_queue_leader(context, wakeups, hurry_local_runs, runs=its_runs)
+
+
+async def _find_unstartable(context: NodeContext, vhost: str, steps: dict[str, _Step]) -> set[str]:
+    """Return the revoked tasks that aren't running, and that no worker can start any more."""
+    found = await find_calls(context, vhost, steps, "find")
+    if not (keys := await _find_idle(context, steps, found)):
+        return set()
+    # A revocation may be stored, but not yet announced.
+    store = RevocationStore(context, vhost)
+    start = await store.end_of_announcements()
+    await store.announce(keys, {}, "")
+    keys.difference_update(await find_unconfirmed(context, vhost, keys, found, start))
+    if not keys <= found.queues.keys():  # It may just have replaced itself with a chain.
+        await trio.sleep(FRESH_S)
+    confirmed = {key: steps[key] for key in keys}
+    found = await find_calls(context, vhost, confirmed, "find")
+    return await _find_idle(context, confirmed, found)
+
+
+async def _find_idle(context: NodeContext, steps: dict[str, _Step], found: FoundCalls) -> set[str]:
+    """Return the tasks that no worker had during a search."""
+    if not found.is_complete:
+        return set()
+    absent = [key for key in steps if key not in found.queues and steps[key].is_visible]
+    counts = Counter(found.waiting_ids)
+    waiting = {key for key in steps.keys() & counts if counts[key] == len(found.queues[key])}
+    return (waiting - leased_tasks(context)) | await missing_tasks(context, absent)
+
+
+def _revoked_record(run: Queue, key: str) -> Record:
+    """Return the record that a worker writes when it discards a step's task."""
+    _, body = revoked_message(key)
+    return Record(
+        records.STEP_FAILED,
+        key,
+        run.name,
+        reason=records.CANCEL,
+        request=key,
+        content_type=_JSON,
+        body=body,
+    )
