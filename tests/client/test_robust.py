@@ -654,6 +654,32 @@ async def test_an_alarm_and_the_confirm_share_the_timeout(
         assert loops.current_time() - begin == pytest.approx(5)
 
 
+@pytest.mark.parametrize("method", ["send", "ready"])
+async def test_an_alarm_and_a_full_window_share_the_timeout(
+    autojump_clock: MockClock, method: str
+) -> None:
+    cluster = FakeCluster()
+    async with fake_connect(cluster) as connection, connection.channel() as channel:
+        await channel.declare_queue("q")
+        connection.timeout_s, cluster.holds_confirms = 5, True
+        publisher = channel.publisher("q", window=1)
+        await publisher.send(b"first")
+        cluster.block("low on disk")
+        await loops.wait_all_tasks_blocked()
+        begin = loops.current_time()
+
+        async def wait() -> None:
+            with pytest.raises(TimedOut):
+                await (publisher.send(b"late") if method == "send" else publisher.ready())
+
+        async with loops.open_nursery() as nursery:
+            nursery.start_soon(wait)
+            await loops.sleep(4)
+            cluster.block(None)
+
+        assert loops.current_time() - begin == pytest.approx(5)
+
+
 async def test_a_node_that_is_cut_off_from_its_cluster_is_left(
     autojump_clock: MockClock,
 ) -> None:

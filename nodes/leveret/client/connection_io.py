@@ -145,7 +145,7 @@ class ConnectionIO(BaseConnection):
         own: Future[T] = Future()
         self._held_publishes[own] = publish
         try:
-            await self._limit(self._wait_until_published(own))
+            await self._wait_until_published(own)
         except BaseException:
             self._held_publishes.pop(own, None)
             if abandon is not None and own.is_done and own.error is None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Self
 
@@ -73,7 +73,6 @@ class Publisher(BasePublisher[ChannelRequests]):
             ...             await publisher.send(b"two", properties=text)
             >>> trio.run(main)
         """
-        room = None
         try:
             if len(self.failed) > self._reported_failure_count:
                 self._raise_new_failures()
@@ -83,14 +82,28 @@ class Publisher(BasePublisher[ChannelRequests]):
             if tracing.tracer is not None:
                 properties = self._trace_publish(routing_key, properties)
             connection = self._connection
-            if connection._core.blocked is not None or connection._held_publishes:
+            is_held = connection._core.blocked is not None or bool(connection._held_publishes)
+            if is_held or self.in_flight >= self._window:
                 publish = partial(self._try_send, body, routing_key, properties)
-                room = await connection._publish_in_order(publish, self._stop_waiting)
+                await connection._limit(self._wait_for_room(publish, is_held=is_held))
             else:
-                room = self._try_send(body, routing_key, properties)
+                self._try_send(body, routing_key, properties)
+        except BaseException:
+            self._stop_waiting(None)
+            raise
+
+    async def _wait_for_room(
+        self, attempt: Callable[[], Future[None] | None], *, is_held: bool
+    ) -> None:
+        """Repeat `attempt` until it returns no future to wait for. is_held: wait for an alarm."""
+        if is_held:
+            room = await self._connection._publish_in_order(attempt, self._stop_waiting)
+        else:
+            room = attempt()
+        try:
             while room is not None:
-                await connection._limit(self._loop.wait_for(room))
-                room = self._try_send(body, routing_key, properties)
+                await self._loop.wait_for(room)
+                room = attempt()
         except BaseException:
             self._stop_waiting(room)
             raise
@@ -150,16 +163,13 @@ class Publisher(BasePublisher[ChannelRequests]):
         """
         if len(self.failed) > self._reported_failure_count:
             self._raise_new_failures()
-        if self._connection._core.blocked is not None:
-            await self._connection._publish_in_order(lambda: None)
         await self._loop.checkpoint_if_cancelled()
-        while self.in_flight >= self._window:
-            room = self._start_waiting()
-            try:
-                await self._connection._limit(self._loop.wait_for(room))
-            except BaseException:
-                self._stop_waiting(room)
-                raise
+        is_held = self._connection._core.blocked is not None
+        if is_held or self.in_flight >= self._window:
+            await self._connection._limit(self._wait_for_room(self._try_room, is_held=is_held))
+
+    def _try_room(self) -> Future[None] | None:
+        return self._start_waiting() if self.in_flight >= self._window else None
 
     async def flush(self) -> None:
         """Wait until every message is confirmed.
@@ -179,12 +189,16 @@ class Publisher(BasePublisher[ChannelRequests]):
             >>> trio.run(main)
             0
         """
-        while self.in_flight:
-            self._flushed = self._flushed or Future()
-            await self._connection._limit(self._loop.wait_for(self._flushed))
+        if self.in_flight:
+            await self._connection._limit(self._wait_for_confirms())
         if len(self.failed) > self._reported_failure_count:
             self._raise_new_failures()
         await self._loop.checkpoint_if_cancelled()
+
+    async def _wait_for_confirms(self) -> None:
+        while self.in_flight:
+            self._flushed = self._flushed or Future()
+            await self._loop.wait_for(self._flushed)
 
     def _on_confirm(self, pending: Future[None]) -> None:
         """Handle the confirm or failure of one message."""
