@@ -287,6 +287,56 @@ def test_celerys_backend_stores_no_password(errors, serializer):
     assert isinstance(app.backend.exception_to_python(stored), requests.HTTPError)
 
 
+class Parsed(Exception):
+    def __init__(self, reply):
+        super().__init__(reply)
+        self._reply = reply
+
+    @property
+    def code(self):
+        return self._reply["code"]
+
+
+class Worded(Parsed):
+    def __str__(self):
+        return f"refused with {self.code}"
+
+
+class Reduced(Exception):
+    def __init__(self, code, reason):
+        super().__init__(f"{code}: {reason.strip()}")
+        self.code, self._reason = code, reason
+
+    def __reduce__(self):
+        return Reduced, (self.code, self._reason)
+
+
+class Login(pydantic.BaseModel):
+    _password: str = ""
+
+
+@pytest.mark.parametrize("error", [Parsed({"code": 4}), Worded({"code": 4}), Reduced(4, "no")])
+def test_celerys_caller_unpickles_an_error_that_has_private_attributes(error):
+    app = celery.Celery(backend="leveret://", set_as_current=False)
+    error.attempt = 2
+
+    got = pickle.loads(pickle.dumps(app.backend.prepare_exception(error, "pickle")))
+
+    assert (type(error), str(error), 4, 2) == (type(got), str(got), got.code, got.attempt)
+
+
+def test_pickle_stores_no_password_of_a_model_or_a_deep_object():
+    app = celery.Celery(backend="leveret://", set_as_current=False)
+    account, deep = Login(), Client()
+    account._password = PASSWORD
+    for _ in range(20):
+        deep = [deep]
+    for value in account, deep:
+        error = ValueError("refused")
+        error.value = value
+        assert not has_secret(pickle.dumps(app.backend.prepare_exception(error, "pickle")))
+
+
 @pytest.mark.parametrize("to_dict", [exception_to_dict, step_error_to_dict])
 def test_a_handler_gets_the_fields_that_it_uses(errors, to_dict):
     got = {}

@@ -219,6 +219,7 @@ def _pack(value: Any, depth: int, budget: _Budget) -> object:
     """Return JSON data for a value. A list in the result starts with the kind of value."""
     if public_data.is_scalar(value):
         return _pack_scalar(value, depth - 1, budget)
+    budget.has_left_out |= depth < 1
     if depth < 1 or id(value) in budget.parents or not budget.spend():
         return public_data.stand_in(value)
     budget.parents.add(id(value))
@@ -251,7 +252,7 @@ def _pack_object(value: Any, depth: int, budget: _Budget) -> object:
         return [base.__name__, *(_pack(item, depth, budget) for item in items)]
     if public_data.is_data_class(kind):
         public, hidden = public_data.public_attributes(value)
-        budget.has_left_out |= bool(hidden)
+        budget.has_left_out |= bool(hidden or peek(value, "__pydantic_private__"))
         fields = {name: _pack(item, depth, budget) for name, item in public.items()}
         return ["object", _name_of(kind), fields | dict.fromkeys(hidden)]
     budget.has_left_out = True

@@ -7,6 +7,7 @@ goes through its constructor if that works, because programs written for Celery 
 
 from __future__ import annotations
 
+import copyreg
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, Final
@@ -58,12 +59,33 @@ def _stored_argument(argument: object) -> object:
 
 def public_error(error: BaseException) -> BaseException:
     """Return an exception that can be pickled whole, because it holds only public data."""
-    if not isinstance(error, Exception) or has_only_public_data(error):
+    if not isinstance(error, Exception):
         return error
     try:
-        return error_from_state(error_state(error))
+        if has_only_public_data(error):
+            return error
+        copy = error_from_state(error_state(error))
     except Exception:  # noqa: BLE001 - the methods of its class may raise
-        return error_from_state(error_state(error, only_text=safe_text(error)))
+        copy = error_from_state(error_state(error, only_text=safe_text(error)))
+    if not hasattr(copy, "from_exception_data"):  # only pydantic can create its errors
+        recipe = _pickle_recipe(type(error), copy)
+        vars(copy)["__reduce_ex__"] = lambda _: recipe
+    return copy
+
+
+def _pickle_recipe(kind: type[Exception], copy: Exception) -> tuple[object, ...]:
+    """Return how to unpickle a public copy. Its own `__reduce__` may need private attributes."""
+    state = public_data.attributes(copy)
+    with suppress(Exception):
+        constructed = kind(*copy.args)
+        if constructed.args == copy.args:
+            # The constructor restores private attributes, so don't overwrite them with None.
+            restored = public_data.attributes(constructed)
+            for name in public_data.public_attributes(copy)[1]:
+                if state[name] is None and name in restored:
+                    del state[name]
+            return kind, copy.args, state
+    return copyreg.__newobj__, (kind,), {**state, "args": copy.args}  # type: ignore[attr-defined]
 
 
 def task_error_state(error: BaseException) -> str | None:
