@@ -1,15 +1,23 @@
 """The `timeout` of a blocking call also covers its requests to a broker that doesn't answer."""
 
+import os
+import signal
 import socket
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from functools import partial
+from queue import SimpleQueue
+from unittest.mock import Mock
 from uuid import uuid4
 
 import celery
 import pytest
 
+from leveret.client import TimedOut
+from leveret.client.blocking import waits
 from leveret.tasks import App, control
+from leveret.tasks.endpoint import blocking_transport
 from leveret.tasks.endpoint.deadlines import BrokerTimeout, Deadline
 
 
@@ -35,6 +43,9 @@ def test_each_call_ends_before_the_attempt_to_connect_does(monkeypatch):
             lambda timeout: run.query("total", timeout=timeout),
             lambda timeout: run.update("paid", timeout=timeout),
             app.control.ping,
+            partial(app.control.revoke, result.id),
+            partial(app.control.revoke_by_stamped_headers, {"customer": "hare"}),
+            app.events.Receiver(Mock(declare_exchange=lambda *_: app.link.channel())).capture,
         ]
         with ThreadPoolExecutor(len(calls)) as threads:
             ends = [threads.submit(call, timeout=0.01) for call in calls]
@@ -56,3 +67,87 @@ def test_a_block_that_opens_too_late_is_closed():
         pass
     may_open.set()
     assert is_closed.wait(60)
+
+
+@contextmanager
+def stalled_app(monkeypatch):
+    """Yield an app whose attempts to connect fail after the block, and their time limits."""
+    may_fail, limits = threading.Event(), SimpleQueue()
+
+    def connect(*_, name, **__):
+        if name.startswith("stalled"):  # not a request that an earlier test has left
+            limits.put(waits.time_left(3600))
+            may_fail.wait(60)
+        raise TimedOut("no answer")
+
+    monkeypatch.setattr(blocking_transport, "connect", connect)
+    try:
+        yield App("stalled", backend="rpc://", set_as_current=False), limits
+    finally:
+        may_fail.set()
+
+
+@pytest.mark.parametrize("set_up", [App.reply_to, lambda app: app.link.channel()])
+def test_the_wait_for_another_threads_set_up_counts(monkeypatch, set_up):
+    with stalled_app(monkeypatch) as (app, limits):
+        app.conf.task_publish_timeout = 0.01
+        for _ in range(2):
+            with pytest.raises(BrokerTimeout):
+                Deadline(0.05, min_s=0).run(partial(set_up, app))
+        assert limits.get(timeout=60) <= 0.01
+    assert limits.get(timeout=60) <= 0.01
+
+
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_child_does_not_wait_for_a_request_that_its_parent_has_left(monkeypatch):
+    with stalled_app(monkeypatch) as (app, limits):
+        with pytest.raises(BrokerTimeout):
+            Deadline(0, min_s=0).run(app.reply_to)
+        limits.get(timeout=60)
+        if not (child := os.fork()):
+            try:
+                signal.signal(signal.SIGALRM, signal.SIG_DFL)
+                signal.alarm(30)
+                app.close()
+                assert app.link
+                os._exit(0)
+            finally:
+                os._exit(1)
+        assert 0 == os.waitpid(child, 0)[1]
+
+
+def test_an_update_is_not_sent_after_its_caller_has_left(monkeypatch):
+    app, may_answer, sent = App(backend="rpc://", set_as_current=False), threading.Event(), []
+    monkeypatch.setattr(app, "reply_to", lambda: "replies")
+    monkeypatch.setattr(app, "_run_operation", lambda _: may_answer.wait(60))
+    monkeypatch.setattr(app, "_send", sent.append)
+    monkeypatch.setitem(Deadline.__init__.__kwdefaults__, "min_s", 0)
+
+    @app.workflow
+    async def order(flow):
+        pass
+
+    earlier = set(threading.enumerate())
+    with pytest.raises(BrokerTimeout):
+        order.run("7").update("paid", timeout=0)
+    may_answer.set()
+    for thread in set(threading.enumerate()) - earlier:
+        thread.join(60)
+    assert [] == sent
+
+
+async def test_a_blocking_call_in_the_loop_of_an_opened_app_has_a_timeout(
+    leveret_broker, monkeypatch
+):
+    monkeypatch.setitem(Deadline.__init__.__kwdefaults__, "min_s", 0)
+    with stalled_app(monkeypatch) as (app, limits):
+        app.conf.broker_url = leveret_broker.url
+
+        @app.workflow
+        async def order(flow):
+            pass
+
+        async with app.open():
+            with pytest.raises(BrokerTimeout):
+                order.run("7").status(timeout=0.01)
+            limits.get(timeout=60)  # it didn't ask the loop, which is blocked

@@ -91,6 +91,13 @@ def _signal_to_store(
     return str(arguments.get("signal") or "SIGTERM")
 
 
+def _with_remaining_time(options: dict[str, Any], deadline: Deadline) -> dict[str, Any]:
+    """Deduct the time that a call has used from its `timeout`, but let the workers reply."""
+    if deadline.remaining_s is None:
+        return options
+    return {**options, "timeout": max(deadline.wait_s, min(deadline.timeout_s, REPLY_TIMEOUT_S))}
+
+
 class Control:
     """Sends remote-control commands to an app's workers.
 
@@ -147,7 +154,13 @@ class Control:
             is_sent = True
 
         answers = self._send_request(
-            request, connection or channel, on_sent, reply=reply, timeout=timeout, limit=max_replies
+            request,
+            connection or channel,
+            deadline,
+            on_sent,
+            reply=reply,
+            timeout=timeout,
+            limit=max_replies,
         )
         try:
             deadline.run(partial(replies.extend, answers))
@@ -160,6 +173,7 @@ class Control:
         self,
         request: dict[str, Any],
         connection: object,
+        deadline: Deadline,
         on_sent: Callable[[], None],
         *,
         reply: bool,
@@ -190,12 +204,13 @@ class Control:
             encoded = serialization.encode(full_request, conf.task_serializer)
             accept = accepted(conf)
             with channel.consume(queue, no_ack=True) as answers:
+                deadline.check_caller()
                 channel.publish(
                     encoded.body, exchange=requests, properties=encoded.to_properties(headers)
                 )
                 on_sent()
-                deadline = Deadline(timeout)
-                in_time = iter(lambda: next_within(answers, deadline.wait_s), None)
+                replies_end = Deadline(timeout)
+                in_time = iter(lambda: next_within(answers, replies_end.wait_s), None)
                 for answer in islice(in_time, limit):
                     yield serialization.decode(answer.properties.content_type, answer.body, accept)
 
@@ -218,10 +233,13 @@ class Control:
         unreleased: list[str] = []
         arguments: dict[str, Any] = {"task_id": ids, "terminate": terminate, "signal": signal}
         stored_signal = _signal_to_store(arguments, destination, options)
+        deadline = Deadline(options.get("timeout"), min_s=REQUEST_MIN_S)
         for start in range(0, len(ids), KEYS_MAX):
-            revocation = self.app._revoke_calls(ids[start : start + KEYS_MAX], stored_signal)
+            part = ids[start : start + KEYS_MAX]
+            revocation = deadline.run(partial(self.app._revoke_calls, part, stored_signal))
             arguments[STORED] = revocation.is_stored
             unreleased += revocation.unreleased
+        options = _with_remaining_time(options, deadline)
         replies = self.broadcast("revoke", arguments, destination=destination, **options)
         self._release(unreleased)
         return replies
@@ -243,8 +261,10 @@ class Control:
         arguments = {"headers": stamps, "terminate": terminate}
         signal = _signal_to_store(arguments, destination, options)
         revoke = partial(revocations.revoke, stamps=stamps, signal=signal)
-        revocation = self.app.link.run_operation(revoke)
+        deadline = Deadline(options.get("timeout"), min_s=REQUEST_MIN_S)
+        revocation = deadline.run(partial(self.app.link.run_operation, revoke))
         arguments[STORED] = revocation.is_stored
+        options = _with_remaining_time(options, deadline)
         replies = self.broadcast(
             "revoke_by_stamped_headers", arguments, destination=destination, **options
         )

@@ -16,6 +16,7 @@ from leveret.client.loops import Nursery, current_loop
 from leveret.tasks.exceptions import OperationalError
 
 from .async_bridge import await_future
+from .deadlines import caller_thread_id
 
 T = TypeVar("T")
 _CLOSED: Final = "the app's connection was closed before the broker answered"
@@ -84,6 +85,11 @@ class BackgroundTasks:
     def is_in_loop_thread(self) -> bool:
         """Whether the current thread runs the event loop."""
         return threading.get_ident() == self._thread_id
+
+    @property
+    def is_blocked_by_caller(self) -> bool:
+        """Whether the loop's thread is waiting for the current blocking call."""
+        return self.is_in_loop_thread or caller_thread_id() == self._thread_id
 
     def start_soon(self, function: Callable[[], Awaitable[object]]) -> None:
         """Start a task from the loop's thread. The exit cancels it."""

@@ -164,7 +164,8 @@ class BlockingTransport:
         has_warned = False
         while True:
             try:
-                return self._connect()
+                # The time starts before the lock, so that waiting threads' timeouts don't add up.
+                return run_within(self._timeout_s, self._connect)
             except ConnectFailed as error:
                 if not may_wait:
                     raise
@@ -263,6 +264,8 @@ class BlockingTransport:
 
     def close(self) -> None:
         """Close the connection. The next use opens a new one."""
+        if self._pid != os.getpid():
+            self._reset()  # a thread of the parent may hold the lock
         with self._lock:
             connection = self._connection
             self._connection = self._channel = self._direct_replies = None
@@ -369,7 +372,7 @@ class BlockingTransport:
             )
 
         if self._channel is None or self._pid != os.getpid():
-            await run_in_thread(partial(run_within, self._timeout_s, self._ensure_channel))
+            await run_in_thread(self._ensure_channel)
         await self._planner.send(batch, declare, partial(self._publish_and_await, deadline))
 
     async def _publish_and_wait(self, batch: OutgoingBatch) -> list[BaseException | None]:

@@ -12,7 +12,7 @@ import time
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager
-from contextvars import copy_context
+from contextvars import ContextVar, copy_context
 from math import inf
 from typing import Final, TypeVar
 
@@ -27,6 +27,12 @@ from leveret.tasks.exceptions import (
 T = TypeVar("T")
 REQUESTS_MIN_S: Final = 2.0
 """The least time that the broker gets, so that `get(timeout=0)` still finds a stored result."""
+_caller_id: Final[ContextVar[int | None]] = ContextVar("leveret_caller_id", default=None)
+
+
+def caller_thread_id() -> int:
+    """Return the ID of the thread that is waiting for the current requests."""
+    return _caller_id.get() or threading.get_ident()
 
 
 class BrokerTimeout(TimeoutError, OperationalError):
@@ -36,16 +42,14 @@ class BrokerTimeout(TimeoutError, OperationalError):
 class Deadline:
     """The end of a call's timeout, which starts now.
 
-    is_in_loop: this thread runs the event loop of an opened app. Another thread's requests would
-        need that loop, so they run in this thread.
+    min_s: the least time that requests get. If it is infinite, they run in the caller's thread.
     """
 
-    def __init__(
-        self, timeout: float | None, *, is_in_loop: bool = False, min_s: float = REQUESTS_MIN_S
-    ) -> None:
+    def __init__(self, timeout: float | None, *, min_s: float = REQUESTS_MIN_S) -> None:
         self._began_s = time.monotonic()
         self.timeout_s = inf if timeout is None else timeout
-        self._requests_s = inf if is_in_loop else max(self.timeout_s, min_s)
+        self._requests_s = max(self.timeout_s, min_s)
+        self._has_caller_left = False
 
     @property
     def remaining_s(self) -> float | None:
@@ -57,16 +61,26 @@ class Deadline:
         """The rest of the timeout, which may be infinite."""
         return max(self._began_s + self.timeout_s - time.monotonic(), 0)
 
+    def check_caller(self) -> None:
+        """Call this before a request that has an effect.
+
+        Raises:
+            BrokerTimeout: the caller has stopped waiting, and may have made later calls.
+        """
+        if self._has_caller_left:
+            raise BrokerTimeout("the caller has stopped waiting")
+
     def run(self, requests: Callable[[], T], undo: Callable[[], object] = lambda: None) -> T:
         """Return the value of `requests`. If the caller has left by their end, call `undo`.
 
         Raises:
-            BrokerTimeout: the deadline has passed. The requests may still take effect.
+            BrokerTimeout: the deadline has passed. A request that is under way may take effect.
         """
         if self._requests_s >= threading.TIMEOUT_MAX:
             return requests()
         done: Future[outcome.Outcome[T]] = InterruptibleFuture()
         context = copy_context()
+        context.run(_caller_id.set, caller_thread_id())
         thread = threading.Thread(
             target=lambda: done.set_result(outcome.capture(context.run, requests)),
             name="leveret.tasks request",
@@ -76,6 +90,7 @@ class Deadline:
             start_thread(thread)
             done.result(max(self._began_s + self._requests_s - time.monotonic(), 0))
         except BaseException as error:
+            self._has_caller_left = True
             done.add_done_callback(lambda _: undo())
             if type(error) is builtins.TimeoutError:
                 raise BrokerTimeout(

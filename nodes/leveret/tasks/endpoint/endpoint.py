@@ -19,6 +19,7 @@ from outcome import Error, Outcome
 
 from leveret.client import connect
 from leveret.client.blocking.interruptible import interruptible_lock
+from leveret.client.blocking.waits import run_within
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.ids import is_celery_address, is_own_id
 from leveret.task_protocol.names import RESULT_STREAM
@@ -51,6 +52,7 @@ from .urls import add_url_parameters, configured_urls, is_shared_with_celery, re
 
 if TYPE_CHECKING:
     from collections.abc import AsyncGenerator, Callable, Iterable
+    from threading import RLock
     from types import TracebackType
 
     from leveret.client.core.message import BaseMessage
@@ -92,8 +94,7 @@ class Endpoint:
         self._blocking_transport: BlockingTransport | None = None
         self._open_transports: dict[AsyncTransport, tuple[int, ResultQueue] | None] = {}
         """The transport of each `open` block, with the process and queue of its results."""
-        self._lock = interruptible_lock()
-        """Guards lazy setup, because several threads may make the first call at once."""
+        self._locks: dict[int, RLock] = {}
         self._result_queue: tuple[int, ResultQueue] | None = None
         """The process and queue of the results that the blocking transport receives."""
         self._watchers: dict[object, dict[tuple[int, int], ResultWatcher[Any]]] = {}
@@ -122,6 +123,11 @@ class Endpoint:
             transport.close()
             self._watchers.pop(transport, None)
         self._result_queue = None
+
+    @property
+    def _lock(self) -> RLock:
+        """Guards lazy setup. A forked child has its own, because a parent's thread may hold it."""
+        return self._locks.setdefault(os.getpid(), interruptible_lock())
 
     @property
     def routes(self) -> Routes:
@@ -258,6 +264,10 @@ class Endpoint:
             return None
         if (current := self._consumed_result_queue()) is not None:
             return current.queue.name
+        # The time starts before the lock, so that the timeouts of waiting threads don't add up.
+        return run_within(self.conf.task_publish_timeout, self._consume_results)
+
+    def _consume_results(self) -> str:
         with self._lock:
             if self._result_queue is None or self._result_queue[0] != os.getpid():
                 result_queue = choose_result_queue(
@@ -372,12 +382,6 @@ class Endpoint:
 
     def _reply_to_within(self, deadline: Deadline) -> str | None:
         return self.reply_to() if self._consumed_result_queue() else deadline.run(self.reply_to)
-
-    def _start_deadline(self, timeout: float | None) -> Deadline:
-        """Start the timeout of a blocking call that uses `_send` or `_run_operation`."""
-        transport = self._async_transport
-        is_in_loop = transport is not None and transport.background.is_in_loop_thread
-        return Deadline(timeout, is_in_loop=is_in_loop)
 
     def _decode_states(self, task_id: str, replies: Iterable[BaseMessage]) -> TaskMeta:
         cache = ResultCache()
@@ -588,7 +592,7 @@ class Endpoint:
             OperationalError: the broker didn't confirm them in time.
         """
         transport = self._async_transport
-        if transport is None or transport.background.is_in_loop_thread:
+        if transport is None or transport.background.is_blocked_by_caller:
             self.link.send(batch)
         else:
             send = partial(transport.send_call, batch, self.conf.task_publish_timeout)
@@ -606,7 +610,7 @@ class Endpoint:
     def _run_operation(self, operation: Operation[T]) -> T:
         """Run a multi-step broker operation, and return its result."""
         transport = self._async_transport
-        if transport is None or transport.background.is_in_loop_thread:
+        if transport is None or transport.background.is_blocked_by_caller:
             return self.link.run_operation(operation)
         run = partial(
             transport.run_operation_with_timeout, operation, self.conf.task_publish_timeout

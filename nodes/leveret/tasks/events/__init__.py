@@ -19,7 +19,8 @@ Workers send task events if started with `-E`. Celery's own workers work too.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import TYPE_CHECKING, Any, Self
 
@@ -33,6 +34,7 @@ from leveret.task_protocol.events import (
     monitor_queue_name,
     parse_events,
 )
+from leveret.tasks.endpoint.deadlines import Deadline
 from leveret.tasks.endpoint.given_connections import channel_for
 from leveret.tasks.protocol import serialization
 from leveret.tasks.runtime.current import app_or_default
@@ -42,7 +44,7 @@ from leveret.tasks.utils.nodenames import anon_nodename
 from leveret.tasks.utils.time import utcoffset
 
 if TYPE_CHECKING:
-    from leveret.client.blocking import Channel
+    from leveret.client.blocking import Channel, Deliveries
     from leveret.tasks.endpoint import Endpoint
 
 
@@ -99,24 +101,13 @@ class Receiver:
     ) -> Iterator[dict[str, Any]]:
         """Handle events as `capture` does, and yield each event after its handler has run."""
         check_unused("Receiver.itercapture", unused, "wakeup")
-        if is_from_kombu(self._connection):
-            with channel_for(
-                app_or_default(self._app), {"connection": self._connection}
-            ) as channel:
-                yield from self._receive(channel, limit, timeout)
-        else:
-            yield from self._receive(self._connection, limit, timeout)
-
-    def _receive(
-        self, channel: Channel, limit: int | None, timeout: float | None
-    ) -> Iterator[dict[str, Any]]:
         count = 0
-        channel.declare_exchange(self._exchange, "topic")
-        queue = channel.declare_queue(monitor_queue_name(), **MONITOR_QUEUE_OPTIONS)
-        channel.bind_queue(queue, self._exchange, self._routing_key)
-        with channel.consume(
-            queue, no_ack=True, timeout_s=float("inf") if timeout is None else timeout
-        ) as messages:
+        opened = (
+            channel_for(app_or_default(self._app), {"connection": self._connection})
+            if is_from_kombu(self._connection)
+            else nullcontext(self._connection)
+        )
+        with Deadline(timeout).enter(partial(self._subscribe, opened, timeout)) as messages:
             for message in messages:
                 for event in parse_events(message.body):
                     event["local_received"] = clock.now().timestamp()
@@ -126,6 +117,19 @@ class Receiver:
                     if limit is not None and count >= limit:
                         return
         raise TimeoutError(f"no event arrived for {timeout:g} s")
+
+    @contextmanager
+    def _subscribe(
+        self, opened: AbstractContextManager[Channel], timeout: float | None
+    ) -> Generator[Deliveries]:
+        with opened as channel:
+            channel.declare_exchange(self._exchange, "topic")
+            queue = channel.declare_queue(monitor_queue_name(), **MONITOR_QUEUE_OPTIONS)
+            channel.bind_queue(queue, self._exchange, self._routing_key)
+            with channel.consume(
+                queue, no_ack=True, timeout_s=float("inf") if timeout is None else timeout
+            ) as messages:
+                yield messages
 
     def process(self, event: dict[str, Any]) -> None:
         """Call the handler for the event's type."""

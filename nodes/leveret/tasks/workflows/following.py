@@ -20,6 +20,7 @@ from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.endpoint.async_bridge import await_future
+from leveret.tasks.endpoint.deadlines import Deadline
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.updates import Subscription
 from leveret.tasks.exceptions import OperationalError
@@ -86,7 +87,7 @@ class RunStates:
         """Ask in another thread, so that the time-out holds while a node stalls."""
         # The shared threads don't know the caller's opened app, whose loop may need this thread.
         if not 0 < timeout_s < threading.TIMEOUT_MAX or self._app._async_transport is not None:
-            return self._app._start_deadline(timeout_s).run(self._ask_blocking)
+            return Deadline(timeout_s).run(self._ask_blocking)
         answer = _threads(os.getpid()).submit(self._ask_blocking)
         try:
             return answer.result(timeout_s)

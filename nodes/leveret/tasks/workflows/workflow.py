@@ -24,7 +24,7 @@ from leveret.task_protocol.ids import id_text, new_id, new_untagged_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
-from leveret.tasks.endpoint.deadlines import Deadline
+from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.unique_keys import check_key_option, key_value
 from leveret.tasks.endpoint.updates import Update, Updates
@@ -351,7 +351,7 @@ class Run(Generic[T]):
             if (answer := self._pending_answer(stored, watch)) is None:
                 if timeout is not None and stored:
                     watch.due_ms += WATCH_REUSE_MS
-                answer = deadline.run(partial(self._send_request, watch))
+                answer = deadline.run(partial(self._send_request, watch, deadline))
                 self._remember_watch(stored, watch)
         return self._typed(self._waiter(answer, watch).get(deadline))
 
@@ -527,13 +527,14 @@ class Run(Generic[T]):
         batch.messages.append(messages.history_and_wakeup_message(record, self._history_queue))
         return batch
 
-    def _send(self, record: Record) -> None:
+    def _send(self, record: Record, deadline: Deadline = NO_DEADLINE) -> None:
         guard = send_guard.get()
         if guard is not None and record.kind in {records.SIGNAL, records.CANCEL}:
             name = f"{record.kind} {self._workflow.name} {record.name}"
             guard.send_once(name, partial(self._send, record), lambda _: None, lambda _: None)
             return
         self._app._run_operation(self._check_exists)
+        deadline.check_caller()
         self._app._send(self._batch_for_record(record))
         if record.kind in {records.SIGNAL, records.CANCEL}:
             self._workflow._sent_records.add_input(self._history_queue)
@@ -569,16 +570,16 @@ class Run(Generic[T]):
 
     def _start_deadline(self, timeout: float | None) -> Deadline:
         if send_guard.get() is not None:  # a workflow's code must stay in its thread
-            return Deadline(timeout, is_in_loop=True)
-        return self._app._start_deadline(timeout)
+            return Deadline(timeout, min_s=math.inf)
+        return Deadline(timeout)
 
-    def _send_request(self, record: Record) -> AsyncResult[Any]:
+    def _send_request(self, record: Record, deadline: Deadline) -> AsyncResult[Any]:
         answer = self._prepare_reply(record)
-        self._send(record)
+        self._send(record, deadline)
         return answer
 
     def _request(self, record: Record, deadline: Deadline) -> Any:
-        answer = deadline.run(partial(self._send_request, record))
+        answer = deadline.run(partial(self._send_request, record, deadline))
         try:
             return answer.get(deadline.remaining_s)
         except TimeoutError:
