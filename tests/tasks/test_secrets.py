@@ -311,7 +311,7 @@ class Reduced(Exception):
         return Reduced, (self.code, self._reason)
 
 
-class Login(pydantic.BaseModel):
+class Profile(pydantic.BaseModel):
     _password: str = ""
 
 
@@ -327,11 +327,11 @@ def test_celerys_caller_unpickles_an_error_that_has_private_attributes(error):
 
 def test_pickle_stores_no_password_of_a_model_or_a_deep_object():
     app = celery.Celery(backend="leveret://", set_as_current=False)
-    account, deep = Login(), Client()
-    account._password = PASSWORD
+    profile, deep = Profile(), Client()
+    profile._password = PASSWORD
     for _ in range(20):
         deep = [deep]
-    for value in account, deep:
+    for value in profile, deep:
         error = ValueError("refused")
         error.value = value
         assert not has_secret(pickle.dumps(app.backend.prepare_exception(error, "pickle")))
