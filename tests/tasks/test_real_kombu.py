@@ -197,3 +197,29 @@ def test_a_consumer_publishes_from_its_callback_one_message_after_another():
                 assert sorted(2 * [*range(100)]) == steps
                 assert 100 == invoices.purge()
     """)
+
+
+def test_a_callback_opens_a_channel_and_declares_without_running_other_callbacks():
+    run("""
+        with app.connection() as connection:
+            channel = connection.channel()
+            orders, invoices = kombu.Queue("orders")(channel), kombu.Queue("invoices")
+            orders.declare()
+            steps = []
+            for number in range(20):
+                kombu.Producer(channel).publish(number, "orders")
+
+            def forward(number, message):
+                steps.append(number)
+                with connection.channel() as own:
+                    invoices(own).declare()
+                    kombu.Producer(own).publish(number, "invoices", confirm_timeout=60)
+                message.ack()
+                steps.append(number)
+
+            with kombu.Consumer(channel, orders, callbacks=[forward]):
+                while len(steps) < 40:
+                    connection.drain_events(timeout=60)
+            assert sorted(2 * [*range(20)]) == steps
+            assert 20 == invoices(channel).purge()
+    """)
