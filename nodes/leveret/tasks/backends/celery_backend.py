@@ -65,7 +65,14 @@ from leveret.tasks.endpoint.result_store import (
 )
 from leveret.tasks.endpoint.reusable_watch import start_watch
 from leveret.tasks.endpoint.urls import add_url_parameters, broker_urls, configured_urls
-from leveret.tasks.protocol.stored_errors import public_error, stored_args
+from leveret.tasks.protocol.error_state import STATE_KEY
+from leveret.tasks.protocol.stored_errors import (
+    exception_from_dict,
+    public_error,
+    stored_args,
+    survives_pickle,
+    task_error_state,
+)
 from leveret.tasks.support.public_data import is_public, printable
 
 log = logging.getLogger("leveret.tasks.backend")
@@ -149,11 +156,23 @@ class LeveretBackend(KeyValueStoreBackend):
 
     def prepare_exception(self, exc: BaseException, serializer: str | None = None) -> Any:
         if (serializer or self.serializer) in EXCEPTION_ABLE_CODECS:
-            return super().prepare_exception(public_error(exc), serializer)
+            public = public_error(exc)
+            if (
+                public is exc
+                or survives_pickle(public, exc)
+                or not (state := task_error_state(exc))
+            ):
+                return super().prepare_exception(public, serializer)
+            return {**self.prepare_exception(exc, "json"), STATE_KEY: state}
         if is_public(exc.args):
             return super().prepare_exception(exc, serializer)
         stored = super().prepare_exception(Exception(*stored_args(exc)), serializer)
         return stored | {"exc_type": type(exc).__qualname__, "exc_module": type(exc).__module__}
+
+    def exception_to_python(self, exc: Any) -> Any:
+        if self.serializer in EXCEPTION_ABLE_CODECS and isinstance(exc, dict) and STATE_KEY in exc:
+            return exception_from_dict(exc)
+        return super().exception_to_python(exc)
 
     def _add_global_keyprefix(self) -> None:
         """Ignore Redis's option `global_keyprefix`, because a result's key is its task ID."""

@@ -25,7 +25,7 @@ from typing import Any, Final
 from leveret.tasks.support import public_data
 from leveret.tasks.support.public_data import DEPTH_MAX, peek, safe_text
 
-from .library_errors import error_attributes, request_fields, response_fields
+from .library_errors import error_attributes, named_fields, request_fields, response_fields
 from .serialization import from_json, json_default
 
 STATE_KEY: Final = "exc_state"
@@ -235,6 +235,10 @@ def _pack_scalar(value: object, depth: int, budget: _Budget) -> object:
         return budget.cut(value)
     if isinstance(value, bytearray):
         return budget.cut(bytes(value))
+    if isinstance(value, public_data.STORED_AS_REPR):
+        return repr(value)
+    if public_data.is_lazy_text(value):
+        return budget.cut(str(value))
     if isinstance(value, timedelta):
         return ["timedelta", value.days, value.seconds, value.microseconds]
     return ["path", str(value)] if isinstance(value, PurePath) else value
@@ -261,6 +265,9 @@ def _pack_object(value: Any, depth: int, budget: _Budget) -> object:
         return ["response", status_code, headers, budget.cut(body), url]
     if request := request_fields(value, budget.text):
         return ["request", *request]
+    if named := named_fields(value):
+        fields = {name: _pack(item, depth, budget) for name, item in named.items()}
+        return ["object", _name_of(SimpleNamespace), fields]
     return public_data.stand_in(value)
 
 
@@ -365,8 +372,10 @@ def _set_cause(error: BaseException, state: dict[str, Any]) -> None:
 
 def _set_attributes(target: object, packed: dict[str, Any]) -> None:
     for name, value in packed.items():
+        # Django's ValidationError lists itself, and its methods rely on that.
+        lists_itself = name == "error_list" and value == ["list", public_data.stand_in(target)]
         with suppress(AttributeError, TypeError):  # read-only
-            object.__setattr__(target, name, _unpack(value))
+            object.__setattr__(target, name, [target] if lists_itself else _unpack(value))
 
 
 def _validation_error(kind: Any, state: dict[str, Any]) -> Exception:

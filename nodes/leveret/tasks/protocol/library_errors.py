@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, Final
 from urllib.parse import urlsplit, urlunsplit
 
-from leveret.tasks.support.public_data import peek, public_attributes
+from leveret.tasks.support.public_data import is_lazy_text, peek, public_attributes
 
 RESPONSE_TEXT_LENGTH_MAX: Final = 64 * 1024
 _SECRET_HEADER_PATTERN: Final = re.compile(
@@ -22,6 +22,14 @@ _SECRET_HEADER_PATTERN: Final = re.compile(
 )
 _CHARSET_PATTERN: Final = re.compile(r"charset=\"?([\w-]+)", re.IGNORECASE)
 _AWS_ERROR_FIELDS: Final = {"Code", "Message", "Type", "QueryErrorCode", "BucketName", "Key"}
+_POSTGRES_FIELDS: Final = b"SVCMDHstcdn"
+"""The protocol's letters for severity, code, message, detail, hint, and the objects' names."""
+_NAMED_FIELDS: Final[dict[tuple[str, str], tuple[str, ...]]] = {
+    ("aiohttp", "ConnectionKey"): ("host", "port", "is_ssl", "ssl"),
+    ("tenacity", "Future"): ("attempt_number",),
+    ("tornado", "HTTPResponse"): ("code", "reason"),
+    ("yaml", "Mark"): ("name", "index", "line", "column"),
+}
 
 
 def error_attributes(error: BaseException, text: str) -> tuple[dict[str, Any], list[str]]:
@@ -43,7 +51,25 @@ def error_attributes(error: BaseException, text: str) -> tuple[dict[str, Any], l
         public["params"] = None
     if "botocore" in packages and isinstance(public.get("response"), dict):
         public["response"] = _aws_response(public["response"])
+    if "psycopg" in packages and (info := peek(error, "_info")) is not None:
+        read = info.get if isinstance(info, dict) else info.error_field
+        public["_info"] = {letter: read(letter) for letter in _POSTGRES_FIELDS}  # for `diag`
+        public["_encoding"] = peek(error, "_encoding")
+    if "aiohttp" in packages and "_conn_key" in hidden:
+        public["_conn_key"] = peek(error, "_conn_key")  # for `host` and `port`
+    # A plural has no text until it gets its number.
+    message: Any = public.get("message")
+    params = public.get("params")
+    if is_lazy_text(message) and isinstance(params, dict) and not str(message):
+        public["message"] = (message % params).replace("%", "%%")
     return public, [name for name in hidden if name not in public]
+
+
+def named_fields(value: object) -> dict[str, Any]:
+    """Return the fields that handlers use of a library's object, if any are known."""
+    kind = type(value)
+    names = _NAMED_FIELDS.get((kind.__module__.partition(".")[0], kind.__name__), ())
+    return {name: peek(value, name) for name in names}
 
 
 def _aws_response(response: dict[str, Any]) -> dict[str, Any]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import copyreg
 from collections.abc import Mapping
 from contextlib import suppress
+from pickle import dumps, loads
 from typing import Any, Final
 
 from leveret.tasks.exceptions import rebuilt
@@ -100,6 +101,15 @@ def task_error_state(error: BaseException) -> str | None:
         return error_state(error, only_text=safe_text(error)[: TASK_STATE_SIZE // 2])
 
 
+def survives_pickle(copy: BaseException, error: BaseException) -> bool:
+    """Return whether a copy of an exception still has its class and text after pickling."""
+    try:
+        arrived = loads(dumps(copy))  # noqa: S301 - our own bytes
+        return type(arrived) is type(error) and str(arrived) == safe_text(error)
+    except Exception:  # noqa: BLE001 - pickling may raise anything
+        return False
+
+
 def with_smaller_state(stored: dict[str, Any], size: int = 0) -> dict[str, Any]:
     """Return a serialized exception whose state is cut to about `size` characters, or is brief."""
     size = max(size, BRIEF_STATE_SIZE)
@@ -154,4 +164,8 @@ def exception_from_dict(stored: Mapping[str, Any]) -> BaseException:
             if list(constructed.args) != list(args) or isinstance(restored, ExceptionGroup):
                 return restored
             add_state(constructed, state)
+            try:
+                str(constructed)
+            except Exception:  # noqa: BLE001 - its text needs something that wasn't stored
+                return restored
     return constructed

@@ -13,17 +13,26 @@ from contextlib import suppress
 from datetime import date, time, timedelta
 from decimal import Decimal
 from enum import Enum
+from fractions import Fraction
 from inspect import getattr_static
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import PurePath
 from types import MemberDescriptorType, NoneType, WrapperDescriptorType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 DEPTH_MAX: Final = 12
+STORED_AS_REPR: Final = (
+    *(complex, Fraction, range, type),
+    *(IPv4Address, IPv4Network, IPv6Address, IPv6Network),
+)
 _SCALARS: Final = (
+    *STORED_AS_REPR,
     *(NoneType, str, bytes, bytearray, int, float, Decimal),
     *(date, time, timedelta, UUID, PurePath, Enum),
 )
+_FIELD_CLASSES: Final = MemberDescriptorType, type(vars(NamedTuple("_Row", [("x", int)]))["x"])
+"""The descriptors of slots and of a named tuple's fields, which only return a value."""
 _GETTER_CODE: Final = (lambda self: self._name).__code__.co_code
 
 
@@ -42,7 +51,13 @@ def stand_in(value: object) -> str:
 
 def is_scalar(value: object) -> bool:
     """Return whether a value is plain data without parts."""
-    return issubclass(type(value), _SCALARS)
+    return issubclass(type(value), _SCALARS) or is_lazy_text(value)
+
+
+def is_lazy_text(value: object) -> bool:
+    """Return whether this is a text that Django translates when it is shown."""
+    kind = type(value)
+    return kind.__name__ == "__proxy__" and kind.__module__ == "django.utils.functional"
 
 
 def collection_class(value: object) -> Any:
@@ -50,6 +65,8 @@ def collection_class(value: object) -> Any:
     kind = type(value)
     # A tuple with its own `repr` may hide an item, as SQLAlchemy's URL hides the password.
     if issubclass(kind, tuple):
+        if kind.__module__.startswith("aiohttp."):  # its errors hold a proxy's password in one
+            return None
         return (
             tuple if getattr(kind.__repr__, "__module__", None) in {None, "collections"} else None
         )
@@ -94,7 +111,7 @@ def peek(value: object, name: str) -> Any:
     found = getattr_static(value, name, None)
     if (returned := _returned_attribute(found)) is not None:
         found = getattr_static(value, returned, None)
-    if type(found) is MemberDescriptorType:
+    if type(found) in _FIELD_CLASSES:
         with suppress(AttributeError, TypeError):
             return found.__get__(value)
     return None if hasattr(type(found), "__get__") else found
