@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import asynccontextmanager
 
 import pytest
@@ -198,3 +199,39 @@ async def test_a_cancel_overtakes_the_other_runs_of_its_workflow(kind, name, mon
         assert shop.log.count("worked") < 20
         await trio.sleep(30)
     assert shop.log.count("worked") == 40
+
+
+async def test_a_cancel_overtakes_the_functions_that_wait_for_a_thread(monkeypatch) -> None:
+    monkeypatch.setattr("leveret.tasks.worker.worker.STEP_THREADS_MAX", 1)
+    shop = Shop()
+    may_end = threading.Event()
+    cleaning_up = trio.Event()
+
+    def work(name):
+        assert may_end.wait(60)
+        shop.log.append(name)
+
+    @shop.app.workflow(name="job")
+    async def job(flow, name):
+        try:
+            await flow.call(work, name)
+        except Cancelled:
+            cleaning_up.set()
+            await flow.call(work, "released")
+            raise
+
+    async with open_shop(shop):
+        try:
+            runs = [await job.start_async(name, name) for name in "abc"]
+            await trio.sleep(1)
+            last = await job.start_async("last", "last")
+            await trio.sleep(1)
+            await last.cancel_async()
+            with trio.fail_after(AT_ONCE_S):
+                await cleaning_up.wait()
+            await trio.sleep(1)
+        finally:
+            may_end.set()
+        for run in runs:
+            await run
+    assert (shop.log[1], len(shop.log)) == ("released", 4)

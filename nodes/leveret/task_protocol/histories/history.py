@@ -44,6 +44,8 @@ class History:
         """The records that are needed to replay the workflow's code."""
         self.steps: dict[str, Record] = {}
         """The first record of each step, by step ID."""
+        self.was_cancelled = False
+        """Whether the run has ever got a cancel, even if a retry has taken that back."""
         self.results: dict[str, Record] = {}
         self.closed_steps: dict[str, Record] = {}
         self.versions: dict[str, Record] = {}
@@ -212,6 +214,7 @@ class History:
         self._event_count += 1
         record.position = self._event_count
         self.events.append(record)
+        self.was_cancelled |= record.kind == records.CANCEL
         if record.kind == records.CANCEL and record.reason == records.TERMINATE:
             self.terminating_cancel = self.terminating_cancel or record
         if record.kind == records.CANCEL and record.name == records.FORCED_CANCEL:

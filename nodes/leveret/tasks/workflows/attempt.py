@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Generator
 from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import lru_cache, partial
-from typing import Any
+from typing import Any, Protocol
 
 import trio
 
@@ -34,9 +34,15 @@ from .errors import CANCELLED_MESSAGE, Cancelled, TimedOut, as_exception
 from .scheduler import Step
 from .writer import RunWriter
 
-ThreadRunner = Callable[[Callable[[], Any]], Awaitable[Any]]
 FailureReporter = Callable[[Request, str, BaseException], Awaitable[None]]
 """Reports a failed step or run like a failed task. The text says which step or run it is."""
+
+
+class ThreadRunner(Protocol):
+    """Runs a function in a thread, once one is free."""
+
+    def __call__(self, function: Callable[[], Any], /, *, goes_first: bool) -> Awaitable[Any]:
+        """goes_first: don't wait for the functions that came earlier."""
 
 
 class Attempt:
@@ -51,7 +57,7 @@ class Attempt:
         step: Step,
         key: str,
         writer: RunWriter,
-        in_thread: ThreadRunner,
+        in_thread: Callable[[Callable[[], Any]], Awaitable[Any]],
         *,
         may_begin: Callable[[], bool],
         may_skip: bool,
@@ -95,8 +101,12 @@ class Attempt:
         return RunningWork(self, report, self._heartbeat_count) if self._has_begun else None
 
     def cancel(self) -> None:
-        """Let the function find out that it should stop."""
-        self._should_stop = True
+        """Let the function find out that it should stop, or skip it if it hasn't begun."""
+        with self._begin_lock:
+            self._should_stop = True
+            is_skipped = self._may_skip and not self._has_begun
+        if is_skipped:
+            self.interrupt()
 
     def abandon(self) -> None:
         """Stop waiting for the function. A coroutine is cancelled, but a thread runs on."""

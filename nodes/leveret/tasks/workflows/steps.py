@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from heapq import heappop, heappush
 from itertools import islice
 from typing import Any, Final, cast
@@ -306,7 +307,7 @@ class StepExecutor:
             step,
             key,
             self._writer,
-            self._in_thread,
+            partial(self._in_thread, goes_first=self._history.was_cancelled),
             may_begin=self._may_begin,
             may_skip=may_skip,
             tenant=self._tenant,

@@ -99,7 +99,7 @@ async def _end_steps(context: NodeContext, vhost: str, runs: Collection[str]) ->
             with suppress(OperationError):  # The other runs needn't wait for this one's leader.
                 history = await load_history(context, run)
                 steps.update(_open_task_steps(run, history))
-                if any(event.kind == records.CANCEL for event in history.events):
+                if history.was_cancelled:
                     cancelled.append(name)
     await _hurry(context, vhost, cancelled)
     revoked = await find_revoked(context, vhost, steps)

@@ -116,15 +116,22 @@ class ThreadPool:
         self.wakeup_count = 0
         """The number of times that a thread was started or woken."""
 
-    async def run(self, function: Callable[[], T], may_defer: Callable[[], bool] = bool) -> T:
+    async def run(
+        self,
+        function: Callable[[], T],
+        may_defer: Callable[[], bool] = bool,
+        *,
+        goes_first: bool = False,
+    ) -> T:
         """Run `function` in a thread. If cancelled, drop the job or abandon its thread.
 
         may_defer: called in the thread after the function. If it returns true, the result may be
             returned up to `STORE_DELAY_S` late, so the loop wakes once for several jobs.
+        goes_first: take the next free thread, before the jobs that are already waiting.
         """
         job = _Job(function, may_defer)
         with self._lock:
-            self._job_queue.append(job)
+            (self._job_queue.appendleft if goes_first else self._job_queue.append)(job)
         self._add_thread_if_needed()
         if self._finished_jobs and not self._is_loop_notified and not self._is_timer_set:
             # The thread that deferred reporting the finished jobs will take the new job, and may be
