@@ -152,4 +152,5 @@ def test_whatever_the_package_imports_is_a_declared_dependency():
     packages = metadata.packages_distributions()
     needed = {canonicalize_name(one) for name in imported for one in packages.get(name, [])}
 
-    assert set() == needed - declared - {"leveret", "pytest"}  # pytest loads the plug-in
+    # pytest loads the plugin, which loads its trio fixtures only if pytest-trio is active.
+    assert set() == needed - declared - {"leveret", "pytest", "pytest-trio"}
