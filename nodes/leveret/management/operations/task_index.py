@@ -44,6 +44,8 @@ class StepTaskIndex:
         self._places: dict[str, list[tuple[int, int]]] = {}
         """For each ID, the queue's uid and the sequence number of each message."""
         self._next_sequences: dict[int, int] = {}
+        self._leader_epochs: dict[int, int] = {}
+        """By shard. Another leader may have given an uncommitted message's number to a new one."""
         self._updated_s = -math.inf
         self._lock = trio.Lock()
 
@@ -58,6 +60,9 @@ class StepTaskIndex:
     async def update(self) -> None:
         """Read the new messages. After a cancellation, the next call continues from there."""
         async with self._lock:
+            shards = self._services.logs.shards
+            if any(shards[shard].leader_epoch != at for shard, at in self._leader_epochs.items()):
+                self._clear()
             if trio.current_time() < self._updated_s + FRESH_S:
                 return
             async for id_ in paced(list(self._places)):
@@ -73,7 +78,13 @@ class StepTaskIndex:
     def drop_if_unused(self) -> None:
         """Free the memory, unless the index was used recently."""
         if trio.current_time() > self._updated_s + KEEP_S > -math.inf and not self._lock.locked():
-            self._places, self._next_sequences, self._updated_s = {}, {}, -math.inf
+            self._clear()
+
+    def _clear(self) -> None:
+        self._places = {}
+        self._next_sequences = {}
+        self._leader_epochs = {}
+        self._updated_s = -math.inf
 
     def _read_next(self, queue: Queue) -> None:
         state, first = (
@@ -83,7 +94,10 @@ class StepTaskIndex:
         if state is None or (found := next(state.live_from(first), None)) is None:
             return
         sequence, location = found
-        record = Record(read_record(self._services.logs.log_for(queue), location))
+        log = self._services.logs.log_for(queue)
+        if queue.shard:
+            self._leader_epochs.setdefault(queue.shard, log.leader_epoch)
+        record = Record(read_record(log, location))
         self._next_sequences[queue.uid] = sequence + 1
         octets = bytes(record.octets[:READ_BYTES_MAX])
         if (ids := _awaited_ids(record.header, octets)) and not _is_parked(record, queue):
