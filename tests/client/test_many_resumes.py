@@ -8,7 +8,9 @@ import pytest
 import trio
 
 from leveret.actors import require_task
+from leveret.broker.channels import channel as channel_module
 from leveret.broker.channels.operations import sessions
+from leveret.broker.connections import reader
 from leveret.client import connect
 from leveret.extensions.resumption import GRACE_S
 from leveret.testing import cluster
@@ -16,16 +18,17 @@ from tests.support.calls import counting_lines
 from tests.support.client.links import Link
 
 RESUME_S = 2
+IN_FLIGHT_BYTES_MIN = 64 * 1024
 
 
 @asynccontextmanager
-async def gateway(count, *, nodes=1, shared_prefetch=0):
+async def gateway(count, *, nodes=1, shared_prefetch=0, settings=None):
     """Yield a channel that holds one message of each queue, and a rival for the last queue."""
     names = [f"device-{number}" for number in range(count)]
     link = Link()
     async with AsyncExitStack() as stack:
         enter = stack.enter_async_context
-        group = await enter(cluster(nodes))
+        group = await enter(cluster(nodes, settings=settings))
         await trio.sleep(5)  # until the nodes have agreed on their format
         other = await enter((await enter(connect(group.url))).channel())
         connection = await enter(connect(group.url, dial=link.dial, rng=Random(1)))
@@ -116,3 +119,17 @@ async def test_an_ack_of_several_messages_costs_the_same_beside_many_consumers(a
             return lines.total()
 
     assert await lines_beside(4) == await lines_beside(12)
+
+
+async def test_the_grace_lasts_if_the_resumes_exceed_the_limit_of_their_connection(
+    autojump_clock, monkeypatch, slow_resumes
+):
+    monkeypatch.setattr(channel_module, "MESSAGE_OVERHEAD_BYTES", IN_FLIGHT_BYTES_MIN // 4)
+    monkeypatch.setattr(reader, "READ_BYTES", 256)
+    async with gateway(12, settings={"limits.in_flight_bytes": IN_FLIGHT_BYTES_MIN}) as scene:
+        scene.link.cut()
+        await trio.sleep(1)
+        await scene.channel.wait_resumed()
+
+        assert 0 == scene.rival.buffered
+        assert all(await scene.channel.check_held(scene.messages))

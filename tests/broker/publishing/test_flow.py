@@ -234,3 +234,18 @@ async def test_a_light_client_waits_only_for_its_own_messages(autojump_clock: Mo
             flow.on_batch_complete(batch)
 
     assert not await goes(flow)
+
+
+def test_reading_ahead_ends_with_its_backlog_and_leaves_half_of_the_budget() -> None:
+    flow = FlowControl(100, budget=InFlightBudget(1000))
+    throttled = []
+    for _ in range(3):
+        flow.charge(200)
+        flow.read_ahead()
+        throttled.append(flow.is_throttled)
+    assert [False, False, True] == throttled
+
+    flow.release(600)
+    assert not flow.is_throttled
+    flow.charge(101)
+    assert flow.is_throttled

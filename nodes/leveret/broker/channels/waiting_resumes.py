@@ -47,6 +47,8 @@ class WaitingResumes:
 
     def add(self, payload: bytes) -> None:
         """Note that a request has begun to wait."""
+        if _decode_resume(payload) is not None:
+            self._channel.connection.flow.read_ahead()  # An unread resume would get no extension.
         self._counts[payload] += 1
         if payload not in self._due_s:
             self._due_s[payload] = -math.inf
@@ -85,11 +87,7 @@ class WaitingResumes:
     def _extend(self, payload: bytes) -> bool:
         """Restart the grace period that a request is about. Return False if there is none."""
         channel = self._channel
-        try:
-            request = decode_request(payload)
-        except (ValueError, RecursionError):
-            return False  # It gets its error when its turn comes.
-        if not isinstance(request, Resume | Extend | Announce):
+        if (request := _decode_resume(payload)) is None:
             return False
         queue = channel.services.catalog.model.queue(channel.vhost, request.queue)
         if queue and has_sessions(queue) and channel.services.supports_format(Format.SESSIONS):
@@ -101,3 +99,12 @@ class WaitingResumes:
             extension.is_withdrawn = True  # A later leader starts a grace period anyway.
             send_to_queue(channel.connection, queue.uid, extension)
         return True
+
+
+def _decode_resume(payload: bytes) -> Resume | Extend | Announce | None:
+    """Return a request if it restarts a grace period."""
+    try:
+        request = decode_request(payload)
+    except (ValueError, RecursionError):
+        return None  # It gets its error when its turn comes.
+    return request if isinstance(request, Resume | Extend | Announce) else None

@@ -74,6 +74,7 @@ class FlowControl:
         "_light_wait",
         "_partial_bytes_at_last_check",
         "_queued_bytes",
+        "_read_ahead_bytes",
         "_resumed",
         "_stalled_checks",
         "_transaction_bytes",
@@ -132,6 +133,8 @@ class FlowControl:
 
         This excludes batches, which release their own bytes when they complete."""
         self._queued_bytes = 0
+        self._read_ahead_bytes = 0
+        """The part of `_charged_bytes` that doesn't count against this connection's limit."""
         self.unfinished_bytes = 0
         """The total size of the messages that have been only partly received."""
         self.on_partial_message: Callable[[], None] = _do_nothing
@@ -180,8 +183,16 @@ class FlowControl:
         if is_published:
             self._mark_as_publisher()
 
+    def read_ahead(self) -> None:
+        """Keep reading behind the current backlog, while half of the shared budget is free."""
+        if self.budget.used_bytes < self.budget.bytes_max // 2:
+            self._read_ahead_bytes = self._charged_bytes
+            self._resume_if_possible()
+
     def release(self, size_bytes: int) -> None:
         """Release bytes that were charged earlier and have now been handled."""
+        if self._read_ahead_bytes:
+            self._read_ahead_bytes = max(self._read_ahead_bytes - size_bytes, 0)
         self._charged_bytes -= size_bytes
         self.budget.release(size_bytes)
         self.in_flight_bytes -= size_bytes
@@ -212,7 +223,7 @@ class FlowControl:
         self._stalled_checks = 0
         self.budget.charge(size_bytes)
         self.in_flight_bytes += size_bytes
-        if self.in_flight_bytes > self.in_flight_bytes_max:
+        if self.in_flight_bytes - self._read_ahead_bytes > self.in_flight_bytes_max:
             self._stop_reading()
         if batch.sender is BROKER_IDENTITY:
             return  # Its memory must be bounded, but an alarm mustn't block the client for it.
@@ -407,7 +418,7 @@ class FlowControl:
 
     def _add_in_flight(self, size_bytes: int) -> None:
         self.in_flight_bytes += size_bytes
-        if self.in_flight_bytes > self.in_flight_bytes_max:
+        if self.in_flight_bytes - self._read_ahead_bytes > self.in_flight_bytes_max:
             self._stop_reading()
 
     def _mark_as_publisher(self) -> None:
@@ -426,7 +437,8 @@ class FlowControl:
             self._resumed = trio.Event()
 
     def _resume_if_possible(self) -> None:
-        if not self._is_blocked_by_alarm and self.in_flight_bytes <= self.in_flight_bytes_max // 2:
+        counted_bytes = self.in_flight_bytes - self._read_ahead_bytes
+        if not self._is_blocked_by_alarm and counted_bytes <= self.in_flight_bytes_max // 2:
             self._is_reading_stopped = False
             if self._resumed is not None:
                 self._resumed.set()

@@ -32,6 +32,7 @@ from leveret.broker.channels.owner_checks import parse_owner
 from leveret.broker.channels.state import Pipeline
 from leveret.broker.channels.transaction import AckOutcome
 from leveret.broker.channels.waiting_resumes import WaitingResumes
+from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
@@ -116,8 +117,9 @@ class Amqp091Channel(Channel):
         if self._is_operation_running:
             if type(method) is spec.BasicRequest:
                 waiting = self._waiting_resumes = self._waiting_resumes or WaitingResumes(self)
+                weight = len(method.payload) // MESSAGE_OVERHEAD_BYTES
+                self._add_to_backlog(partial(waiting.remove, method.payload), count=weight)
                 waiting.add(method.payload)
-                self._add_to_backlog(partial(waiting.remove, method.payload), count=0)
             self._add_to_backlog(partial(self.receive_method, method))
             self.pipeline = Pipeline()
             return
