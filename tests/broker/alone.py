@@ -67,6 +67,9 @@ class Alone:
     def peers(self) -> set[int]:
         return set()
 
+    def may_user_return(self, uid: int, leader_epoch: int) -> bool:
+        return True
+
     def allowance_ms(self, uid: int, consumer: object, within_ms: int) -> int:
         return 0
 

@@ -149,6 +149,9 @@ class Node:
     def format(self) -> QueueFormat:
         return QueueFormat(lambda: NEWEST_FORMAT)
 
+    def may_user_return(self, uid: int, leader_epoch: int) -> bool:
+        return True
+
     def allowance_ms(self, uid: int, consumer: object, within_ms: int) -> int:
         return 0
 

@@ -179,12 +179,15 @@ class Account:
         "_used",
         "_waited_s",
         "_waiting_since_s",
+        "is_lost",
         "vhost",
         "waiting_count",
     )
 
     def __init__(self, vhost: str = ANY_VHOST) -> None:
         self.vhost = vhost
+        self.is_lost = False
+        """Whether the connection has ended without the client's consent, so it may return."""
         self.waiting_count = 0
         self._waited_s = self._waiting_since_s = 0.0
         # Most clients never wait, so these are created on demand.

@@ -87,6 +87,8 @@ class ActorDirectory:
         self.actor_states: dict[int, QueueActorState] = {}
         self.queue_users: dict[int, WeakSet[Account]] = {}
         """The clients of this node that have used each queue with `x-expires`."""
+        self.sole_users: dict[int, tuple[Account, int]] = {}
+        """For those that only their creator has used here, it and the leader epoch at that time."""
         self.idle_listeners: list[Callable[[int], None]] = []
         """Each is called with the uid of a queue whose actor has stopped because it was idle."""
         self.change_watches: dict[int, set[int]] = {}
@@ -181,8 +183,11 @@ class ActorDirectory:
         actor_state = self.actor_states.get(uid)
         return None if actor_state is None else actor_state.consumers.get(consumer_number)
 
-    def add_queue_user(self, uid: int, account: Account) -> None:
-        """Keep a queue from expiring while this client waits for the node."""
+    def add_queue_user(self, uid: int, account: Account, created_epoch: int | None = None) -> None:
+        """Keep a queue from expiring while this client waits for the node.
+
+        created_epoch: the leader epoch of the queue's log, if the client has just created it.
+        """
         if (actor_state := self.actor_states.get(uid)) is not None:
             features = actor_state.features
         elif (queue := self._services.catalog.model.queue_by_uid(uid)) is not None:
@@ -190,7 +195,16 @@ class ActorDirectory:
         else:
             return
         if features.expires_ms is not None:
+            if created_epoch is not None and uid not in self.queue_users:
+                self.sole_users[uid] = account, created_epoch
+            elif uid in self.sole_users and self.sole_users[uid][0] is not account:
+                del self.sole_users[uid]
             self.queue_users.setdefault(uid, WeakSet()).add(account)
+
+    def may_user_return(self, uid: int, leader_epoch: int) -> bool:
+        """Return False if no client of this node can be reconnecting to a queue."""
+        account, created_epoch = self.sole_users.get(uid, (None, 0))
+        return account is None or account.is_lost or created_epoch != leader_epoch
 
     def consumers(self, uid: int) -> list[LocalConsumer]:
         """Return all consumers of a queue on this node."""
@@ -294,6 +308,7 @@ class ActorDirectory:
         ref = self.queue_actors.pop(uid, None)
         self.actor_states.pop(uid, None)
         self.queue_users.pop(uid, None)
+        self.sole_users.pop(uid, None)
         self._quarantine_errors.pop(uid, None)
         if ref is not None:
             tell(ref, QueueDeleted())

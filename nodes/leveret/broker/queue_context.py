@@ -63,6 +63,7 @@ class NodeQueueContext:
         self.sync_barrier = services.sync_barrier
         self.clock_corrections = services.clock_corrections
         self.allowance_ms = services.client_waits.allowance_ms
+        self.may_user_return = services.directory.may_user_return
         self.now_ms = services.now_ms
         self.random_bytes = services.random_bytes
         # Unlike a lambda, this adds no Python call to each check.

@@ -117,6 +117,7 @@ class ConnectionActor(Actor[object], Generic[C]):
         "_hang_up",
         "_hangs_up_after_send",
         "_has_crashed",
+        "_is_close_requested",
         "_is_closed",
         "_is_closing",
         "_is_monitoring_slow_reader",
@@ -184,7 +185,7 @@ class ConnectionActor(Actor[object], Generic[C]):
         self._channels_with_buffered_deliveries: dict[int, Channel] = {}
         self._blocked_reason: str | None = None
         self._sent_blocked_reason: str | None = None
-        self._is_closing = False
+        self._is_closing = self._is_close_requested = False
         """Whether the client has been notified that the connection is closing."""
         self._hangs_up_after_send = False
         self._is_closed = False
@@ -652,6 +653,7 @@ class ConnectionActor(Actor[object], Generic[C]):
             AmqpError: see `_wait_stored`.
         """
         await self._wait_stored(*self._channels.values())
+        self._is_close_requested = True
         with trio.move_on_after(CLOSE_TIMEOUT_S):
             for channel in list(self._channels.values()):
                 await channel.wait_idle()
@@ -714,6 +716,7 @@ class ConnectionActor(Actor[object], Generic[C]):
 
         The garbage collector rarely looks at old objects; see `node/machine/garbage.py`.
         """
+        self.flow.account.is_lost = not self._is_close_requested
         for timer in self._timers:
             timer.cancel()
         self._timers = ()

@@ -229,6 +229,9 @@ class QueueContext(Protocol):
     def allowance_ms(self, uid: int, consumer: tuple[int, int] | None, within_ms: int) -> int:
         """See `ClientWaits.allowance_ms`."""
 
+    def may_user_return(self, uid: int, leader_epoch: int) -> bool:
+        """See `ActorDirectory.may_user_return`."""
+
     def is_delay_queue_needed(self, uid: int) -> bool:
         """Return whether a delay queue has messages, or its exchange exists."""
 

@@ -71,9 +71,13 @@ async def declare_queue_passively(
     return queue
 
 
-def _note_declared(channel: ChannelState, queue: Queue) -> None:
+def _note_declared(channel: ChannelState, queue: Queue, *, is_new: bool = False) -> None:
     channel.last_declared_queue = queue.name
-    channel.services.directory.add_queue_user(queue.uid, channel.connection.flow.account)
+    services = channel.services
+    epoch = None
+    if is_new:
+        epoch = services.logs.shards[queue.shard].leader_epoch if queue.shard else 0
+    services.directory.add_queue_user(queue.uid, channel.connection.flow.account, epoch)
 
 
 def _prefer_local_shard(channel: ChannelState, command: DeclareQueue) -> DeclareQueue:
@@ -149,7 +153,7 @@ async def declare_queue(
         result = await submit_queue_declaration(channel, _prefer_local_shard(channel, command))
         current = cast("Queue", result.entity)
         if result.outcome == "created":
-            _note_declared(channel, current)
+            _note_declared(channel, current, is_new=True)
             return current, True
     else:
         await check_permission(channel, "queue", name, "configure")

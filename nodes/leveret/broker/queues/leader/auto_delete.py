@@ -51,7 +51,7 @@ class AutoDeleter:
         self._context = context
         self.last_used_ms = log.now_ms()
         """When a client last used the queue."""
-        self.has_lost_consumer = False
+        self.has_lost_consumer = self._has_remote_user = False
         self._grace_started_ms: int | None = None
         """The start of the period after which the queue is deleted if it has no consumer."""
         self._is_auto_delete_deferred = self._is_needed = False
@@ -62,6 +62,11 @@ class AutoDeleter:
         """Apply new features. The queue's idle time restarts."""
         self._features = features
         self.on_consumers_changed()
+
+    def on_used(self, node: int) -> None:
+        """Restart the idle time, because of a request from a client of `node`."""
+        self.last_used_ms = self._log.now_ms()
+        self._has_remote_user |= node != self._context.node
 
     def on_consumers_changed(self) -> None:
         """Restart the idle time, and look at the consumers at the next flush."""
@@ -132,10 +137,13 @@ class AutoDeleter:
             )
 
     def _allowance_ms(self, now_ms: int) -> int:
-        """Return how long a new client, or one that has used the queue, may have had to wait."""
+        """Return how long a client that has used the queue may have had to wait, or to log in."""
         allowance_ms = current_fair_queue().allowance_ms(self._features.vhost)
         if self._features.expires_ms is None:
             return allowance_ms
+        may_return = self.has_lost_consumer or self._has_remote_user
+        if not (may_return or self._context.may_user_return(self._uid, self._leader_epoch)):
+            allowance_ms = 0
         idle_ms = now_ms - self.last_used_ms
         return max(allowance_ms, self._context.allowance_ms(self._uid, None, idle_ms))
 

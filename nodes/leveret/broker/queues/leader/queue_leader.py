@@ -783,7 +783,8 @@ class QueueLeader(Leader):
             case protocol.ReleaseSettled() | protocol.Reported():
                 self.release_acked(node, message.sequences)
             case protocol.Get():
-                self.polled_ms = self.auto_deleter.last_used_ms = self._log.now_ms()
+                self.auto_deleter.on_used(node)
+                self.polled_ms = self.auto_deleter.last_used_ms
                 holder = consumer or self._add_get_consumer(node, message)
                 self._waiting.add(Kind.GET, partial(self._handle_get, holder, message.request))
             case protocol.GetCounts():
@@ -791,7 +792,7 @@ class QueueLeader(Leader):
                     self.on_submitted(node, message.boot, message.counts)
                 kind = _COUNT_KINDS.get(type(message), Kind.PEEK)
                 if kind is Kind.DECLARE:
-                    self.auto_deleter.last_used_ms = self._log.now_ms()
+                    self.auto_deleter.on_used(node)
                 self._waiting.add(kind, partial(self._handle_count, node, message))
             case protocol.DeliveriesWritten() if consumer:
                 if consumer.attachment == message.attachment:
@@ -865,7 +866,7 @@ class QueueLeader(Leader):
                 if self._keeper and not self._state.cleared:
                     self._sessions.release_unclaimed(message.first_undelivered)
             case protocol.Purge():
-                self.auto_deleter.last_used_ms = self._log.now_ms()
+                self.auto_deleter.on_used(node)
                 self._waiting.add(Kind.PURGE, partial(self._purge, node, message))
             case protocol.SessionReported() if consumer:
                 if consumer.attachment == message.attachment:
