@@ -184,7 +184,7 @@ class FlowControl:
             self._mark_as_publisher()
 
     def read_ahead(self) -> None:
-        """Keep reading behind the current backlog, while half of the shared budget is free."""
+        """Keep reading despite the current backlog, while half of the shared budget is free."""
         if self.budget.used_bytes < self.budget.bytes_max // 2:
             self._read_ahead_bytes = self._charged_bytes
             self._resume_if_possible()
