@@ -32,9 +32,9 @@ from leveret.broker.channels.owner_checks import parse_owner
 from leveret.broker.channels.state import Pipeline
 from leveret.broker.channels.transaction import AckOutcome
 from leveret.broker.channels.waiting_resumes import WaitingResumes
-from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.direct_reply_to import REPLY_QUEUE
+from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
 from leveret.broker.queues.messages import SessionWanted
 from leveret.broker.stream_arguments import is_stream
