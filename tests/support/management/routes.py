@@ -217,7 +217,7 @@ administrators  204 POST   /api/all-configuration
 members         200 GET    /api/tasks/{vhost}
 members         200 POST   /api/tasks/{vhost}
 members         400 POST   /api/tasks/{vhost}/events
-members         404 POST   /api/tasks/{vhost}/{id}/revoke
+members         204 POST   /api/tasks/{vhost}/{id}/revoke
 
 viewers         200 GET    /api/failed-calls/{vhost}
 members         200 GET    /api/failed-calls/{vhost}/{queue}

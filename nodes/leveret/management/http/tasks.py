@@ -41,6 +41,7 @@ from leveret.task_protocol.events import EXCHANGE, Task, Worker
 from leveret.task_protocol.ids import new_untagged_id
 from leveret.task_protocol.names import (
     CHORD_QUEUE_PREFIX,
+    REQUEST_EXCHANGE,
     RESULT_STREAM,
 )
 from leveret.task_protocol.revocations import STORED
@@ -196,7 +197,9 @@ async def revoke_task(
             "signal": "SIGTERM",
             STORED: is_stored,
         }
-        await broadcast_command(channel, "revoke", arguments, timeout_s=COMMAND_EXPIRY_S)
+        # After a restart, the exchange is missing until a worker has reconnected.
+        if context.catalog.model.exchange(vhost, REQUEST_EXCHANGE) is not None:
+            await broadcast_command(channel, "revoke", arguments, timeout_s=COMMAND_EXPIRY_S)
         if not revoked.is_released:
             await revoked_calls.serve_revocations(channel.channel, Release([id]))
 
