@@ -177,8 +177,9 @@ def test_the_pages_name_only_source_files_and_folders_that_exist() -> None:
 
 
 def test_the_page_on_a_messages_path_names_only_methods_that_exist() -> None:
-    page = (ROOT / "docs/explanation/how-a-message-travels.md").read_text(encoding="utf-8")
-    files = [*ROOT.glob("cluster/**/*.py"), *ROOT.glob("nodes/leveret/broker/**/*.py")]
+    pages = ROOT.glob("docs/explanation/how-a-*-travels.md")
+    page = "".join(path.read_text(encoding="utf-8") for path in pages)
+    files = [*ROOT.glob("cluster/**/*.py"), *ROOT.glob("nodes/**/*.py")]
     classes = "".join(file.read_text(encoding="utf-8") for file in files).split("\nclass ")
     stops = re.findall(r"`([A-Z]\w+)\.(\w+)`", page)
     assert stops
