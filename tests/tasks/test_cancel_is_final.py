@@ -1,6 +1,5 @@
-"""Generated cancels at every moment of a call's life let no call start afterwards."""
+"""Generated cancels at every moment of a call's life: it never starts later, and ends once."""
 
-import json
 import random
 from collections import Counter
 from datetime import timedelta
@@ -8,12 +7,20 @@ from datetime import timedelta
 import pytest
 import trio
 
-from leveret.client import Properties, connect
+from leveret.broker.queues.leader.sessions import SessionKeeper
+from leveret.client import connect
+from leveret.management.task_services.revocations.store import RevocationStore
+from leveret.management.task_services.workflows import revoked_steps
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.result_reader import Report
 from leveret.tasks import chord, group
+from leveret.tasks.worker.claim import StartClaim
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
+from tests.tasks.endings.jobs import Action, Plan
+from tests.tasks.endings.scenario import broadcast, play, story_of_problems
+from tests.tasks.kills import in_new_process
 
 DAY_S = 86_400
 SHAPES = [
@@ -116,12 +123,6 @@ class Office:
         self.cancelled.add(id_)
 
 
-async def broadcast(channel, method, **arguments):
-    body = json.dumps({"method": method, "arguments": arguments}).encode()
-    properties = Properties(content_type="application/json")
-    await channel.publish(body, exchange="celery.pidbox", properties=properties)
-
-
 @pytest.mark.parametrize(("seed", "nodes"), [(1, 1), (2, 1), (3, 3)])
 async def test_no_call_starts_after_its_cancel(app, autojump_clock, monkeypatch, seed, nodes):
     epoch = clock.now()
@@ -163,3 +164,53 @@ async def test_no_call_starts_after_its_cancel(app, autojump_clock, monkeypatch,
     assert {} == Counter(office.started_late)
     spared = rounds.keys() - office.cancelled
     assert [] == [office.shapes[id_] for id_ in spared - office.finished]
+
+
+@pytest.mark.parametrize(
+    "seed", [0, 3, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(4, 40))]
+)
+def test_all_readers_and_follow_ups_agree_on_the_end_of_a_call(seed):
+    story = in_new_process(story_of_problems, seed)
+
+    assert not story, story
+
+
+def ignore_a_cancel_after_the_start(monkeypatch):
+    monkeypatch.setattr(StartClaim, "commit", lambda _: True)
+    return Plan("link", [Action("started", None, "caller", terminate=False)], ticks=5)
+
+
+def only_broadcast_a_terminate(monkeypatch):
+    announce = RevocationStore.announce
+    monkeypatch.setattr(RevocationStore, "announce", lambda *args: announce(*args[:-1], ""))
+    return Plan("alone", [Action("started", "short cut", "page", terminate=True)])
+
+
+def leave_a_cancelled_step_to_a_worker(monkeypatch):
+    monkeypatch.setattr(revoked_steps, "RETRY_DELAYS_S", ())
+    return Plan("run", [Action("sent", None, "run", terminate=False)], "backlog", ticks=1)
+
+
+def spare_a_lost_workers_calls_in_a_purge(monkeypatch):
+    monkeypatch.setattr(SessionKeeper, "mark_purged", lambda *args: args[-1])
+    return Plan("alone", [Action("started", "kill and purge", None, terminate=False)], "purged")
+
+
+def keep_a_failure_after_a_rerun(monkeypatch):
+    monkeypatch.setattr(Report, "replaces", lambda _, old: not (old and old.is_final))
+    return Plan("chain", [], ticks=1, fails=True, is_repaired=True)
+
+
+@pytest.mark.sample(cases=2)
+@pytest.mark.parametrize(
+    ("plant", "problem"),
+    [
+        (ignore_a_cancel_after_the_start, "wrong follow-ups have run"),
+        (only_broadcast_a_terminate, "a terminate was ignored"),
+        (leave_a_cancelled_step_to_a_worker, "its cancel waits for the backlog"),
+        (spare_a_lost_workers_calls_in_a_purge, "it started after its purge"),
+        (keep_a_failure_after_a_rerun, "its rerun had no effect"),
+    ],
+)
+def test_a_planted_mistake_is_found(monkeypatch, plant, problem):
+    assert problem in play(0, [plant(monkeypatch)] * 4).problems

@@ -59,10 +59,11 @@ class _Freezer(trio.abc.Instrument):
 class Life:
     """One worker from its start to its death."""
 
-    def __init__(self, app: App) -> None:
+    def __init__(self, app: App, **options: object) -> None:
         self._connection: Connection | None = None
         self._scope = trio.CancelScope()
-        self._worker = Worker(app, concurrency=4, heartbeats=False, connect_to=self._connect)
+        options = {"concurrency": 4, "heartbeats": False, **options}
+        self._worker = Worker(app, connect_to=self._connect, **options)
         self._away: trio.Event | None = None
         self.is_absent = False
 
@@ -89,6 +90,10 @@ class Life:
     @property
     def is_connected(self) -> bool:
         return self._connection is not None and self._connection.is_connected
+
+    @property
+    def is_killed(self) -> bool:
+        return self._scope.cancel_called
 
     def stop(self) -> None:
         """Have it finish its steps and end, as SIGTERM does."""
