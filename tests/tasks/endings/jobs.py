@@ -22,7 +22,7 @@ FAULTS = ("short cut", "long cut", "kill worker", "kill node", "purge", "kill an
 LONG_TICKS = 36
 """A function ticks once a second."""
 HEARING_TICKS = 6
-"""A connected worker has heard of a cancel after this many ticks."""
+"""A connected worker has received a cancel after this many ticks."""
 RUN_HEARING_TICKS = 28
 """A run's cancel may first have to wait until another worker has taken over the run."""
 
@@ -115,10 +115,10 @@ class Job:
     reporter: tuple[object, float] | None = None
     """The worker in which its function has last ended, and the time."""
     is_half_reported: bool = False
-    """Whether that worker was lost at once. What it had sent counts, but the call comes again."""
+    """Whether that worker was lost at once. Its sent messages count, but the call comes again."""
 
     outcomes: set[str] = field(default_factory=set)
-    """What its function has done: SUCCESS if it has returned, and FAILURE if it has raised."""
+    """SUCCESS if its function has returned, and FAILURE if it has raised."""
     must_be_revoked: bool = False
     follow_ups: Counter[str] = field(default_factory=Counter)
     ends: dict[str, str] = field(default_factory=dict)

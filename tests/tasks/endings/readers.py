@@ -1,4 +1,4 @@
-"""Every kind of reader, each of which names the end of a call or a run."""
+"""Asks every kind of reader for the end of a call or a run."""
 
 from __future__ import annotations
 

@@ -424,7 +424,7 @@ class Scenario:
             await self.request("POST", path, {"task": f"{queue}.repaired"})
         await self.settle()
         for job in self.jobs:
-            if job.is_rerun:  # Whoever has read the failure may keep it.
+            if job.is_rerun:  # A process that has read the failure may keep it.
                 job.ends.clear()
                 job.next_ends.clear()
 
