@@ -206,7 +206,7 @@ def test_the_guides_quote_only_messages_that_exist() -> None:
         if isinstance(node, ast.Constant) and isinstance(node.value, str)
     )
     quoted = set()
-    for page in (ROOT / "docs/guides").glob("*.md"):
+    for page in [*(ROOT / "docs/guides").glob("*.md"), ROOT / "docs/reference/data-folder.md"]:
         text = page.read_text(encoding="utf-8")
         spans = [span for _, span in re.findall(r"(`+)(.+?)\1", FENCE.sub("", text))]
         spans += re.findall(r"(?m)^leveret: (.*)", text)
