@@ -153,6 +153,15 @@ async def test_a_cancelled_run_gets_the_result_of_a_step_that_had_begun(acks_lat
     assert {"mine"} == shop.results
 
 
+async def test_a_cancelled_run_gets_the_result_if_only_the_worker_acknowledges_early() -> None:
+    shop, remote = Shop(), Shop(acks_late=False)
+    async with open_shop(shop) as here, printer(remote, here):
+        run = await shop.order.start_async("1", "mine", 15)
+        await trio.sleep(1)
+        await cancel(run, 15 + AT_ONCE_S)
+    assert {"mine"} == shop.results
+
+
 @pytest.mark.parametrize(
     ("path", "acks_late", "waits_s"),
     [("/contents", True, 0), ("", True, 0), ("/contents", True, 60), ("/contents", False, 0)],

@@ -41,6 +41,15 @@ class Announcer:
         self._epoch = 1
         self._channel: Channel | None = None
         self._cleanup = ExitStack()
+        self._pause = trio.CancelScope()
+        self._requests: list[trio.Event] = []
+
+    def hurry(self, attempts: list[Attempt]) -> trio.Event:
+        """Announce these running tasks now. Return the event that their queues know of them."""
+        self._long_attempts.update(attempts)
+        self._requests.append(trio.Event())
+        self._pause.cancel()
+        return self._requests[-1]
 
     async def run(self) -> None:
         """Keep the announcements up to date, until cancelled."""
@@ -56,14 +65,11 @@ class Announcer:
                 self._long_attempts |= self._running()  # Faults are what causes second copies.
 
     def _running(self) -> set[Attempt]:
-        return {
-            attempt
-            for attempt in self._registry.active
-            if attempt.delivery.is_resumable and not attempt.facts.acks_late
-        }
+        return {attempt for attempt in self._registry.active if attempt.needs_announcement}
 
     async def _poll(self) -> None:
         while True:
+            self._pause, request_count = trio.CancelScope(), len(self._requests)
             if self._long_attempts:
                 self._long_attempts.intersection_update(self._registry)
             if self._long_attempts:
@@ -72,8 +78,11 @@ class Announcer:
                 self._cleanup.close()
                 self._channel = None
                 self._sessions.clear()
+            for _ in range(request_count):
+                self._requests.pop(0).set()
             running = self._running()
-            await trio.sleep(POLL_INTERVAL_S)
+            with self._pause:
+                await trio.sleep(POLL_INTERVAL_S)
             self._long_attempts |= running
 
     async def _announce(self) -> None:

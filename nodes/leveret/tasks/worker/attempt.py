@@ -79,6 +79,11 @@ class Attempt:
         """After a cancel: the event that this worker has stored the end, or has given that up."""
 
     @property
+    def needs_announcement(self) -> bool:
+        """Whether nodes learn only from the `Announcer` that the task is running."""
+        return self.delivery.is_resumable and not self.facts.acks_late
+
+    @property
     def phase(self) -> Phase:
         """The phase. It is derived, so that a late thread can't undo the attempt's end."""
         if self.claim.has_stopped:

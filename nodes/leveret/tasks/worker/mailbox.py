@@ -69,7 +69,7 @@ class RevocationRead(Struct):
     message: Message
     is_applied: trio.Event = field(default_factory=trio.Event)
     unstored_ends: list[trio.Event] = []
-    """The actor's answer: `Attempt.end_stored` of the attempts that the revocation has hit."""
+    """The actor's answer: the events that the acknowledgement must wait for."""
 
 
 class Resize(Struct, frozen=True):

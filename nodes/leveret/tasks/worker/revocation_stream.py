@@ -105,7 +105,7 @@ async def publish_marker(channel: Channel, marker: str) -> None:
 
 
 def apply(worker: WorkerState, message: Message) -> list[trio.Event]:
-    """Apply an announcement, and return `Attempt.end_stored` of the attempts that it has hit."""
+    """Apply an announcement, and return the events that its acknowledgement must wait for."""
     registry, headers = worker.registry, message.headers
     signal = str(headers.get(SIGNAL_HEADER) or "")
     termination: dict[str, Any] = (
@@ -125,7 +125,10 @@ def apply(worker: WorkerState, message: Message) -> list[trio.Event]:
             worker.revocations.on_announced(ids, {}, signal, is_stored=_is_stored(message))
     except Exception as error:  # noqa: BLE001 - one bad message must not crash every worker
         log.warning("skipped a request to revoke tasks, because it cannot be read: %r", error)
-    return [attempt.end_stored for attempt in attempts if attempt.end_stored is not None]
+    events = [attempt.end_stored for attempt in attempts if attempt.end_stored is not None]
+    # A node ends a revoked step that it can't see. The run's app may not know that it acks early.
+    unseen = [step for step in attempts if step.end_stored is None and step.needs_announcement]
+    return [*events, worker.announcer.hurry(unseen)] if unseen else events
 
 
 def _is_stored(message: Message) -> bool:

@@ -355,7 +355,8 @@ class Worker(WorkerState):
         by_message = OwnershipByMessage(self, transport, held_messages, duplicates)
         fallback = OwnershipByTaskId(self, transport, held_messages, duplicates)
         background.start_soon(_run_with_restarts, transport.connection, fallback.leases.run)
-        background.start_soon(Announcer(transport, self.registry).run)
+        self.announcer = Announcer(transport, self.registry)
+        background.start_soon(self.announcer.run)
         self.on_older_worker = fallback.leases.on_older_worker
         return TaskOwnership(transport, by_message=by_message, fallback=fallback)
 

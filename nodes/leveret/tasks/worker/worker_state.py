@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from leveret.tasks.routing import Queue
     from leveret.tasks.task import Task
 
+    from .announcements import Announcer
     from .pools import ExecutionPools
     from .pools.processes import ProcessPool
     from .revocations import StoredRevocations
@@ -42,6 +43,7 @@ class WorkerState:
 
     revocations: StoredRevocations
     """Set once the worker has connected."""
+    announcer: Announcer
 
     def __init__(
         self,
