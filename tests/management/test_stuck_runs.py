@@ -49,7 +49,7 @@ class Office:
             await flow.call(archive)
 
         self.approval, self.reminder, self.parent = approval, reminder, parent
-        self.reporting, self.archiving = reporting, archiving
+        self.report, self.reporting, self.archiving = report, reporting, archiving
 
 
 @asynccontextmanager
@@ -247,3 +247,94 @@ async def test_only_an_ordered_run_whose_start_was_purged_is_paused(autojump_clo
             assert (await here.api.call("POST", f"{RUNS}/book/lost/resume", {})).status < 300
             await trio.sleep(10)
             assert "success" == (await by_run())["lost"]
+
+
+@pytest.mark.parametrize("busy_with", ["timers", "a function", "tasks"])
+async def test_a_busy_run_stays_paused_while_its_task_is_lost(
+    autojump_clock, busy_with, caplog
+) -> None:
+    office, ticks = Office(), []
+
+    @office.app.task(name="tick", acks_late=False, shared=False)
+    async def tick(seconds=3):
+        await trio.sleep(seconds)
+        ticks.append(seconds)
+
+    async def work(seconds):
+        await tick.run(seconds)
+
+    async def keep_busy(flow):
+        while True:
+            if busy_with == "timers":
+                await flow.sleep(3)
+            await flow.call(*{"timers": (work, 0), "tasks": (tick,)}.get(busy_with, (work, 95)))
+
+    @office.app.workflow(name="busy")
+    async def busy(flow):
+        await flow.gather(flow.call(office.report), keep_busy(flow))
+
+    async with managed() as here, worker(office.app, here.cluster.url, queues=["celery"]):
+        run = await busy.start_async("1")
+        await trio.sleep(45)
+        assert {"busy": "RUNNING"} == await states(here.api)
+        await remove(here.api, "reports", "/contents")
+        await trio.sleep(45)
+        ticks.clear()
+        for _ in range(3):
+            assert (await states(here.api))["busy"].startswith("PAUSED Step 1.1.1 waits")
+            assert "PAUSED" == await run.status_async()
+            await trio.sleep(4)
+        assert ticks
+        await here.api.call("POST", f"{RUNS}/busy/1/retry", {"step": "1.1.1"})
+        await trio.sleep(95 if busy_with == "a function" else 5)
+        assert {"busy": "RUNNING"} == await states(here.api)
+        assert 1 == (await here.api.get("/api/queues/%2F/reports"))["messages"]
+    assert 1 == caplog.text.count("is paused")
+
+
+@pytest.mark.parametrize("ends_at_once", [True, False])
+async def test_a_run_that_gives_up_its_lost_task_is_paused_no_more(
+    autojump_clock, ends_at_once
+) -> None:
+    office = Office()
+
+    async def work():
+        await trio.sleep(60)
+
+    @office.app.workflow(name="hedged")
+    async def hedged(flow):
+        await flow.first(flow.call(office.report), flow.call(work))
+        if not ends_at_once:
+            await flow.wait_for("approved")
+
+    async with managed() as here, worker(office.app, here.cluster.url, queues=["celery"]):
+        await hedged.start_async("1")
+        await trio.sleep(3)
+        await remove(here.api, "reports", "/contents")
+        await trio.sleep(55)
+        assert (await states(here.api))["hedged"].startswith("PAUSED")
+        await trio.sleep(3 if ends_at_once else 20)
+        assert {"hedged": "SUCCESS" if ends_at_once else "RUNNING"} == await states(here.api)
+
+
+async def test_busy_runs_take_turns_within_a_budget(autojump_clock, monkeypatch) -> None:
+    office, read, load_history = Office(), [], watchdog.load_history
+
+    async def counted(context, queue):
+        read.append(queue.name)
+        return await load_history(context, queue)
+
+    async def work():
+        await trio.sleep(100)
+
+    @office.app.workflow(name="working")
+    async def working(flow):
+        await flow.call(work)
+
+    monkeypatch.setattr(watchdog, "load_history", counted)
+    monkeypatch.setattr(watchdog, "BUSY_RECORDS_PER_SWEEP", 4)
+    async with managed() as here, worker(office.app, here.cluster.url):
+        for number in range(10):
+            await working.start_async(str(number))
+        await trio.sleep(90)
+    assert 3 < len(read) == len(set(read)) < 10

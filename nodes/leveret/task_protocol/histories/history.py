@@ -118,6 +118,13 @@ class History:
         return all(event.kind != records.CANCEL for event in self.events)
 
     @property
+    def awaits_lost_task(self) -> bool:
+        """Whether a node has paused the run for a lost task, whose step is still open."""
+        key = self.pause_record.request if self.pause_record else None
+        step = self._begun_by_step_key.get(key or "")
+        return bool(step and step.place not in self.results and step.place not in self.closed_steps)
+
+    @property
     def state(self) -> str:
         """The run's state: RUNNING, PAUSED, SUCCESS, FAILURE or CANCELLED."""
         if self.end_record is not None:

@@ -183,7 +183,8 @@ class Record:
     request: str | None = None
     """The ID of the request, or the key of the step, that this record answers.
 
-    In a timer or an expiry, the ID of the start, because a later run may have the same name."""
+    In a timer or an expiry, the ID of the start, because a later run may have the same name.
+    In a node's pause, the key of the lost task."""
     content_type: str | None = None
     body: bytes = b""
     types: str = ""

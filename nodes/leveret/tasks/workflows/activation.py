@@ -245,7 +245,10 @@ class WorkflowActivation:
             handled = list(self._wakeups)
             await self._answer_queries()
             return handled
-        if history.may_be_listed and (self._pause_error is None or history.forced_cancel):
+        # The other branches go on, but they must not hide a lost task.
+        stays_paused = history.awaits_lost_task and not self._wakeups_of_kind(records.RESUME)
+        may_resume = self._pause_error is None and not stays_paused
+        if history.may_be_listed and (may_resume or history.forced_cancel):
             await self._remove_from_lists(records.STATE_PAUSED, records.FAILURE, records.CANCELLED)
             await self._writer.write(Record(records.RESUMED))
             await self._tell_followers()
@@ -613,6 +616,7 @@ class WorkflowActivation:
         handlers, end = self._replay.query_handlers, self._history.end_record
         if not query.name:
             is_paused = self._pause_error is not None or self._is_still_stuck()
+            is_paused |= self._history.awaits_lost_task
             state = records.STATE_PAUSED if is_paused else records.STATE_RUNNING
             await self._writer.reply(query, state if end is None else end.name)
         elif self._pause_error is not None:
@@ -706,6 +710,8 @@ class WorkflowActivation:
         if self._end_with_step is not None and self.reader.error is not None:
             raise self.reader.error  # the end may not be stored
         history, forced = self._history, self._history.forced_cancel
+        if history.pause_record is not None:
+            await self._remove_from_lists(records.STATE_PAUSED)
         if self._replay.unsent_progress:
             await self._send_progress()
         if forced is not None:

@@ -44,6 +44,8 @@ def waits_of(history: History, last: Record, *, is_visited: bool) -> Waits:
     assert history.start is not None
     has_work = not is_visited and last.kind not in _KINDS_BEFORE_IDLE
     if history.pause_record is not None:
+        # The task may have ended while a worker had the run, and only the next one resumes it.
+        has_work |= bool(history.pause_record.request) and not history.awaits_lost_task
         return Waits((0,)) if has_work else NO_WAITS
     if history.awaits_turn:
         return Waits(group=history.start.ordered_group)

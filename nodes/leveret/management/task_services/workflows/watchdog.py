@@ -2,6 +2,7 @@
 
 Each node watches the histories that it leads. It reads a history once, when the history has stopped
 changing. After that, sweeps skip a sleeping or finished run until it is used, or its timer is due.
+Runs that never come to rest take turns to be read, so that their lost tasks are found too.
 
 Both remedies are harmless if the run wasn't stuck after all: a worker ignores a needless wake-up,
 and it resumes a paused run as soon as the awaited result arrives.
@@ -13,7 +14,7 @@ import logging
 import math
 from collections import defaultdict
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Literal, NamedTuple
 
 import trio
@@ -37,7 +38,7 @@ from leveret.management.operations.context import NodeContext
 from leveret.management.operations.queues.leaders import ask_queue_actor, call_queue_leader
 from leveret.management.operations.queues.message_groups import GROUPS_LISTED_MAX, list_local_groups
 from leveret.management.operations.table import OperationError
-from leveret.management.operations.workflows.history import is_run, read_local_record
+from leveret.management.operations.workflows.history import is_run, load_history, read_local_record
 from leveret.management.operations.workflows.publishing import publish_records
 from leveret.management.operations.workflows.runs import listed_run_state
 from leveret.management.operations.workflows.step_tasks import missing_tasks
@@ -56,6 +57,10 @@ RUNS_PER_INTERVAL_S: Final = 10_000
 """The interval between sweeps grows by a second for this many runs that it has to visit."""
 READ_TIME_MAX_S: Final = 5.0
 """How long one sweep reads histories. After a restart, the others wait for the next sweeps."""
+BUSY_RECORDS_PER_SWEEP: Final = 2_000
+"""How many records of busy runs a sweep reads, on average."""
+RECORDS_PER_VISIT: Final = 10
+"""The fixed cost of reading a busy run, counted in records."""
 TIMER_GRACE_MS: Final = 4_000
 """How late a timer may be before it counts as lost."""
 REPEAT_WAKEUP_MS: Final = 30_000
@@ -73,6 +78,10 @@ _RETRY_OR_CANCEL: Final = (
 _PURGED: Final = (
     "The run's history was deleted, for example by a purge, so the run cannot continue.\n"
     "Cancel the run. If you start it again with the same ID, it repeats all its steps."
+)
+_LOST_TASK: Final = (
+    "which is neither in a queue nor running.\nIts message may have expired, or been purged or "
+    "dead-lettered. Retry the run from this step, or cancel the run."
 )
 _LOST_TURN: Final = (
     "The run has lost its place among the runs of its ordered_by key, because the workflow's queue "
@@ -111,9 +120,14 @@ class _Watch:
     waits: Waits = NO_WAITS
     wake_at_ms: float = math.inf
     missing_since_ms: int = 0
-    """Since when the start record, its wake-up or a task has been missing, or 0."""
-    lost_task: tuple[str, str] | None = None
-    """The ID and the description of that task."""
+    """Since when the start record or its wake-up has been missing, or 0."""
+    missing_tasks: dict[tuple[str, str], int] = field(default_factory=dict)
+    """Since when each of `waits.tasks` has been missing, if it is."""
+    known_at_ms: int = 0
+    """When the run was last known to wait for `waits.tasks`. Later, they may have ended."""
+
+
+_Runs = list[tuple[Queue, _Watch]]
 
 
 class RunWatchdog:
@@ -127,7 +141,9 @@ class RunWatchdog:
         """The uids for the next sweep, besides those of the running actors and the due timers."""
         self._wake_times_ms: dict[int, float] = {}
         self._earliest_wake_ms = math.inf
-        self._to_pause: dict[Queue, str] = {}
+        self._busy_records_left = 0
+        self._to_pause: dict[Queue, tuple[str, str | None]] = {}
+        """The reason for each pause, and the ID of the lost task if there is one."""
         self._to_relist: dict[Queue, bool] = {}
         """The runs whose listing is wrong, and whether each is paused."""
 
@@ -162,11 +178,13 @@ class RunWatchdog:
         self._context.step_tasks.drop_if_unused()
         self._context.calls.drop_outdated()
         self._to_pause, self._to_relist = {}, {}
-        active = await self._find_waiting_runs()
-        await self._check_children_and_tasks(active)
+        active, busy = await self._find_waiting_runs()
+        await self._read_busy_runs(busy)
+        await self._check_children(active)
+        await self._check_tasks([run for run in active + busy if run[1].waits.tasks])
         await self._check_turns(active)
         now_ms = self._services.now_ms()
-        overdue = defaultdict[tuple[str, str], list[tuple[Queue, _Watch]]](list)
+        overdue = defaultdict[tuple[str, str], _Runs](list)
         for queue, watch in active:
             if watch.wake_at_ms <= now_ms:
                 overdue[queue.vhost, queue.name.partition("/")[0]].append((queue, watch))
@@ -176,13 +194,13 @@ class RunWatchdog:
         if self._to_pause or self._to_relist:
             await self._pause_and_relist()
 
-    async def _find_waiting_runs(self) -> list[tuple[Queue, _Watch]]:
-        """Update the watches. Return the idle runs that are overdue or wait for other work."""
+    async def _find_waiting_runs(self) -> tuple[_Runs, _Runs]:
+        """Return the idle runs that are overdue or wait for other work, and the busy runs."""
         services, model = self._services, self._context.catalog.model
         now_ms, read_until_s = services.now_ms(), trio.current_time() + READ_TIME_MAX_S
         self._add_due_runs(now_ms)
         self._to_visit |= services.directory.queue_actors.keys() & services.system_queues.keys()
-        active = []
+        active, busy = [], []
         async for uid in paced(sorted(self._to_visit)):
             queue = model.queue_by_uid(uid)
             if queue is None or not self._needs_watch(queue):
@@ -191,9 +209,12 @@ class RunWatchdog:
                 self._to_visit.discard(uid)
                 continue
             if (watch := self._watch_if_idle(queue)) is None:
+                busy.append((queue, self._watches[uid]))
                 continue
             if not watch.is_read and trio.current_time() < read_until_s:
                 await self._read(queue, watch)
+            if watch.is_read:
+                watch.known_at_ms = now_ms if watch.waits.tasks else 0
             if watch.wake_at_ms <= now_ms or watch.waits.needs_checks:
                 active.append((queue, watch))
             elif watch.is_read and self._is_unchanged(queue, watch):
@@ -201,7 +222,24 @@ class RunWatchdog:
         remaining = list(self._to_visit)
         self._to_visit.clear()  # Otherwise a set stays as slow to read as at its largest.
         self._to_visit.update(remaining)
-        return active
+        return active, busy
+
+    async def _read_busy_runs(self, busy: _Runs) -> None:
+        """Update the tasks that busy runs wait for, beginning with the oldest knowledge."""
+        now_ms = self._services.now_ms()
+        self._busy_records_left = min(self._busy_records_left, 0) + BUSY_RECORDS_PER_SWEEP
+        with trio.move_on_after(CHANGE_TIMEOUT_S):
+            for queue, watch in sorted(busy, key=lambda run: run[1].known_at_ms):
+                watch.known_at_ms = watch.known_at_ms or now_ms  # Most runs rest or end soon.
+                if self._busy_records_left <= 0 or now_ms < watch.known_at_ms + MISSING_GRACE_MS:
+                    continue
+                self._busy_records_left -= self._version_of(queue).live_count + RECORDS_PER_VISIT
+                watch.known_at_ms, watch.waits, watch.is_read = now_ms, NO_WAITS, False
+                with suppress(OperationError):
+                    history = await load_history(self._context, queue)
+                    if history.start is not None and history.end_record is None:
+                        tasks = waits_of(history, history.start, is_visited=True).tasks
+                        watch.epoch, watch.waits = history.epoch, Waits(tasks=tasks)
 
     def _skip_until(self, uid: int, wake_at_ms: float) -> None:
         self._to_visit.discard(uid)
@@ -237,7 +275,13 @@ class RunWatchdog:
             return old
         # Queries must not keep a run from being checked. They leave no records.
         watch = self._watches[queue.uid] = _Watch(
-            version, old.wakeup, missing_since_ms=old.missing_since_ms, lost_task=old.lost_task
+            version,
+            old.wakeup,
+            epoch=old.epoch,
+            waits=Waits(tasks=old.waits.tasks),
+            missing_since_ms=old.missing_since_ms,
+            missing_tasks=old.missing_tasks,
+            known_at_ms=old.known_at_ms,
         )
         return watch if version.live_count == old.version.live_count else None
 
@@ -295,14 +339,14 @@ class RunWatchdog:
         now_ms = self._services.now_ms()
         watch.missing_since_ms = watch.missing_since_ms or now_ms
         if watch.version.next_sequence > 1:
-            self._to_pause[queue] = _PURGED
+            self._to_pause[queue] = _PURGED, None
         elif now_ms >= watch.missing_since_ms + MISSING_GRACE_MS:
-            self._to_pause[queue] = _NEVER_STARTED
+            self._to_pause[queue] = _NEVER_STARTED, None
 
     def _is_listed_as_paused(self, queue: Queue) -> bool:
         return self._context.catalog.model.has_binding(Binding(*_paused_binding(queue)))
 
-    async def _check_children_and_tasks(self, active: list[tuple[Queue, _Watch]]) -> None:
+    async def _check_children(self, active: _Runs) -> None:
         model = self._context.catalog.model
         if any(
             model.queue(queue.vhost, child) is None
@@ -310,29 +354,32 @@ class RunWatchdog:
             for child, _ in watch.waits.children
         ):
             await read_catalog(self._context)  # This node may not know a new child yet.
+        async for queue, watch in paced(active):
+            for child, step in watch.waits.children:
+                if model.queue(queue.vhost, child) is None:
+                    self._to_pause[queue] = f"{step}, which was deleted.\n{_RETRY_OR_CANCEL}", None
+
+    async def _check_tasks(self, active: _Runs) -> None:
         ids = [id_ for _, watch in active for id_, _ in watch.waits.tasks]
         missing = await missing_tasks(self._context, ids) if ids else set()
         revoked = await self._find_revoked(active)
         now_ms = self._services.now_ms()
         async for queue, watch in paced(active):
-            for child, step in watch.waits.children:
-                if model.queue(queue.vhost, child) is None:
-                    self._to_pause[queue] = f"{step}, which was deleted.\n{_RETRY_OR_CANCEL}"
-            lost = next((task for task in watch.waits.tasks if task[0] in missing), None)
-            if lost != watch.lost_task:
-                watch.missing_since_ms, watch.lost_task = now_ms if lost else 0, lost
+            since_ms = watch.missing_tasks = {
+                task: watch.missing_tasks.get(task, now_ms)
+                for task in watch.waits.tasks
+                if task[0] in missing
+            }
+            lost = min(since_ms, key=since_ms.__getitem__, default=None)
             grace_ms = MISSING_GRACE_MS
             if not revoked.isdisjoint(id_ for id_, _ in watch.waits.tasks):
                 self._context.runs_with_revocations.add(queue.vhost, [queue.name])
                 grace_ms *= 2  # The step will probably end before that.
-            if lost is not None and now_ms >= watch.missing_since_ms + grace_ms:
-                self._to_pause[queue] = (
-                    f"{lost[1]}, which is neither in a queue nor running.\nIts message may have "
-                    "expired, or been purged or dead-lettered. Retry the run from this step, or "
-                    "cancel the run."
-                )
+            if lost is not None and watch.known_at_ms >= since_ms[lost] + grace_ms:
+                since_ms.clear()
+                self._to_pause[queue] = f"{lost[1]}, {_LOST_TASK}", lost[0]
 
-    async def _find_revoked(self, active: list[tuple[Queue, _Watch]]) -> set[str]:
+    async def _find_revoked(self, active: _Runs) -> set[str]:
         ids_by_vhost = defaultdict[str, list[str]](list)
         for queue, watch in active:
             ids_by_vhost[queue.vhost] += (id_ for id_, _ in watch.waits.tasks)
@@ -342,7 +389,7 @@ class RunWatchdog:
                 revoked.update(await find_revoked(self._context, vhost, ids))
         return revoked
 
-    async def _check_turns(self, active: list[tuple[Queue, _Watch]]) -> None:
+    async def _check_turns(self, active: _Runs) -> None:
         """Pause the ordered runs whose wake-ups are lost. New ones might come in another order."""
         groups: dict[tuple[str, str], set[str] | None] = {}
         async for queue, watch in paced(active):
@@ -354,7 +401,7 @@ class RunWatchdog:
             is_lost = waiting is not None and watch.waits.group not in waiting
             watch.missing_since_ms = (watch.missing_since_ms or now_ms) if is_lost else 0
             if is_lost and now_ms >= watch.missing_since_ms + MISSING_GRACE_MS:
-                self._to_pause[queue] = _LOST_TURN
+                self._to_pause[queue] = _LOST_TURN, None
 
     async def _waiting_groups(self, vhost: str, name: str) -> set[str] | None:
         """Return the groups that have messages in a queue, or None if that is unknown."""
@@ -369,7 +416,7 @@ class RunWatchdog:
                 return {one.group for one in found if one.messages}
         return None
 
-    async def _wake(self, vhost: str, name: str, runs: list[tuple[Queue, _Watch]]) -> None:
+    async def _wake(self, vhost: str, name: str, runs: _Runs) -> None:
         """Send new wake-ups to the queue `name`, unless the old ones are probably waiting there."""
         wakeups = self._context.catalog.model.queue(vhost, name)
         if wakeups is None:
@@ -390,21 +437,22 @@ class RunWatchdog:
     async def _pause_and_relist(self) -> None:
         context = self._context
 
-        async def pause(queue: Queue, reason: str) -> None:
+        async def pause(queue: Queue, reason: str, lost_task: str | None) -> None:
             watch = self._watches[queue.uid]
             record = Record(
                 records.PAUSED,
                 name=records.STUCK_PAUSE_NAME,
                 epoch=watch.epoch,
+                request=lost_task,
                 body=reason.encode(),
             )
-            if self._is_unchanged(queue, watch):
+            if lost_task or self._is_unchanged(queue, watch):
                 with trio.move_on_after(CHANGE_TIMEOUT_S), suppress(OperationError):
                     await publish_records(context, queue.vhost, [record], queue.name)
                     log.warning("the workflow run %s is paused. Reason: %s", queue.name, reason)
                     self._to_relist[queue] = True
 
-        pauses = list(self._to_pause.items())
+        pauses = [(queue, *cause) for queue, cause in self._to_pause.items()]
         while pauses or self._to_relist:
             async with trio.open_nursery() as nursery:
                 for _ in range(min(len(pauses), CONCURRENT_PAUSES_MAX)):
