@@ -19,11 +19,13 @@ from functools import partial
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
+from uuid import UUID
 
 import trio
 
 from leveret.amqp.system_queues import system_mark
 from leveret.task_protocol.events import EVENT_NUMBER_MAX
+from leveret.task_protocol.ids import id_text
 from leveret.task_protocol.revocations import STORED
 from leveret.tasks.control import accepted, requests_of, stamps_of
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -385,7 +387,8 @@ def hello(worker: WorkerState, arguments: dict[str, Any]) -> object:
 
 
 def _as_id_list(ids: Any) -> list[str]:
-    return [ids] if isinstance(ids, str) else list(ids or ())
+    """Return one ID or several as texts. Celery sends a `UUID` as it is."""
+    return [id_text(id_) for id_ in ([ids] if isinstance(ids, str | UUID) else ids or ())]
 
 
 def _termination(arguments: dict[str, Any]) -> dict[str, Any]:
