@@ -1,12 +1,15 @@
 """A revoked call has one end, and only the follow-ups of that end run."""
 
 import asyncio
+import json
 import threading
 from contextlib import asynccontextmanager
+from uuid import UUID
 
 import pytest
 import trio
 
+from leveret.amqp import Properties
 from leveret.client import connect
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import STATE_HEADER
@@ -59,6 +62,35 @@ async def test_a_running_call_is_revoked_whatever_its_function_does(shop, ending
             await result
         assert {"REVOKED"} == await stored_ends(shop.url, result.parent.id)
         assert (["first"], [], 0) == (shop.runs, shop.notes, await shop.count_failed_calls())
+
+
+async def test_a_command_may_name_a_call_by_a_uuid(shop):
+    async with shop.running(shop.ship.s()) as result, open_channel(shop.url) as channel:
+        id_ = {"__type__": "uuid", "__value__": {"hex": UUID(result.id).hex}}  # as kombu sends it
+        command = json.dumps({"method": "revoke", "arguments": {"task_id": id_}}).encode()
+        properties = Properties(content_type="application/json")
+        await channel.publish(command, exchange="celery.pidbox", properties=properties)
+        await trio.sleep(1)
+        await shop.end("first")
+
+        assert {"REVOKED"} == await stored_ends(shop.url, result.id)
+
+
+async def test_a_purge_removes_what_a_reconnecting_worker_has_not_begun(shop, leveret_drops):
+    leveret_drops.expect("purged", "celery")
+    shop.settings.update(worker_async_concurrency=1, worker_prefetch_multiplier=4)
+    await trio.sleep(5)  # until the node has agreed on its format
+    async with shop.app.open(), shop.worker("first"), open_channel(shop.url) as channel:
+        results = [await shop.ship.send() for _ in range(4)]
+        await trio.sleep(0.1)
+        shop.networks["first"].cut()
+        await trio.sleep(1)
+        assert 4 == await channel.purge_queue("celery")
+        await shop.mend("first")
+        await shop.end("first")
+
+        assert {"SUCCESS"} == await stored_ends(shop.url, results[0].id)
+        assert ["first"] == shop.runs
 
 
 @pytest.mark.parametrize("is_taken_over", [False, True])

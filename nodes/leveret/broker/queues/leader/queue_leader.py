@@ -807,7 +807,7 @@ class QueueLeader(Leader):
                 self._read_ahead.recall_before_requeue(consumer, message)
                 self._waiting.add(Kind.REQUEUE, partial(self._requeue_deferred, consumer))
             case protocol.Release() if consumer:
-                release = partial(self.messages.release, consumer, marks=message.delivered)
+                release = partial(self.settler.release, consumer, marks=message.delivered)
                 self.incremental_work.run(release, message.sequences)
             case protocol.Requeue() if consumer:
                 requeue = partial(self.requeue, consumer, delivered=message.delivered)
@@ -996,7 +996,8 @@ class QueueLeader(Leader):
     def _on_claimed(self, consumer: Consumer) -> None:
         self._unfinished_claims -= 1
         if self._keeper:
-            self._sessions.unmark_purged(consumer.held_messages)
+            resumed = self._sessions.unmark_purged(consumer.held_messages)
+            self.messages.resumed_after_purge.update(resumed)
         self.dispatcher.park_if_busy(consumer)
 
     def _with_submitted(self, ready: int) -> int:

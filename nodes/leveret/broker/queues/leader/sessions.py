@@ -451,15 +451,16 @@ class SessionKeeper:
         # The log ignores a former leader's marks, so that one must not reply.
         return lambda count: self.after_log(partial(reply, count + uncounted))
 
-    def unmark_purged(self, sequences: Iterable[int]) -> None:
-        """Note that these messages have been resumed, so that no earlier purge applies to them."""
+    def unmark_purged(self, sequences: Iterable[int]) -> set[int]:
+        """Note that these messages have been resumed. Return those that a purge had marked."""
         marks = self._messages.purge_marks
-        if marks and (resumed := marks.intersection(sequences)):
+        if resumed := marks.intersection(sequences if marks else ()):
             marks -= resumed
             if self._context.format.has_purge_marks:
                 bounds = commands.to_bounds(to_ranges(sorted(resumed)))
                 command = commands.UnmarkPurged(self._leader.uid, bounds, self._term)
                 self._submit(command.encode(), None)
+        return resumed
 
     def _drop_returned(self, marked: Sequence[int]) -> None:
         """Drop the marked messages whose sessions have ended under an earlier leader."""

@@ -199,6 +199,13 @@ class Settler:
             self.drop(live, encode_removal("purged"), purge_id=purge_id)
         return len(live)
 
+    def release(self, consumer: Consumer, sequences: Sequence[int], *, marks: bool) -> None:
+        """Requeue unstarted messages, but drop those that have escaped a purge by a resume."""
+        if purged := self._messages.resumed_after_purge.intersection(sequences):
+            self.drop_purged(self._messages.withdraw_held(consumer, purged))
+            sequences = [sequence for sequence in sequences if sequence not in purged]
+        self._messages.release(consumer, sequences, marks=marks)
+
     def finish_requeue(self, sequences: Sequence[int]) -> None:
         """Make requeued messages ready, or dead-letter those over the delivery limit."""
         state, limit = self._messages.state, self._messages.features.delivery_limit

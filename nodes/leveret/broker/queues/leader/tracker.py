@@ -111,6 +111,7 @@ class MessageTracker:
         "order",
         "purge_marks",
         "ready",
+        "resumed_after_purge",
         "selections",
         "state",
         "timers",
@@ -157,6 +158,8 @@ class MessageTracker:
         A flag that only excuses the order belongs to one delivery."""
         self.purge_marks = set(state.purge_marks or ())
         """The kept messages that a purge has marked. They are dropped instead of requeued."""
+        self.resumed_after_purge: set[int] = set()
+        """The marked messages that a consumer has resumed, while it holds them."""
         self._acked: dict[int, Consumer] = {}
         self._settling: dict[int, Consumer] = {}
         self._withdrawn: set[int] = set()
@@ -715,6 +718,8 @@ class MessageTracker:
 
     def _free_slots(self, consumers: Mapping[int, Consumer]) -> None:
         """Free the prefetch slot of each message, given with its consumer."""
+        if self.resumed_after_purge:
+            self.resumed_after_purge.difference_update(consumers)
         for sequence in consumers:
             consumer = consumers[sequence]
             del consumer.held_messages[sequence]
@@ -800,6 +805,7 @@ class MessageTracker:
                 self._ready_retries,
                 self._exempt_retries,
                 self.purge_marks,
+                self.resumed_after_purge,
             ):
                 if sequences:
                     sequences.difference_update(removed)
