@@ -270,3 +270,63 @@ def test_the_reply_to_a_terminate_by_stamp_counts_the_tasks(app, leveret_blockin
             result.get(timeout=60)
 
     assert "1 running tasks ended" in str(reply)
+
+
+@pytest.mark.parametrize("ending", ["returns", "raises", "retries", "is terminated"])
+def test_a_revoked_function_runs_only_the_hooks_that_clean_up(app, leveret_blocking_broker, ending):
+    app.conf.broker_url = leveret_blocking_broker.url
+    started = threading.Event()
+    may_go_on = threading.Event()
+    has_ended = threading.Event()
+    calls = []
+
+    def after_return(task, state, *_):
+        calls.append(state)
+        has_ended.set()
+
+    hooks = dict.fromkeys(["on_success", "on_failure", "on_retry"], lambda *_: calls.append("hook"))
+
+    @app.task(bind=True, after_return=after_return, **hooks)
+    def export(task):
+        started.set()
+        may_go_on.wait()
+        task.progress(1)
+        if ending == "raises":
+            raise ConnectionError
+        if ending == "retries":
+            raise task.retry()
+
+    with app, worker(app, app.conf.broker_url):
+        try:
+            result = export.delay()
+            started.wait()
+            result.revoke(terminate=ending == "is terminated", wait=True, timeout=60, limit=1)
+        finally:
+            may_go_on.set()
+        assert has_ended.wait(60)
+
+    assert ["REVOKED"] == calls
+
+
+@pytest.mark.parametrize("terminate", [True, False])
+def test_a_cancel_comes_too_late_once_on_success_runs(app, leveret_blocking_broker, terminate):
+    app.conf.broker_url = leveret_blocking_broker.url
+    started = threading.Event()
+    may_go_on = threading.Event()
+
+    def on_success(*_):
+        started.set()
+        may_go_on.wait()
+
+    pay = app.task(name="pay", on_success=on_success)(lambda: "paid")
+    echo = app.task(name="echo")(lambda value: value)
+
+    with app, worker(app, app.conf.broker_url):
+        try:
+            result = (pay.s() | echo.s()).delay()
+            started.wait()
+            arguments = {"task_id": [result.parent.id], "terminate": terminate}
+            app.control.broadcast("revoke", arguments, reply=True, limit=1, timeout=60)
+        finally:
+            may_go_on.set()
+        assert ("paid", "paid") == (result.parent.get(timeout=60), result.get(timeout=60))

@@ -26,6 +26,7 @@ from leveret.tasks.exceptions import (
     Reject,
     Retry,
     SoftTimeLimitExceeded,
+    TaskRevokedError,
     TimeLimitExceeded,
     UnusableValue,
 )
@@ -63,6 +64,10 @@ class Replaced(Ignore):
 
 class TaskKilled(BaseException):
     """Raised in a task to end it. Its hooks don't run, because the worker reports the reason."""
+
+
+class ThreadStopped(TaskKilled):
+    """Ends a terminated task's thread. Its process lives on, so the hooks that clean up run."""
 
 
 class TaskResult(Struct, frozen=True):
@@ -197,6 +202,8 @@ def run_untraced(
         except BaseException as error:
             if blocking:  # the coroutine may not have started
                 hook_thread.detach_background_work()
+            if isinstance(error, ThreadStopped):
+                _clean_up_revoked(task, request)
             if _should_propagate(request, error):
                 raise
             return _handle_exception(task, request, error, started_at, may_autoretry=has_begun)
@@ -366,6 +373,8 @@ def _handle_return(task: AnyTask, request: Request, value: object, started_at: f
             reported = unstorable_result_error(error, request.reply_to)
             return _handle_exception(task, request, reported, started_at)
     result = TaskResult(states.SUCCESS, value, runtime_s=time.perf_counter() - started_at)
+    if not _commit(task, request, result):
+        return result
     finishing_tasks[request.id] = states.SUCCESS, value, None
     call = request.id, request.args, request.kwargs
     try:
@@ -383,6 +392,24 @@ def _handle_return(task: AnyTask, request: Request, value: object, started_at: f
         if _is_hook_error(request, error):
             return _handle_exception(task, request, error, started_at)
     return _finish(task, request, result, states.SUCCESS)
+
+
+def _commit(task: AnyTask, request: Request, result: TaskResult) -> bool:
+    """Return whether an outcome counts, so that its hooks may run. If it doesn't, clean up."""
+    if request.task_context is None or request.task_context.commit(task, result):
+        return True
+    _clean_up_revoked(task, request)
+    return False
+
+
+def _clean_up_revoked(task: AnyTask, request: Request) -> None:
+    """Call `after_return` and send `task_postrun` for a function whose call was revoked."""
+    error = TaskRevokedError("revoked")
+    call = request.id, request.args, request.kwargs
+    finishing_tasks[request.id] = states.REVOKED, error, None
+    if text := _call_hook(request, task.after_return, states.REVOKED, error, *call, None):
+        log.error("task %s[%s] was revoked,%s", request.task, request.id, text)
+    _finish(task, request, TaskResult(states.REVOKED, error), states.REVOKED)
 
 
 def _is_hook_error(request: Request, error: BaseException) -> bool:
@@ -426,6 +453,9 @@ def _handle_exception(
     if isinstance(error, Reject) and error.requeue:
         result = TaskResult(states.REJECTED, error, None, runtime_s)
         return _finish(task, request, result, states.REJECTED)
+    state = states.RETRY if isinstance(error, Retry) else states.FAILURE
+    if not _commit(task, request, result := TaskResult(state, error, text, runtime_s)):
+        return result
     info, call = ExceptionInfo(error, text), (request.id, request.args, request.kwargs)
     if isinstance(error, Retry):
         finishing_tasks[request.id] = states.RETRY, error.exc or error, text

@@ -74,7 +74,7 @@ class Attempt:
         self.report_revoked: Callable[..., None] | None = None
         """`ProgressReporter.report_revoked`, while the attempt is being executed."""
         self.committed_result: TaskResult | None = None
-        """The outcome whose follow-ups were prepared while the task was paused."""
+        """The outcome that counts even after a terminate, because it has had effects."""
         self.end_stored: trio.Event | None = None
         """After a cancel: the event that this worker has stored the end, or has given that up."""
 
@@ -130,6 +130,16 @@ class Attempt:
                 context.is_terminated = True
         claim.close()
         self.cancel_scope.cancel()
+
+    def commit(self, result: TaskResult | None) -> bool:
+        """Return whether the hooks of the function's outcome may run. Any thread may call this."""
+        if self.may_have_missed_cancel:  # The broker is asked later, so that no thread waits.
+            return not self.claim.is_revoked
+        if not self.claim.commit():
+            return False
+        if self.request.next_attempt is None:
+            self.committed_result = result
+        return True
 
     def on_end_stored(self) -> None:
         """Let the worker acknowledge the attempt's cancel, if there is one."""

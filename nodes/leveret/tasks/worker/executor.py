@@ -245,6 +245,7 @@ class TaskExecutor:
             prepare,
             self._nursery,
             self._trio_token,
+            commit=attempt.commit,
             is_interrupted=self._pools.interrupts_functions,
         )
         limits = self._time_limits(task, request)

@@ -18,7 +18,7 @@ from outcome import acapture, capture
 
 from leveret.tasks.endpoint.shared_loop import running_loop
 from leveret.tasks.exceptions import WorkerLostError
-from leveret.tasks.execution.runner import TaskKilled
+from leveret.tasks.execution.runner import ThreadStopped
 from leveret.tasks.runtime import hook_thread
 
 from . import follow_ups
@@ -35,6 +35,7 @@ class TaskContext:
     """The worker's end of the exchange with one attempt.
 
     prepare: returns the follow-ups of a result. It may use `call`.
+    commit: the attempt's method.
     is_interrupted: whether the pool itself interrupts a terminated `def` function.
     """
 
@@ -49,23 +50,30 @@ class TaskContext:
         nursery: trio.Nursery,
         trio_token: trio.lowlevel.TrioToken,
         *,
+        commit: Callable[[TaskResult | None], bool],
         is_interrupted: bool,
     ) -> None:
         self._prepare, self._nursery, self._trio_token = prepare, nursery, trio_token
+        self._commit: Callable[[TaskResult | None], bool] | None = commit
         self._is_interrupted = is_interrupted
 
     # In the task's thread
 
     build_next_attempt = staticmethod(follow_ups.build_next_attempt)
 
+    def commit(self, task: Any = None, result: TaskResult | None = None) -> bool:
+        """Return whether the function's outcome counts, because no cancel has come first."""
+        commit = self._commit
+        return not self.is_revoked if commit is None else commit(result)
+
     def stop_if_terminated(self, task: Any) -> None:
-        """Raise `TaskKilled` in a terminated task's thread, which nothing else can stop."""
+        """Raise `ThreadStopped` in a terminated task's thread, which nothing else can stop."""
         if not self.is_terminated:
             return
         is_cancelled = trio.lowlevel.in_trio_run() or running_loop()
         is_cleaning_up = not isinstance(sys.exception(), Exception | None)
         if not (is_cleaning_up or (is_cancelled if task.is_async else self._is_interrupted)):
-            raise TaskKilled
+            raise ThreadStopped
 
     def pause(self, task: Any, request: Request, result: TaskResult) -> None:
         """Run the worker's calls, unless the task's context variables are all that they need."""
@@ -145,6 +153,7 @@ class TaskContext:
             self._replies.close()
         self.is_closed = True
         vars(self).pop("_prepare", None)  # breaks a reference cycle with the attempt
+        self._commit = None
 
     async def take_prepared(self, result: TaskResult) -> OutgoingBatch | None:
         """Return or raise what `prepare` did, unless the task has then ended in another state."""

@@ -36,6 +36,7 @@ from leveret.tasks.execution.runner import (
 )
 from leveret.tasks.execution.step_errors import PickledByState, is_step
 from leveret.tasks.protocol.message import CustomEvent, Request
+from leveret.tasks.support import hooks
 from leveret.tasks.worker import follow_ups
 
 from .child_pipe import ChildPipe
@@ -52,6 +53,7 @@ log = logging.getLogger("leveret.tasks.worker")
 READY_MESSAGE: Final = "ready"
 LOG_MESSAGE: Final = "log"
 STATE_MESSAGE: Final = "state"
+COMMIT_MESSAGE: Final = "commit"
 PAUSE_MESSAGE: Final = "pause"
 REPLY_MESSAGE: Final = "reply"
 RESULT_MESSAGE: Final = "result"
@@ -195,6 +197,22 @@ class _TaskLoop:
 
     def stop_if_terminated(self, task: Any) -> None:
         """Do nothing, because the worker's signal stops the task."""
+
+    def commit(self, task: Any, result: TaskResult) -> bool:
+        """Ask the worker whether an outcome counts, if a hook or a signal handler would see it."""
+        hook, hook_signal = {
+            states.SUCCESS: (task.on_success, signals.task_success),
+            states.FAILURE: (task.on_failure, signals.task_failure),
+            states.RETRY: (task.on_retry, signals.task_retry),
+        }[result.state]
+        if hooks.is_built_in(hook) and not hook_signal.receivers:
+            return True
+        was_interruptible = self._is_interruptible
+        self._is_interruptible = False  # an exception would leave the answer in the pipe
+        self._send(pickle.dumps((COMMIT_MESSAGE, None)))
+        is_committed: bool = self._pipe.receive()
+        self._is_interruptible = was_interruptible
+        return is_committed
 
     def pause(self, task: Any, request: Request, result: TaskResult) -> None:
         """Run the worker's calls, as `TaskContext.pause` does in a thread."""

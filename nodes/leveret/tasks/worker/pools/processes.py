@@ -31,6 +31,7 @@ from leveret.tasks.protocol.message import Request
 from .child_pipe import ChildPipe
 from .child_process import (
     CHANGEABLE_FIELDS,
+    COMMIT_MESSAGE,
     LOG_MESSAGE,
     REPLY_MESSAGE,
     RESULT_MESSAGE,
@@ -74,8 +75,8 @@ class _ChildProcess:
         self.task_count = 0
         self.memory_kib = 0
 
-    async def receive_reply(self, report_state: Callable[[str, Any], None] | None = None) -> Any:
-        """Handle the child's log records and states, and return its next other message.
+    async def receive_reply(self, request: Request | None = None) -> Any:
+        """Handle the child's log records, states and commits, and return its next other message.
 
         Raises:
             EOFError, OSError: the child has died.
@@ -84,10 +85,12 @@ class _ChildProcess:
             kind, payload = await self.pipe.receive_async()
             if kind == LOG_MESSAGE:
                 logging.getLogger(payload.name).handle(payload)
+            elif kind == COMMIT_MESSAGE and request is not None:
+                await self.pipe.send_async(pickle.dumps(request.task_context.commit()))
             elif kind != STATE_MESSAGE:
                 return kind, payload
-            elif report_state is not None:
-                report_state(*payload)
+            elif request is not None and request.report_state is not None:
+                request.report_state(*payload)
 
     async def wait_for_result(self, request: Request, limits: TimeLimits) -> TaskResult | None:
         """Return the result of the running task, or None at its hard time limit.
@@ -95,7 +98,7 @@ class _ChildProcess:
         Raises:
             EOFError, OSError: the child has died.
         """
-        receive = partial(self.receive_reply, request.report_state)
+        receive = partial(self.receive_reply, request)
         hard, soft = limits
         if hard is None and soft is None:
             reply = await receive()
