@@ -110,6 +110,23 @@ async def test_a_revoked_member_fails_its_chord(shop, is_taken_over):
         assert (["first"], ["refund"]) == (shop.runs, shop.notes)
 
 
+@pytest.mark.parametrize("how", ["stored", "by Celery"])
+async def test_a_revoked_body_calls_no_errback_when_its_chord_fails(shop, how):
+    body = shop.note.s().set(link_error=shop.refund.s())
+    async with shop.running(chord([shop.ship.s()], body)) as result:
+        if how == "stored":
+            await cancel(shop.url, result.id)
+        else:
+            async with open_channel(shop.url) as channel:
+                request = {"method": "revoke", "arguments": {"task_id": result.id}}
+                await channel.publish(request, "", exchange="celery.pidbox")
+        await trio.sleep(1)
+        await shop.end("first", "fails")
+        await trio.sleep(1)
+
+        assert ("REVOKED", []) == ((await shop.stored_states(result.id))[0], shop.notes)
+
+
 @pytest.mark.parametrize("how", ["stored", "by Celery", "finishes meanwhile"])
 async def test_a_cancel_reaches_a_worker_that_is_reconnecting(shop, how):
     async with shop.running(shop.ship.s().set(link=shop.note.s())) as result:

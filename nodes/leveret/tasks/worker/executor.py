@@ -168,11 +168,10 @@ class TaskExecutor:
 
     async def _look_for_cancel(self, attempt: Attempt) -> None:
         """Ask the broker for a cancel that this worker may not have read since its reconnect."""
-        request, claim, stored = attempt.request, attempt.claim, self._worker.revocations
-        is_open = not (claim.is_committed or claim.is_revoked or is_step(request))
-        if is_open and stored.can_match and stored.may_include(request):
+        claim = attempt.claim
+        if not (claim.is_committed or claim.is_revoked or is_step(attempt.request)):
             with suppress(RequeueMessage):  # without an answer, the work that is done counts
-                if await stored.includes(request, attempt.delivery):
+                if await self._worker.is_revoked(attempt.request, attempt.delivery):
                     claim.revoke()
 
     def _stop(self, attempt: Attempt) -> None:

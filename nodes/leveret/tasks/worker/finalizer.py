@@ -65,6 +65,7 @@ from leveret.tasks.workflows.messages import convert_result_for_destination
 from leveret.tasks.workflows.progress import step_reports
 
 from . import follow_ups
+from .attempt import revoked_result
 from .brief_results import cut_results, is_call
 from .delays import limit_blocking_delay
 from .duplicates import DELIVERY_HEADER, RETRIED_ATTEMPT_HEADER, attempt_number
@@ -75,7 +76,7 @@ from .pools import thread_pool
 from .retries import retry_in_place
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping, Sequence
+    from collections.abc import Awaitable, Callable, Mapping, Sequence
 
     from leveret.client import Channel, Properties
     from leveret.tasks.app import App
@@ -116,10 +117,12 @@ class TaskFinalizer:
         ownership: TaskOwnership,
         *,
         task_channel: Channel,
+        is_revoked: Callable[[Request], Awaitable[bool]],
     ) -> None:
         self._app = app
         self._transport = transport
         self._task_channel = task_channel
+        self._is_revoked = is_revoked
         self._held_messages = held_messages
         self._ownership = ownership
         self._direct_replies = direct_replies
@@ -569,7 +572,7 @@ class TaskFinalizer:
         reason: BaseException,
         called_errbacks: list[Any],
     ) -> None:
-        """Report a chord's body as failed, and call its errbacks.
+        """Report a chord's body as failed, and call its errbacks, unless it is revoked.
 
         Each errback is called only once, even if enclosing chords have it too.
         """
@@ -579,10 +582,21 @@ class TaskFinalizer:
         for one in final_tasks(body):
             errbacks = [errback for errback in errbacks_of(one) if errback not in called_errbacks]
             body_request = message.Request(task=one.task, id=one.id or "", root_id=request.root_id)
+            if errbacks and await self._is_revoked_body(body_request):
+                body_request.correlation_id = one.id
+                body_request.reply_to = one.options.get("reply_to")
+                details = _failure_details(body_request, revoked_result("revoked"))
+                self._add_result(batch, body_request, None, *details)
+                errbacks = []
             await self._call_errbacks(batch, request, errbacks, failed, body_request)
         called_errbacks.extend(errback for one in final_tasks(body) for errback in errbacks_of(one))
         await self._fail_skipped_tasks(batch, request, body, failed, called_errbacks)
         await self._send_follow_ups(request, batch, has_failed=True)
+
+    async def _is_revoked_body(self, body: Request) -> bool:
+        with suppress(RequeueMessage):  # without an answer, the failure counts
+            return await self._is_revoked(body)
+        return False
 
     async def _call_errbacks(
         self,

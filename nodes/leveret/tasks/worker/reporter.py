@@ -157,16 +157,7 @@ class ResultReporter:
 
     async def _pass_on_or_fail(self, request: Request, delivery: Message) -> None:
         is_expired = request.expires is not None and request.expires <= clock.now()
-        stored = self._worker.revocations
-        if (
-            is_expired
-            or self._registry.is_revoked(request)
-            or (
-                stored.can_match
-                and stored.may_include(request)
-                and await stored.includes(request, delivery)
-            )
-        ):
+        if is_expired or await self._worker.is_revoked(request, delivery):
             revoked = revoked_result(REASON_EXPIRED if is_expired else "revoked")
             await self._report_result(None, request, revoked)
             await self._settle(request, delivery, Settlement.ACK, revoked)

@@ -103,7 +103,7 @@ class StoredRevocations:
             bool(request.stamps) and any(map(self._filter.matches, stamp_keys(request.stamps)))
         )
 
-    async def includes(self, request: Request, delivery: Message) -> bool:
+    async def includes(self, request: Request, delivery: Message | None) -> bool:
         """Ask the broker whether a call is revoked.
 
         Raises:
@@ -252,8 +252,8 @@ def _hash(key: str) -> int:
     return crc32(key.encode(errors="replace"))
 
 
-def _call_time(request: Request, delivery: Message) -> float | None:
+def _call_time(request: Request, delivery: Message | None) -> float | None:
     """Return when a call was made, or the first call that has led to it, if that is known."""
-    if isinstance(called_s := delivery.headers.get(CALLED_AT_HEADER), int):
+    if delivery is not None and isinstance(called_s := delivery.headers.get(CALLED_AT_HEADER), int):
         return called_s
     return timestamp_of(str(request.root_id)) or timestamp_of(request.id)

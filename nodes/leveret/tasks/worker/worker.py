@@ -371,7 +371,13 @@ class Worker(WorkerState):
         direct_replies: DirectReplySender,
     ) -> Pipeline:
         finalizer = TaskFinalizer(
-            self.app, transport, held_messages, direct_replies, ownership, task_channel=task_channel
+            self.app,
+            transport,
+            held_messages,
+            direct_replies,
+            ownership,
+            task_channel=task_channel,
+            is_revoked=self.is_revoked,
         )
         unique_keys = UniqueKeyManager(transport, held_messages, nursery, ownership)
         limiter = permits.ClusterLimiter(transport, held_messages, nursery, self.limit_waits)

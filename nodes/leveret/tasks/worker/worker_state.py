@@ -23,7 +23,9 @@ from .stalls import LoopProbe
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable
 
+    from leveret.client import Message
     from leveret.tasks.app import App
+    from leveret.tasks.protocol.message import Request
     from leveret.tasks.routing import Queue
     from leveret.tasks.task import Task
 
@@ -113,6 +115,19 @@ class WorkerState:
         if self._processes is None or not self.pools.defaults_to_processes:
             return own
         return own + self._processes.pids
+
+    async def is_revoked(self, request: Request, delivery: Message | None = None) -> bool:
+        """Return whether a call is revoked. Ask the broker if this worker can't tell.
+
+        Raises:
+            RequeueMessage: the broker can't say.
+        """
+        stored = self.revocations
+        return self.registry.is_revoked(request) or (
+            stored.can_match
+            and stored.may_include(request)
+            and await stored.includes(request, delivery)
+        )
 
     def reload(self, *_: object, **__: object) -> None:
         """Do nothing. Tests call this because Celery's worker wouldn't notice new tasks."""
