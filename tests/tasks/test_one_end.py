@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+from contextlib import ExitStack
 from datetime import UTC, datetime
 from uuid import uuid4
 
@@ -111,6 +113,22 @@ def test_a_process_that_has_read_a_failure_sees_an_operators_retry(url, reader):
         publish(url, reader, "SUCCESS:9")
 
         assert "SUCCESS" == READERS[reader](result)
+
+
+def test_a_failure_that_was_read_needs_no_broker(monkeypatch):
+    with ExitStack() as node:
+        url = node.enter_context(broker()).url
+        with another_process(url) as app:
+            app.reply_to()
+            publish(url, "failed", "FAILURE:0")
+            result = app.AsyncResult("failed")
+            assert "FAILURE" == result.state
+            node.close()
+            while not app.link.is_reconnecting:
+                time.sleep(0.01)
+            monkeypatch.setattr(app.link, "run_on_idle_channel", None)
+
+            assert ("FAILURE", "FAILURE") == (result.state, end_by_get(result))
 
 
 def test_celerys_backend_reads_the_end(url):

@@ -31,6 +31,16 @@ def flaky(self):
         raise self.retry(countdown=0)
     return "again"
 
+def note_hook(task, *_):
+    with open(task.request.args[0], "a") as file:
+        file.write("hook")
+
+@app.task(bind=True, pool="processes", on_success=note_hook)
+def export(self, path):
+    open(path, "a").close()
+    while not os.path.exists(path + ".go"):
+        time.sleep(0.01)
+
 @app.task(pool="processes")
 def dies():
     os._exit(7)
@@ -51,7 +61,7 @@ async def test_limits_hold_for_the_task_and_not_for_its_process(
     monkeypatch.syspath_prepend(tmp_path)
     import slow_farm  # noqa: PLC0415 - made here
 
-    async with leveret_worker(slow_farm.app, app_name="slow_farm", concurrency=1):
+    async with leveret_worker(slow_farm.app, app_name="slow_farm", concurrency=1) as running:
         [ready] = multiprocessing.active_children()
         with trio.fail_after(60):
             first = await (await slow_farm.quick.send())
@@ -61,6 +71,14 @@ async def test_limits_hold_for_the_task_and_not_for_its_process(
             # It was interrupted, not replaced.
             assert first == await (await slow_farm.quick.send())
             assert "again" == await (await slow_farm.flaky.send())
+            hooks = tmp_path / "hooks"
+            revoked = await slow_farm.export.send(str(hooks))
+            while not hooks.exists():
+                await trio.sleep(0.01)
+            running.registry.revoke([revoked.id])
+            hooks.with_suffix(".go").touch()
+            await (await slow_farm.export.send(str(hooks)))
+            assert "hook" == hooks.read_text()  # only that of the second call
             with pytest.raises(WorkerLostError, match="exit code 7"):
                 await (await slow_farm.dies.send())
             told = []

@@ -158,6 +158,11 @@ class AsyncTransport:
         self._loop = current_loop()
         self.background = BackgroundTasks()
 
+    @property
+    def is_reconnecting(self) -> bool:
+        """Whether a request would have to wait for the connection."""
+        return not self.connection.is_connected
+
     async def send_call(self, batch: OutgoingBatch, timeout_s: float) -> None:
         """Publish the messages of a task call within `timeout_s`, asking for a direct reply.
 

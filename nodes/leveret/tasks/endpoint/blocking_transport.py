@@ -129,6 +129,14 @@ class BlockingTransport:
         """The receiver of direct replies and its channel. None unless results come from the result
         stream."""
 
+    @property
+    def is_reconnecting(self) -> bool:
+        """Whether a request would have to wait for the connection."""
+        connection = self._connection
+        if connection is None or connection.is_connected or self._pid != os.getpid():
+            return False
+        return connection.statistics().state != "CLOSED"
+
     def _check_connection(self) -> None:
         """Drop a closed connection, so that the next use opens a new one.
 

@@ -342,10 +342,13 @@ class Endpoint:
         return meta
 
     def _has_stale_end(self, task_id: str) -> bool:
-        """Return whether a new run may have replaced a cached end, without the cache noticing."""
+        """Return whether to ask the broker if a new run has replaced a cached end."""
         end = self.replies.end_of(task_id)
         if end is None or end.is_permanent or self._receives_states_of(task_id):
             return False
+        transports = self._blocking_transport, self._async_transport
+        if any(transport and transport.is_reconnecting for transport in transports):
+            return False  # The cached end is the best answer, so don't wait.
         queue = self._consumed_result_queue()
         return queue is not None and queue.is_stream
 
