@@ -73,7 +73,7 @@ async def test_limits_hold_for_the_task_and_not_for_its_process(
             assert "again" == await (await slow_farm.flaky.send())
             hooks = tmp_path / "hooks"
             revoked = await slow_farm.export.send(str(hooks))
-            while not hooks.exists():
+            while not hooks.exists():  # noqa: ASYNC110 - another process makes it
                 await trio.sleep(0.01)
             running.registry.revoke([revoked.id])
             hooks.with_suffix(".go").touch()
