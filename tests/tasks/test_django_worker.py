@@ -312,3 +312,53 @@ def test_a_failed_query_of_a_hook_does_not_block_the_outbox(project):
         get_relay(app, "default").close()
         print(OutboxCall.objects.count())
     """)
+
+
+def test_a_row_of_a_cut_off_worker_does_not_decide_the_end(
+    project, monkeypatch, leveret_blocking_broker
+):
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", "django-db")
+    project.define(
+        APP,
+        """
+        import trio
+        from leveret.client import sockets
+
+        @signals.worker_ready.connect
+        def cut_later_connections(**_):
+            dial = sockets._open_tcp_stream
+
+            async def dial_when_mended(*address):
+                open("cut", "w").close()
+                while not os.path.exists("mended"):
+                    await trio.sleep(0.05)
+                return await dial(*address)
+
+            sockets._open_tcp_stream = dial_when_mended
+
+        def export():
+            note("begun")
+            while not os.path.exists("go"):
+                time.sleep(0.05)
+
+        exports = [app.task(export, name=pool, pool=pool) for pool in ("threads", "prefork")]
+        IDS = ["revoked thread", "revoked child", "thread", "child"]
+        """,
+    )
+    project.start("worker", "-P", "threads", "-c", "4")
+    project.call("for task, id_ in zip(2 * exports, IDS): task.apply_async(task_id=id_)")
+    project.notes(4)
+    leveret_blocking_broker.restart()
+    project.wait_until((project.folder / "cut").exists)
+
+    assert ["False", "REVOKED", "REVOKED", "SUCCESS", "SUCCESS"] == project.call("""
+        app.control.revoke(IDS[:2])
+        open("go", "w").close()
+        while TaskResult.objects.filter(status="SUCCESS").count() < 4:
+            time.sleep(0.05)
+        print(any(app.AsyncResult(id_).successful() for id_ in IDS[:2]))
+        open("mended", "w").close()
+        for result in map(app.AsyncResult, IDS):
+            result.get(50, propagate=False)
+            print(result.state)
+    """)

@@ -7,6 +7,7 @@ those that Celery stored before the project moved to Leveret.
 from __future__ import annotations
 
 import logging
+import time
 from base64 import b64decode, b64encode
 from typing import TYPE_CHECKING, Any, Final
 
@@ -26,6 +27,8 @@ if TYPE_CHECKING:
 log = logging.getLogger("leveret.tasks")
 
 RESULTS_APP: Final = "django_celery_results"
+DOUBT_KEY: Final = "in_doubt_until"
+"""In a row's `meta`: until when readers ask the broker instead, since a cancel may have won."""
 
 
 def are_installed() -> bool:
@@ -52,7 +55,7 @@ def _decode_column(conf: Configuration, row: Any, text: str | None, types: objec
     return serialization.decode(row.content_type, body, accept, types)
 
 
-def result_columns(meta: TaskMeta, serializer: str) -> dict[str, Any]:
+def result_columns(meta: TaskMeta, serializer: str, **details: object) -> dict[str, Any]:
     """Return the `TaskResult` column values that store a task's state."""
     content_type, encoding, result = encode_column(meta.result, serializer)
     types = {}
@@ -67,7 +70,7 @@ def result_columns(meta: TaskMeta, serializer: str) -> dict[str, Any]:
         "status": meta.status,
         "result": result,
         "traceback": meta.traceback,
-        "meta": encode_column({"children": meta.children, **types}, serializer)[2],
+        "meta": encode_column({"children": meta.children, **types, **details}, serializer)[2],
     }
 
 
@@ -109,6 +112,8 @@ def load_final_state(conf: Configuration, task_id: str) -> TaskMeta | None:
     if row is None:
         return None
     details = _decode_column(conf, row, row.meta) or {}
+    if time.time() < details.get(DOUBT_KEY, 0):
+        return None
     children = details.get("children") or []
     result = _decode_column(conf, row, row.result, details.get(TYPES_HEADER))
     meta = TaskMeta(task_id, row.status, result, row.traceback, children, row.date_done)

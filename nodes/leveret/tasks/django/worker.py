@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import time
 from datetime import timedelta
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
@@ -15,6 +16,7 @@ from django.core.checks import run_checks
 from django.db import close_old_connections, connections
 from django.db.models.functions import Now
 
+from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import signals, states
 from leveret.tasks.config.task_options import resolve_option
@@ -36,6 +38,8 @@ log = logging.getLogger("leveret.tasks")
 
 SKIP_CHECKS_ENV_VARIABLE: Final = "CELERY_SKIP_CHECKS"
 """The environment variable that `--skip-checks` sets."""
+DOUBT_S: Final = 900.0
+"""Doubt about a row must end, because the row is the only result if its worker never returns."""
 
 
 def prepare(app: App) -> None:
@@ -166,7 +170,11 @@ class _ResultTableWriter:
             return
         serializer = conf.result_serializer
         meta = TaskMeta(request.id, state, value, children=request.children)
-        fields = tables.result_columns(meta, serializer) | extra_columns
+        details = {}
+        is_in_doubt = request.task_context and request.task_context.is_in_doubt
+        if is_in_doubt and state != states.REVOKED and request.reply_to == RESULT_STREAM:
+            details[tables.DOUBT_KEY] = time.time() + min(conf.result_expires or DOUBT_S, DOUBT_S)
+        fields = tables.result_columns(meta, serializer, **details) | extra_columns
         if conf.result_extended:
             fields |= {
                 "task_name": request.task,

@@ -134,6 +134,7 @@ class Attempt:
     def commit(self, result: TaskResult | None) -> bool:
         """Return whether the hooks of the function's outcome may run. Any thread may call this."""
         if self.may_have_missed_cancel:  # The broker is asked later, so that no thread waits.
+            self.request.task_context.is_in_doubt = True
             return not self.claim.is_revoked
         if not self.claim.commit():
             return False

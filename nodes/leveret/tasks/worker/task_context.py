@@ -41,6 +41,8 @@ class TaskContext:
 
     has_paused = False
     is_closed = False
+    is_in_doubt = False
+    """Whether the outcome's hooks run although the worker may have missed a cancel."""
     is_revoked = False
     is_terminated = False
 

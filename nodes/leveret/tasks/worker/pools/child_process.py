@@ -171,6 +171,7 @@ class _TaskLoop:
         self._task_count += 1
         request.report_state = partial(self._report_state, task, request)
         request.task_context = self
+        self.is_in_doubt = False
         try:
             if task.is_async:
                 return trio.run(run_with_time_limits, task, request, (None, soft_s))
@@ -210,9 +211,9 @@ class _TaskLoop:
         was_interruptible = self._is_interruptible
         self._is_interruptible = False  # an exception would leave the answer in the pipe
         self._send(pickle.dumps((COMMIT_MESSAGE, None)))
-        is_committed: bool = self._pipe.receive()
+        is_committed, self.is_in_doubt = self._pipe.receive()
         self._is_interruptible = was_interruptible
-        return is_committed
+        return bool(is_committed)
 
     def pause(self, task: Any, request: Request, result: TaskResult) -> None:
         """Run the worker's calls, as `TaskContext.pause` does in a thread."""

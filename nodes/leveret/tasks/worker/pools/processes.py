@@ -86,7 +86,8 @@ class _ChildProcess:
             if kind == LOG_MESSAGE:
                 logging.getLogger(payload.name).handle(payload)
             elif kind == COMMIT_MESSAGE and request is not None:
-                await self.pipe.send_async(pickle.dumps(request.task_context.commit()))
+                answer = request.task_context.commit(), request.task_context.is_in_doubt
+                await self.pipe.send_async(pickle.dumps(answer))
             elif kind != STATE_MESSAGE:
                 return kind, payload
             elif request is not None and request.report_state is not None:
