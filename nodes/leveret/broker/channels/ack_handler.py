@@ -163,7 +163,7 @@ class AckHandler:
             self._check_outcome(outcome, messages)
             by_tag = dict(zip(covered, messages, strict=False))
             self._transaction.settlements.append(Settlement(outcome, by_tag))
-            self.held.add(by_tag.items())  # They stay unsettled, but the index can't find them.
+            self.held.add(by_tag)  # They stay unsettled, but the index can't find them.
             count_max -= len(messages)
         return tags[::-1]
 

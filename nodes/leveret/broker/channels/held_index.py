@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import groupby
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -32,15 +34,18 @@ class HeldIndex:
         new_tags = range(self._indexed_tag + 1, unacked.last_tag + 1)
         self._indexed_tag = unacked.last_tag
         if len(new_tags) < len(unacked):
-            self.add((tag, unacked[tag]) for tag in new_tags if tag in unacked)
+            tags = list(filter(unacked.__contains__, new_tags))
+            self.add(dict(zip(tags, map(unacked.__getitem__, tags), strict=True)))
         else:
-            self.add(unacked.items())
+            self.add(unacked)
         return self.by_consumer.get(consumer, {})
 
-    def add(self, messages: Iterable[tuple[int, UnackedMessage]]) -> None:
-        """Index messages, given with their tags."""
-        for tag, message in messages:
-            self.by_consumer.setdefault(message.consumer, {})[message] = tag
+    def add(self, messages: Mapping[int, UnackedMessage]) -> None:
+        """Index messages, given by their tags."""
+        # A new leader asks for all of them in one turn, so the loop over messages runs in C.
+        tags = iter(messages)
+        for consumer, batch in groupby(messages.values(), attrgetter("consumer")):
+            self.by_consumer.setdefault(consumer, {}).update(zip(batch, tags, strict=False))
 
     def remove(self, messages: Iterable[UnackedMessage]) -> list[LocalConsumer]:
         """Forget settled messages. Return the consumers that have no indexed message left."""
