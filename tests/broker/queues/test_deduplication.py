@@ -207,8 +207,8 @@ def test_a_snapshot_without_publishers_keeps_version_1() -> None:
 
 
 def test_a_snapshot_in_a_newer_format_is_refused() -> None:
-    with pytest.raises(NewerFormat, match="has format 13, but the newest supported format is 12"):
-        ShardMachine().restore(msgpack.packb([13, [], []]))
+    with pytest.raises(NewerFormat, match="has format 14, but the newest supported format is 13"):
+        ShardMachine().restore(msgpack.packb([14, [], []]))
 
 
 # What a client says
