@@ -541,7 +541,10 @@ class BlockingTransport:
         if delay_s := result_store_wait_s(task_id):
             time.sleep(delay_s)
             self.run_on_idle_channel(await_earlier_results)
-            yield from self.run_on_idle_channel(read).states_of(task_id)
+            yielded = {message.offset for message in messages}
+            for message in self.run_on_idle_channel(read).states_of(task_id):
+                if message.offset not in yielded:
+                    yield message
 
     def run_watch(self, watcher: ResultWatcher[Any]) -> None:
         """Run a watcher's consumer, until it is unused.
