@@ -63,7 +63,7 @@ cluster: ## start a demo cluster of three nodes on this machine; pass options by
 unit: $(VENV)/.installed ## lints, and the quick tests of every package
 	@$(BIN)/python .ci/stages.py lint unit-tests
 
-test: $(VENV)/.installed ## in four minutes: check, the quick tests, some seeds, and a real failover
+test: $(VENV)/.installed ## check, the quick tests, some seeds, and a real failover
 	@$(BIN)/python .ci/stages.py --background check not-slow \
 		--note 'The slow tests were left out. To run them: make test-slow'
 
@@ -82,7 +82,8 @@ ci: $(VENV)/.installed ## test and then test-slow, measuring each test
 costs: $(VENV)/.installed ## record the last measurements in tests/costs.toml; or measure TESTS="PATH..."
 ifdef TESTS
 	rm -rf $(MEASUREMENTS)-part
-	CI=true $(BIN)/python $(PYTEST) --measure=$(MEASUREMENTS)-part $(TESTS)
+	CI=true $(BIN)/python $(PYTEST) --measure=$(MEASUREMENTS)-part $(TESTS) \
+		--deselect tests/test_costs.py::test_the_budgets_count_every_test
 endif
 	$(BIN)/python -m tests.support.costs $(MEASUREMENTS)$(if $(TESTS),-part)
 

@@ -27,11 +27,11 @@ HEADER = """\
 SMOKE = "-smoke"
 """The smoke cases of a function are recorded apart, under its name with this suffix."""
 
-# In four minutes, two cores offer 480 CPU seconds. Checks and collection take the rest.
+# With the checks and the collection, these fill the time that the README states for `make test`.
 QUICK_BUDGET_S = 190
 SMOKE_BUDGET_S = 100
-# For a CI run of thirty minutes, this must come down to 3,000.
-CI_BUDGET_S = 4550
+# This may only fall, so a new test pays by making another cheaper.
+CI_BUDGET_S = 4200
 QUICK_SETUP_MAX_S = 2
 """Enough for a node, but not for a browser or RabbitMQ."""
 NOISE, NOISE_S = 0.15, 0.01
@@ -111,16 +111,17 @@ def updated(record: Mapping[str, Cost], measurements: Iterable[Measurement]) -> 
         )
         has_skips = any(case.is_skipped for case in cases)
         if has_skips and function in record and cost.cpu_s <= record[function].cpu_s:
-            continue  # Other machines have the browser or broker that this one lacks.
+            # Other machines have the browser or broker that this one lacks.
+            cost = record[function]._replace(cases=cost.cases)
         if cost.cases >= cases[-1].cases and _has_changed(record.get(function), cost):
             result[function] = cost
     return result
 
 
 def _has_changed(before: Cost | None, now: Cost) -> bool:
-    return before is None or any(
-        abs(new - old) > NOISE * old + NOISE_S for old, new in zip(before, now, strict=True)
-    )
+    if before is None or before.cases != now.cases:
+        return True
+    return any(abs(new - old) > NOISE * old + NOISE_S for old, new in zip(before, now, strict=True))
 
 
 def still_defined(record: Mapping[str, Cost]) -> dict[str, Cost]:
@@ -134,6 +135,15 @@ def still_defined(record: Mapping[str, Cost]) -> dict[str, Cost]:
         for function, cost in record.items()
         if function.removesuffix(SMOKE).split("::")[1] in words[file_of(function)]
     }
+
+
+def find_unrecorded(record: Mapping[str, Cost], cases: Mapping[str, int]) -> list[str]:
+    """Return the functions that have cases which no budget counts."""
+    return [
+        function
+        for function, count in cases.items()
+        if function not in record or count > record[function].cases
+    ]
 
 
 def find_slow(record: Mapping[str, Cost], budget_s: float = QUICK_BUDGET_S) -> set[str]:

@@ -5,13 +5,12 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections import Counter
 from pathlib import Path
 
 import pytest
 
 from tests.support.costs import Measurement
-from tests.support.scheduling import RECORDED_AS
+from tests.support.scheduling import CASES, RECORDED_AS
 
 
 class ProcessTree:
@@ -59,7 +58,6 @@ class Recorder:
         folder.mkdir(parents=True, exist_ok=True)
         self._log = folder / f"{time.time_ns()}-{os.getpid()}.jsonl"
         self._processes = ProcessTree()
-        self._cases = Counter[str]()
         self._setups: dict[pytest.FixtureDef, tuple[str, float]] = {}
         self._setup_cpu_s = 0.0
         self._setup_real_s = 0.0
@@ -72,16 +70,6 @@ class Recorder:
 
     def _since(self, start: tuple[float, float]) -> list[float]:
         return [max(0, now - then) for now, then in zip(self._read_clocks(), start, strict=True)]
-
-    def _count_cases(self, items: list[pytest.Item]) -> None:
-        in_ci = (item for item in items if not item.get_closest_marker("soak"))
-        self._cases.update(item.stash[RECORDED_AS] for item in in_ci)
-
-    def pytest_deselected(self, items: list[pytest.Item]) -> None:
-        self._count_cases(items)
-
-    def pytest_collection_finish(self, session: pytest.Session) -> None:
-        self._count_cases(session.items)
 
     @pytest.hookimpl(wrapper=True)
     def pytest_fixture_setup(self, fixturedef: pytest.FixtureDef, request: pytest.FixtureRequest):
@@ -111,7 +99,7 @@ class Recorder:
             measurement = Measurement(
                 case=item.nodeid,
                 function=item.stash[RECORDED_AS],
-                cases=self._cases[item.stash[RECORDED_AS]],
+                cases=item.config.stash[CASES][item.stash[RECORDED_AS]],
                 cpu_s=cpu_s,
                 waiting_s=max(0, real_s - cpu_s),
                 fixtures=dict(self._setups[fixture] for fixture in used if fixture in self._setups),

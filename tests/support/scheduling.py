@@ -10,19 +10,22 @@ from tests.support import costs
 
 RECORDED_AS = pytest.StashKey[str]()
 """The name under which the record has the cost of a case."""
+CASES = pytest.StashKey[Counter[str]]()
+"""How many cases CI runs under each of those names, among the collected files."""
 
 
-def function_of(item: pytest.Item | pytest.TestReport) -> str:
+def function_of(item: pytest.Item) -> str:
     return item.nodeid.partition("[")[0]
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Say how much of a measured run the budgets don't count yet."""
-    if terminalreporter.config.getoption("--measure"):
-        passed = set(map(function_of, terminalreporter.stats.get("passed", ())))
-        recorded = {function.removesuffix(costs.SMOKE) for function in costs.read_record()}
-        if new := passed - recorded:
-            terminalreporter.line(f"Test functions that `make costs` will add: {len(new)}")
+def _count_cases(items: list[pytest.Item]) -> None:
+    for item in items:
+        if not item.get_closest_marker("soak"):
+            item.config.stash.setdefault(CASES, Counter())[item.stash[RECORDED_AS]] += 1
+
+
+def pytest_deselected(items: list[pytest.Item]) -> None:
+    _count_cases(items)
 
 
 @pytest.hookimpl(wrapper=True)  # marks before `-m` selects, and orders after it
@@ -40,6 +43,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         if function in slow:
             item.add_marker(pytest.mark.slow)
     yield
+    _count_cases(items)
     if hasattr(config, "workerinput"):
         # If the longest files start first, all workers end at about the same time.
         real_s = Counter[str]()
