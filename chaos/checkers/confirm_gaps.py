@@ -12,6 +12,10 @@ from chaos.history import Event, Fault, MessageId, Outcome, Publish, Recovered
 
 REPLICA_COUNT: Final = 3
 """The number of replicas of a queue, each on a different host."""
+SLOW_LINK_KINDS: Final = ("slow-link", "lag")
+"""The faults that make a node slow, but not silent. A client must not switch for that."""
+ODD_NODE_RECOVERY_S: Final = 10.0
+"""After this time, one odd node must cost the others no more than a dead one."""
 
 
 @dataclass(frozen=True)
@@ -26,8 +30,17 @@ class ConfirmGap:
 def check_confirm_gaps(
     events: Iterable[Event], *, node_count: int, within_s: float
 ) -> Iterator[str]:
-    """Report queues that sent no confirm for too long although a majority was up."""
-    for gap in longest_gaps(events, node_count=node_count):
+    """Report queues that sent no confirm for too long although a majority was up.
+
+    A node whose network turns slow is promised more time, because its handover is slow too.
+    """
+    events = list(events)
+    handovers = [
+        (event.t, min(event.until, event.t + ODD_NODE_RECOVERY_S))
+        for event in events
+        if isinstance(event, Fault) and event.kind in SLOW_LINK_KINDS
+    ]
+    for gap in longest_gaps(events, node_count=node_count, excused=handovers):
         if gap.duration_s > within_s:
             yield (
                 f"silence: {gap.queue} confirmed nothing for {gap.duration_s:.1f} s"
@@ -35,10 +48,14 @@ def check_confirm_gaps(
             )
 
 
-def longest_gaps(events: Iterable[Event], *, node_count: int) -> list[ConfirmGap]:
+def longest_gaps(
+    events: Iterable[Event], *, node_count: int, excused: Iterable[tuple[float, float]] = ()
+) -> list[ConfirmGap]:
     """Return each queue's longest gap between confirms while a majority was up.
 
     A publish is ignored if its node went down before the confirm arrived.
+
+    excused: the periods whose time doesn't count.
     """
     events = list(events)
     return _find_longest_gaps(
@@ -47,6 +64,7 @@ def longest_gaps(events: Iterable[Event], *, node_count: int) -> list[ConfirmGap
         ignored_periods=Intervals(
             periods_without_majority(events, node_count=node_count) + alarm_periods(events)
         ),
+        excused=Intervals(excused),
     )
 
 
@@ -58,11 +76,17 @@ def longest_gaps_overall(events: Iterable[Event]) -> list[ConfirmGap]:
     events = list(events)
     answered = {event.id for event in events if isinstance(event, Outcome)}
     never = {event.id for event in events if isinstance(event, Publish)} - answered
-    return _find_longest_gaps(events, ignored_messages=never, ignored_periods=Intervals([]))
+    return _find_longest_gaps(
+        events, ignored_messages=never, ignored_periods=Intervals([]), excused=Intervals([])
+    )
 
 
 def _find_longest_gaps(
-    events: Sequence[Event], *, ignored_messages: set[MessageId], ignored_periods: Intervals
+    events: Sequence[Event],
+    *,
+    ignored_messages: set[MessageId],
+    ignored_periods: Intervals,
+    excused: Intervals,
 ) -> list[ConfirmGap]:
     outstanding: dict[str, set[MessageId]] = {}
     queues: dict[MessageId, tuple[str, ...]] = {}
@@ -84,13 +108,15 @@ def _find_longest_gaps(
                     waiting = outstanding.setdefault(queue, set())
                     if not waiting:
                         continue
-                    gap = ConfirmGap(queue, last_progress[queue], event.t - last_progress[queue])
+                    since_s = last_progress[queue]
+                    begin, end = excused.longest_outside(since_s, event.t)
+                    gap = ConfirmGap(queue, begin, end - begin)
                     last_progress[queue] = event.t
                     waiting.discard(event.id)
                     before = longest.get(queue)
                     if before is not None and before.duration_s >= gap.duration_s:
                         continue
-                    if not ignored_periods.overlaps(gap.start_s, event.t):
+                    if not ignored_periods.overlaps(since_s, event.t):
                         longest[queue] = gap
     return [longest[queue] for queue in sorted(longest)]
 

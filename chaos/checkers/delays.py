@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Final
 
-from chaos.checkers.confirm_gaps import Intervals, periods_without_majority
+from chaos.checkers.confirm_gaps import ODD_NODE_RECOVERY_S, Intervals, periods_without_majority
 from chaos.checkers.messages import format_id, summarize_violations
 from chaos.history import Event, Fault, Outcome, Publish
-
-ODD_NODE_RECOVERY_S: Final = 10.0
-"""After this time, one odd node must cost the others no more than a dead one."""
 
 
 def check_confirm_delays(events: Sequence[Event], *, within_s: float) -> Iterator[str]:

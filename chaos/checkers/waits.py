@@ -10,7 +10,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from chaos.checkers.confirm_gaps import Intervals, alarm_periods, periods_without_majority
+from chaos.checkers.confirm_gaps import (
+    SLOW_LINK_KINDS,
+    Intervals,
+    alarm_periods,
+    periods_without_majority,
+)
 from chaos.history import Deliver, Event, Fault, MessageId, Outcome, Publish, Waited
 
 SENDERS: Final = ("producer-", "caller-")
@@ -18,8 +23,6 @@ APPLICATIONS: Final = (*SENDERS, "consumer-", "worker-")
 """How the names of the applications begin. The other clients keep to one node, use pika or share a
 queue, so their waits say nothing about a failover."""
 HELPERS: Final = ("probe-", "drain-")
-SLOW_LINK_KINDS: Final = ("slow-link", "lag")
-"""The faults that make a node slow, but not silent. A client must not switch for that."""
 
 
 class Wait(NamedTuple):

@@ -16,7 +16,7 @@ from typing import Final
 
 import trio
 
-from chaos.checkers.delays import ODD_NODE_RECOVERY_S
+from chaos.checkers.confirm_gaps import ODD_NODE_RECOVERY_S
 from chaos.history import Deliver, Fault, History, parse_body
 from chaos.simulation.client import ChannelClosed, ConnectionLost, SimulationClient
 from chaos.simulation.copies import start_clone

@@ -173,6 +173,15 @@ def test_a_silence_is_found_unless_a_majority_was_gone() -> None:
     assert [] == list(check_confirm_gaps(silent(of_s=2.0), node_count=3, within_s=3.0))
 
 
+def test_a_slow_network_has_ten_seconds_for_its_handover() -> None:
+    lag, short_lag = Fault(0.5, 20.0, "lag", (1,)), Fault(0.5, 2.0, "lag", (1,))
+
+    for fault, silence_s, complaints in ((lag, 9.0, 0), (lag, 13.0, 1), (short_lag, 5.0, 1)):
+        events = silent(of_s=silence_s, fault=fault)
+        assert complaints == len(list(check_confirm_gaps(events, node_count=3, within_s=3.0)))
+        assert [silence_s] == [gap.duration_s for gap in longest_gaps(events, node_count=3)]
+
+
 def test_what_waits_for_a_lost_node_is_not_owed_unless_another_node_has_it() -> None:
     fault = Fault(1.5, 4.0, "stop", (2,))
 
