@@ -109,6 +109,22 @@ async def test_a_resume_costs_the_same_beside_many_others(
     assert await lines_per_consumer(40) < 1.05 * await lines_per_consumer(10)
 
 
+async def test_the_first_consumer_is_served_first_after_a_reconnect(autojump_clock, leveret_broker):
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        await channel.set_prefetch(3)
+        for name in "urgent", "bulk":
+            await channel.declare_queue(name)
+            await channel.publish_all([("", name, None, b"", True)] * 3)
+        async with (
+            channel.consume("urgent", prefetch=2) as urgent,
+            channel.consume("bulk", prefetch=0) as bulk,
+        ):
+            await leveret_broker.restart()
+            await trio.sleep(5)
+
+            assert (2, 1) == (urgent.buffered, bulk.buffered)
+
+
 async def test_an_ack_of_several_messages_costs_the_same_beside_many_consumers(autojump_clock):
     async def lines_beside(count):
         async with gateway(count) as scene:

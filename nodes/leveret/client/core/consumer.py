@@ -8,7 +8,6 @@ from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
 from functools import partial
-from operator import attrgetter
 from typing import Final
 
 from leveret.amqp import spec
@@ -264,8 +263,11 @@ class ChannelConsumers:
             self._send_call(MethodCall(self.qos, spec.BasicQosOk, is_internal=True))
         self.sessions.on_reopened()
         consumers = list(self.active.values())
-        if self.qos is not None:  # Each change of prefetch makes the broker visit all consumers.
-            consumers.sort(key=attrgetter("prefetch"))
+        if self.qos is not None:
+            # Each change of prefetch makes the broker visit all consumers, so group equal ones.
+            # The groups keep their order, because the first consumers fill the shared limit.
+            ranks: dict[int, int] = {}
+            consumers.sort(key=lambda consumer: ranks.setdefault(consumer.prefetch, len(ranks)))
         for consumer in sorted(consumers, key=_is_postponed):
             self._send_consume(consumer)
         self.sessions.resume_postponed()
