@@ -17,7 +17,7 @@ const BADGE_KINDS = { SUCCESS: "good", FAILURE: "bad", RETRY: "warning", REVOKED
 const WORKER_COLUMNS = [
   { name: "Worker", render: (worker) => html`<${Name} value=${worker.name} />${!worker.is_alive && html` <${Badge} kind="bad">offline</${Badge}>`}` },
   { name: "Running", isNumber: true, render: (worker) => formatNumber(worker.active) },
-  { name: "Finished", isNumber: true, render: (worker) => formatNumber(worker.processed) },
+  { name: "Received", isNumber: true, render: (worker) => formatNumber(worker.processed) },
   { name: "Software", isWideOnly: true, render: (worker) => worker.software },
 ];
 
