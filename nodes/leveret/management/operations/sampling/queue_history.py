@@ -10,13 +10,18 @@ from __future__ import annotations
 import math
 from itertools import filterfalse
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, get_args
 
 import trio
 
 from leveret.actors.pacing import Steps, run_paced
 from leveret.broker.clients.counters import DeliveryCounts
-from leveret.broker.queues.replicated.balance import ACKNOWLEDGED, AUTO_ACKNOWLEDGED, decode_removal
+from leveret.broker.queues.replicated.balance import (
+    ACKNOWLEDGED,
+    AUTO_ACKNOWLEDGED,
+    Fate,
+    encode_removal,
+)
 from leveret.task_protocol.histories.records import is_history_queue
 
 from .rates import HISTORY_INTERVAL_MS, HISTORY_SLOTS_MAX
@@ -36,7 +41,11 @@ STEADY_SLOTS_MAX: Final = 5 * SLOTS_PER_MINUTE
 STEADY_MESSAGES_MIN: Final = 5
 """`steady_rates` looks back until this many messages have left, because tasks may be slow."""
 STALL_MIN_S: Final = 60
-_FAILURES: Final = frozenset({"failed", "rejected", "delivery_limit"})
+_FAILURE_CODES: Final = frozenset(
+    encode_removal(reason, fate)
+    for reason in ("failed", "rejected", "delivery_limit")
+    for fate in get_args(Fate)
+)
 _delivery_counts_of: Final = attrgetter(*DeliveryCounts.__slots__)
 
 
@@ -138,7 +147,7 @@ class QueueStatsHistory:
                 history.pop()
             has_changed = not history or history[-1][1] != sample
             if has_changed or uid in self._counters.failed_after_ack:
-                self._sample_ends(uid, slot)
+                self._sample_ends(queue, slot)
             if has_changed:
                 history.append((slot, sample))
                 self._histories[uid] = history
@@ -149,13 +158,13 @@ class QueueStatsHistory:
                     del samples[0]
         self._first_new_uid = next_uid
 
-    def _sample_ends(self, uid: int, slot: int) -> None:
-        if uid in self._services.system_queues:
+    def _sample_ends(self, queue: Queue, slot: int) -> None:
+        if (uid := queue.uid) in self._services.system_queues:
             return
-        ends = self._current_ends(uid, slot)
+        ends = self._current_ends(queue, slot)
         if not any(ends[1:]) and uid not in self._ends:
             return
-        samples = self._ends[uid] = self._earlier_ends(uid, slot)
+        samples = self._ends[uid] = self._ends.get(uid) or self._earlier_ends(uid, slot)
         while samples and samples[-1].slot > slot:  # the time was set back
             samples.pop()
         if not samples or samples[-1][1:] != ends[1:]:
@@ -166,19 +175,17 @@ class QueueStatsHistory:
         was_zero = uid in self._histories or uid >= self._first_new_uid
         return self._ends.get(uid, [CallEnds(slot - 1, 0, 0, 0)] if was_zero else [])
 
-    def _current_ends(self, uid: int, slot: int) -> CallEnds:
-        state = self._services.queue_state(uid)
+    def _current_ends(self, queue: Queue, slot: int) -> CallEnds:
+        state = self._services.logs.state(queue)
         counts = {} if state is None else state.removal_counts
-        failed = sum(
-            count for code, count in counts.items() if decode_removal(code)[0] in _FAILURES
-        )
+        failed = sum(map(counts.__getitem__, _FAILURE_CODES.intersection(counts)))
         finished = counts.get(ACKNOWLEDGED, 0) + counts.get(AUTO_ACKNOWLEDGED, 0) + failed
-        return CallEnds(slot, finished, failed, self._counters.failed_after_ack.get(uid, 0))
+        return CallEnds(slot, finished, failed, self._counters.failed_after_ack.get(queue.uid, 0))
 
     def ends_of(self, queue: Queue) -> list[CallEnds]:
         """Return the samples of a queue's finished messages, ending with the current counts."""
         now = self._services.now_ms() // HISTORY_INTERVAL_MS + 1
-        return [*self._earlier_ends(queue.uid, now), self._current_ends(queue.uid, now)]
+        return [*self._earlier_ends(queue.uid, now), self._current_ends(queue, now)]
 
     def steady_rates(self, queue: Queue) -> tuple[float, float]:
         """Return how many messages arrive and leave per second, over the shortest useful span."""
