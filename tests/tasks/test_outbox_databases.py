@@ -15,7 +15,7 @@ from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
 from sqlalchemy.pool import NullPool, StaticPool
 
-from leveret.tasks import Task
+from leveret.tasks import App, Task
 from leveret.tasks.calls.outbox import relay, rows, sqlalchemy_table, sqlite
 from leveret.tasks.calls.outbox.table import Row
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
@@ -329,6 +329,9 @@ def test_a_run_is_known_once_its_start_has_committed(run):
             assert run._start._search().result() and send_one()
         send_all()
         assert ["run-3", "run-0", "run-1", "run-2"] == sent, sent
+
+        threading._shutdown()  # as when the main thread of a server has returned
+        assert order.run("never started")._start._search().result() is False
     """)
 
 
@@ -659,6 +662,21 @@ def test_calls_are_found_and_sent_while_requests_hold_the_whole_pool(app, shop):
         assert [True] == [search("plain") for search in shop.outbox._searches(app)]
         wake()
         shop.check()
+
+
+@on_sqlite
+def test_old_rows_of_any_name_are_sent_unless_their_app_is_known(shop):
+    other = App("other", broker="amqp://other.invalid", set_as_current=False)
+    with shop.north.begin() as connection:
+        for name in other.main, "web":
+            call = {"task": "plain", "args": [name], "options": {}, rows.APP_KEY: name}
+            connection.execute(shop.outbox.table.insert().values(call=json.dumps(call)))
+    shop.outbox.engine = shop.north
+
+    while shop.outbox.send_one():
+        pass
+
+    assert ["web"] == shop.sent
 
 
 @on_servers

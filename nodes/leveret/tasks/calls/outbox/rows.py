@@ -11,7 +11,7 @@ from __future__ import annotations
 import json
 import re
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from contextvars import Context
 from copy import deepcopy
@@ -85,7 +85,7 @@ class Draft:
 
 
 def own_rows(
-    app: Producer, apps: Iterable[Producer], has: Callable[[str], Any], *, any_name: bool = False
+    app: Producer, apps: Sequence[Producer], has: Callable[[str], Any], *, any_name: bool = False
 ) -> Any:
     """Return the condition for an app's rows. Another app may have another broker.
 
@@ -93,12 +93,19 @@ def own_rows(
 
     apps: the apps of this process.
     has: returns the ORM's condition for the rows that contain a text.
-    any_name: include the finished rows of all apps that have this app's broker.
+    any_name: include the finished rows of all apps that have this app's broker. Rows from before
+        1.4.0 name no broker, so they count unless one of `apps` has their name and another broker.
     """
     used = {_broker_of(app), *_used_brokers.get(app, ())}
     is_own = has(f'"{APP_KEY}": {json.dumps(app.main)}') | ~has(f'"{APP_KEY}": ')
     if any_name and app.conf.broker_url:
         is_own |= has(f'"{ID_KEY}": "{_broker_of(app).address}:') & has(f'"{MESSAGES_KEY}": ')
+    if any_name:
+        is_old = ~has(f'"{VHOST_KEY}": ')
+        for other in apps:
+            if _broker_of(other) not in used:
+                is_old &= ~has(f'"{APP_KEY}": {json.dumps(other.main)}')
+        is_own |= is_old
     name = str(app.main).lower()  # LIKE may ignore the case
     for broker in {_broker_of(other) for other in apps if str(other.main).lower() == name} - used:
         is_own &= ~has(f'"{ID_KEY}": "{broker.address}:')

@@ -7,9 +7,10 @@ knows the run, or nobody has started it. Only the outbox's sender sends the row.
 from __future__ import annotations
 
 import os
+import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future
 from contextlib import suppress
 from functools import cache
 from hashlib import sha256
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 from weakref import WeakSet
 
 from leveret.client import AccessRefused, NotFound
+from leveret.client.blocking.interruptible import start_thread
 from leveret.client.loops import current_loop
 from leveret.task_protocol.histories import records
 from leveret.tasks.endpoint.async_bridge import await_future
@@ -33,7 +35,7 @@ BLIND_WAIT_S: Final = 2.0
 """How long to wait if an outbox can't be asked, for example because it has no engine yet."""
 FIRST_PAUSE_S: Final = 0.01
 PAUSE_MAX_S: Final = 0.5
-THREADS_MAX: Final = 4
+SEARCHES_MAX: Final = 4
 
 Search: TypeAlias = Callable[[str], bool | None]
 """Returns whether a pending row of one table contains a text, and if so, has it sent first. Returns
@@ -53,9 +55,9 @@ def _marker(run: str) -> str:
 
 
 @cache
-def _threads(_pid: int) -> ThreadPoolExecutor:
-    """Return the threads that search. Their connections see just what has committed."""
-    return ThreadPoolExecutor(THREADS_MAX, "leveret outbox search")
+def _search_slots(_pid: int) -> threading.Semaphore:
+    """Return the limit for searches, each of which may open a connection to a database."""
+    return threading.Semaphore(SEARCHES_MAX)
 
 
 def _search_all(searches: list[Search], marker: str) -> bool | None:
@@ -112,7 +114,20 @@ class PendingStart:
         return False
 
     def _search(self) -> Future[bool | None]:
-        return _threads(os.getpid()).submit(_search_all, self._searches(), _marker(self._run))
+        """Search in a new thread, whose connections see just what has committed."""
+        found: Future[bool | None] = Future()
+        searches = self._searches()
+
+        def search() -> None:
+            try:
+                with _search_slots(os.getpid()):
+                    found.set_result(_search_all(searches, _marker(self._run)))
+            except BaseException as error:  # noqa: BLE001 - the waiting caller raises it
+                found.set_exception(error)
+
+        # A pool would take no work once the main thread has ended.
+        start_thread(threading.Thread(target=search, name="leveret outbox search", daemon=True))
+        return found
 
     def _pause_s(self, found: bool | None, began_s: float, limit_s: float) -> float:  # noqa: FBT001 - a result
         """Return how long to pause before the next search, or 0 if the wait is over."""
