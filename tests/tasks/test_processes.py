@@ -1,15 +1,16 @@
 """Functions in processes: what ends them, and what does not."""
 
 import multiprocessing
+import signal
 
 import pytest
 import trio
 
 from leveret.tasks import signals
-from leveret.tasks.exceptions import SoftTimeLimitExceeded, WorkerLostError
+from leveret.tasks.exceptions import SoftTimeLimitExceeded, TaskRevokedError, WorkerLostError
 
 FARM = """
-import multiprocessing, os, socket, time
+import contextlib, multiprocessing, os, socket, time
 from leveret.tasks import App
 
 app = App("farm", backend="rpc://", set_as_current=False)
@@ -40,6 +41,12 @@ def export(self, path):
     open(path, "a").close()
     while not os.path.exists(path + ".go"):
         time.sleep(0.01)
+
+@app.task(bind=True, pool="processes", on_success=note_hook, after_return=note_hook)
+def catches(self, path):
+    with contextlib.suppress(Exception):
+        open(path, "a").close()
+        time.sleep(60)
 
 @app.task(pool="processes")
 def dies():
@@ -88,3 +95,13 @@ async def test_limits_hold_for_the_task_and_not_for_its_process(
             assert "alive" == await (await slow_farm.dies_once.send(str(tmp_path / "died")))
             assert [] == told  # it runs again: nobody is to act on a failure
             signals.task_failure.disconnect(dispatch_uid="lost")
+            hooks.unlink()
+            terminated = await slow_farm.catches.send(str(hooks))
+            while not hooks.exists():  # noqa: ASYNC110 - as above
+                await trio.sleep(0.01)
+            running.registry.revoke([terminated.id], terminate=True, signum=signal.SIGUSR1)
+            with pytest.raises(TaskRevokedError):
+                await terminated
+            while not hooks.read_text():  # noqa: ASYNC110 - as above
+                await trio.sleep(0.01)
+            assert "hook" == hooks.read_text()  # only `after_return`

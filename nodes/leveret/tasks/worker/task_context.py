@@ -19,6 +19,7 @@ from outcome import acapture, capture
 from leveret.tasks.endpoint.shared_loop import running_loop
 from leveret.tasks.exceptions import WorkerLostError
 from leveret.tasks.execution.runner import ThreadStopped
+from leveret.tasks.results.join_guard import finishing_tasks
 from leveret.tasks.runtime import hook_thread
 
 from . import follow_ups
@@ -70,7 +71,7 @@ class TaskContext:
 
     def stop_if_terminated(self, task: Any) -> None:
         """Raise `ThreadStopped` in a terminated task's thread, which nothing else can stop."""
-        if not self.is_terminated:
+        if not self.is_terminated or task.request.id in finishing_tasks:  # hooks run to their end
             return
         is_cancelled = trio.lowlevel.in_trio_run() or running_loop()
         is_cleaning_up = not isinstance(sys.exception(), Exception | None)

@@ -209,6 +209,8 @@ class _TaskLoop:
         }[result.state]
         if hooks.is_built_in(hook) and not hook_signal.receivers:
             return True
+        if self.is_terminated:  # the task has caught the signal, and the worker no longer answers
+            return False
         was_interruptible = self._is_interruptible
         self._is_interruptible = False  # an exception would leave the answer in the pipe
         self._send(pickle.dumps((COMMIT_MESSAGE, None)))
