@@ -183,6 +183,8 @@ async def test_a_cancel_waits_for_an_end_that_has_effects_and_others_do_not(
         await trio.sleep(1)
 
         assert not await cancel(url, paid.id)
+        async with open_channel(url) as channel:  # more than a consumer prefetches by default
+            await revoke(OperationChannel(channel), [paid.id] * 101)
         await cancel(url, "unsent")
         await trio.sleep(10)
         assert await cancel(url, later.id)
@@ -289,7 +291,7 @@ def test_the_reply_to_a_terminate_by_stamp_counts_the_tasks(app, leveret_blockin
     assert "1 running tasks ended" in str(reply)
 
 
-@pytest.mark.parametrize("ending", ["returns", "raises", "retries", "is terminated"])
+@pytest.mark.parametrize("ending", ["returns", "raises", "retries", "is terminated", "asks"])
 def test_a_revoked_function_runs_only_the_hooks_that_clean_up(app, leveret_blocking_broker, ending):
     app.conf.broker_url = leveret_blocking_broker.url
     started = threading.Event()
@@ -298,6 +300,7 @@ def test_a_revoked_function_runs_only_the_hooks_that_clean_up(app, leveret_block
     calls = []
 
     def after_return(task, state, *_):
+        task.progress(2)
         calls.append(state)
         has_ended.set()
 
@@ -307,6 +310,8 @@ def test_a_revoked_function_runs_only_the_hooks_that_clean_up(app, leveret_block
     def export(task):
         started.set()
         may_go_on.wait()
+        if ending == "asks" and task.is_terminated():
+            return
         task.progress(1)
         if ending == "raises":
             raise ConnectionError
@@ -317,7 +322,9 @@ def test_a_revoked_function_runs_only_the_hooks_that_clean_up(app, leveret_block
         try:
             result = export.delay()
             started.wait()
-            result.revoke(terminate=ending == "is terminated", wait=True, timeout=60, limit=1)
+            result.revoke(
+                terminate=ending in {"is terminated", "asks"}, wait=True, timeout=60, limit=1
+            )
         finally:
             may_go_on.set()
         assert has_ended.wait(60)

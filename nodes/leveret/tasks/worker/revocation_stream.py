@@ -37,6 +37,8 @@ RESUMES_HEADER: Final = "resumes"
 """Older workers lack this header in the marker that they publish when they start."""
 RECENT_COUNT: Final = 1_000
 """A starting worker reads this many announcements of stored revocations, for `inspect revoked`."""
+PREFETCH: Final = 10_000
+"""Announcements that wait for their calls' ends must leave room for those that follow."""
 _WITHOUT_STORED: Final[dict[str, Any]] = {
     "x-stream-filter": "none",
     "x-stream-match-unfiltered": True,
@@ -55,7 +57,7 @@ async def follow(worker: WorkerState, mailbox: WorkerMailbox, channel: Channel) 
     start = max(read_until - RECENT_COUNT, 0) or "first"
     is_live = False
     async with trio.open_nursery() as nursery:
-        async for message in channel.consume(REVOCATION_STREAM, offset=start):
+        async for message in channel.consume(REVOCATION_STREAM, offset=start, prefetch=PREFETCH):
             found = str(message.headers.get(MARKER_HEADER))
             if found == marker and not is_live:
                 is_live = True
