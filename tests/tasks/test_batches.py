@@ -373,4 +373,17 @@ def test_a_function_that_uses_both_options_itself_makes_no_batches(app):
     def flush():
         return "flushed"
 
+    @app.task(batch_size=2, batch_wait=5)
+    def sync(account: int):
+        return account
+
+    @app.task(batch_size=2, batch_wait=5)
+    def sweep(limit=None):
+        return limit
+
+    @app.task(bind=True, batch_size=2, batch_wait=5)
+    def spread(self, numbers):
+        return sum(number * vars(type(self))["batch_wait"] for number in numbers)
+
     assert (([1, 2], "5s"), "flushed") == (first([1, 2, 3]), flush())
+    assert (7, None, 15) == (sync(7), sweep(), spread([1, 2]))

@@ -13,6 +13,9 @@ class Quotas:
     def snooze(self):
         return "zzz"
 
+    def is_terminated(self):
+        return "dismissed"
+
 
 class WithMixin(Task, Quotas):
     pass
@@ -27,6 +30,7 @@ class WithProperty(Task):
 async def test_a_program_keeps_its_own_names(app, leveret_broker, autojump_clock):
     @app.task(bind=True, base=WithMixin)
     async def mixed(self):
+        assert "dismissed" == self.is_terminated()
         return [self.limits, self.unique_until, self.snooze(), self.request.snoozes]
 
     @app.task(base=WithProperty)

@@ -11,12 +11,13 @@ import inspect
 import logging
 import math
 import pickle
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import wraps
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_origin
 
+from leveret.client import typed_values
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.message import Request
@@ -28,6 +29,7 @@ from .runnable import RunnableTask
 log = logging.getLogger("leveret.tasks")
 
 SIZE_MAX: Final = 10_000
+_LIST_TYPES: Final = (list, Sequence, Collection, Iterable, object, Any)
 _HELD_BACK: Final = "the broker holds back the calls of a limited task, so no batch would fill"
 _CONFLICTS: Final = {
     "ordered_by": "the broker delivers only one call of each key at a time",
@@ -52,11 +54,9 @@ def enable_batches(task: RunnableTask[..., Any, Any], options: Mapping[str, Any]
     """
     size, wait_s = options["batch_size"], options["batch_wait"]
     code = getattr(inspect.unwrap(task.run), "__code__", None)
-    parameters = signature_of(task.run).parameters.values()
-    is_positional = [parameter.kind <= parameter.POSITIONAL_OR_KEYWORD for parameter in parameters]
-    if is_positional != [True] or "batch_wait" in getattr(code, "co_names", ()):
+    if not _takes_one_list(task.run) or _reads_wait_option(code):
         log.warning(  # no error, because Celery lets a program have its own options of these names
-            "the task %s makes no batches, because its function doesn't take exactly one argument, "
+            "the task %s makes no batches, because its function doesn't take exactly one list, "
             "or reads batch_wait. If that is your own option, declare it in the task's base class",
             task.name,
         )
@@ -72,6 +72,27 @@ def enable_batches(task: RunnableTask[..., Any, Any], options: Mapping[str, Any]
         task.run = _taking_one_item(task, task.run)
         return
     raise ImproperlyConfigured(f"the task {task.name} {problem}")
+
+
+def _takes_one_list(function: Callable[..., Any]) -> bool:
+    """Return whether a function has one parameter, which is required and may be a list."""
+    parameters = list(signature_of(function).parameters.values())
+    if len(parameters) != 1:
+        return False
+    only = parameters[0]
+    annotation = typed_values.unwrap(typed_values.annotations_of(function).get(only.name, list))
+    return (
+        only.kind <= only.POSITIONAL_OR_KEYWORD
+        and only.default is only.empty
+        and (get_origin(annotation) or annotation) in _LIST_TYPES
+    )
+
+
+def _reads_wait_option(code: object) -> bool:
+    return inspect.iscode(code) and (
+        "batch_wait" in (*code.co_names, *code.co_consts)
+        or any(map(_reads_wait_option, code.co_consts))
+    )
 
 
 def _find_conflict(task: RunnableTask[..., Any, Any]) -> tuple[str, str] | None:

@@ -200,7 +200,7 @@ class RunnableTask(Generic[P, R, T]):
     def __init_subclass__(cls, **keywords: Any) -> None:
         """Let a mixin that comes after `Task` keep the names that Celery's `Task` lacks."""
         super().__init_subclass__(**keywords)
-        for name in ("snooze", "unique_until"):
+        for name in ("is_terminated", "snooze", "unique_until"):
             first, *others = (base for base in cls.__mro__ if name in vars(base))
             if first is RunnableTask and others:
                 setattr(cls, name, vars(others[0])[name])
