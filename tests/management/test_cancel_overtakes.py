@@ -14,6 +14,7 @@ from leveret.tasks.workflows import Cancelled, wakeup_consumer
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
 from tests.support.management.workflows import RUNS
+from tests.tasks.workflows.lives import Life
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 AT_ONCE_S = 4
@@ -86,8 +87,8 @@ def printer(shop, here):
     return worker(shop.app, here.cluster.url, queues=["printer"], concurrency=1)
 
 
-async def cancel(run, within_s=AT_ONCE_S):
-    await run.cancel_async()
+async def cancel(run, within_s=AT_ONCE_S, **options):
+    await run.cancel_async(**options)
     with trio.fail_after(within_s), pytest.raises(Cancelled):
         await run
 
@@ -162,6 +163,23 @@ async def test_a_cancelled_run_gets_the_result_if_only_the_worker_acknowledges_e
     assert {"mine"} == shop.results
 
 
+async def test_a_cancelled_run_gets_the_result_of_a_worker_that_is_away_for_long() -> None:
+    shop = Shop(acks_late=False)
+    async with open_shop(shop) as here, trio.open_nursery() as nursery:
+        life = Life(Shop(acks_late=False, broker_url=here.cluster.url).app, queues=["printer"])
+        await nursery.start(life.run)
+        run = await shop.order.start_async("1", "mine", 30)
+        await trio.sleep(1)
+        come_back = life.cut_off()
+        await run.cancel_async()
+        await trio.sleep(50)
+        come_back()
+        with trio.fail_after(30), pytest.raises(Cancelled):
+            await run
+        life.kill()
+    assert {"mine"} == shop.results
+
+
 @pytest.mark.parametrize(
     ("path", "acks_late", "waits_s"),
     [("/contents", True, 0), ("", True, 0), ("/contents", True, 60), ("/contents", False, 0)],
@@ -175,7 +193,11 @@ async def test_a_cancel_ends_a_step_without_a_message(path, acks_late, waits_s) 
         await here.api.call("DELETE", f"/api/queues/%2F/printer{path}")
         await trio.sleep(waits_s)
         assert await run.status_async() == ("PAUSED" if waits_s else "RUNNING")
-        await cancel(run, AT_ONCE_S if acks_late else 40)
+        if not acks_late:  # the task might be running
+            await run.cancel_async()
+            await trio.sleep(30)
+            assert "PAUSED" == await run.status_async()
+        await cancel(run, terminate=not acks_late)
     assert ["released mine"] == shop.log
 
 

@@ -45,16 +45,14 @@ RETRY_DELAYS_S: Final = (0, 0.3, 1.0, 2.0)
 BATCH_RUNS: Final = 100
 BATCH_TIMEOUT_S: Final = 30.0
 CONCURRENT_BATCHES_MAX: Final = 4
-MISSING_GRACE_MS: Final = 20_000
-"""How long a task or a start record must be missing. A running task is announced within 10 s."""
 _JSON: Final = "application/json"
 
 
 class _Step(NamedTuple):
     run: Queue
-    is_visible: bool
-    """Whether nodes would see its task running. One that is acknowledged early has no message,
-    and its worker announces it only after a while."""
+    ends_without_message: bool
+    """False if its task may be running although nodes can't see it, and the run needs the result.
+    A task that is acknowledged early has no message, and its worker may be out of reach."""
 
 
 async def serve_revoked_steps(context: NodeContext) -> None:
@@ -103,10 +101,6 @@ async def _end_steps(context: NodeContext, vhost: str, runs: Collection[str]) ->
                     cancelled.append(name)
     await _hurry(context, vhost, cancelled)
     revoked = await find_revoked(context, vhost, steps)
-    now_ms = context.services.now_ms()
-    for key, revoked_s in revoked.items():
-        if now_ms >= 1000 * revoked_s + MISSING_GRACE_MS:
-            steps[key] = steps[key]._replace(is_visible=True)
     remaining = iter(revoked)
     while part := {key: steps[key] for key in islice(remaining, KEYS_MAX)}:
         by_run = defaultdict[Queue, list[Record]](list)
@@ -118,13 +112,13 @@ async def _end_steps(context: NodeContext, vhost: str, runs: Collection[str]) ->
     return {steps[key].run.name for key in revoked if key in steps}
 
 
-async def find_revoked(context: NodeContext, vhost: str, ids: Collection[str]) -> dict[str, int]:
-    """Return when the revoked ones among these tasks were revoked, in seconds since 1970."""
+async def find_revoked(context: NodeContext, vhost: str, ids: Collection[str]) -> list[str]:
+    """Return the revoked ones among these tasks."""
     store = RevocationStore(context, vhost)
-    revoked: dict[str, int] = {}
+    revoked: list[str] = []
     remaining = iter(ids)
     while part := list(islice(remaining, KEYS_MAX)):
-        revoked |= await store.look_up(part)
+        revoked += await store.look_up(part)
     return revoked
 
 
@@ -137,7 +131,8 @@ def _open_task_steps(run: Queue, history: History) -> Iterator[tuple[str, _Step]
         is_open = step_id not in history.results and step_id not in history.closed_steps
         # Workers before 1.4 can read a node's record only if their app accepts JSON.
         if step.step == "task" and is_open and (reason or history.start.content_type == _JSON):
-            yield history.step_key(step_id), _Step(run, reason == records.ACKS_LATE)
+            may_end = reason == records.ACKS_LATE or history.terminating_cancel is not None
+            yield history.step_key(step_id), _Step(run, may_end)
 
 
 async def _hurry(context: NodeContext, vhost: str, runs: list[str]) -> None:
@@ -171,7 +166,7 @@ async def _find_idle(context: NodeContext, steps: dict[str, _Step], found: Found
     """Return the tasks that no worker had during a search."""
     if not found.is_complete:
         return set()
-    absent = [key for key in steps if key not in found.queues and steps[key].is_visible]
+    absent = [key for key in steps if key not in found.queues and steps[key].ends_without_message]
     counts = Counter(found.waiting_ids)
     waiting = {key for key in steps.keys() & counts if counts[key] == len(found.queues[key])}
     return (waiting - leased_tasks(context)) | await missing_tasks(context, absent)

@@ -47,7 +47,7 @@ from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 
-from .revoked_steps import MISSING_GRACE_MS, find_revoked
+from .revoked_steps import find_revoked
 from .waits import NO_WAITS, Waits, waits_of
 
 log = logging.getLogger(__name__)
@@ -67,6 +67,8 @@ CHECK_DELAY_PER_TASK_MS: Final = 4
 TIMER_GRACE_MS: Final = 4_000
 """How late a timer may be before it counts as lost."""
 REPEAT_WAKEUP_MS: Final = 30_000
+MISSING_GRACE_MS: Final = 20_000
+"""How long a task or a start record must be missing. A running task is announced within 10 s."""
 WAKEUPS_PER_BATCH: Final = 1_000
 BACKLOG_WAKEUPS_MAX: Final = 100
 """The number of runs that one sweep wakes while their workflow's workers have a backlog. The
@@ -84,7 +86,8 @@ _PURGED: Final = (
 )
 _LOST_TASK: Final = (
     "which is neither in a queue nor running.\nIts message may have expired, or been purged or "
-    "dead-lettered. Retry the run from this step, or cancel the run."
+    "dead-lettered. Retry the run from this step, or cancel the run. If it is cancelled "
+    "already, force the cancel."
 )
 _LOST_TURN: Final = (
     "The run has lost its place among the runs of its ordered_by key, because the workflow's queue "
@@ -408,11 +411,9 @@ class RunWatchdog:
                 if task[0] in missing
             }
             lost = min(since_ms, key=since_ms.__getitem__, default=None)
-            grace_ms = MISSING_GRACE_MS
             if not revoked.isdisjoint(id_ for id_, _ in watch.waits.tasks):
                 self._context.runs_with_revocations.add(queue.vhost, [queue.name])
-                grace_ms *= 2  # The step will probably end before that.
-            if lost is not None and watch.known_at_ms >= since_ms[lost] + grace_ms:
+            if lost is not None and watch.known_at_ms >= since_ms[lost] + MISSING_GRACE_MS:
                 since_ms.clear()
                 self._to_pause[queue] = f"{lost[1]}, {_LOST_TASK}", lost[0]
 
