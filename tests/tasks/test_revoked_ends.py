@@ -188,6 +188,8 @@ async def test_a_cancel_waits_for_an_end_that_has_effects_and_others_do_not(
         await cancel(url, "unsent")
         await trio.sleep(10)
         assert await cancel(url, later.id)
+        await trio.sleep(1)
+        assert later.id in running.registry.revoked
         assert set() == await stored_ends(url, paid.id)
 
         await running.add_queue(app.routes.queue("full"))
