@@ -462,7 +462,10 @@ def _deep_copy(value: Any) -> Any:
     if kind is list or kind is tuple:
         return kind(map(_deep_copy, value))
     if isinstance(value, Signature):
-        copied_items = {name: _deep_copy(inner) for name, inner in value.items()}
+        copied_items = {
+            name: _deep_copy(inner) if isinstance(inner, (dict, list, tuple)) else inner
+            for name, inner in value.items()
+        }
         copy = type(value).__new__(type(value))
         dict.__init__(copy, copied_items)
         copy._app = value._app

@@ -82,7 +82,7 @@ class BaseMessage(Delivery):
     @property
     def headers(self) -> Table:
         """The application's headers, empty if there are none."""
-        return self.properties.headers or {}
+        return (self._properties or self.properties).headers or {}
 
     @property
     def offset(self) -> int | None:

@@ -219,7 +219,7 @@ class Session:
         """Remember how a message was settled. Return False if it wasn't held any more."""
         if message._is_dropped:
             return False
-        self._remove_held(message)
+        del self.held[message._delivery_id], self._channel.held[message]
         if settlement is None or not settlement.requeues:
             if not is_sent:
                 self._channel.has_unsent_settlements = True

@@ -6,6 +6,7 @@ import difflib
 from collections.abc import Callable, Mapping
 from functools import lru_cache
 from typing import Any, Final
+from uuid import UUID
 
 from leveret.task_protocol.ids import id_text
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -31,7 +32,8 @@ NAME_BYTES_MAX: Final = 255
 
 
 def _check_short_string(name: str, value: object) -> str:
-    value = id_text(value)
+    if isinstance(value, UUID):
+        return str(value)
     if not isinstance(value, str) or len(value.encode(errors="replace")) > NAME_BYTES_MAX:
         raise TypeError(
             f"the option {name} must be a string of at most {NAME_BYTES_MAX} bytes, not "

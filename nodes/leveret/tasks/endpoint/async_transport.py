@@ -299,10 +299,10 @@ class AsyncTransport:
     ) -> list[ClientError | None]:
         messages = batch.messages
         return await channel.publish_all(
-            (
+            [
                 (one.exchange, one.routing_key, one.properties, one.body, is_mandatory(one))
                 for one in messages
-            ),
+            ],
             declare={one.routing_key: one.declare for one in messages if one.declare is not None},
             owner=owner,
         )

@@ -497,7 +497,8 @@ class Endpoint:
 
     def take_reply(self, reply: BaseMessage, cache: ResultCache | None = None) -> None:
         """Decode a worker's result message, and record its task state in the cache."""
-        properties, headers = reply.properties, reply.headers
+        properties = reply.properties
+        headers = properties.headers or {}
         if DELETE_HEADER in headers:
             self.replies.forget(properties.correlation_id or "")
             return
@@ -523,14 +524,16 @@ class Endpoint:
             self.conf.result_accept_content or self.conf.accept_content
         )
         try:
-            types = reply.headers.get(TYPES_HEADER)
+            properties = reply.properties
+            headers = properties.headers or {}
+            types = headers.get(TYPES_HEADER)
             meta = TaskMeta.from_wire(
-                serialization.decode(reply.properties.content_type, reply.body, accept, types)
+                serialization.decode(properties.content_type, reply.body, accept, types)
             )
         except Exception as error:  # noqa: BLE001 - anybody may write into the stream of results
             log.warning("skipped a result, because it cannot be read: %r", error)
             return None
-        _, meta.attempt, meta.is_reusable = Report.from_headers(reply.headers)
+        _, meta.attempt, meta.is_reusable = Report.from_headers(headers)
         return meta
 
     def keep_result(

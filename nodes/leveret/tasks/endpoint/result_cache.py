@@ -268,7 +268,9 @@ class ResultCache:
     def end_of(self, task_id: str) -> Report | None:
         """Return the report of the cached state, if that is final."""
         cached = self._metas.get(task_id)
-        return Report.from_meta(cached) if cached is not None and cached.is_ready else None
+        if cached is None or cached.status not in states.READY_STATES:
+            return None
+        return Report.from_meta(cached)
 
     def meta(self, task_id: str) -> TaskMeta:
         """Return a task's cached state, or PENDING if there is none."""

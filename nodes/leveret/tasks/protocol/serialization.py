@@ -344,7 +344,7 @@ def type_headers(value: object, encoded: EncodedBody) -> dict[str, str]:
 
 def content_types(names: Iterable[str]) -> frozenset[str]:
     """Return the content types for a list of serializer names or content types."""
-    return frozenset(get_serializer(name).content_type for name in names)
+    return frozenset({get_serializer(name).content_type for name in names})
 
 
 def decode(

@@ -292,7 +292,10 @@ class StreamLeader(Leader):
         messages = self._unpacker.messages_from(state, scan.position, scan.cursor)
         with scan.cursor.pacer.time_slice(UNPACK_STEP_BYTES):
             for count, (sequence, location) in enumerate(messages, 1):
-                self._pass_message(scan, sequence, location, state)
+                if self._scanned is None:
+                    scan.position = sequence + 1
+                else:
+                    self._pass_message(scan, sequence, location, state)
                 if location is not None:
                     for value in self._filter_values.read(sequence, location) or (None,):
                         if value in self._readers_by_value:
