@@ -10,7 +10,6 @@ import math
 import threading
 import time
 from collections.abc import Callable
-from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from queue import Empty, SimpleQueue
 from typing import Final, ParamSpec, TypeVar
@@ -66,7 +65,8 @@ def wait_for_item(source: SimpleQueue[T], timeout_s: float = math.inf) -> T:
     """
     deadline = time.monotonic() + timeout_s
     while timeout_s > SIGNAL_CHECK_INTERVAL_S:
-        with suppress(Empty):
+        try:
             return source.get(timeout=SIGNAL_CHECK_INTERVAL_S)
-        timeout_s = deadline - time.monotonic()
+        except Empty:
+            timeout_s = deadline - time.monotonic()
     return source.get(timeout=max(timeout_s, 0))

@@ -20,6 +20,7 @@ from celery import signals, states
 from celery.backends.base import EXCEPTION_ABLE_CODECS, KeyValueStoreBackend
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError, ImproperlyConfigured
+from celery.exceptions import TimeoutError as CeleryTimeoutError
 from celery.result import AsyncResult, GroupResult, ResultSet, result_from_tuple
 from kombu import serialization
 from kombu.exceptions import OperationalError
@@ -118,6 +119,8 @@ def _celery_errors() -> Generator[None]:
     """Raise the exception classes that Celery's programs catch."""
     try:
         yield
+    except BrokerTimeout as error:
+        raise CeleryTimeoutError(f"The operation timed out: {error}.") from None
     except exceptions.OperationalError as error:
         cause = error.__cause__ or error
         raise OperationalError(f"the result backend leveret:// failed: {cause}") from error
@@ -377,13 +380,6 @@ class LeveretBackend(KeyValueStoreBackend):
 
     # Waiting
 
-    @contextmanager
-    def _timeout_error(self) -> Generator[None]:
-        try:
-            yield
-        except BrokerTimeout as error:
-            raise self.TimeoutError(f"The operation timed out: {error}.") from None
-
     def _arriving_metas(
         self, ids: Sequence[str], timeout: float | None, *, with_history: bool
     ) -> Generator[dict[str, Any] | None]:
@@ -399,11 +395,7 @@ class LeveretBackend(KeyValueStoreBackend):
             watch = partial(self._watch, ids, in_full=with_history)
             with (
                 _celery_errors(),
-                self._timeout_error(),
-                deadline.enter(watch) as (
-                    stored,
-                    receive,
-                ),
+                deadline.enter(watch) as (stored, receive),
                 suppress(exceptions.OperationalError),
             ):
                 readers = self._readers(stored, deadline)

@@ -453,9 +453,13 @@ class BlockingTransport:
         Raises:
             OperationalError: the broker is unreachable.
         """
-        with self._borrow_channel():
-            assert self._connection is not None
-            return self._connection.capabilities.key_watches
+        self._check_connection()
+        try:
+            self._ensure_channel()
+        except ClientError as error:
+            raise self._to_operational_error(error) from error
+        assert self._connection is not None
+        return self._connection.capabilities.key_watches
 
     def consume_results(
         self,

@@ -88,7 +88,7 @@ class Deadline:
         )
         try:
             start_thread(thread)
-            done.result(max(self._began_s + self._requests_s - time.monotonic(), 0))
+            ended = done.result(max(self._began_s + self._requests_s - time.monotonic(), 0))
         except BaseException as error:
             self._has_caller_left = True
             done.add_done_callback(lambda _: undo())
@@ -97,7 +97,7 @@ class Deadline:
                     f"the broker did not answer within {self._requests_s:g} s"
                 ) from None
             raise
-        return done.result().unwrap()
+        return ended.unwrap()
 
     @contextmanager
     def enter(self, open_block: Callable[[], AbstractContextManager[T]]) -> Generator[T]:
