@@ -144,7 +144,7 @@ async def test_a_row_that_a_worker_sends_again_is_queued_once(app, leveret_worke
         assert 2 == await trio.to_thread.run_sync(queued_after_two_rows_are_sent_twice, app, shop)
 
 
-def test_the_error_of_an_outage_names_what_was_asked(app):
+def test_the_error_of_an_outage_keeps_its_released_text(app):
     @app.workflow
     async def order(flow):
         pass
@@ -152,7 +152,7 @@ def test_the_error_of_an_outage_names_what_was_asked(app):
     run = order.run("7")
     with patch("leveret.tasks.endpoint.blocking_transport.connect", side_effect=TimedOut("down")):
         for ask in run.status, lambda: trio.run(run.status_async), app.AsyncResult("7").revoke:
-            with pytest.raises(OperationalError, match="did not accept the request"):
+            with pytest.raises(OperationalError, match="did not accept the task"):
                 ask()
         with pytest.raises(OperationalError, match="did not accept the task"):
             app.send_task("pack")

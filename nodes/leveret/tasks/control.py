@@ -20,7 +20,6 @@ from leveret.task_protocol.events import MONITOR_QUEUE_OPTIONS
 from leveret.task_protocol.ids import id_text
 from leveret.task_protocol.revocations import STORED
 from leveret.tasks.endpoint.given_connections import channel_for, require_own_broker
-from leveret.tasks.endpoint.publish_planner import as_request
 from leveret.tasks.support.unused_keywords import check_unused
 
 from .endpoint import revocations
@@ -217,7 +216,6 @@ class Control:
 
     # Commands
 
-    @as_request()
     def revoke(
         self,
         task_id: str | UUID | Iterable[str | UUID],
@@ -246,7 +244,6 @@ class Control:
         self._release(unreleased)
         return replies
 
-    @as_request()
     def revoke_by_stamped_headers(
         self,
         headers: Mapping[str, Any] | Sequence[str],

@@ -6,7 +6,6 @@ There is no I/O here, so the blocking and the async transport follow the same ru
 from __future__ import annotations
 
 import logging
-from contextlib import contextmanager
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -15,7 +14,7 @@ from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.routing import KNOWN_QUEUES_MAX
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Generator, Iterator, Sequence
+    from collections.abc import Awaitable, Callable, Iterator, Sequence
 
     from leveret.client import Queue as DeclaredQueue
     from leveret.tasks.routing import Exchange, Queue
@@ -150,18 +149,6 @@ def publish_error(error: ClientError | TimeoutError, timeout_s: float) -> Operat
     if isinstance(error, TimeoutError | TimedOut):
         reason = f"no answer within {timeout_s:g} s (task_publish_timeout)"
     return OperationalError(f"the broker did not accept the task: {reason}")
-
-
-@contextmanager
-def as_request() -> Generator[None]:
-    """Reword the transports' errors for a caller that sends no task."""
-    try:
-        yield
-    except OperationalError as error:
-        text = str(error)
-        if text.startswith(("could not send the task", "the broker did not accept the task")):
-            error.args = (text.replace("the task", "the request", 1),)
-        raise
 
 
 async def declare_queue(channel: OperationChannel, queue: Queue) -> DeclaredQueue:

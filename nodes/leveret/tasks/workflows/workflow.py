@@ -28,7 +28,6 @@ from leveret.tasks.calls.outbox.starts import START_WAIT_S, PendingStart
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.endpoint.operations import Operation, OperationChannel
-from leveret.tasks.endpoint.publish_planner import as_request
 from leveret.tasks.endpoint.unique_keys import check_key_option, key_value
 from leveret.tasks.endpoint.updates import Update, Updates
 from leveret.tasks.exceptions import (
@@ -387,15 +386,13 @@ class Run(Generic[T]):
                 self._remember_watch(stored, watch)
         return self._typed(await self._waiter(answer, watch).wait())
 
-    @as_request()
     def _look_up(self, read: Operation[R], deadline: Deadline, limit_s: float = START_WAIT_S) -> R:
         self._start.wait(deadline, limit_s)
         return self._app._run_operation(read)
 
     async def _look_up_async(self, read: Operation[R], limit_s: float = START_WAIT_S) -> R:
-        with as_request():
-            await self._start.wait_async(limit_s)
-            return await self._app._run_operation_async(read)
+        await self._start.wait_async(limit_s)
+        return await self._app._run_operation_async(read)
 
     async def _read_with_end(self, channel: OperationChannel) -> StoredState | None:
         return await read_state(self._history_queue, channel, with_end=True)
