@@ -59,7 +59,7 @@ def shared_databases(*, always_stores_results: bool) -> Generator[None]:
     get, run_result = AsyncResult.get, Run.result
     store_state = _ResultTableWriter._store_state
 
-    def execute_beside_test(cursor: Any, *args: Any, **kwargs: Any) -> Any:
+    def execute_with_lock_timeout(cursor: Any, *args: Any, **kwargs: Any) -> Any:
         connection = cursor.db
         block = connection.alias in own and _transaction(own[connection.alias])
         if connection not in own.values():
@@ -106,7 +106,7 @@ def shared_databases(*, always_stores_results: bool) -> Generator[None]:
     _test_connections.extend(own.values())
     try:
         with (
-            patch.object(CursorWrapper, "_execute_with_wrappers", execute_beside_test),
+            patch.object(CursorWrapper, "_execute_with_wrappers", execute_with_lock_timeout),
             patch.object(AsyncResult, "get", get_if_sent),
             patch.object(_ResultTableWriter, "_store_state", store_if_flushed),
             patch.object(Run, "result", result_if_sent),

@@ -50,7 +50,7 @@ def enter_gate(file: str) -> Callable[[], None]:
     return stack.close
 
 
-def _open_beside(file: str, suffix: str, **options: Any) -> closing[sqlite3.Connection]:
+def _open_side_file(file: str, suffix: str, **options: Any) -> closing[sqlite3.Connection]:
     """Open a file that the database's users may use, and nobody else, like SQLite's own files."""
     is_new = not (path := Path(file + suffix)).exists()
     connection = sqlite3.connect(path, **options)
@@ -63,14 +63,14 @@ def _open_beside(file: str, suffix: str, **options: Any) -> closing[sqlite3.Conn
 
 
 def _share_lock(file: str, suffix: str, stack: ExitStack) -> None:
-    lock = stack.enter_context(_open_beside(file, suffix, check_same_thread=False))
+    lock = stack.enter_context(_open_side_file(file, suffix, check_same_thread=False))
     lock.executescript("BEGIN; PRAGMA schema_version")
 
 
 @contextmanager
 def closed_gate(file: str, wait_s: float = GATE_WAIT_S) -> Generator[None]:
     """Keep the program's transactions out. If one stays open, raise `sqlite3.OperationalError`."""
-    with _open_beside(file, "-outbox-gate", timeout=wait_s) as gate:
+    with _open_side_file(file, "-outbox-gate", timeout=wait_s) as gate:
         gate.executescript("PRAGMA journal_mode = OFF; BEGIN EXCLUSIVE")
         _writing_threads.add(threading.get_ident())
         try:
@@ -98,7 +98,7 @@ class DeferredChanges:
         try:
             if not self._has_unwritten:
                 _share_lock(file, "-outbox", self._old_senders_lock)
-            with _open_beside(file, "-outbox-changes", isolation_level=None) as store:
+            with _open_side_file(file, "-outbox-changes", isolation_level=None) as store:
                 store.executescript(_OPEN_STORE)
                 row = self._find(table, store, after)
                 self._store = store
