@@ -16,7 +16,7 @@ import pytest
 
 from leveret.client import TimedOut
 from leveret.client.blocking import waits
-from leveret.tasks import App, control
+from leveret.tasks import App, ResultSet, control
 from leveret.tasks.endpoint import blocking_transport
 from leveret.tasks.endpoint.deadlines import BrokerTimeout, Deadline
 
@@ -52,6 +52,13 @@ def test_each_call_ends_before_the_attempt_to_connect_does(monkeypatch):
             with pytest.raises(celery.exceptions.TimeoutError):
                 celerys.AsyncResult(result.id).get(timeout=0.01)
         assert [BrokerTimeout] * len(calls) == [type(end.exception()) for end in ends]
+
+
+@pytest.mark.parametrize("iterate", [ResultSet.iterate, ResultSet.iter_native])
+def test_each_result_of_an_iteration_gets_the_whole_timeout(app, iterate):
+    member = Mock()
+    list(iterate(ResultSet([member, member], app=app), timeout=5))
+    assert [(5,), (5,)] == [call.args for call in member.get.call_args_list]
 
 
 def test_a_block_that_opens_too_late_is_closed():

@@ -564,19 +564,17 @@ class ResultSet(ResultBase, Generic[T]):
         return cast("list[T]", [await result for result in self.results])
 
     def iterate(self, timeout: float | None = None, *, propagate: bool = True) -> Iterator[T]:
-        """Yield the values in the order of the calls."""
-        deadline = Deadline(timeout)
+        """Yield the values in the order of the calls. Each gets the whole `timeout`."""
         for result in self.results:
-            yield cast("T", result.get(deadline.remaining_s, propagate=propagate))
+            yield cast("T", result.get(timeout, propagate=propagate))
 
     def iter_native(
         self, timeout: float | None = None, *_: object, **unused: object
     ) -> Iterator[tuple[str, Any]]:
         """Yield (ID, stored state) for each task. For a nested group, yield its results."""
         check_unused("ResultSet.iter_native", unused, "interval", "no_ack")
-        deadline = Deadline(timeout)
         for result in self.results:
-            result.get(deadline.remaining_s, propagate=False)
+            result.get(timeout, propagate=False)
             if isinstance(result, GroupResult):
                 yield result.id, result.results
             else:
