@@ -17,7 +17,7 @@ import pytest
 from leveret.client import TimedOut
 from leveret.client.blocking import waits
 from leveret.tasks import App, ResultSet, control
-from leveret.tasks.endpoint import blocking_transport
+from leveret.tasks.endpoint import blocking_transport, deadlines
 from leveret.tasks.endpoint.deadlines import BrokerTimeout, Deadline
 
 
@@ -59,6 +59,22 @@ def test_each_result_of_an_iteration_gets_the_whole_timeout(app, iterate):
     member = Mock()
     list(iterate(ResultSet([member, member], app=app), timeout=5))
     assert [(5,), (5,)] == [call.args for call in member.get.call_args_list]
+
+
+def test_a_revoke_writes_its_rows_in_the_callers_thread_and_beyond_its_timeout(
+    leveret_blocking_broker, monkeypatch
+):
+    writers = []
+
+    def store_slowly(*_):
+        writers.append(threading.current_thread())
+
+    monkeypatch.setattr(deadlines, "time", Mock(monotonic=lambda: 3600 * len(writers)))
+    monkeypatch.setattr(App, "tables", Mock(store_state=store_slowly))
+    monkeypatch.setattr(control, "KEYS_MAX", 1)
+    with App(broker=leveret_blocking_broker.url, backend="rpc://", set_as_current=False) as app:
+        app.control.revoke([app.send_task("pack").id for _ in range(2)], timeout=60)
+    assert 2 * [threading.current_thread()] == writers
 
 
 def test_a_block_that_opens_too_late_is_closed():

@@ -236,7 +236,9 @@ class Control:
         deadline = Deadline(options.get("timeout"), min_s=REQUEST_MIN_S)
         for start in range(0, len(ids), KEYS_MAX):
             part = ids[start : start + KEYS_MAX]
-            revocation = deadline.run(partial(self.app._revoke_calls, part, stored_signal))
+            # A long list must not be left half revoked while the broker keeps answering.
+            part_deadline = Deadline(deadline.timeout_s, min_s=REQUEST_MIN_S)
+            revocation = self.app._revoke_calls(part, stored_signal, part_deadline)
             arguments[STORED] = revocation.is_stored
             unreleased += revocation.unreleased
         options = _with_remaining_time(options, deadline)

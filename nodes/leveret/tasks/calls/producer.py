@@ -167,13 +167,16 @@ class Producer(SignatureApp):
         if tables := self.tables:
             tables.store_state(self.conf, TaskMeta(id_, state, value, traceback))
 
-    def _revoke_calls(self, ids: Sequence[str], signal: str) -> revocations.Revocation:
+    def _revoke_calls(
+        self, ids: Sequence[str], signal: str, deadline: Deadline
+    ) -> revocations.Revocation:
         """Store a revocation, and let this process know of the calls that it has ended."""
-        reply_to, conf = self.reply_to(), self.conf
+        reply_to = self._reply_to_within(deadline)
+        conf = self.conf
         accept = serialization.content_types(conf.result_accept_content or conf.accept_content)
         reports = reply_to == RESULT_STREAM and "application/json" in accept  # as nodes write it
         revoke = partial(revocations.revoke, ids=ids, signal=signal, reports=reports)
-        revocation = self.link.run_operation(revoke)
+        revocation = deadline.run(partial(self.link.run_operation, revoke))
         if reply_to is None:
             return revocation
         names = {id_: name for id_ in ids if (name := revocation.names.get(id_, "")) is not None}
@@ -183,10 +186,12 @@ class Producer(SignatureApp):
             # An older broker may hold another final state for another process's task.
             if reply_to != RESULT_STREAM or is_own_id(meta.task_id):
                 self.replies.record(meta)
-            if tables := self.tables:
-                tables.store_state(conf, meta)
         if unreported := [meta for meta in metas if meta.task_id not in revocation.reported]:
-            self._send(report_batch(unreported, names, reply_to, conf.result_serializer))
+            batch = report_batch(unreported, names, reply_to, conf.result_serializer)
+            deadline.run(partial(self._send, batch))
+        if tables := self.tables:  # only the caller's thread has its transaction and tenant
+            for meta in metas:
+                tables.store_state(conf, meta)
         return revocation
 
     def forget_result(self, task_id: str | UUID) -> None:
