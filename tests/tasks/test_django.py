@@ -5,6 +5,7 @@ import importlib
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from unittest.mock import Mock
 
 import django
 import pytest
@@ -18,6 +19,7 @@ from django.utils import timezone
 from leveret.client.blocking import connect
 from leveret.task_protocol.ids import new_id
 from leveret.tasks.calls.outbox.starts import search_providers
+from leveret.tasks.django import outbox
 from leveret.tasks.django.outbox import find_pending_call
 from leveret.tasks.runtime import hook_thread
 from tests.support.waiting import WITHIN_S
@@ -235,6 +237,14 @@ async def test_a_task_of_an_app_is_called_on_commit(app, leveret_worker, databas
     async with leveret_worker(app):
         assert 1 == await (await in_thread(call))
     assert [1] == runs
+
+
+def test_a_worker_polls_a_database_that_is_a_mirror_only_in_tests(app, database, monkeypatch):
+    main = connections.settings["default"]
+    monkeypatch.setitem(connections.settings, "billing", {**main, "TEST": {"MIRROR": "default"}})
+    monkeypatch.setattr(outbox, "OutboxRelay", relay := Mock())
+    outbox.send_left_calls(Mock(app=app))
+    assert (2, 1) == (relay.call_count, len(outbox.searches(app)))
 
 
 def test_a_project_without_an_app_gets_the_default_app():

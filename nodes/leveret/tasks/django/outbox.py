@@ -125,9 +125,7 @@ def _databases() -> list[str]:
     return [
         using
         for using, settings in ({} if _is_under_test() else connections.settings).items()
-        if settings["NAME"]
-        and settings["TEST"]["MIRROR"] not in connections  # or else it is a replica
-        and router.allow_migrate(using, "leveret")
+        if settings["NAME"] and router.allow_migrate(using, "leveret")
     ]
 
 
@@ -146,8 +144,12 @@ def _exist(rows: Any) -> bool:
 
 
 def searches(app: Producer) -> list[Search]:
-    """Return a search for each database."""
-    return [partial(_search, app, using) for using in _databases()]
+    """Return a search for each database but the replicas, which may show rows that were sent."""
+    return [
+        partial(_search, app, using)
+        for using in _databases()
+        if connections.settings[using]["TEST"]["MIRROR"] not in connections
+    ]
 
 
 def _search(app: Producer, using: str, marker: str) -> bool:
