@@ -163,10 +163,11 @@ async def test_a_cancelled_run_gets_the_result_if_only_the_worker_acknowledges_e
     assert {"mine"} == shop.results
 
 
-async def test_a_cancelled_run_gets_the_result_of_a_worker_that_is_away_for_long() -> None:
-    shop = Shop(acks_late=False)
+@pytest.mark.parametrize("acks_late", [False, True])
+async def test_a_cancelled_run_gets_the_result_of_a_worker_that_is_away_for_long(acks_late) -> None:
+    shop = Shop(acks_late=acks_late)
     async with open_shop(shop) as here, trio.open_nursery() as nursery:
-        life = Life(Shop(acks_late=False, broker_url=here.cluster.url).app, queues=["printer"])
+        life = Life(Shop(acks_late=acks_late, broker_url=here.cluster.url).app, queues=["printer"])
         await nursery.start(life.run)
         run = await shop.order.start_async("1", "mine", 30)
         await trio.sleep(1)

@@ -64,6 +64,8 @@ class FoundCalls(msgspec.Struct):
     """The history queues of those steps."""
     waiting_ids: list[str] = []
     """The ID of each ready or delayed message of a step, unless a worker has announced the step."""
+    returned_ids: list[str] = []
+    """Those of them that were delivered before, so a worker that is out of reach may run them."""
     has_held_locks: bool = False
     """Whether a worker has a call whose unique key isn't free yet."""
     is_complete: bool = False
@@ -98,6 +100,7 @@ async def find_calls(
         found.step_ids += reply.step_ids
         found.runs += reply.runs
         found.waiting_ids += reply.waiting_ids
+        found.returned_ids += reply.returned_ids
         for id_, uids in reply.queues.items():
             found.queues.setdefault(id_, []).extend(uids)
         found.has_held_locks |= reply.has_held_locks
@@ -171,6 +174,8 @@ class _QueueSearch:
             is_waiting = call.message.place in {"ready", "delayed"}
             if is_waiting and digest_of(call.id) not in self._announced_digests:
                 found.waiting_ids.append(call.id)
+                if call.message.place == "ready" and call.message.redelivered:
+                    found.returned_ids.append(call.id)
         if call.message.place == "unacknowledged":
             found.holders.append((call.id, None if holder is None else holder[0]))
 

@@ -53,6 +53,7 @@ class _Step(NamedTuple):
     ends_without_message: bool
     """False if its task may be running although nodes can't see it, and the run needs the result.
     A task that is acknowledged early has no message, and its worker may be out of reach."""
+    is_terminated: bool
 
 
 async def serve_revoked_steps(context: NodeContext) -> None:
@@ -131,8 +132,9 @@ def _open_task_steps(run: Queue, history: History) -> Iterator[tuple[str, _Step]
         is_open = step_id not in history.results and step_id not in history.closed_steps
         # Workers before 1.4 can read a node's record only if their app accepts JSON.
         if step.step == "task" and is_open and (reason or history.start.content_type == _JSON):
-            may_end = reason == records.ACKS_LATE or history.terminating_cancel is not None
-            yield history.step_key(step_id), _Step(run, may_end)
+            is_terminated = history.terminating_cancel is not None
+            may_end = reason == records.ACKS_LATE or is_terminated
+            yield history.step_key(step_id), _Step(run, may_end, is_terminated)
 
 
 async def _hurry(context: NodeContext, vhost: str, runs: list[str]) -> None:
@@ -169,6 +171,9 @@ async def _find_idle(context: NodeContext, steps: dict[str, _Step], found: Found
     absent = [key for key in steps if key not in found.queues and steps[key].ends_without_message]
     counts = Counter(found.waiting_ids)
     waiting = {key for key in steps.keys() & counts if counts[key] == len(found.queues[key])}
+    waiting -= {
+        key for key in waiting.intersection(found.returned_ids) if not steps[key].is_terminated
+    }
     return (waiting - leased_tasks(context)) | await missing_tasks(context, absent)
 
 
