@@ -108,6 +108,19 @@ async def test_a_cancel_overtakes_the_backlog_of_its_step(acks_late, backlog) ->
     assert "begun mine" not in shop.log
 
 
+async def test_a_cancel_overtakes_a_backlog_that_a_restart_has_marked_as_redelivered() -> None:
+    shop = Shop()
+    async with open_shop(shop) as here, printer(shop, here):
+        for _ in range(30):
+            await shop.label.send("first", 1000)
+        run = await shop.order.start_async("1", "mine")
+        await trio.sleep(1)
+        await here.cluster.restart(1)
+        await trio.sleep(15)
+        await cancel(run)
+    assert "begun mine" not in shop.log
+
+
 @pytest.mark.parametrize(
     ("name", "options"),
     [
