@@ -186,12 +186,14 @@ class Producer(SignatureApp):
             # An older broker may hold another final state for another process's task.
             if reply_to != RESULT_STREAM or is_own_id(meta.task_id):
                 self.replies.record(meta)
-        if unreported := [meta for meta in metas if meta.task_id not in revocation.reported]:
-            batch = report_batch(unreported, names, reply_to, conf.result_serializer)
-            deadline.run(partial(self._send, batch))
-        if tables := self.tables:  # only the caller's thread has its transaction and tenant
-            for meta in metas:
-                tables.store_state(conf, meta)
+        try:
+            if unreported := [meta for meta in metas if meta.task_id not in revocation.reported]:
+                batch = report_batch(unreported, names, reply_to, conf.result_serializer)
+                deadline.run(partial(self._send, batch))
+        finally:  # the calls are revoked, even if their reports fail
+            if tables := self.tables:  # only the caller's thread has its transaction and tenant
+                for meta in metas:
+                    tables.store_state(conf, meta)
         return revocation
 
     def forget_result(self, task_id: str | UUID) -> None:

@@ -11,11 +11,12 @@ import inspect
 import logging
 import math
 import pickle
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, MutableSequence, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from functools import wraps
-from typing import Any, Final, NamedTuple, get_origin
+from types import UnionType
+from typing import Any, Final, NamedTuple, Union, get_args, get_origin
 
 from leveret.client import typed_values
 from leveret.task_protocol.calls import truncated_repr
@@ -29,7 +30,7 @@ from .runnable import RunnableTask
 log = logging.getLogger("leveret.tasks")
 
 SIZE_MAX: Final = 10_000
-_LIST_TYPES: Final = (list, Sequence, Collection, Iterable, object, Any)
+_LIST_TYPES: Final = (list, MutableSequence, Sequence, Collection, Iterable, object, Any)
 _HELD_BACK: Final = "the broker holds back the calls of a limited task, so no batch would fill"
 _CONFLICTS: Final = {
     "ordered_by": "the broker delivers only one call of each key at a time",
@@ -80,12 +81,18 @@ def _takes_one_list(function: Callable[..., Any]) -> bool:
     if len(parameters) != 1:
         return False
     only = parameters[0]
-    annotation = typed_values.unwrap(typed_values.annotations_of(function).get(only.name, list))
     return (
         only.kind <= only.POSITIONAL_OR_KEYWORD
         and only.default is only.empty
-        and (get_origin(annotation) or annotation) in _LIST_TYPES
+        and _admits_list(typed_values.annotations_of(function).get(only.name, list))
     )
+
+
+def _admits_list(annotation: object) -> bool:
+    annotation = typed_values.unwrap(annotation)
+    if get_origin(annotation) in (Union, UnionType):
+        return any(map(_admits_list, get_args(annotation)))
+    return (get_origin(annotation) or annotation) in _LIST_TYPES
 
 
 def _reads_wait_option(code: object) -> bool:
