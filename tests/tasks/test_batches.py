@@ -386,9 +386,10 @@ def test_a_function_that_uses_both_options_itself_makes_no_batches(app):
         return sum(number * vars(type(self))["batch_wait"] for number in numbers)
 
     assert (([1, 2], "5s"), "flushed") == (first([1, 2, 3]), flush())
+    assert (7, None, 15) == (sync(7), sweep(), spread([1, 2]))
+
     @app.task(batch_size=2, batch_wait=5)
     def double(numbers: list[int] | tuple[int, ...]):
         return [2 * number for number in numbers]
 
     assert 8 == double.apply([4]).get()
-    assert (7, None, 15) == (sync(7), sweep(), spread([1, 2]))
