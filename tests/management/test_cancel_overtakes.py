@@ -108,19 +108,6 @@ async def test_a_cancel_overtakes_the_backlog_of_its_step(acks_late, backlog) ->
     assert "begun mine" not in shop.log
 
 
-async def test_a_cancel_overtakes_a_backlog_that_a_restart_has_marked_as_redelivered() -> None:
-    shop = Shop()
-    async with open_shop(shop) as here, printer(shop, here):
-        for _ in range(30):
-            await shop.label.send("first", 1000)
-        run = await shop.order.start_async("1", "mine")
-        await trio.sleep(1)
-        await here.cluster.restart(1)
-        await trio.sleep(15)
-        await cancel(run)
-    assert "begun mine" not in shop.log
-
-
 @pytest.mark.parametrize(
     ("name", "options"),
     [
@@ -191,6 +178,26 @@ async def test_a_cancelled_run_gets_the_result_of_a_worker_that_is_away_for_long
         with trio.fail_after(30), pytest.raises(Cancelled):
             await run
         life.kill()
+    assert {"mine"} == shop.results
+
+
+async def test_a_cancelled_run_gets_the_result_of_an_absent_worker_beside_a_busy_one() -> None:
+    shop = Shop()
+    async with open_shop(shop) as here, trio.open_nursery() as nursery:
+        life = Life(Shop(broker_url=here.cluster.url).app, queues=["printer"], concurrency=1)
+        await nursery.start(life.run)
+        run = await shop.order.start_async("1", "mine", 30)
+        await trio.sleep(1)
+        async with printer(shop, here):
+            for _ in range(30):
+                await shop.label.send("other", 100)
+            come_back = life.cut_off()
+            await run.cancel_async()
+            await trio.sleep(20)
+            come_back()
+            with trio.fail_after(30), pytest.raises(Cancelled):
+                await run
+            life.kill()
     assert {"mine"} == shop.results
 
 

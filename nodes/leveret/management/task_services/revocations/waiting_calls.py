@@ -25,7 +25,6 @@ from leveret.broker.queues.actions.move import (
 )
 from leveret.broker.queues.actions.operator_actions import ExemptMessages, LeaderBusy
 from leveret.broker.queues.actions.peek import PeekedMessage, PeekSequences
-from leveret.broker.queues.messages import GetCounts
 from leveret.catalog.catalog import CatalogTimeout, ChangeRefused
 from leveret.catalog.commands import DeleteQueue
 from leveret.catalog.model import Queue
@@ -34,7 +33,7 @@ from leveret.management.operations.call_index import keys_of
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
-from leveret.management.operations.queues.leaders import ask_queue_actor, run_as_leader
+from leveret.management.operations.queues.leaders import run_as_leader
 from leveret.management.operations.table import OperationError
 from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.locks import KEY_HEADER, OWNER_ARGUMENT, owner_hash
@@ -66,7 +65,7 @@ class FoundCalls(msgspec.Struct):
     waiting_ids: list[str] = []
     """The ID of each ready or delayed message of a step, unless a worker has announced the step."""
     returned_ids: list[str] = []
-    """Those of them that a worker may be running out of reach, and that no other can take over."""
+    """Those of them that were delivered before, so a worker that is out of reach may run them."""
     has_held_locks: bool = False
     """Whether a worker has a call whose unique key isn't free yet."""
     is_complete: bool = False
@@ -144,16 +143,12 @@ class _QueueSearch:
         self._found = found
         features = context.services.queue_features(queue)
         self._is_limited = (features.max_length, features.max_length_bytes) != (None, None)
-        self._has_consumers = False
 
     async def run(self, mode: Mode) -> None:
         sequences = await self._context.calls.find(self._queue, self._keys)
         for start in range(0, len(sequences), STEP_MESSAGES):
             peek = PeekSequences(sequences[start : start + STEP_MESSAGES], body_bytes=0)
             messages = await run_as_leader(self._context, self._queue.uid, peek)
-            if mode == "find" and any(message.redelivered for message in messages):
-                counts = await ask_queue_actor(self._context, self._queue, GetCounts())
-                self._has_consumers = bool(counts.consumers)
             calls = []
             async for message in paced(messages):
                 with suppress(AmqpError):
@@ -179,8 +174,7 @@ class _QueueSearch:
             is_waiting = call.message.place in {"ready", "delayed"}
             if is_waiting and digest_of(call.id) not in self._announced_digests:
                 found.waiting_ids.append(call.id)
-                is_returned = call.message.place == "ready" and call.message.redelivered
-                if is_returned and not self._has_consumers:
+                if call.message.place == "ready" and call.message.redelivered:
                     found.returned_ids.append(call.id)
         if call.message.place == "unacknowledged":
             found.holders.append((call.id, None if holder is None else holder[0]))
