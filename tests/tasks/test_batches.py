@@ -389,7 +389,7 @@ def test_a_function_that_uses_both_options_itself_makes_no_batches(app):
     assert (7, None, 15) == (sync(7), sweep(), spread([1, 2]))
 
     @app.task(batch_size=2, batch_wait=5)
-    def double(numbers: list[int] | tuple[int, ...]):
-        return [2 * number for number in numbers]
+    def echo(accounts: int | list[int]):
+        return repr(accounts)
 
-    assert 8 == double.apply([4]).get()
+    assert ("3", "[1, 2]") == (echo(3), echo([1, 2]))

@@ -15,8 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, MutableSequ
 from contextlib import suppress
 from copy import deepcopy
 from functools import wraps
-from types import UnionType
-from typing import Any, Final, NamedTuple, Union, get_args, get_origin
+from typing import Any, Final, NamedTuple, get_origin
 
 from leveret.client import typed_values
 from leveret.task_protocol.calls import truncated_repr
@@ -81,18 +80,12 @@ def _takes_one_list(function: Callable[..., Any]) -> bool:
     if len(parameters) != 1:
         return False
     only = parameters[0]
+    annotation = typed_values.unwrap(typed_values.annotations_of(function).get(only.name, list))
     return (
         only.kind <= only.POSITIONAL_OR_KEYWORD
         and only.default is only.empty
-        and _admits_list(typed_values.annotations_of(function).get(only.name, list))
+        and (get_origin(annotation) or annotation) in _LIST_TYPES
     )
-
-
-def _admits_list(annotation: object) -> bool:
-    annotation = typed_values.unwrap(annotation)
-    if get_origin(annotation) in (Union, UnionType):
-        return any(map(_admits_list, get_args(annotation)))
-    return (get_origin(annotation) or annotation) in _LIST_TYPES
 
 
 def _reads_wait_option(code: object) -> bool:
