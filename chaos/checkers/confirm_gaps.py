@@ -109,8 +109,7 @@ def _find_longest_gaps(
                     if not waiting:
                         continue
                     since_s = last_progress[queue]
-                    begin, end = excused.longest_outside(since_s, event.t)
-                    gap = ConfirmGap(queue, begin, end - begin)
+                    gap = ConfirmGap(queue, since_s, excused.time_outside(since_s, event.t))
                     last_progress[queue] = event.t
                     waiting.discard(event.id)
                     before = longest.get(queue)
@@ -216,8 +215,15 @@ class Intervals:
 
     def longest_outside(self, begin: float, end: float) -> tuple[float, float]:
         """Return the longest part of the time from `begin` to `end` that no interval covers."""
+        return max(self._parts_outside(begin, end), key=lambda part: part[1] - part[0])
+
+    def time_outside(self, begin: float, end: float) -> float:
+        """Return how much of the time from `begin` to `end` no interval covers."""
+        return sum(max(stop - start, 0.0) for start, stop in self._parts_outside(begin, end))
+
+    def _parts_outside(self, begin: float, end: float) -> list[tuple[float, float]]:
         parts, at = [(begin, begin)], bisect_right(self._ends, begin)
         while at < len(self._starts) and self._starts[at] < end:
             parts.append((begin, self._starts[at]))
             begin, at = self._ends[at], at + 1
-        return max([*parts, (begin, end)], key=lambda part: part[1] - part[0])
+        return [*parts, (begin, end)]

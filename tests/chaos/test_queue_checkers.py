@@ -174,9 +174,12 @@ def test_a_silence_is_found_unless_a_majority_was_gone() -> None:
 
 
 def test_a_slow_network_has_ten_seconds_for_its_handover() -> None:
-    lag, short_lag = Fault(0.5, 20.0, "lag", (1,)), Fault(0.5, 2.0, "lag", (1,))
+    lag = Fault(0.5, 20.0, "lag", (1,))
+    short_lag = Fault(0.5, 2.0, "lag", (1,))
+    late_lag = Fault(3.0, 20.0, "lag", (1,))
+    cases = ((lag, 9.0, 0), (lag, 13.0, 1), (short_lag, 5.0, 1), (late_lag, 14.0, 1))
 
-    for fault, silence_s, complaints in ((lag, 9.0, 0), (lag, 13.0, 1), (short_lag, 5.0, 1)):
+    for fault, silence_s, complaints in cases:
         events = silent(of_s=silence_s, fault=fault)
         assert complaints == len(list(check_confirm_gaps(events, node_count=3, within_s=3.0)))
         assert [silence_s] == [gap.duration_s for gap in longest_gaps(events, node_count=3)]
