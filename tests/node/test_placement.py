@@ -9,6 +9,8 @@ import trio
 import trio.testing
 
 from leveret.catalog import Catalog
+from leveret.catalog.commands import PlaceGroup
+from leveret.catalog.model import NodeLocation
 from leveret.consensus import Replicas
 from leveret.node.members.placement import ReplicaPlacer
 from leveret.transport import Format, NodeId
@@ -77,3 +79,43 @@ async def test_the_first_node_awaits_copies_on_nodes_that_were_admitted_a_moment
     with trio.move_on_after(10) as waiting:
         await placing.wait_until_placed()
     assert waiting.cancelled_caught
+
+
+async def test_a_new_cluster_places_nothing_until_its_first_node_has_registered(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
+    """On a busy machine, the catalog gets its format before it gets that node."""
+    nodes = []
+    submitted = []
+    model = SimpleNamespace(
+        cluster=SimpleNamespace(shards=0),
+        format=Format.PLACEMENT,
+        is_placement_paused=False,
+        replica_nodes=lambda _: (),
+        nodes=lambda: nodes,
+        node=lambda _: next(iter(nodes), None),
+        location=lambda _: NodeLocation(1, "", "", 1) if nodes else None,
+    )
+    catalog = SimpleNamespace(model=model, submit=lambda command, _: submitted.append(command))
+    alone = SimpleNamespace(voters={NodeId(1): 1})
+    groups = [
+        SimpleNamespace(group_id=number, leader=1, is_leader=True, configuration=alone)
+        for number in (0, 1)
+    ]
+    placing = ReplicaPlacer(
+        NodeId(1),
+        catalog=cast("Catalog", catalog),
+        replicas=cast("Replicas", SimpleNamespace(groups=groups, draining_nodes=())),
+        connected_peers=list,
+        replica_count=3,
+        replace_after_s=600,
+    )
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(placing.run)
+        await trio.sleep(2)
+        assert [] == submitted
+        nodes.append(SimpleNamespace(id=1))
+        await trio.sleep(2)
+        nursery.cancel_scope.cancel()
+    assert [PlaceGroup(1, (1,))] == submitted

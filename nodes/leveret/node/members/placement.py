@@ -126,8 +126,9 @@ class ReplicaPlacer:
             return
         placed = model.replica_nodes(new_group)
         if not self._last_seen_s.keys() & set(placed):
-            online = sorted(self._online_nodes())
-            self._submit_placement(new_group, (online[new_group % len(online)],))
+            # In a new cluster, the catalog may not list any node yet.
+            if online := sorted(self._online_nodes()):
+                self._submit_placement(new_group, (online[new_group % len(online)],))
         elif (
             self._is_bootstrapped(new_group)
             and self._matches_placement(new_group)
