@@ -298,11 +298,14 @@ def test_an_incomplete_frame_takes_at_most_twice_its_size(
     try:
         for _ in range(500):
             cutter.feed(fragments + other)
-        kept, _ = tracemalloc.get_traced_memory()
+        snapshot = tracemalloc.take_snapshot()
     finally:
         tracemalloc.stop()
 
-    assert kept < 2 * cutter.buffered_bytes + 10_000
+    # Other threads of the test process allocate, too.
+    own = [tracemalloc.Filter(True, path) for path in ("*/leveret/transport/*", __file__)]
+    kept = sum(trace.size for trace in snapshot.filter_traces(own).traces)
+    assert size * count * 500 <= kept < 2 * cutter.buffered_bytes + 10_000
 
 
 @pytest.mark.parametrize("part_bytes", [100_000, 1 << 20])
