@@ -31,7 +31,7 @@ MANY = Load(500, publishers=25, consumers=5, properties=TRACED, has_real_sockets
         (1, BATCHES, 0.1, 0.1, 0.5, 21),
         (1, HEADERS, 0.1, 0.1, 0.5, 24),
         (1, MANY, 0.1, 0.1, 0.4, 123),
-        (3, MANY, 0.3, 0.6, 1.7, 187),
+        (3, MANY, 0.3, 0.6, 1.7, 183),
     ],
     ids=[
         "three-alone",
