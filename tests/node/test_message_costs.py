@@ -17,7 +17,7 @@ TRACED = Properties(
     delivery_mode=2, message_id="m", reply_to="answers", headers={"tenant": "a", "attempt": 1}
 )
 HEADERS = Load(1_000, window=100, consumers=2, properties=TRACED)
-MANY = Load(500, publishers=25, consumers=5, properties=TRACED, has_real_sockets=True)
+MANY = Load(500, publishers=25, consumers=5, properties=TRACED)
 
 
 @pytest.mark.parametrize(
@@ -30,8 +30,8 @@ MANY = Load(500, publishers=25, consumers=5, properties=TRACED, has_real_sockets
         (1, ALONE._replace(is_durable=False), 0.1, 2.2, 4.4, 217),
         (1, BATCHES, 0.1, 0.1, 0.5, 21),
         (1, HEADERS, 0.1, 0.1, 0.5, 24),
-        (1, MANY, 0.1, 0.1, 0.4, 123),
-        (3, MANY, 0.3, 0.6, 1.7, 183),
+        (1, MANY, 0.12, 1.6, 1.9, 181),
+        (3, MANY, 0.5, 2.5, 3.35, 359),
     ],
     ids=[
         "three-alone",

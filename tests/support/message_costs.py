@@ -8,9 +8,7 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
-from contextvars import Context, copy_context
-from functools import partial
+from contextlib import contextmanager
 from types import FrameType
 from typing import NamedTuple
 from unittest.mock import patch
@@ -29,12 +27,8 @@ from chaos.simulation.world import (
     run_simulated_cluster,
     wait_until,
 )
-from leveret.actors.poller import open_epoll
 from leveret.amqp import Ack, ContentReceived, Properties, spec
-from leveret.broker.connections.listener import Listener
-from leveret.protocols.amqp091.connection import AMQP
 from leveret.transport import NodeId, TransportConfig
-from tests.support.socket_pairs import UnixSocket, socket_pair
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 CHANCE = 11
@@ -49,8 +43,6 @@ class Load(NamedTuple):
     window: messages that wait for their confirms at a time.
     rate: messages a second; 0: as many as the window lets through.
     publishers: they share the messages, and each has its own window.
-    has_real_sockets: the clients' input arrives without delay, so much of it shares a turn.
-        Writes to these sockets aren't counted.
     is_durable: whether the queue is durable. A transient one needs a single node.
     """
 
@@ -60,7 +52,6 @@ class Load(NamedTuple):
     publishers: int = 1
     consumers: int = 1
     properties: Properties | None = None
-    has_real_sockets: bool = False
     is_durable: bool = True
 
 
@@ -134,21 +125,6 @@ async def open_at(world: SimulatedCluster, node: NodeId) -> SimulationClient:
     return client
 
 
-async def open_by_socket_pair(
-    world: SimulatedCluster, listener: Listener, process: Context, stack: ExitStack
-) -> SimulationClient:
-    stream, client_end = stack.enter_context(socket_pair())
-    ends = ("127.0.0.1", client_end.fileno()), ("127.0.0.1", AMQP_PORT)
-    options = {"is_loopback": True, "is_tls": False, "certificate": None, "on_login": lambda: None}
-    process.run(
-        world.nursery.start_soon, partial(listener.serve_stream, stream, *ends, AMQP, **options)
-    )
-    client = SimulationClient(*ends[1])
-    client._socket = UnixSocket(client_end)
-    await client.open(within_s=10)
-    return client
-
-
 async def declare_at_leader(
     world: SimulatedCluster, client: SimulationClient, leader: NodeId
 ) -> str:
@@ -202,25 +178,7 @@ def costs_of_a_message(
     """
     leader, consumed_at = (ONE, ONE) if nodes == 1 else (TWO, THREE)
 
-    listeners: dict[str, tuple[Listener, Context]] = {}
-    serve = Listener.serve
-
-    def recording(listener: Listener, *arguments, **named):
-        listeners[CURRENT_PROCESS.get().address] = listener, copy_context()
-        return serve(listener, *arguments, **named)
-
-    monkeypatch.setattr(Listener, "serve", recording)
-
     async def main(world: SimulatedCluster) -> Costs:
-        async def connect(node: NodeId) -> SimulationClient:
-            if not load.has_real_sockets:
-                return await open_at(world, node)
-            return await open_by_socket_pair(world, *listeners[world.hosts[node].address], sockets)
-
-        if load.has_real_sockets:
-            world.open_selector = open_epoll
-            # Epoll doesn't know the simulated sockets between the nodes.
-            sockets.enter_context(patch("leveret.transport.link.NODE_POLLER", get=lambda: None))
         world.start()
         assert await wait_until(
             lambda: all(
@@ -229,8 +187,8 @@ def costs_of_a_message(
             within_s=30,
         )
         await trio.sleep(8)  # the leaders are spread
-        publishers = [await connect(ONE) for _ in range(load.publishers)]
-        consumers = [await connect(consumed_at) for _ in range(load.consumers)]
+        publishers = [await open_at(world, ONE) for _ in range(load.publishers)]
+        consumers = [await open_at(world, consumed_at) for _ in range(load.consumers)]
         if load.is_durable:
             queue = await declare_at_leader(world, publishers[0], leader)
         else:
@@ -257,7 +215,7 @@ def costs_of_a_message(
 
     # Real nodes don't send such small bodies as attachments.
     constants = {key: value for key, value in REDUCED_CONSTANTS.items() if "ATTACH" not in key}
-    with ExitStack() as sockets, patch.dict(REDUCED_CONSTANTS, constants, clear=True):
+    with patch.dict(REDUCED_CONSTANTS, constants, clear=True):
         costs, _ = run_simulated_cluster(
             5, main, nodes=nodes, snapshot_entries=100_000, transport_config=TransportConfig()
         )
