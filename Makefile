@@ -86,8 +86,7 @@ ci: $(VENV)/.installed ## test and then test-slow, measuring each test
 costs: $(VENV)/.installed ## record the last measurements in tests/costs.toml; or measure TESTS="PATH..."
 ifdef TESTS
 	rm -rf $(MEASUREMENTS)-part
-	CI=true $(BIN)/python $(PYTEST) --measure=$(MEASUREMENTS)-part $(TESTS) \
-		--deselect tests/test_costs.py::test_the_budgets_count_every_test
+	CI=true $(BIN)/python $(PYTEST) --measure=$(MEASUREMENTS)-part $(TESTS)
 endif
 	$(BIN)/python -m tests.support.costs $(MEASUREMENTS)$(if $(TESTS),-part)
 

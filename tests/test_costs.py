@@ -10,7 +10,6 @@ from tests.support import costs
 from tests.support.costs import Cost, Measurement
 from tests.support.measuring import ProcessTree
 from tests.support.programs import Program
-from tests.support.scheduling import CASES
 
 
 def cost(cpu_s: float, *, cases: int = 1, waiting_s: float = 0, setup_s: float = 0) -> Cost:
@@ -75,22 +74,6 @@ def test_a_sum_above_its_budget_fails_the_check() -> None:
     assert costs.check_budgets(full)
     assert not costs.check_budgets(full | {"short": cost(1)})
     assert not costs.check_budgets({"long-smoke": cost(costs.SMOKE_BUDGET_S + 1)})
-
-
-def test_a_new_function_or_case_is_unrecorded() -> None:
-    record = dict.fromkeys(["same", "more", "fewer"], cost(1, cases=20))
-    cases = {"same": 20, "more": 21, "fewer": 19, "new": 1}
-
-    assert costs.find_unrecorded(record, cases) == ["more", "new"]
-    measurements = [measured(f"more[{case}]", 1 / 21, cases=21) for case in range(21)]
-    assert costs.find_unrecorded(costs.updated(record, measurements), cases) == ["new"]
-
-
-def test_the_budgets_count_every_test(request) -> None:
-    unrecorded = costs.find_unrecorded(costs.read_record(), request.config.stash[CASES])
-    tests = " ".join(function.removesuffix(costs.SMOKE) for function in unrecorded)
-
-    assert not unrecorded, f'Record their costs: make costs TESTS="{tests}"'
 
 
 def test_the_budget_of_all_tests_never_rises() -> None:

@@ -30,7 +30,7 @@ SMOKE = "-smoke"
 # With the checks and the collection, these fill the time that the README states for `make test`.
 QUICK_BUDGET_S = 190
 SMOKE_BUDGET_S = 100
-# This may only fall, so a new test pays by making another cheaper.
+# This may only fall, so each release pays for its new tests by making others cheaper.
 CI_BUDGET_S = 4075
 QUICK_SETUP_MAX_S = 2
 """Enough for a node, but not for a browser or RabbitMQ."""
@@ -54,6 +54,10 @@ class Cost(NamedTuple):
     def load_s(self) -> float:
         """The CPU time, or half of the real time if that is more: tests wait in parallel."""
         return max(self.cpu_s, self.real_s / 2)
+
+
+DEFAULT_COST = Cost(cases=1, cpu_s=0.1, waiting_s=0, setup_s=0)
+"""For a function that is new or renamed, until a release renews the record. It is the median."""
 
 
 class Measurement(NamedTuple):
@@ -135,15 +139,6 @@ def still_defined(record: Mapping[str, Cost]) -> dict[str, Cost]:
         for function, cost in record.items()
         if function.removesuffix(SMOKE).split("::")[1] in words[file_of(function)]
     }
-
-
-def find_unrecorded(record: Mapping[str, Cost], cases: Mapping[str, int]) -> list[str]:
-    """Return the functions that have cases which no budget counts."""
-    return [
-        function
-        for function, count in cases.items()
-        if function not in record or count > record[function].cases
-    ]
 
 
 def find_slow(record: Mapping[str, Cost], budget_s: float = QUICK_BUDGET_S) -> set[str]:

@@ -48,6 +48,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         # If the longest files start first, all workers end at about the same time.
         real_s = Counter[str]()
         for item in items:
-            if cost := record.get(item.stash[RECORDED_AS]):
-                real_s[costs.file_of(item.nodeid)] += cost.real_s / cost.cases
+            cost = record.get(item.stash[RECORDED_AS], costs.DEFAULT_COST)
+            real_s[costs.file_of(item.nodeid)] += cost.real_s / cost.cases
         items.sort(key=lambda item: -real_s[costs.file_of(item.nodeid)])
