@@ -10,7 +10,7 @@ from leveret.amqp import errors, spec
 from leveret.client import NotFound, Unroutable, connect
 from leveret.client.core import deletions
 from leveret.client.core.topology import Topology
-from leveret.extensions.deletion_notices import EXCHANGE
+from leveret.extensions.deletion_notices import EXCHANGE, QUEUE
 from leveret.protocols.amqp091 import queue_declare
 from leveret.protocols.amqp091.connection import Amqp091Connection
 from tests.client.conftest import fake_connect
@@ -242,16 +242,14 @@ def test_deleted_exchanges_are_forgotten_once_their_consumers_have_ended():
     topology = Topology()
     for job in range(10 * deletions.DELETIONS_MAX):
         outer, inner, queue = (f"{kind}.{job}" for kind in ("outer", "inner", "queue"))
-        for method in (
+        record(
+            topology,
             spec.ExchangeDeclare(exchange=outer, auto_delete=True),
             spec.ExchangeDeclare(exchange=inner, auto_delete=True),
             spec.QueueDeclare(queue=queue, exclusive=True, auto_delete=True),
             spec.ExchangeBind(destination=inner, source=outer),
             spec.QueueBind(queue=queue, exchange=inner),
-        ):
-            topology.record(
-                method, spec.QueueDeclareOk(queue=queue, message_count=0, consumer_count=0)
-            )
+        )
         topology.add_consumer(queue)
         topology.on_deleted(EXCHANGE, inner)
         topology.on_deleted(EXCHANGE, outer)
@@ -260,3 +258,82 @@ def test_deleted_exchanges_are_forgotten_once_their_consumers_have_ended():
     assert len(topology) < 4 * deletions.DELETIONS_MAX
     topology.forget_unneeded()
     assert 0 == len(topology)
+
+
+def record(topology, *methods):
+    for method in methods:
+        queue = getattr(method, "queue", "")
+        topology.record(method, spec.QueueDeclareOk(queue=queue, message_count=0, consumer_count=0))
+
+
+def consumer_behind_hub():
+    topology = Topology()
+    record(
+        topology,
+        spec.ExchangeDeclare(exchange="hub"),
+        spec.QueueDeclare(queue="lines"),
+        spec.QueueBind(queue="lines", exchange="hub"),
+    )
+    topology.add_consumer("lines")
+    return topology
+
+
+@pytest.mark.parametrize("declared", [None, "permanent", "auto-delete"])
+@pytest.mark.parametrize(("is_direct", "keys"), [(True, "a"), (False, "a"), (False, "abc")])
+def test_the_limit_covers_deleted_exchanges_upstream_of_a_consumer(declared, is_direct, keys):
+    topology = consumer_behind_hub()
+    record(topology, spec.QueueDeclare(queue="replaced"))
+    topology.on_deleted(QUEUE, "replaced")
+    for job in range(3 * deletions.DELETIONS_MAX):
+        name = f"job.{job}"
+        if declared:
+            is_temporary = declared == "auto-delete"
+            record(topology, spec.ExchangeDeclare(exchange=name, auto_delete=is_temporary))
+        for key in keys:
+            to_queue = spec.QueueBind(queue="lines", exchange=name, routing_key=key)
+            to_hub = spec.ExchangeBind(destination="hub", source=name, routing_key=key)
+            record(topology, to_queue if is_direct else to_hub)
+        topology.on_deleted(EXCHANGE, name)
+    assert len(topology) <= 4 + (deletions.DELETIONS_MAX + 1) * (len(keys) + 1)
+
+    topology.forget_unneeded()
+
+    _, *sources = (getattr(one, "source", None) or one.exchange for one in topology.bindings())
+    assert name in sources
+    assert len(set(sources) if declared else sources) <= deletions.DELETIONS_MAX
+    assert (declared == "auto-delete") == (topology.queue_declaration("replaced") is not None)
+
+
+def test_the_deleted_queues_of_jobs_do_not_displace_a_consumers_exchange():
+    topology = consumer_behind_hub()
+    record(
+        topology,
+        spec.ExchangeDeclare(exchange="events", auto_delete=True),
+        spec.ExchangeBind(destination="hub", source="events"),
+    )
+    topology.on_deleted(EXCHANGE, "events")
+    for job in range(3 * deletions.DELETIONS_MAX):
+        record(topology, spec.QueueDeclare(queue=f"job.{job}"))
+        topology.on_deleted(QUEUE, f"job.{job}")
+
+    topology.forget_unneeded()
+
+    assert ["hub", "events", "lines"] == [name for name, _ in topology.declarations()]
+
+
+async def test_any_number_of_exchanges_return_with_their_consumers_queue(
+    leveret_broker, monkeypatch
+):
+    monkeypatch.setattr(deletions, "DELETIONS_MAX", 2)
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        for name in "abcdef":
+            await declare_chain(channel, [name, name.upper()], "q")
+        async with channel.consume("q", no_ack=True) as messages:
+            with pytest.raises(NotFound):
+                await channel.declare_queue("missing", passive=True)
+            for _ in "reopened", "reconnected":
+                await trio.sleep(10)
+                for name in "abcdef":
+                    await channel.publish(b"hay", exchange=name, mandatory=True)
+                    assert b"hay" == (await anext(messages)).body
+                await leveret_broker.restart()

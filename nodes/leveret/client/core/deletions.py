@@ -1,7 +1,8 @@
 """Decides which deleted queues and exchanges a reconnect still restores.
 
 A program declares its permanent ones once, and relies on them even after somebody else has deleted
-or replaced them. It relies on a temporary one only if it goes on publishing to it.
+or replaced them. It relies on a temporary one only if it goes on publishing to it, or consumes
+downstream of it. A program may have one for each job, so only `DELETIONS_MAX` are remembered.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ Route: TypeAlias = "tuple[str, str | None]"
 class _Deletion:
     routes: Collection[Route]
     is_permanent: bool
+    feeds_consumer: bool
     is_used: bool = False
 
 
@@ -37,19 +39,33 @@ class RecentDeletions:
     def __len__(self) -> int:
         return len(self.entries)
 
-    def add(self, resource: Resource, routes: set[Route], *, is_permanent: bool) -> list[Resource]:
+    def add(
+        self, resource: Resource, routes: set[Route], *, is_permanent: bool, feeds_consumer: bool
+    ) -> Resource | None:
         """Note a deletion. Return what the caller must forget to make room."""
         self.discard(resource)
-        self.entries[resource] = _Deletion(routes, is_permanent)
+        self.entries[resource] = _Deletion(routes, is_permanent, feeds_consumer)
         for route in routes:
             self.unused_routes.setdefault(route, set()).add(resource)
         if len(self.entries) <= DELETIONS_MAX:
-            return []
-        evicted, deletion = min(
-            self.entries.items(), key=lambda item: (item[1].is_used, item[1].is_permanent)
-        )
-        self._are_all_temporary |= deletion.is_permanent
-        return [evicted]
+            return None
+        evicted = self._least_needed()
+        self._are_all_temporary |= self.entries[evicted].is_permanent
+        return evicted
+
+    def _least_needed(self) -> Resource:
+        """Return the oldest entry of the kind that the program most likely has for each job."""
+        feeding_count = sum(deletion.feeds_consumer for deletion in self.entries.values())
+        most_feed_consumers = 2 * feeding_count > len(self.entries)
+
+        def rank(resource: Resource) -> tuple[bool, ...]:
+            deletion = self.entries[resource]
+            is_permanent = deletion.is_permanent and not self._are_all_temporary
+            is_restored = is_permanent or deletion.feeds_consumer
+            is_in_minority = deletion.feeds_consumer != most_feed_consumers
+            return deletion.is_used, is_restored, is_in_minority, deletion.is_permanent
+
+        return min(self.entries, key=rank)
 
     def discard(self, resource: Resource) -> None:
         """Drop what exists again, or is forgotten."""
@@ -67,7 +83,7 @@ class RecentDeletions:
                 self.entries[resource].is_used = True
 
     def unneeded(self) -> list[Resource]:
-        """Return what a reconnect must not restore."""
+        """Return what a reconnect restores only for a consumer's sake, oldest first."""
         return [
             resource
             for resource, deletion in self.entries.items()

@@ -38,7 +38,7 @@ class Topology:
         self._bindings_of: dict[Resource, dict[_BindingKey, None]] = {}
         self._consumer_counts: dict[str, int] = {}
         self.deleted: set[Resource] = set()
-        """The deleted queues and exchanges that are kept, because a consumer depends on them."""
+        """The deleted queues that have consumers, and exchanges that may have gone with them."""
         self._needed_count = 0
         """The size of `deleted` after the last search for unneeded exchanges."""
         self.recent_deletions = RecentDeletions()
@@ -60,6 +60,9 @@ class Topology:
 
     def record(self, method: Method, reply: Method) -> None:
         """Update the topology after the broker has answered `method`."""
+        # `on_deleted` is too early for this: the notice of a queue follows those of its exchanges.
+        if len(self.deleted) > 2 * self._needed_count:
+            self._release_exchanges()
         match method:
             case spec.ExchangeDeclare(passive=False):
                 self._exchanges[method.exchange] = method
@@ -107,8 +110,6 @@ class Topology:
             self.deleted.add((EXCHANGE, name))
         else:
             self._on_exchange_gone(name)
-        if len(self.deleted) > max(DELETIONS_MAX, 2 * self._needed_count):
-            self._release_exchanges()
 
     def _feeds_consumer(self, resource: Resource, *, by_arguments: bool = False) -> bool:
         """Return whether a consumer is downstream, at any distance.
@@ -144,10 +145,16 @@ class Topology:
                 pass
 
     def _release_exchanges(self) -> None:
-        """Stop keeping the deleted exchanges whose consumers have ended."""
-        for resource in sorted(self.deleted):
-            is_kept_exchange = resource[0] == EXCHANGE and resource in self.deleted
-            if is_kept_exchange and not self._feeds_consumer(resource):
+        """Apply the limit to the deleted exchanges that aren't upstream of a deleted queue."""
+        pending = [resource for resource in self.deleted if resource[0] == QUEUE]
+        needed = set(pending)
+        while pending:
+            target = pending.pop()
+            sources = {key[1] for key in self._bindings_of.get(target, ()) if key[0] == target}
+            pending += sources - needed
+            needed |= sources
+        for resource in sorted(self.deleted - needed):
+            if resource in self.deleted:
                 self._on_exchange_gone(resource[1])
         self._needed_count = len(self.deleted)
 
@@ -186,27 +193,40 @@ class Topology:
 
     def _add_deletion(self, resource: Resource, routes: set[Route], *, is_permanent: bool) -> None:
         self.deleted.discard(resource)
-        self._forget_all(self.recent_deletions.add(resource, routes, is_permanent=is_permanent))
+        evicted = self.recent_deletions.add(
+            resource,
+            routes,
+            is_permanent=is_permanent,
+            # Arguments don't count here, because all jobs may name the same exchange in theirs.
+            feeds_consumer=self._feeds_consumer(resource),
+        )
+        if evicted is not None:
+            self._forget_resource(evicted)
 
     def forget_unneeded(self) -> None:
         """Forget the deleted queues and exchanges that a reconnect must not restore."""
         self._release_exchanges()
-        # Arguments count only here, or an exchange that all jobs name would keep all their objects.
-        self._forget_all(self.recent_deletions.unneeded(), by_arguments=True)
-
-    def _forget_all(self, resources: list[Resource], *, by_arguments: bool = False) -> None:
-        """Forget these deleted queues and exchanges, unless they are upstream of a consumer."""
-        for kind, name in resources:
-            feeds_consumer = self._feeds_consumer((kind, name), by_arguments=by_arguments)
+        doubtful_count = 0
+        for resource in reversed(self.recent_deletions.unneeded()):
+            kind, name = resource
+            binding_count = len(self._bindings_of.get(resource, ()))
+            is_needed = self._feeds_consumer(resource, by_arguments=True)
             if kind == QUEUE:
                 # One without a binding has usually delayed the messages of a single job.
-                if not (feeds_consumer and (kind, name) in self._bindings_of):
-                    self.forget_queue(name)
-            elif feeds_consumer:
-                self.recent_deletions.discard((kind, name))
-                self.deleted.add((kind, name))
-            else:
-                self._forget_exchange(name)
+                is_needed &= binding_count > 0
+            elif is_needed and name not in self._exchanges:
+                # Unless its owner has declared it again, each of its bindings closes a channel.
+                is_needed = not doubtful_count or doubtful_count + binding_count <= DELETIONS_MAX
+                doubtful_count += binding_count
+            if not is_needed:
+                self._forget_resource(resource)
+
+    def _forget_resource(self, resource: Resource) -> None:
+        kind, name = resource
+        if kind == QUEUE:
+            self.forget_queue(name)
+        else:
+            self._forget_exchange(name)
 
     def add_consumer(self, queue: str) -> str:
         """Keep a queue until `remove_consumer` is called with the returned name."""
@@ -255,7 +275,10 @@ class Topology:
             others.pop(key, None)
             if not others:
                 self._bindings_of.pop(end, None)
-                if end[0] == EXCHANGE and end in self.deleted:
+                deletion = self.recent_deletions.entries.get(end)
+                if end[0] == EXCHANGE and (
+                    end in self.deleted or (deletion and deletion.feeds_consumer)
+                ):
                     self._on_exchange_gone(end[1])
 
     def forget(self, declaration: Method) -> None:
