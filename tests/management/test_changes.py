@@ -389,6 +389,27 @@ async def test_bindings_have_the_keys_that_rabbitmqs_tools_make(
     assert (204, others - {routing_key}) == (answer.status, left)
 
 
+async def test_only_a_bare_plus_in_a_path_may_mean_a_space(autojump_clock) -> None:
+    between = "/api/bindings/%2F/e/amq.topic/q/q"
+    async with managed() as here, connect(here.cluster.url):
+        for encoded in "r%2Bd", "a+b", "c+%2B":
+            await here.api.call("PUT", f"/api/vhosts/{encoded}", {})
+        deleted = await here.api.call("DELETE", "/api/vhosts/a%2Bb")
+        vhosts = {one["name"] for one in await here.api.get("/api/vhosts")}
+        [connection] = await here.api.get("/api/connections")
+        path = f"/api/connections/{quote(connection['name'], safe='')}"
+        shown = [await here.api.call("GET", path.replace("%20", plus)) for plus in ("+", "%2B")]
+        await here.api.call("PUT", "/api/queues/%2F/q", {})
+        for routing_key in "a b c", "a b+c":
+            await here.api.call("POST", between, {"routing_key": routing_key})
+        keys = "a+b%2Bc", "a%2Bb%252Bc", "a+b%252Bc", "a+b+c", "a%2Bb%2Bc"
+        found = [(await here.api.get(f"{between}/{key}"))["routing_key"] for key in keys]
+
+    assert (404, {"/", "r+d", "a b", "c +"}) == (deleted.status, vhosts)
+    assert [200, 404] == [one.status for one in shown]
+    assert ["a b+c"] * 3 + ["a b c"] * 2 == found
+
+
 async def test_a_queue_is_deleted_if_it_is_empty_or_unused_as_over_amqp(autojump_clock) -> None:
     async with managed() as here, connect(here.cluster.url) as connection:
         async with connection.channel() as channel:

@@ -8,7 +8,7 @@ from functools import cache
 from itertools import chain
 from pathlib import Path
 from typing import Final
-from urllib.parse import quote, unquote
+from urllib.parse import quote
 
 import trio
 from starlette import routing
@@ -198,9 +198,6 @@ def _path_handler(
                 f"this path accepts only the methods {allow['allow']}",
                 headers=allow,
             )
-        request.scope["path_params"] = {
-            name: unquote(value) for name, value in request.path_params.items()
-        }
         result = await handle(request, route)
         if isinstance(result, Response):
             return result

@@ -164,7 +164,7 @@ async def _internal_get(api: ASGIApp, scope: Scope, path: str) -> tuple[int, obj
         data.extend(message.get("body", b""))
 
     bare_path, _, query = path.partition("?")
-    raw = quote(f"/api/{bare_path.lstrip('/')}", safe="/%").encode()
+    raw = quote(f"/api/{bare_path.lstrip('/')}", safe="/%+").encode()
     query_string = quote(query, safe="=&%+").encode()
     # The client accepts an event stream, but the inner request must accept JSON.
     headers = [header for header in scope["headers"] if header[0] != b"accept"]

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import aclosing, contextmanager
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, ParamSpec, TypeVar, cast
+from urllib.parse import unquote, unquote_plus
 
 import msgspec
 
@@ -104,17 +105,25 @@ class ApiCall:
         self.principal = principal
         self.is_change = True
         """A handler clears this if its POST request only reads."""
-        self.path_params: dict[str, Any] = dict(request.path_params)
+        self.path_params: dict[str, Any] = {
+            name: unquote(encoded) for name, encoded in request.path_params.items()
+        }
         vhost = self.path_params.get("vhost", "")
         if "+" in vhost and context.catalog.model.vhost(vhost) is None:
-            # rabbitmqadmin encodes a space as `+` in paths, although that is only valid in queries.
-            self.path_params["vhost"] = vhost.replace("+", " ")
+            self.path_params["vhost"] = self.form_decoded("vhost")
         self.query: Mapping[str, str] = request.query_params
         self.context = context
         """The node's components. Access through them bypasses permission checks, so use them only
         for public facts such as the names of the node and the cluster."""
         self._operations = operations
         self._app_state = app_state
+
+    def form_decoded(self, name: str) -> str:
+        """Return a path parameter with a space for each bare `+`. A `%2B` stays a plus sign.
+
+        rabbitmqadmin and rabbit-hole encode spaces so, although that is only valid in queries.
+        """
+        return unquote_plus(self.request.path_params[name])
 
     def app_state(self, state_type: type[T]) -> T:
         """Return the application's long-lived object of the given type."""

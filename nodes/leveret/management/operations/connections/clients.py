@@ -855,9 +855,11 @@ def _not_found_or_forbidden(call: ApiCall) -> HttpError:
 
 
 async def _find_key(call: ApiCall, name: str) -> ClientKey:
-    for key in await _list_clients(call, hint=("name", name)):
-        if name in {key.name, key.name.replace(" ", "+")}:  # rabbit-hole encodes a space as +
-            return key
+    keys = await _list_clients(call, hint=("name", name))
+    for wanted in name, call.form_decoded("name"):
+        for key in keys:
+            if key.name == wanted:
+                return key
     raise _not_found_or_forbidden(call)
 
 

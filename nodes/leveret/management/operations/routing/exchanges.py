@@ -11,7 +11,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import attrgetter
 from typing import Any, Final, cast
-from urllib.parse import quote, quote_plus, unquote, unquote_plus
+from urllib.parse import quote, quote_plus, unquote_plus
 
 import msgspec
 
@@ -525,13 +525,18 @@ async def _find_binding(call: ApiCall, vhost: str, properties_key: str) -> Bindi
     found = await _matching_bindings(call, vhost, **_binding_ends_from_path(call))
     infos = paced(map(_binding_info, found.rows))
     keys = {_properties_key(one.routing_key, one.arguments): one async for one in infos}
-    if properties_key in keys:
+    # Some tools don't URL-encode the key before they put it into the path.
+    form_decoded = call.form_decoded("key")
+    has_bare_plus = form_decoded != properties_key
+    if properties_key in keys and not has_bare_plus:
         return keys[properties_key]
-    async for key, one in paced(keys.items()):
-        # Some tools don't URL-encode the key before they put it into the path.
-        if properties_key in {unquote_plus(key), unquote(key)}:
-            return one
-    raise not_found()
+    decoded = {unquote_plus(key): one async for key, one in paced(keys.items())}
+    found_binding = (
+        decoded.get(form_decoded) or keys.get(properties_key) or decoded.get(properties_key)
+    )
+    if found_binding is None:
+        raise not_found()
+    return found_binding
 
 
 def _binding_ends_from_path(call: ApiCall) -> dict[str, str]:
