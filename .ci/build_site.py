@@ -18,7 +18,7 @@ import yaml
 ROOT = Path(__file__).parents[1]
 BUILD = ROOT / "build"
 PROJECT_PAGES = ("CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")
-PAGE_LINK = re.compile(r"\]\(([\w/-]+\.md)\)")
+PAGE_LINK = re.compile(r"\]\((\w[\w./-]*\.md)\)")
 
 
 def page_title(page: str) -> str:

@@ -270,7 +270,7 @@ def test_the_settings_of_tasks_are_listed_with_their_defaults() -> None:
 
 def test_each_rule_of_a_dialect_has_one_row_in_the_reference() -> None:
     page = (ROOT / "docs/reference/celery.md").read_text(encoding="utf-8")
-    rows = page.partition("\n## Under Celery's name\n")[2].partition("---|\n")[2].splitlines()
+    rows = page.partition("\n## Celery mode\n")[2].partition("---|\n")[2].splitlines()
     described = [re.findall(r"<!-- (\w+) -->", row) for row in rows]
 
     assert sorted([field.name] for field in dataclasses.fields(Dialect)) == sorted(described)

@@ -435,7 +435,7 @@ def test_each_new_format_has_a_new_version_and_all_files_name_it() -> None:
         return (ROOT / path).read_text(encoding="utf-8")
 
     version = tomllib.loads(read("pyproject.toml"))["project"]["version"]
-    rows = re.findall(r"\n\| (\d+) \| (\d+)\.(\d+)\.0 \|", read("docs/guides/upgrade.md"))
+    rows = re.findall(r"\n\| (\d+) \| (\d+)\.(\d+)\.0 \|", read("docs/internals/formats.md"))
     since = {int(number): (int(major), int(minor)) for number, major, minor in rows}
 
     assert all(since[number] < since[number + 1] for number in range(7, NEWEST_FORMAT))

@@ -57,6 +57,6 @@ class Comparison:
 def listed_rows() -> set[str]:
     """Return the first cell of each row that lists a difference from Celery."""
     common = (DOCS / "guides/from-celery.md").read_text().partition("\n## What differs\n")[2]
-    others = (DOCS / "reference/celery.md").read_text().partition("\n## Under Celery's name\n")[0]
+    others = (DOCS / "reference/celery.md").read_text().partition("\n## Celery mode\n")[0]
     lines = (common + others).splitlines()
     return {line.split("|")[1].strip() for line in lines if line.startswith("| ")}
