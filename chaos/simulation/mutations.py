@@ -655,7 +655,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "a link counts as working as long as something arrives on it",
         SourceEdit(
             "leveret.transport.link:Link.tick",
-            "self._ticks_without_new_ack += self._has_stale_ack",
+            "self._ticks_without_new_ack += 1",
             "pass",
         ),
         kinds=("broken-link",),

@@ -511,7 +511,8 @@ def current_fair_queue() -> FairQueue:
     try:
         return NODE_QUEUE.get() or _LOOP_QUEUE.get()
     except LookupError:  # Code outside a node, such as an offline repair, has no `open_runtime`.
-        _LOOP_QUEUE.set(queue := FairQueue())
+        queue = FairQueue()
+        _LOOP_QUEUE.set(queue)
         trio.lowlevel.spawn_system_task(queue.run)
         return queue
     except RuntimeError:

@@ -64,7 +64,8 @@ def _has_slice_ended(end_s: float) -> bool:
             return True
     except RuntimeError:
         return False
-    return (installed := NODE_QUEUE.get()) is not None and installed.ends_slice_early()
+    installed = NODE_QUEUE.get()
+    return installed is not None and installed.ends_slice_early()
 
 
 class Pacer:

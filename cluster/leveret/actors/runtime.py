@@ -20,7 +20,8 @@ async def open_runtime(
     with ExitStack() as stack:
         poller = None
         with suppress(OSError):  # Each task then waits for its own descriptor.
-            poller = Poller(selector := open_selector(), queue)
+            selector = open_selector()
+            poller = Poller(selector, queue)
             stack.callback(selector.close)
         stack.callback(NODE_POLLER.reset, NODE_POLLER.set(poller))
         stack.callback(NODE_QUEUE.reset, NODE_QUEUE.set(queue))

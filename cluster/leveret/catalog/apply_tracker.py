@@ -98,7 +98,8 @@ class ApplyTracker:
         lagging_nodes = {n for n in links.known_nodes if self._applied_by_node.get(n, 0) < index}
         if not lagging_nodes:
             return True
-        for node in (asked := lagging_nodes & links.up_nodes):
+        asked = lagging_nodes & links.up_nodes
+        for node in asked:
             links.send(NodeId(node), CHANNEL, AwaitApplied(index))
         expected = set(filter(links.verdicts.should_wait_for, asked - self._unresponsive_nodes))
         if is_routing_only:

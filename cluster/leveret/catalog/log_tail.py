@@ -75,7 +75,8 @@ def read_changes(log: GroupLog, after_index: int) -> list[Change] | None:
     size = 0
     try:
         for index in range(after_index + 1, log.last_index + 1):
-            size += len(entry := log.command_at(index))
+            entry = log.command_at(index)
+            size += len(entry)
             if size > BYTES_MAX or (found := _read_entry(bytes(entry))) is None:
                 return None
             changes += found

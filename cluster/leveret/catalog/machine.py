@@ -156,14 +156,12 @@ class CatalogMachine:
 
     def snapshot(self) -> bytes:
         state = self.model.dump()
-        version = (
-            FIRST_RELEASE_SNAPSHOT_VERSION
-            + isinstance(state, SnapshotV2)
-            + isinstance(state, SnapshotV3)
-            + isinstance(state, SnapshotV4)
-            + isinstance(state, SnapshotV5)
-            + isinstance(state, CatalogSnapshot)
-        )
+        # Each later encoding is a subclass of the one before it, and adds one to the version.
+        later = (SnapshotV2, SnapshotV3, SnapshotV4, SnapshotV5, CatalogSnapshot)
+        version = FIRST_RELEASE_SNAPSHOT_VERSION
+        for encoding in later:
+            if isinstance(state, encoding):
+                version += 1
         return bytes((version,)) + msgspec.msgpack.encode(state)
 
     def restore(self, state: bytes) -> None:
@@ -404,7 +402,15 @@ class CatalogMachine:
         self.model.add_vhost(vhost)
         self._events.append(c.Created(vhost))
         for name, type_, internal in PREDECLARED_EXCHANGES:
-            exchange = Exchange(vhost.name, name, type_, True, False, internal, EMPTY_TABLE)
+            exchange = Exchange(
+                vhost.name,
+                name,
+                type_,
+                durable=True,
+                auto_delete=False,
+                internal=internal,
+                arguments=EMPTY_TABLE,
+            )
             self.model.add_exchange(exchange)
             self._events.append(c.Created(exchange))
         return c.CommandResult("created", vhost)
@@ -507,7 +513,8 @@ class CatalogMachine:
         will = self.model.wills.of(command.client, command.connection)
         if will is None or will.number:
             return c.CommandResult("exists" if will else "absent", will)
-        self._events.append(c.Changed(due := self.model.wills.make_due(will)))
+        due = self.model.wills.make_due(will)
+        self._events.append(c.Changed(due))
         return c.CommandResult("changed", due)
 
     def _delete_will(self, command: c.DeleteWill) -> c.Reply:
@@ -546,7 +553,19 @@ class CatalogMachine:
         ):
             uid, shard = model.next_queue_uid, self._pick_shard(model.cluster, ())
             self._add_queue(
-                Queue(uid, vhost, name, True, False, False, DELAY_QUEUE_ARGUMENTS, shard, 0, 0, 0)
+                Queue(
+                    uid,
+                    vhost,
+                    name,
+                    durable=True,
+                    exclusive=False,
+                    auto_delete=False,
+                    arguments=DELAY_QUEUE_ARGUMENTS,
+                    shard=shard,
+                    home=0,
+                    boot=0,
+                    owner=0,
+                )
             )
 
     def _delete_exchange(self, command: c.DeleteExchange) -> Steps[c.Reply]:

@@ -38,12 +38,14 @@ def _colocation_cost(members: Iterable[int], locations: Locations, count: int) -
     lose. The other two count the pairs of replicas that share a machine, and a zone.
     """
     located = {node: locations[node] for node in members if node in locations}
-    sizes = [list(map(len, failure_domains(located, kind).values())) for kind in DOMAIN_KINDS]
     spare = max((count - 1) // 2, 1)
-    return (
-        *(sum(max(size - spare, 0) for size in level) for level in sizes),
-        *(sum(comb(size, 2) for size in level) for level in sizes),
-    )
+    excess_votes = []
+    shared_pairs = []
+    for kind in DOMAIN_KINDS:
+        sizes = [len(nodes) for nodes in failure_domains(located, kind).values()]
+        excess_votes.append(sum(max(size - spare, 0) for size in sizes))
+        shared_pairs.append(sum(comb(size, 2) for size in sizes))
+    return (*excess_votes, *shared_pairs)
 
 
 def target_replica_count(
@@ -94,10 +96,10 @@ def place_replicas(
     Apart from these constraints, the nodes' replica counts (without the catalog) differ by at most
     one, and leaders are spread evenly. Replicas move only when necessary.
     """
-    shards = {
-        group: [node for node in current[group] if node in nodes] for group in sorted(current)
-    }
-    catalog = {group: shards.pop(group) for group in [0] if group in shards}
+    shards = {}
+    for group in sorted(current):
+        shards[group] = [node for node in current[group] if node in nodes]
+    catalog = {0: shards.pop(0)} if 0 in shards else {}
     replica_counts = {}
     for group, members in (catalog | shards).items():
         usable = (node for node in nodes if node in members or node not in full_nodes)

@@ -96,7 +96,7 @@ class QuorumReads:
             is_wanted = node == leader or (needs_all and node in self._voters)
             if is_wanted and node not in self._formats:
                 meets_older_release = True
-            elif is_wanted and (node not in asked or is_urgent > asked[node]):
+            elif is_wanted and (node not in asked or (is_urgent and not asked[node])):
                 asked[node] = is_urgent
                 question = self._round, engine.applied_index, is_urgent
                 self._links.send(node, CHANNEL, question, is_urgent=is_urgent)
@@ -130,7 +130,10 @@ class QuorumReads:
                     changes = [] if named is True else msgspec.convert(named, list[Change])
                     answers[node], self._named_changes[node] = number, changes
                     rounds = sorted(map(answers.__getitem__, answers.keys() & voters))
-                    if 0 < (needed := len(voters) // 2 + 1 - engine.is_voter) <= len(rounds):
+                    needed = len(voters) // 2 + 1
+                    if engine.is_voter:
+                        needed -= 1  # this node's own answer
+                    if 0 < needed <= len(rounds):
                         self._on_majority(rounds[-needed])
 
     def _name_changes(self, node: NodeId, after_index: int) -> bool | list[Change]:

@@ -50,7 +50,8 @@ class SortedEntities(Generic[E]):
     def _find(self, vhost: str, entity: E) -> slice:
         entities, key = self.lists[vhost], self._key(entity)
         start = bisect_left(entities, key, key=self._key)
-        return slice(start, start + (start < len(entities) and self._key(entities[start]) == key))
+        is_listed = start < len(entities) and self._key(entities[start]) == key
+        return slice(start, start + 1 if is_listed else start)
 
     def _count_change(self, vhost: str) -> None:
         self._unread_changes[vhost] += 1

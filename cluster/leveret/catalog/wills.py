@@ -75,5 +75,6 @@ class WillTable:
         node = will.connection.node
         number = self.last_numbers[node] = self.last_numbers.get(node, 0) + 1
         self.remove(will)
-        self.add(due := msgspec.structs.replace(will, number=number))
+        due = msgspec.structs.replace(will, number=number)
+        self.add(due)
         return due

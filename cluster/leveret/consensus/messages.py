@@ -365,10 +365,12 @@ _TYPE_NUMBERS: dict[type[Message], int] = {
     LeaderResignation: 32,
 }
 
-TERM_POSITIONS = {
-    kind: [at for at, name in enumerate(kind._fields) if name.endswith("term")]
-    for kind in _TYPE_NUMBERS
-}
+
+def _term_positions(fields: tuple[str, ...]) -> list[int]:
+    return [at for at, name in enumerate(fields) if name.endswith("term")]
+
+
+TERM_POSITIONS = {kind: _term_positions(kind._fields) for kind in _TYPE_NUMBERS}
 """The fields of each message that hold a term."""
 
 _SUBMIT_WITH_FORMAT = 22

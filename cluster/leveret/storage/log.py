@@ -371,7 +371,7 @@ class GroupLog:
         for index, term in terms.items():
             position = self.table.find_position(index)
             row = (
-                EntryLocation(index, 0, UNWRITTEN_SEGMENT, 0, 0)
+                EntryLocation(index, term=0, segment=UNWRITTEN_SEGMENT, offset=0, length=0)
                 if position < 0
                 else self.table.row(position)
             )

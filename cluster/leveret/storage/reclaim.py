@@ -153,7 +153,8 @@ async def _drop_dead_rows(log: GroupLog) -> array[int]:
         live = array("Q", sorted(log.live_entries()))
         is_committed = await log.wait_committed()
     else:
-        next(steps := log.live_entries_in_steps())
+        steps = log.live_entries_in_steps()
+        next(steps)
         is_committed = await log.wait_committed()
         live = await run_paced(steps)
     if not is_committed:

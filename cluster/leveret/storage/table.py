@@ -73,8 +73,9 @@ class EntryTable:
         """Return the indexes of the entries in `segment`. Rows may change between the steps."""
         found: list[int] = []
         start = 0
-        while indexes := self.indexes[(rows := slice(start, start + STEP_MESSAGES_MAX))]:
-            found += compress(indexes, map(segment.__eq__, self.segments[rows]))
+        while indexes := self.indexes[start : start + STEP_MESSAGES_MAX]:
+            segments = self.segments[start : start + STEP_MESSAGES_MAX]
+            found += compress(indexes, map(segment.__eq__, segments))
             yield
             start = bisect_left(self.indexes, indexes[-1] + 1)
         return found

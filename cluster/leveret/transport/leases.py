@@ -260,11 +260,13 @@ class Leases:
 
     def _majority_s(self, round_trip_s: Callable[[NodeId], float]) -> float:
         voters = self._voters()
-        trips_s = [0.0] * (self._node in voters) + [
+        trips_s = [
             round_trip_s(node)
             for node in self._links.up_nodes
             if node in voters and node in self._grants
         ]
+        if self._node in voters:
+            trips_s.append(0.0)
         return _nth_lowest(trips_s or [0.0], len(trips_s) // 2 + 1)
 
     def _duration_s(self) -> float:
@@ -310,7 +312,10 @@ class Leases:
     def _update_deadline(self) -> None:
         voters = self._voters()
         ends_s = [grant.ends_s for node, grant in self._grants.items() if node in voters]
-        ends_s += [math.inf] * (self._node in voters) + [-math.inf] * (len(voters) + 1)
+        if self._node in voters:
+            ends_s.append(math.inf)  # A node's own grant never ends.
+        # Without a majority of grants, the padding is chosen, so the lease has lapsed.
+        ends_s += [-math.inf] * (len(voters) + 1)
         self.lapses.hold_until(sorted(ends_s, reverse=True)[len(voters) // 2])
 
     # The others

@@ -356,7 +356,8 @@ class Link:
             self.fail(f"the other node sent nothing for {silent_s:g} s")
             return
         if self.session_id:
-            self._ticks_without_new_ack += self._has_stale_ack
+            if self._has_stale_ack:
+                self._ticks_without_new_ack += 1
             self._has_stale_ack = False
             self._send_ack()
         elif (

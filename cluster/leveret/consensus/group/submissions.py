@@ -187,7 +187,9 @@ class SubmissionPipeline:
     def on_replies(self, boot: int, sequence: int, replies: tuple[object, ...]) -> None:
         """Complete this node's batches up to `sequence` with the replies from the leader."""
         now_s = self._now_s()
-        for callback in self.outbox.complete_up_to(boot, sequence - bool(replies), now_s):
+        # The replies belong to the last batch. Those of the earlier batches are unknown.
+        last_unknown = sequence - 1 if replies else sequence
+        for callback in self.outbox.complete_up_to(boot, last_unknown, now_s):
             callback(UnknownReply.REPLY)
         if replies and boot == self.outbox.boot:
             self.on_applied(sequence, replies)

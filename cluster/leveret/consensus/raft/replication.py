@@ -283,7 +283,9 @@ class Replication:
         responsive_count = sum(
             f.last_contact_s > cutoff_s for peer, f in self.followers.items() if peer in voters
         )
-        return self._links.configuration.is_majority(responsive_count + (self._node in voters))
+        if self._node in voters:
+            responsive_count += 1
+        return self._links.configuration.is_majority(responsive_count)
 
     # Heartbeats and reads.
 

@@ -251,7 +251,13 @@ class RepairRpc:
     def _handle_request(self, request: RepairRequest) -> RepairResponse:
         replica = self._replicas.get(request.group)
         if replica is None:
-            return RepairResponse(True, 0, 1, (0, 0), 0)
+            return RepairResponse(
+                is_consistent=True,
+                term=0,
+                first_index=1,
+                last_term_and_index=(0, 0),
+                snapshot_index=0,
+            )
         return build_response(replica, request)
 
 

@@ -117,7 +117,8 @@ class CpuHealth:
         if window is None:
             self._window = _Window(now_s, cpu_s, worked_s)
             return
-        window.delay_count += late_s - (worked_s - window.worked_s) >= DELAY_S
+        if late_s - (worked_s - window.worked_s) >= DELAY_S:
+            window.delay_count += 1
         window.worked_s = worked_s
         if now_s - window.start_s >= WINDOW_S:
             share = (cpu_s - window.start_cpu_s) / (now_s - window.start_s)

@@ -130,10 +130,11 @@ class LeaderBalancer:
         ] or candidates
         # Rotate through the candidates, to spread the groups over the nodes.
         rotation = self._next_candidate.get(group.group_id, group.group_id)
+        candidate = eligible[rotation % len(eligible)]
         # Move to the next candidate only if this transfer started.
-        self._next_candidate[group.group_id] = rotation + group.transfer_leadership(
-            eligible[rotation % len(eligible)], waits_for_ack=not self._links.is_slow
-        )
+        if group.transfer_leadership(candidate, waits_for_ack=not self._links.is_slow):
+            rotation += 1
+        self._next_candidate[group.group_id] = rotation
 
     @property
     def _is_slow(self) -> bool:
@@ -187,9 +188,10 @@ class LeaderBalancer:
         if self._slow_since_s is None:
             minimum_s, maximum_s = SLOW_BACKOFF_RANGE_S
             is_relapse = now_s < self._slow_until_s + self._slow_backoff_s + maximum_s
-            self._slow_backoff_s = (
-                min(max(2 * self._slow_backoff_s, minimum_s), maximum_s) * is_relapse
-            )
+            if is_relapse:
+                self._slow_backoff_s = min(max(2 * self._slow_backoff_s, minimum_s), maximum_s)
+            else:
+                self._slow_backoff_s = 0.0
             self._slow_since_s = now_s
         self._slow_until_s = now_s
         if now_s - self._slow_since_s >= SLOW_GRACE_S:
@@ -291,11 +293,11 @@ class LeaderBalancer:
             *self._low_nodes,
             *filter(self._is_slow_on, self._peers.up_nodes),
         }
-        eligible = {
-            group.group_id: [node for node in self._caught_up_voters(group) if node not in excluded]
-            for group in self._groups
-            if group.is_leader and group.group_id not in self._preferred_leader_overrides
-        }
+        eligible = {}
+        for group in self._groups:
+            if group.is_leader and group.group_id not in self._preferred_leader_overrides:
+                voters = self._caught_up_voters(group)
+                eligible[group.group_id] = [node for node in voters if node not in excluded]
         transfer = self._loads.best_transfer(eligible)
         if transfer is not None and self._groups[transfer[0]].transfer_leadership(transfer[1]):
             self._last_shed_s = now_s

@@ -55,8 +55,10 @@ class PausedReplicaRefresher:
         # The replica's new log starts with the last two entries that the snapshot covers.
         for index in sorted({*live, applied_index - 1, applied_index}, reverse=True):
             if (location := log.locate(index)) is not None:
-                live_bytes += location.length if index in live else 0
-                missing_bytes += location.length if index > position else 0
+                if index in live:
+                    live_bytes += location.length
+                if index > position:
+                    missing_bytes += location.length
             if missing_bytes > self._missing_bytes_max:
                 follower.offered_snapshot_index = 0
                 return

@@ -218,11 +218,15 @@ class Replicas:
         # The quiesced groups that this node leads.
         self._quiesced_leaders: set[int] = set()
         self._last_cluster_state: tuple[Members, set[NodeId]] = {}, set()
-        self._channels = [
-            {kind: f"{prefix} {group.group_id}" for kind, prefix in _CHANNEL_PREFIXES.items()}
-            for group in self.groups
-        ]
-        for channel in {CHANNEL, *(name for of in self._channels for name in of.values())}:
+        self._channels = []
+        channels = {CHANNEL}
+        for group in self.groups:
+            names = {
+                kind: f"{prefix} {group.group_id}" for kind, prefix in _CHANNEL_PREFIXES.items()
+            }
+            self._channels.append(names)
+            channels.update(names.values())
+        for channel in channels:
             peers.on_message(channel, self._receive)
         peers.on_message(HEARTBEAT_BATCH_CHANNEL, self._receive_heartbeat_batch)
         peers.on_message(COALESCED_HEARTBEAT_CHANNEL, self._receive_coalesced_heartbeat)

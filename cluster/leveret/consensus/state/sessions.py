@@ -291,7 +291,7 @@ class CommandOutbox:
             or self._newest_count >= BATCH_COMMANDS_MAX
             or self._newest_bytes + size_bytes + COMMAND_HEADER_SIZE > BATCH_BYTES_MAX
         )
-        return self.boot, self._newest_sequence + is_new
+        return self.boot, (self._newest_sequence + 1 if is_new else self._newest_sequence)
 
     def hurry(self, sequence: int) -> bool:
         """Mark the batches up to `sequence` as urgent. Return False if they are sent already."""
