@@ -34,6 +34,9 @@ _ACCEPTED_PROTOCOL_HEADERS: Final = frozenset((spec.PROTOCOL_HEADER, b"AMQP\x01\
 _NEW: Final = ConnectionState.NEW
 _RUNNING: Final = ConnectionState.RUNNING
 _FRAME_HEAD: Final = Struct(">BHI")
+_FRAME_HEAD_BYTES: Final = _FRAME_HEAD.size
+_FRAME_OVERHEAD_BYTES: Final = _FRAME_HEAD_BYTES + 1  # with the end octet
+_MERGED_PIECE_BYTES_MAX: Final = 4096
 
 
 class Connection(ProtocolStateMachine):
@@ -80,12 +83,18 @@ class Connection(ProtocolStateMachine):
         Return the number of bytes used. With 0, the buffer is unchanged.
         """
         first, stop = self._buffer[0], self._needed_bytes - self._buffered_bytes - 1
-        if len(first) < 7 or not 0 <= stop < len(data) or data[stop] != 0xCE:
+        if len(first) < _FRAME_HEAD_BYTES or not 0 <= stop < len(data):
+            return 0
+        if data[stop] != spec.FRAME_END:
             return 0
         kind, channel, size = _FRAME_HEAD.unpack_from(first)
-        if kind != 3 or size + 8 != self._needed_bytes or not self._expects_body(channel, size):
+        if (
+            kind != spec.FRAME_BODY
+            or size + _FRAME_OVERHEAD_BYTES != self._needed_bytes
+            or not self._expects_body(channel, size)
+        ):
             return 0
-        parts = [memoryview(first)[7:], *self._buffer[1:], memoryview(data)[:stop]]
+        parts = [memoryview(first)[_FRAME_HEAD_BYTES:], *self._buffer[1:], memoryview(data)[:stop]]
         self._buffer, self._buffered_bytes = [], 0
         try:
             if (event := self._handle_body(channel, parts)) is not None:
@@ -108,7 +117,7 @@ class Connection(ProtocolStateMachine):
         if not data:
             return
         buffer = self._buffer
-        if buffer and len(buffer[-1]) + len(data) < 4096:
+        if buffer and len(buffer[-1]) + len(data) < _MERGED_PIECE_BYTES_MAX:
             buffer[-1] = b"".join((buffer[-1], data))
         else:
             buffer.append(data)
@@ -175,7 +184,7 @@ class Connection(ProtocolStateMachine):
         self, kind: int, channel: int, data: bytes, start: int, stop: int, events: list[Event]
     ) -> None:
         """Handle one frame, whose payload is `data[start:stop]`."""
-        if data[stop] != 0xCE:
+        if data[stop] != spec.FRAME_END:
             error = frames.invalid_frame_end(kind, data[start:stop], data[stop])
             raise self._framing_error(error, len(data))
         try:

@@ -22,6 +22,8 @@ _VIEWED_SHARE_MIN: Final = 4
 """A view keeps all of a read in memory, so it is copied if the read is this many times as large."""
 ASSEMBLY_OVERHEAD_BYTES: Final = 512
 """The fixed overhead that is counted for each incomplete message, in addition to its data."""
+HEADER_PAYLOAD_BYTES_MIN: Final = 12
+"""The size of a content header's class ID, weight and body size."""
 _HEADER_FRAME: Final = 2
 _BODY_FRAME: Final = 3
 
@@ -57,7 +59,7 @@ class ContentAssembler:
                     "expected content body, got non content body frame instead"
                 )
             return self.add_fragment(payload)
-        if kind == _HEADER_FRAME and len(payload) < 12:
+        if kind == _HEADER_FRAME and len(payload) < HEADER_PAYLOAD_BYTES_MIN:
             raise unknown_frame(kind, payload)
         if kind != _HEADER_FRAME or payload[2:4] != b"\x00\x00":
             # RabbitMQ doesn't recognize a header with a nonzero weight.

@@ -218,7 +218,10 @@ class ResumableDeliverEncoder(DeliverEncoder):
 
 def encode_ack(channel: int, delivery_tag: int, multiple: bool) -> bytes:  # noqa: FBT001 - speed
     """Return the frame of a basic.ack."""
-    return _ACK_FRAME.pack(1, channel, 13, spec.BasicAck.ID, delivery_tag, multiple, 0xCE)
+    size = 13  # the method's ID, the tag, and an octet of flags
+    return _ACK_FRAME.pack(
+        spec.FRAME_METHOD, channel, size, spec.BasicAck.ID, delivery_tag, multiple, spec.FRAME_END
+    )
 
 
 def encode_get_ok(

@@ -17,7 +17,18 @@ Scope = Literal["channel", "connection"]
 _REPLY_TEXT_BYTES_MAX: Final = 255
 # Maximum number of bytes of an invalid payload to quote in a reply text.
 _QUOTED_BYTES_MAX: Final = 64
-_ESCAPES: Final = {7: "\\a", 8: "\\b", 9: "\\t", 10: "\\n", 11: "\\v", 12: "\\f", 13: "\\r"}
+_ESCAPES: Final = {
+    7: "\\a",
+    8: "\\b",
+    9: "\\t",
+    10: "\\n",
+    11: "\\v",
+    12: "\\f",
+    13: "\\r",
+    27: "\\e",
+    ord('"'): '\\"',
+    ord("\\"): "\\\\",
+}
 
 
 class ProtocolError(Exception):
@@ -196,11 +207,9 @@ def format_erlang_binary(data: bytes) -> str:
     RabbitMQ quotes invalid payloads in this way. Only the first 64 bytes are shown.
     """
     data = data[:_QUOTED_BYTES_MAX]
-    if data and all(32 <= o <= 126 or o >= 160 or o in _ESCAPES or o == 27 for o in data):
-        shown = "".join(
-            _ESCAPES.get(o) or ("\\e" if o == 27 else "\\" + chr(o) if o in b'"\\' else chr(o))
-            for o in data
-        )
+    # Erlang prints the visible characters of Latin-1, and those that it has an escape for.
+    if data and all(32 <= byte <= 126 or byte >= 160 or byte in _ESCAPES for byte in data):
+        shown = "".join(_ESCAPES.get(byte) or chr(byte) for byte in data)
         return f'<<"{shown}">>'
     return f"<<{','.join(map(str, data))}>>"
 

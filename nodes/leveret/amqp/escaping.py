@@ -23,4 +23,6 @@ def escape_invalid_utf8(text: str, *, backslash: str = "\\") -> str:
 
 
 def _escape_code(code_point: int) -> str:
-    return f"x{code_point - 0xDC00:02x}" if 0xDC80 <= code_point <= 0xDCFF else f"u{code_point:04x}"
+    if 0xDC80 <= code_point <= 0xDCFF:  # `surrogateescape` stores an undecodable byte like this.
+        return f"x{code_point - 0xDC00:02x}"
+    return f"u{code_point:04x}"

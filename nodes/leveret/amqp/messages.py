@@ -17,6 +17,7 @@ from typing import Final
 from leveret.amqp.events import Ack, Delivery, Event, Publish
 from leveret.amqp.properties import HEADERS, REPLY_TO, flags, is_well_formed
 from leveret.amqp.records import record_offsets
+from leveret.amqp.spec import FRAME_END, FRAME_METHOD
 
 # Maximum number of entries in each parser cache. Publish methods, headers and routes usually
 # repeat.
@@ -40,6 +41,7 @@ _unpack_body_frame_start: Final = _FRAME_BOUNDARY.unpack_from
 _END_THEN_HEADER: Final = 0xCE02
 _END_THEN_BODY: Final = 0xCE03
 _BASIC_CLASS_AND_WEIGHT: Final = 60 << 16
+_ACK_PAYLOAD_BYTES: Final = 13
 _PUBLISH_ID: Final = b"\0\x3c\0\x28"
 _DELIVER_ID: Final = b"\0\x3c\0\x3c"
 _ACK_ID: Final = b"\0\x3c\0\x50"
@@ -69,10 +71,15 @@ def take_messages(
         kind, channel, size = _unpack_head(data, at)
         start = at + 7
         stop = start + size
-        if kind != 1 or not 9 <= size <= payload_max or stop >= end or channel not in idle:
+        if (
+            kind != FRAME_METHOD
+            or not 9 <= size <= payload_max
+            or stop >= end
+            or channel not in idle
+        ):
             break
         payload = data[start:stop]
-        if size == 13 and payload[:4] == _ACK_ID and data[stop] == 0xCE:
+        if size == _ACK_PAYLOAD_BYTES and payload[:4] == _ACK_ID and data[stop] == FRAME_END:
             tag, bits = _unpack_tag(payload, 4)
             append(Ack(channel, tag, bits & 1 != 0))
             at = stop + 1
@@ -134,7 +141,7 @@ def _parse_content(
         and size == body_size
         and size <= payload_max
         and after < end
-        and data[after] == 0xCE
+        and data[after] == FRAME_END
         and header
     ):
         return header, data[start:after], after + 1
@@ -224,9 +231,11 @@ def summarize_records(
     for record in records:
         header_at, body_at = record_offsets(record)
         header = record[header_at:body_at]
-        present |= (own_flags := flags(header))
+        own_flags = flags(header)
+        present |= own_flags
         if own_flags & (HEADERS | REPLY_TO):
             for position, marker in enumerate(markers):
-                found |= (marker in header) << position
+                if marker in header:
+                    found |= 1 << position
         sizes.append(len(record) - body_at)
     return present, found, sum(sizes), min(sizes, default=0), max(sizes, default=0)

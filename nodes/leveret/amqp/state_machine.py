@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from leveret.amqp import errors, frames, spec
-from leveret.amqp.content import ASSEMBLY_OVERHEAD_BYTES, ContentAssembler
+from leveret.amqp.content import ASSEMBLY_OVERHEAD_BYTES, HEADER_PAYLOAD_BYTES_MIN, ContentAssembler
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.events import (
     Ack,
@@ -119,15 +119,15 @@ class ProtocolStateMachine:
         """Handle one frame, and return the event that it completes, if any."""
         if self.state in CLOSING_STATES:
             return self._handle_frame_while_closing(frame_type, channel, payload)
-        if frame_type == 1:
+        if frame_type == spec.FRAME_METHOD:
             if len(payload) < 4:
                 raise frames.unknown_frame(frame_type, payload)
             if channel == 0:
                 return self._handle_connection_method(payload)
-        elif frame_type == 2:
-            if len(payload) < 12:
+        elif frame_type == spec.FRAME_HEADER:
+            if len(payload) < HEADER_PAYLOAD_BYTES_MIN:
                 raise frames.unknown_frame(frame_type, payload)
-        elif frame_type == 8 and not payload:
+        elif frame_type == spec.FRAME_HEARTBEAT and not payload:
             if channel == 0:
                 return None
         elif frame_type != 3:
