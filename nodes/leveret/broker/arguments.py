@@ -36,9 +36,14 @@ QUEUE_ARGUMENT_TYPES: Final[Mapping[str, type]] = {
 EQUIVALENCE_KEYS: Final = tuple(
     key for key, one in ARGUMENTS.items() if one.compared_for is not NEVER
 )
+
+
+def _redeclaration_keys(kind: str) -> tuple[str, ...]:
+    return tuple(key for key, one in ARGUMENTS.items() if kind in (one.compared_for or ()))
+
+
 _REDECLARATION_KEYS: Final[Mapping[object, tuple[str, ...]]] = {
-    kind: tuple(key for key, one in ARGUMENTS.items() if kind in (one.compared_for or ()))
-    for kind in QUEUE_TYPES
+    kind: _redeclaration_keys(kind) for kind in QUEUE_TYPES
 }
 
 
@@ -100,6 +105,7 @@ def check_queue_arguments(
 def parse_rate(text: str) -> Value:
     """Return a number from a protocol that has only strings. Invalid text stays text."""
     with suppress(ValueError):
+        # Up to 18 digits always fit into a signed 64-bit integer.
         return Long(text) if text.isdecimal() and len(text) < 19 else float(text)
     return text
 

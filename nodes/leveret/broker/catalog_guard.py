@@ -101,7 +101,8 @@ class CatalogGuard(LapseBarrier):
         """Catch up if the lease has lapsed. The latch admits the batches that have arrived."""
         if not self.is_expired():
             return None
-        self.catch_up((is_current := Latch()).open)
+        is_current = Latch()
+        self.catch_up(is_current.open)
         return is_current
 
     def reroute(self) -> Latch | None:

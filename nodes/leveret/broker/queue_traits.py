@@ -57,7 +57,7 @@ class QueueTraits:
 
     def count_consumers(self, clients: int, messages: int) -> int:
         """Add the feature as a consumer while it has messages, so that clean-ups spare them."""
-        return clients + bool(self.feature and messages)
+        return clients + 1 if self.feature and messages else clients
 
     def describe_refusal(self, queue: Queue) -> str:
         """Return why others can't use a built-in queue."""

@@ -50,7 +50,11 @@ class Origin(NamedTuple):
 
 
 class AuditEntry(msgspec.Struct):
-    """One action. `skipped` counts the entries of its section that a flood has cost before it."""
+    """One action.
+
+    `skipped` counts the entries of its section that were dropped just before it, because there
+    were too many in a minute.
+    """
 
     at_ms: int
     node: int
@@ -211,7 +215,8 @@ class AuditTrail:
                 self._submit(AppendAudit(section, entries, AUDIT_SECTION_ENTRIES_MAX, replaced))
 
     def _submit(self, command: AppendAudit) -> None:
-        self._in_flight[committed := Latch()] = command
+        committed = Latch()
+        self._in_flight[committed] = command
         self._catalog.submit(command, partial(self._on_committed, committed))
 
     def _on_committed(self, committed: Latch, _: object) -> None:

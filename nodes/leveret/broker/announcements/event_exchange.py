@@ -60,7 +60,15 @@ EventHeaders = dict[str, "Value"]
 
 def declare_event_exchange(name: str) -> DeclareExchange:
     """Return the command that creates one of `EVENT_EXCHANGES` on first use."""
-    return DeclareExchange(EVENT_VHOST, name, "topic", True, False, True, EMPTY_TABLE)
+    return DeclareExchange(
+        EVENT_VHOST,
+        name,
+        "topic",
+        durable=True,
+        auto_delete=False,
+        internal=True,
+        arguments=EMPTY_TABLE,
+    )
 
 
 def visible_event_exchange(

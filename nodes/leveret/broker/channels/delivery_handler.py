@@ -424,10 +424,13 @@ class DeliveryHandler:
             return
         encoder, frame_max = self._reply_encoder, self._connection.frame_max
         assert encoder is not None
-        first_part = len(out := self._connection.out)
+        out = self._connection.out
+        first_part = len(out)
         for record in message.records:
             self._unacked.last_tag += 1
-            encoder.append(out, self._unacked.last_tag, False, record, frame_max)
+            encoder.append(
+                out, self._unacked.last_tag, redelivered=False, record=record, frame_max=frame_max
+            )
         self._connection.depend_on(0, len(out) - first_part)
         self._counters.delivered += len(message.records)
         self._counts.delivered += len(message.records)

@@ -371,9 +371,12 @@ class InProcessChannel(Actor[object]):
 
     def on_confirm(self, channel: int, confirm: Confirm) -> None:
         """Record the result of the current publish."""
-        self._publish_status = (
-            "refused" if confirm.refused else "unroutable" if confirm.returned else "routed"
-        )
+        if confirm.refused:
+            self._publish_status = "refused"
+        elif confirm.returned:
+            self._publish_status = "unroutable"
+        else:
+            self._publish_status = "routed"
 
     def on_cancel(self, channel: int, tag: str) -> None:
         """Report the end of the consumer, unless it is being stopped anyway."""

@@ -466,7 +466,8 @@ class PublishHandler:
         if self._owner_checks is not None:
             last = next(reversed(self._owner_checks.waiting), last)
         if last is not None and not last.is_routed:
-            last.on_routed = (routed := Latch()).open
+            routed = Latch()
+            last.on_routed = routed.open
             if not await routed.wait(within_s):
                 return False
         if self.in_flight:
@@ -513,7 +514,8 @@ class PublishHandler:
     def close(self) -> None:
         """Wake all waiters, because the channel is closed."""
         self._is_closed = True
-        self._counters.publishers -= self._has_published
+        if self._has_published:
+            self._counters.publishers -= 1
         self._has_published = False
         if self._all_stored is not None:
             self._all_stored.open()

@@ -171,8 +171,10 @@ class NodeCounters(DeliveryCounts):
         for counts in (self, self.queues[uid], channel):
             counts.delivered += 1
             counts.got += 1
-            counts.redelivered += redelivered
-            counts.got_no_ack += no_ack
+            if redelivered:
+                counts.redelivered += 1
+            if no_ack:
+                counts.got_no_ack += 1
 
     def count_empty_get(self, channel: ChannelCounts, uid: int) -> None:
         """Count a basic.get that found the queue empty."""

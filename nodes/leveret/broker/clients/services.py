@@ -239,6 +239,7 @@ class BrokerServices:
         """A counter that invalidates the channels' cached publish checks.
 
         It is incremented when an exchange is deleted or a permission changes."""
+        # The dispatcher registers its handlers with `links`, which keeps it alive.
         QueuePeerDispatcher(
             links,
             self.logs,

@@ -612,6 +612,7 @@ class ConnectionActor(Actor[object], Generic[C]):
     def _send_after_listening(self, limit_s: float, message: object) -> None:
         """Send this actor a timeout, for which the client's waits for the node don't count."""
         on_expired = partial(tell, self.ref, message)
+        # The timer schedules itself, and is never cancelled.
         ClientTimer(self.services.timers, self.flow.account, limit_s, on_expired)
 
     def _close_after_send(self) -> None:

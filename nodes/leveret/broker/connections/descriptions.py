@@ -65,8 +65,12 @@ class DescribeConnection(Request[ConnectionDescription]):
         is_open: neither side has started to close.
         is_blocked: an alarm has stopped the client.
         """
-        state: ConnectionState = (
-            "closing" if not is_open else "blocked" if is_blocked else "running"
-        )
+        state: ConnectionState
+        if not is_open:
+            state = "closing"
+        elif is_blocked:
+            state = "blocked"
+        else:
+            state = "running"
         described = [describe_channel(channel) for channel in channels]
         self.reply(ConnectionDescription(state, described, self.links))

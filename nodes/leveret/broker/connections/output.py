@@ -112,7 +112,8 @@ class ConnectionOutput:
             ):
                 sent = self._tcp.send_now(*data)
             else:
-                data = [joined := b"".join(data)]
+                joined = b"".join(data)
+                data = [joined]
                 size_bytes = len(joined)
                 sent = self._stream.send_now(joined)
         except DISCONNECT_ERRORS:

@@ -92,5 +92,7 @@ class PendingLogin(Account):
             is_refused = False
         finally:
             port.checking_count -= 1
-            port.refusal_rate += (is_refused - port.refusal_rate) / RECENT_LOGINS
+            # A moving average of the share of logins that are refused.
+            sample = 1.0 if is_refused else 0.0
+            port.refusal_rate += (sample - port.refusal_rate) / RECENT_LOGINS
             self.end_wait(trio.current_time())

@@ -274,7 +274,8 @@ class SocketReader:
                         if not is_admitted and (
                             self._must_wait(data) or (counts_all and queue.spent_s > SLICE_S)
                         ):
-                            self._defer((admitted := Latch()).open)
+                            admitted = Latch()
+                            self._defer(admitted.open)
                             await admitted.wait()
                         is_admitted = False
                         is_streaming = self._runs_alone and len(data) >= SMALL_READ_BYTES

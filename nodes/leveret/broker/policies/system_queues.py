@@ -133,7 +133,8 @@ class SystemQueues:
     def on_created(self, entity: object) -> list[Queue]:
         """Examine a new object. Return the queues that became or ceased to be system queues."""
         changed = self._examine_created(entity)
-        self.version += any(queue.uid not in self.kinds for queue in changed)
+        if any(queue.uid not in self.kinds for queue in changed):
+            self.version += 1
         return changed
 
     def _examine_created(self, entity: object) -> list[Queue]:

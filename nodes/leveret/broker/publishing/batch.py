@@ -47,7 +47,7 @@ class ChannelIdentity(NamedTuple):
     user: str
 
 
-BROKER_IDENTITY: Final = ChannelIdentity("", "", 0, "")
+BROKER_IDENTITY: Final = ChannelIdentity(vhost="", connection="", channel=0, user="")
 """The publisher identity of messages that the broker itself publishes."""
 
 
@@ -234,7 +234,8 @@ class PublishBatch:
             at >= self.accepted_count or at in self.refused_positions
             for at in range(len(self.records))
         ):
-            runs.append((start, count := len(list(run)), is_refused))
+            count = len(list(run))
+            runs.append((start, count, is_refused))
             start += count
         return runs
 

@@ -29,7 +29,7 @@ ANNOUNCED_SUFFIX: Final = b"/announced"
 _STAMPED_BYTES: Final = 2048
 _ID: Final = re.compile(r"([0-9a-f]{1,16})\.([0-9a-f]{1,15})\.([0-9a-f]{1,8})")
 _SUFFIX: Final = f"{ID_SEPARATOR}%x.%x.%x".encode()
-_SUFFIXES: Final = _SUFFIX, _SUFFIX + SHARED_MARK.encode()
+_SHARED_SUFFIX: Final = _SUFFIX + SHARED_MARK.encode()
 
 
 def session_key(user: str, name: str) -> bytes:
@@ -48,7 +48,7 @@ def stamp_of(state: QueueState, sequence: int, record: bytes | memoryview) -> in
 def tag_suffixes(uid: int, sequences: Iterable[int], stamps: Iterable[int]) -> list[bytes]:
     """Return what follows the consumer tag in each of these deliveries."""
     return [
-        _SUFFIXES[stamp >= SHARED_FLAG] % (uid, sequence, stamp % SHARED_FLAG)
+        (_SHARED_SUFFIX if stamp >= SHARED_FLAG else _SUFFIX) % (uid, sequence, stamp % SHARED_FLAG)
         for sequence, stamp in zip(sequences, stamps, strict=True)
     ]
 

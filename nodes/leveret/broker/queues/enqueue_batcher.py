@@ -278,7 +278,9 @@ class EnqueueBatcher:
             attributes = read_attributes(records, features, margin_ms)
             fields = self._uid, records, publisher_ranges(batches), attributes
             if limit is None and provisional:
-                command = commands.admit(*fields, None, None, 0, provisional)
+                command = commands.admit(
+                    *fields, limit=None, kinds=None, term=0, provisional=provisional
+                )
             elif limit is None or not self._context.format.has_admission:
                 command = commands.enqueue_with_attributes(*fields, limit)
             else:
@@ -517,7 +519,8 @@ class EnqueueBatcher:
         leader: the queue's leader object if this node leads the queue, otherwise None.
         """
         pending = self._actor_state.pending_removals
-        sequences = pending.pop(removal_code := next(iter(pending)))
+        removal_code = next(iter(pending))
+        sequences = pending.pop(removal_code)
         if pending:
             self.submit_removals(leader)
         if len(sequences) > STEP_MESSAGES_MAX:

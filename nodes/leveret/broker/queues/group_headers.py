@@ -56,7 +56,9 @@ def read_group(header: bytes, group_by: bytes) -> bytes:
         if encoded:
             value = decode_value(encoded)
             # Clients choose different integer types, so the number 7 and the text "7" are equal.
-            return b"%d" % value if isinstance(value, int) else b"" if value is None else encoded
+            if isinstance(value, int):
+                return b"%d" % value
+            return b"" if value is None else encoded
         if group_by == GROUP_ID.encode() and flags(header) & APP_ID:
             return encode_group_name(Properties.decode(header).app_id or "")
     except AmqpError:

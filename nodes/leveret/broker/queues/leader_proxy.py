@@ -258,8 +258,19 @@ class LeaderProxy:
                 *first, last = split_for_peer_message(held)
                 for part in first:
                     self._send_to_leader(protocol.ClaimHeld(number, part))
-                timeouts = consumer.timeout_ms, consumer.default_timeout_ms
-                holder = protocol.Attach(0, number, False, 0, False, False, 0, 0, *timeouts, last)
+                holder = protocol.Attach(
+                    request=0,
+                    consumer=number,
+                    is_subscribed=False,
+                    prefetch=0,
+                    no_ack=False,
+                    exclusive=False,
+                    priority=0,
+                    activation_stamp=0,
+                    timeout_ms=consumer.timeout_ms,
+                    default_timeout_ms=consumer.default_timeout_ms,
+                    held=last,
+                )
                 self._send_to_leader(_with_session(holder, consumer, is_reattach=True))
 
     def remove_consumer(self, consumer_number: int) -> None:
@@ -469,7 +480,9 @@ class LeaderProxy:
 
     def _return_messages(self, consumer_number: int, buffer: ReadAheadBuffer | None) -> None:
         for message in () if buffer is None else buffer.take_all():
-            self._send_to_leader(protocol.Requeue(consumer_number, message.sequences, False))
+            self._send_to_leader(
+                protocol.Requeue(consumer_number, message.sequences, delivered=False)
+            )
             size_bytes = sum(map(len, message.records))
             count = len(message.sequences)
             self._send_to_leader(

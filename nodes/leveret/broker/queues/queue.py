@@ -684,10 +684,10 @@ class QueueActor(Actor[QueueMessage]):
         )
         if not (has_delivered or may_be_forwarding or self._actor_state.had_consumer):
             return []
-        return [
-            *self._context.peers(),
-            *([self._context.node] if self._actor_state.may_have_held_messages else []),
-        ]
+        nodes: list[int] = list(self._context.peers())
+        if self._actor_state.may_have_held_messages:
+            nodes.append(self._context.node)
+        return nodes
 
     def _start_recovery(self, nodes: list[int]) -> None:
         self._actor_state.last_recovery_id = number = self._actor_state.last_recovery_id + 1

@@ -133,10 +133,13 @@ class TraceArchive:
 
     def append(self, key: TracePageKey, last_ms: int, groups: bytes) -> int:
         """Append encoded event groups to a page, and return the page's new size."""
-        page = self.pages.get(key) or TracePage(last_ms, 0, False, bytearray())
+        page = self.pages.get(key) or TracePage(
+            last_ms, size=0, is_compressed=False, data=bytearray()
+        )
         if isinstance(page.data, bytearray):
             page.data.extend(groups)
-            page = self.pages[key] = TracePage(last_ms, len(page.data), False, page.data)
+            page = TracePage(last_ms, len(page.data), is_compressed=False, data=page.data)
+            self.pages[key] = page
             self._update_size_and_evict(key, len(groups))
         return page.size
 
@@ -144,9 +147,8 @@ class TraceArchive:
         """Compress a page that is full, unless it was dropped."""
         page = self.pages.get(key)
         if page is not None:
-            self.put_page(
-                key, TracePage(page.last_ms, page.size, True, zlib.compress(page.data, 1))
-            )
+            data = zlib.compress(page.data, level=1)
+            self.put_page(key, TracePage(page.last_ms, page.size, is_compressed=True, data=data))
 
     def put_page(self, key: TracePageKey, page: TracePage) -> None:
         """Store a whole page, unless this node already has a longer version of it."""

@@ -151,7 +151,10 @@ def _child_values(value: object, name: str) -> list[object]:
     """
     if isinstance(value, list):
         if name.isdecimal():
-            return value[int(name) : int(name) + 1] if len(name) < 20 else []
+            if len(name) >= 20:  # No list is this long, and `int` refuses very long numbers.
+                return []
+            index = int(name)
+            return value[index : index + 1]
         return [one[name] for one in value if isinstance(one, dict) and name in one]
     return [value[name]] if isinstance(value, dict) and name in value else []
 

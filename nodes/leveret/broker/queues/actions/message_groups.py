@@ -58,7 +58,7 @@ class ListGroups(LeaderAction[list[GroupObservation]]):
 def _observe(groups: GroupScheduler, name: bytes) -> GroupObservation:
     group, is_paused = groups.by_name.get(name), groups.is_paused(name)
     if group is None:
-        return GroupObservation(name, 0, 0, 0, is_paused)
+        return GroupObservation(name, messages=0, in_progress=0, waited_ms=0, is_paused=is_paused)
     return GroupObservation(name, group.count, group.occupied, groups.waited_ms(group), is_paused)
 
 

@@ -472,7 +472,8 @@ def _read_for_move(
         stored = leader.settler.annotations.merge_into(leader.state, sequence, stored)
     if is_retry or cancels_eta or keeps_turn:
         with suppress(AmqpError):
-            editor = HeaderEditor((record := Record(stored)).header)
+            record = Record(stored)
+            editor = HeaderEditor(record.header)
             if cancels_eta:
                 clear_consumer_delay(editor)
             if is_retry and not leader.state.is_ordinary_retry(sequence):

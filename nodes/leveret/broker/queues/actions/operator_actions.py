@@ -125,7 +125,8 @@ class ExemptMessages(LeaderAction[None]):
         if not chosen:
             self.reply(None)
             return
-        messages.withdraw(delayed := list(filter(messages.is_delayed, chosen)))
+        delayed = list(filter(messages.is_delayed, chosen))
+        messages.withdraw(delayed)
 
         def on_applied(_: object) -> None:
             messages.restore_to_ready(delayed, delivered=False)

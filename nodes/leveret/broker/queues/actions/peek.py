@@ -150,7 +150,8 @@ def peek_message(
         status = "delayed"
     elif messages.is_ready(sequence):
         status = "ready"
-    record = Record(stored := leader.read_record(location))
+    stored = leader.read_record(location)
+    record = Record(stored)
     if sequence in state.retries:
         record = Record(leader.settler.annotations.merge_into(state, sequence, stored))
     return describe_record(position, sequence, status, record, body_bytes)._replace(

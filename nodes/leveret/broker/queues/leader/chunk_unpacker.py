@@ -158,11 +158,9 @@ class ChunkUnpacker:
         sender, values = chunk.user_id_and_filter_values(log_entry)
         if cursor.chunk != chunk or cursor.sequence > start:
             cursor.chunk, cursor.batch = chunk, None
-            cursor.entry_index, cursor.entry_offset, cursor.entry_first_sequence = (
-                0,
-                0,
-                chunk.first_sequence,
-            )
+            cursor.entry_index = 0
+            cursor.entry_offset = 0
+            cursor.entry_first_sequence = chunk.first_sequence
         cursor.sequence = start
         rest = data[cursor.entry_offset :]
         for begin, end, count in iter_chunk_entries(rest):

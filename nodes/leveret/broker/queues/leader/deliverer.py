@@ -168,7 +168,7 @@ class Deliverer:
             shared_below = state.sessions.shared_below
             stamps[:] = [
                 stamp_of(state, sequence, record)
-                + SHARED_FLAG * (is_redelivered and sequence < shared_below)
+                + (SHARED_FLAG if is_redelivered and sequence < shared_below else 0)
                 for (sequence, _, is_redelivered), record in zip(deliveries, records, strict=True)
             ]
         if (

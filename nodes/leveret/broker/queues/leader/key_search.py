@@ -193,7 +193,8 @@ class KeySearch:
         if not any(map(header.__contains__, self._search_terms)):
             return False
         headers = message.headers
-        return all(
-            isinstance(value := headers.get(name), str | int) and value in wanted
-            for name, wanted in self._headers.items()
-        )
+        for name, wanted in self._headers.items():
+            value = headers.get(name)
+            if not isinstance(value, str | int) or value not in wanted:
+                return False
+        return True

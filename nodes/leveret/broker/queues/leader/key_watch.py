@@ -89,7 +89,8 @@ class KeyWatch:
         self._request = request.number
         hashes = set(map(self._remove, request.remove))
         for key, offset in request.add:
-            hashes.add(key_hash := self._remove(key))
+            key_hash = self._remove(key)
+            hashes.add(key_hash)
             if self._key_count < WATCHED_KEYS_MAX:
                 watched = _WatchedKey(key, key_hash, offset)
                 self.hashes.setdefault(watched.hash, {})[key] = watched

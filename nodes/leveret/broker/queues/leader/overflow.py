@@ -79,7 +79,8 @@ class Overflow:
         for newcomer in (*late, None):
             self._limited_until = newcomer or arrived.stop
             while heads and (count > 0 or size > 0):
-                yield (sequence := heappop(heads) & SEQUENCE_MASK)
+                sequence = heappop(heads) & SEQUENCE_MASK
+                yield sequence
                 count, size = count - 1, size - size_of(sequence)
                 if sequence not in skipped and (following := next(old, None)):
                     heappush(heads, messages.ready.heap_entry(following))

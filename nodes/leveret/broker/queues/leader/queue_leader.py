@@ -631,7 +631,8 @@ class QueueLeader(Leader):
                 )
                 # A requeue in several steps must look like a single one.
                 is_blocking = bool(has_successor or self.incremental_work.pending_jobs)
-                self._requeues_before_successor += is_blocking
+                if is_blocking:
+                    self._requeues_before_successor += 1
                 self._waiting.submitted_requeues += 1
                 self._log.submit(
                     commands.count_requeue(self.uid, to_ranges(taken), retry, self.clock_margin_ms),
@@ -655,7 +656,8 @@ class QueueLeader(Leader):
         """
 
         def on_finished() -> None:
-            self._requeues_before_successor -= is_blocking
+            if is_blocking:
+                self._requeues_before_successor -= 1
             self._waiting.finished_requeues += 1
 
         if self.is_current:
@@ -1019,7 +1021,8 @@ class QueueLeader(Leader):
             self._waiting.add(Kind.NEXT_STEP, partial(self._handle_count, node, message))
             return
         ready, unacked = self.messages.ready_count, self.unacked
-        ready += self._read_ahead.buffered_count if self._may_read_ahead else 0
+        if self._may_read_ahead:
+            ready += self._read_ahead.buffered_count
         if type(message) is not protocol.PeekCounts:  # Monitoring must agree with the balance.
             ready = self._with_submitted(ready)
         if isinstance(message, protocol.CountWaiting):

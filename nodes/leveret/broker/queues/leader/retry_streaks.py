@@ -60,7 +60,8 @@ class RetryStreaks:
             del self._by_name[next(iter(self._by_name))]
         if streak.acknowledged < (acknowledged := self._finished_count(state)):
             streak.acknowledged, streak.in_a_row, streak.in_a_row_since_ms = acknowledged, 0, now_ms
-        self._acknowledged_retries += not retry.sequences
+        if not retry.sequences:
+            self._acknowledged_retries += 1
         streak.count += len(retry.sequences) or 1
         streak.in_a_row += len(retry.sequences) or 1
         streak.error = retry.error

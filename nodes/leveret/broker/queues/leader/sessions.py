@@ -194,7 +194,8 @@ class SessionKeeper:
 
     def attach(self, consumer: Consumer, attach: protocol.AttachToSession) -> None:
         """Register an admitted consumer. It gets no new messages before `on_reported`."""
-        session = self._open(attach.session, attach.epoch, attach.epoch + attach.is_reattach)
+        unbroken_since = attach.epoch + 1 if attach.is_reattach else attach.epoch
+        session = self._open(attach.session, attach.epoch, unbroken_since)
         session.consumer = consumer
         consumer.session = session.key
         consumer.window_messages = 0

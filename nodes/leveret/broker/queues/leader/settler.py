@@ -282,13 +282,15 @@ class Settler:
                     return
             ready = self._messages.ready.among(sequences)
             delayed = list(filter(self._messages.is_delayed, sequences)) if only else []
-            self._messages.withdraw(removed := sorted(ready + delayed) if delayed else ready)
+            removed = sorted(ready + delayed) if delayed else ready
+            self._messages.withdraw(removed)
             remove_withdrawn(removed)
 
         def remove_retries(sequences: Sequence[int]) -> None:
             # Some may have become due since the purge began.
             due = self._messages.ready.among(sequences)
-            self._messages.withdraw(removed := sorted({*due, *waiting_retries.keys() & sequences}))
+            removed = sorted({*due, *waiting_retries.keys() & sequences})
+            self._messages.withdraw(removed)
             remove_withdrawn(removed)
 
         def remove_withdrawn(sequences: Sequence[int]) -> None:

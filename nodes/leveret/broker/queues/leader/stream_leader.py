@@ -208,7 +208,8 @@ class StreamLeader(Leader):
         """Apply new retention limits. The caller flushes afterwards."""
         assert features.stream is not None
         old, new = self._retention, features.stream
-        keeps_more = old.compacts > new.compacts or old.tombstone_ms < new.tombstone_ms
+        stops_compacting = old.compacts and not new.compacts
+        keeps_more = stops_compacting or old.tombstone_ms < new.tombstone_ms
         if keeps_more and self._indexer is not None and self._indexer.removing:
             # A new leader indexes the messages again, without these removals.
             self.leader_epoch = -1
@@ -536,7 +537,8 @@ class StreamLeader(Leader):
         """Whether the key index gets the filter values of new messages."""
         if self._features.traits.indexes_filter_values:
             return self._context.format.has_filter_index
-        return (keys := self.state.keys) is not None and keys.filter_values_from > 0
+        keys = self.state.keys
+        return keys is not None and keys.filter_values_from > 0
 
     def _index_new_messages(self, state: QueueState) -> None:
         if self._wants_filter_index and self._context.format.has_filter_index:

@@ -232,7 +232,8 @@ class MessageTracker:
     def _see_removals(self) -> None:
         """Stop counting removed messages. The state has subtracted them already."""
         for low, high in self._unseen_removals:
-            self.ready.stop_counting(removed := range(low, high + 1))
+            removed = range(low, high + 1)
+            self.ready.stop_counting(removed)
             if self._ready_retries:
                 self._forget_ready_retries(removed)
             if self._unready_sizes is not None:
@@ -537,7 +538,8 @@ class MessageTracker:
         if self._ready_retries:
             self._forget_ready_retries([delivery.sequence for delivery in deliveries])
         consumer.newest_delivered = newest
-        consumer.unwritten_count += (count := len(deliveries))
+        count = len(deliveries)
+        consumer.unwritten_count += count
         self._deliveries_before_retries -= count
         consumer.unwritten_bytes += size_bytes
         return size_bytes

@@ -109,7 +109,8 @@ def _last_messages(shard: Shard, uids: Iterable[int]) -> Records:
     size_bytes = 0
     with suppress(DamagedEntry):
         for uid in uids:
-            records.append(record := _last_message(shard, uid))
+            record = _last_message(shard, uid)
+            records.append(record)
             size_bytes += len(record or b"")
             if size_bytes > REPLY_BYTES_MAX:
                 break

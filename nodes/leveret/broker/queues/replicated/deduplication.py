@@ -70,12 +70,10 @@ class StoredSequenceRanges:
             return [(first, stop)]
         # A bound at an even index starts a range, so a number just before it is in no range.
         begin, end = bisect_left(bounds, first), bisect_right(bounds, stop)
-        begins_new, ends_new = begin % 2 == 0, end % 2 == 0
-        within = bounds[begin:end].tolist()
-        cuts = [*([first] if begins_new else []), *within, *([stop] if ends_new else [])]
-        bounds[begin:end] = array(
-            "Q", [*([first] if begins_new else []), *([stop] if ends_new else [])]
-        )
+        new_start = [first] if begin % 2 == 0 else []
+        new_stop = [stop] if end % 2 == 0 else []
+        cuts = new_start + bounds[begin:end].tolist() + new_stop
+        bounds[begin:end] = array("Q", new_start + new_stop)
         if len(bounds) > 2 * RANGES_PER_PUBLISHER_MAX:
             del bounds[1:3]
         return [pair for pair in zip(cuts[::2], cuts[1::2], strict=True) if pair[0] < pair[1]]

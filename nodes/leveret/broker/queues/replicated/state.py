@@ -938,7 +938,8 @@ class QueueState:
             wire += [sorted(self.notes.items())] if extras else [None, sorted(self.notes.items())]
         for position, field in enumerate(_OPTIONAL_FIELDS, _FIRST_OPTIONAL_POSITION):
             if field.is_present(self):
-                wire += [*[None] * (position - len(wire)), field.encode(self)]
+                wire += [None] * (position - len(wire))  # for the absent fields before it
+                wire.append(field.encode(self))
         return wire
 
     def required_version(self) -> int:
@@ -964,12 +965,10 @@ class QueueState:
     @classmethod
     def from_wire(cls, wire: Sequence[object]) -> Steps[QueueState]:
         """Rebuild the state from the result of `to_wire`."""
-        uid, next_sequence, watermark, blocks, publishers, extras, notes = (
-            *wire,
-            None,
-            None,
-            None,
-        )[:_FIRST_OPTIONAL_POSITION]
+        padded = (*wire, None, None, None)  # The last three fields may be missing.
+        uid, next_sequence, watermark, blocks, publishers, extras, notes = padded[
+            :_FIRST_OPTIONAL_POSITION
+        ]
         state = cls(cast("int", uid))
         for field, stored in zip(_OPTIONAL_FIELDS, wire[_FIRST_OPTIONAL_POSITION:], strict=False):
             if stored is not None:
