@@ -187,7 +187,8 @@ class Amqp091Channel(Channel):
             case spec.BasicRecover() | spec.BasicRecoverAsync():
                 if not method.requeue:
                     raise errors.not_implemented("requeue=false")
-                is_done = run_one_slice(steps := self.ack_handler.recover())
+                steps = self.ack_handler.recover()
+                is_done = run_one_slice(steps)
                 # The reply must precede the redeliveries, since clients discard earlier ones.
                 if isinstance(method, spec.BasicRecover):
                     self._reply(spec.BasicRecoverOk())

@@ -40,7 +40,7 @@ async def declare_and_count(
                 arguments=method.arguments,
             )
         if is_new or method.nowait:  # Counting would start actors that an idle queue doesn't need.
-            return queue, QueueCounts(0, 0, 0)
+            return queue, QueueCounts(ready=0, unacked=0, consumers=0)
         is_valid = sent and queue == known and now_s() < fresh_until_s
         return queue, await fetch_queue_counts(channel, queue, sent if is_valid else None)
     finally:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Final, Literal
 
 from leveret.amqp.errors import AmqpError, ProtocolError
+from leveret.amqp.spec import CONNECTION_FORCED
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -74,6 +75,6 @@ def to_amqp10_error(error: ProtocolError) -> Amqp10Error:
     if not isinstance(error, AmqpError):
         return Amqp10Error(INTERNAL_ERROR, "")
     text = error.reply_text.partition(" - ")[2]  # without the name of the reply code
-    if error.reply_code == 320:
+    if error.reply_code == CONNECTION_FORCED:
         return Amqp10Error(INTERNAL_ERROR, f'Connection forced: "{text}"', scope="connection")
     return Amqp10Error(_CONDITIONS.get(error.reply_code, INTERNAL_ERROR), text)

@@ -206,6 +206,8 @@ class IncomingHandler:
                 and following[1] == delivery_id + 1
             ):
                 continue
-            disposition = Disposition(True, deliveries[first][1], delivery_id, True, outcome)
+            disposition = Disposition(
+                role=True, first=deliveries[first][1], last=delivery_id, settled=True, state=outcome
+            )
             self._host.send_frame(link.session, disposition)
             first = at + 1

@@ -136,7 +136,9 @@ class ManagementLinks:
         message_id, request = _parse_request(message.payload or b"")
         if not first.settled:
             delivery_id = first.delivery_id or 0
-            disposition = Disposition(True, delivery_id, delivery_id, True, Accepted())
+            disposition = Disposition(
+                role=True, first=delivery_id, last=delivery_id, settled=True, state=Accepted()
+            )
             self._host.send_frame(session, disposition)
         work = self._respond(link, response_link[0], message_id, request)
         self._host.run_in_background(work, partial(self._host.detach, link))

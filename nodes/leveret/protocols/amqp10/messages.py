@@ -177,7 +177,7 @@ def iter_sections(payload: bytes) -> Iterator[tuple[int, int, int, int]]:
             raise decode_error(f"a message has more than {SECTIONS_MAX} sections")
         if payload[at] or len(payload) < at + 3:
             raise decode_error("a message contains data that is not a valid section")
-        if payload[at + 1] == 0x53:
+        if payload[at + 1] == 0x53:  # smallulong, the usual encoding of a descriptor
             code, start = payload[at + 2], at + 3
         else:
             start = skip_value(payload, at + 1)
@@ -324,6 +324,7 @@ def _encode_canonical(sections: Mapping[int, Any]) -> bytes:
 
 
 def _convert_header_section(header_fields: list[object], values: dict[str, Any]) -> None:
+    # A sender may omit trailing fields.
     durable, priority, ttl = (*header_fields[:3], None, None, None)[:3]
     if durable is not False:
         values["delivery_mode"] = _DELIVERY_MODE_PERSISTENT
@@ -666,7 +667,8 @@ def _original_values(
     checked = properties.user_id
     user_id = None if checked is None else checked.encode(errors="surrogateescape")
     codes = [code for code, *_ in iter_sections(encoded)]
-    if (*property_values, None, None)[1] != user_id or codes.count(PROPERTIES_SECTION) > 1:
+    claimed_user_id = property_values[1] if len(property_values) > 1 else None
+    if claimed_user_id != user_id or codes.count(PROPERTIES_SECTION) > 1:
         return None
     return property_values, application
 

@@ -105,7 +105,9 @@ class OutgoingHandler:
         """Write direct replies, or buffer them until the link has credit."""
         encoder = TransferEncoder(link)
         for record in message.records:
-            encoder.append(self._host.out, link.delivery_count, False, record, 0)
+            encoder.append(
+                self._host.out, link.delivery_count, redelivered=False, record=record, frame_max=0
+            )
         link.reply_bytes += message.size_bytes
         if not link.buffered_deliveries:
             self._report_written(link)
@@ -188,9 +190,14 @@ class OutgoingHandler:
         taken = session.take_unsettled(disposition.first, last)
         self._apply_outcome([tag for tag, link in taken if not link.is_stream], outcome)
         if not disposition.settled:
-            self._host.send_frame(
-                session, Disposition(False, disposition.first, last, True, disposition.state)
+            reply = Disposition(
+                role=False,
+                first=disposition.first,
+                last=last,
+                settled=True,
+                state=disposition.state,
             )
+            self._host.send_frame(session, reply)
 
     def _apply_outcome(self, tags: Sequence[int], outcome: Outcome) -> None:
         """Apply an outcome, with any annotations, to the messages with these delivery tags."""

@@ -446,4 +446,5 @@ class TransferEncoder:
         frame_max: int,
     ) -> None:
         """Append the frames that deliver `record` with `header` as its content header."""
-        self.append(out, delivery_tag, False, record.with_other(header), frame_max)
+        octets = record.with_other(header)
+        self.append(out, delivery_tag, redelivered=False, record=octets, frame_max=frame_max)

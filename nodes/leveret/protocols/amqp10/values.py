@@ -274,7 +274,7 @@ class ValueReader:
             return fixed[1](fixed[0].unpack_from(data, at)[0]), at + fixed[0].size
         if code in _ZERO_WIDTH_VALUES:
             return _ZERO_WIDTH_VALUES[code], at
-        if code == 0x45:
+        if code == 0x45:  # list0
             return [], at
         is_wide = bool(code & 0x10)
         width = 4 if is_wide else 1

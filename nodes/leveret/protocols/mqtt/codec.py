@@ -49,7 +49,22 @@ FILTERS_MAX: Final = 16_384
 """The maximum number of topic filters per SUBSCRIBE or UNSUBSCRIBE packet. It is higher than the
 maximum number of subscriptions."""
 
+# Packet types.
+_CONNECT: Final = 1
 _PUBLISH: Final = 3
+_SUBSCRIBE: Final = 8
+_UNSUBSCRIBE: Final = 10
+_PINGREQ: Final = 12
+
+# The flags of CONNECT.
+_RESERVED_FLAG: Final = 0x01
+_CLEAN_START_FLAG: Final = 0x02
+_WILL_FLAG: Final = 0x04
+_WILL_QOS_FLAGS: Final = 0x18
+_WILL_RETAIN_FLAG: Final = 0x20
+_PASSWORD_FLAG: Final = 0x40
+_USER_NAME_FLAG: Final = 0x80
+
 _PING: Final = PingReq()
 _ACKNOWLEDGEMENTS: Final[dict[int, type[PubAck | PubRec | PubRel | PubComp]]] = {
     4: PubAck,
@@ -171,7 +186,7 @@ class Decoder:
                 return at
             if first_byte >> 4 == _PUBLISH:
                 packets.append(self._decode_publish(first_byte, data, begin, stop))
-            elif first_byte == 0xC0 and not size:
+            elif first_byte == _PINGREQ << 4 and not size:
                 packets.append(_PING)  # one read can contain 32,768 of them
             else:
                 packets.append(self._decode_packet(first_byte >> 4, FieldReader(data, begin, stop)))
@@ -237,7 +252,7 @@ class Decoder:
     def _decode_packet(self, packet_type: int, reader: FieldReader) -> Packet:
         is_v5 = self.protocol_level >= V5
         packet: Packet
-        if packet_type == 1:
+        if packet_type == _CONNECT:
             packet = self._decode_connect(reader)
         elif packet_type in _ACKNOWLEDGEMENTS:
             packet_id, reason = _read_packet_id(reader), 0
@@ -246,7 +261,7 @@ class Decoder:
                 if reader.remaining:
                     reader.read_properties(_ACK_PROPERTIES)
             packet = _ACKNOWLEDGEMENTS[packet_type](packet_id, reason)
-        elif packet_type == 8:
+        elif packet_type == _SUBSCRIBE:
             packet_id = _read_packet_id(reader)
             props = reader.read_properties(_SUBSCRIBE_PROPERTIES) if is_v5 else {}
             requests: list[SubscriptionRequest] = []
@@ -260,7 +275,7 @@ class Decoder:
             if not requests:
                 raise MqttError(ReasonCode.PROTOCOL_ERROR, "SUBSCRIBE has no topic filter")
             packet = Subscribe(packet_id, requests, props)
-        elif packet_type == 10:
+        elif packet_type == _UNSUBSCRIBE:
             packet_id = _read_packet_id(reader)
             if is_v5:
                 reader.read_properties(_UNSUBSCRIBE_PROPERTIES)
@@ -271,7 +286,7 @@ class Decoder:
             if not filters:
                 raise MqttError(ReasonCode.PROTOCOL_ERROR, "UNSUBSCRIBE has no topic filter")
             packet = Unsubscribe(packet_id, filters)
-        elif packet_type == 12:
+        elif packet_type == _PINGREQ:
             packet = _PING
         else:
             reason, props = 0, {}
@@ -295,29 +310,29 @@ class Decoder:
             )
         self.protocol_level = level
         flags, keep_alive_s = reader.read_int(1), reader.read_int(2)
-        if flags & 1:
+        if flags & _RESERVED_FLAG:
             raise malformed_error("the reserved flag of CONNECT is set")
         props = reader.read_properties(_CONNECT_PROPERTIES) if level >= V5 else {}
         client_id = reader.read_string()
         will = None
-        qos = flags >> 3 & 3
-        if flags & 0x04:
+        qos = (flags & _WILL_QOS_FLAGS) >> 3
+        if flags & _WILL_FLAG:
             if qos == 3:
                 raise malformed_error("a packet has QoS 3, but the highest QoS is 2")
             will_properties = reader.read_properties(_WILL_PROPERTIES) if level >= V5 else {}
             topic, payload = reader.read_string(), reader.read_binary()
-            will = Will(topic, payload, qos, flags & 0x20 != 0, will_properties)
-        elif flags & 0x38:
+            will = Will(topic, payload, qos, bool(flags & _WILL_RETAIN_FLAG), will_properties)
+        elif flags & (_WILL_QOS_FLAGS | _WILL_RETAIN_FLAG):
             raise malformed_error("CONNECT sets Will QoS or Will Retain, but has no will message")
-        if level < V5 and flags & 0xC0 == 0x40:
+        if level < V5 and flags & _PASSWORD_FLAG and not flags & _USER_NAME_FLAG:
             raise malformed_error("CONNECT has a password, but no user name")
         return Connect(
             level,
             client_id,
-            flags & 2 != 0,
+            bool(flags & _CLEAN_START_FLAG),
             keep_alive_s,
-            reader.read_string() if flags & 0x80 else None,
-            reader.read_binary() if flags & 0x40 else None,
+            reader.read_string() if flags & _USER_NAME_FLAG else None,
+            reader.read_binary() if flags & _PASSWORD_FLAG else None,
             will,
             props,
         )

@@ -285,7 +285,8 @@ class PublishEncoder:
 
         Only streams need this method, and MQTT sessions are never streams.
         """
-        self.append(out, delivery_tag, False, record.with_other(header), frame_max)
+        octets = record.with_other(header)
+        self.append(out, delivery_tag, redelivered=False, record=octets, frame_max=frame_max)
 
     def _resolve_delivery_options(self, route: bytes) -> DeliveryOptions:
         if len(self._options_by_route) >= CACHED_ROUTES_MAX:

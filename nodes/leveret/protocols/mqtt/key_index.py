@@ -86,7 +86,8 @@ class KeyIndex:
             self._cache[pattern] = cached
         while (key := self._next_key(pattern, terms, start)) is not None:
             is_match = matches(pattern, key)
-            misses += not is_match
+            if not is_match:
+                misses += 1
             if misses == MISSES_UNTIL_CACHED:
                 self._cache.setdefault(pattern, _CachedMatches())
                 if len(self._cache) > CACHED_FILTERS_MAX:

@@ -110,8 +110,17 @@ class RetainedStore:
         self, declare: type[DeclareQueue], vhost: str, name: str, arguments: Mapping[str, Value]
     ) -> None:
         if self._catalog.model.queue(vhost, name) is None:
-            node, boot, table = self._services.node, self._services.boot, encode_table(arguments)
-            command = declare(vhost, name, True, False, False, table, node, boot, 0)
+            command = declare(
+                vhost,
+                name,
+                durable=True,
+                exclusive=False,
+                auto_delete=False,
+                arguments=encode_table(arguments),
+                node=self._services.node,
+                boot=self._services.boot,
+                owner=0,
+            )
             await self._catalog.change(command, math.inf)
 
     # Reading

@@ -98,7 +98,8 @@ class Subscriptions(dict[str, Subscription]):
         if topic_filter in self:
             del self[topic_filter]
         super().__setitem__(topic_filter, subscription)
-        self.no_local_count += subscription.no_local
+        if subscription.no_local:
+            self.no_local_count += 1
         if not subscription.filter.group:
             if has_no_wildcards(subscription.filter.pattern):
                 self._exact.setdefault(subscription.filter.pattern, []).append(subscription)
@@ -108,7 +109,8 @@ class Subscriptions(dict[str, Subscription]):
     def __delitem__(self, topic_filter: str) -> None:
         subscription = self[topic_filter]
         super().__delitem__(topic_filter)
-        self.no_local_count -= subscription.no_local
+        if subscription.no_local:
+            self.no_local_count -= 1
         if topic_filter in self._wildcard:
             del self._wildcard[topic_filter]
         elif not subscription.filter.group:

@@ -250,7 +250,8 @@ class WillPublisher:
         """Publish a record until each of its queues has stored or refused it."""
         vhost = will.client[0]
         while self._is_due(will) and (actor := self._services.directory.exchange(vhost, exchange)):
-            batch = _WillBatch(actor, exchange, key, (done := trio.Event()).set)
+            done = trio.Event()
+            batch = _WillBatch(actor, exchange, key, done.set)
             fill_batch(batch, record)
             batch.publisher_sequence, batch.needs_response = self._sequence(will), True
             # The queue of a newer subscriber wouldn't recognize a late copy as a repeat.

@@ -88,7 +88,8 @@ class MessageEncoder:
         frame_max: int,
     ) -> None:
         """Append the frame that delivers `record` with `header` as its content header."""
-        self.append(out, delivery_tag, False, record.with_other(header), frame_max)
+        octets = record.with_other(header)
+        self.append(out, delivery_tag, redelivered=False, record=octets, frame_max=frame_max)
 
     def _build_frame_prefix(self, route: bytes) -> bytes:
         if len(self._frame_prefix_by_route) >= CACHED_ROUTES_MAX:

@@ -97,14 +97,13 @@ def parse_heartbeats(connect: Frame) -> tuple[int, int]:
         StompError: the `heart-beat` header isn't two numbers.
     """
     text = connect.headers.get("heart-beat", "0,0")
-    match [part.strip() for part in text.split(",")]:
-        case [client_sends, client_expects] if is_number(client_sends) and is_number(
-            client_expects
-        ):
-            return _to_whole_seconds(int(client_expects)), _to_whole_seconds(
-                int(client_sends) + 999 * (int(client_sends) > 1000)
-            )
-    raise invalid_header_error("header 'heart-beat' must be two numbers of milliseconds", text)
+    parts = [part.strip() for part in text.split(",")]
+    if len(parts) != 2 or not all(map(is_number, parts)):
+        raise invalid_header_error("header 'heart-beat' must be two numbers of milliseconds", text)
+    client_sends_ms, client_expects_ms = map(int, parts)
+    if client_sends_ms > 1000:
+        client_sends_ms += 999  # Round up, so that a punctual client is never late.
+    return _to_whole_seconds(client_expects_ms), _to_whole_seconds(client_sends_ms)
 
 
 def _to_whole_seconds(time_ms: int) -> int:

@@ -94,10 +94,20 @@ def read_chunk(
     chunk = None if state.stream is None else state.stream.chunks.containing(sequence)
     if chunk is None and not state.is_live(sequence):
         # An operator has discarded damaged messages here.
-        missing = (
-            next(state.messages_and_chunks_from(sequence), (state.next_sequence,))[0] - sequence
+        following = next(state.messages_and_chunks_from(sequence), None)
+        missing = (state.next_sequence if following is None else following[0]) - sequence
+        gap = StoredChunk(
+            sequence,
+            missing,
+            entry_count=0,
+            log_entry=-1,
+            offset=0,
+            size=0,
+            values_size=0,
+            crc=0,
+            timestamp_ms=0,
         )
-        return StoredChunk(sequence, missing, 0, -1, 0, 0, 0, 0, 0), None
+        return gap, None
     if chunk is None:
         return _convert_to_chunk(log, state, sequence, chunk_filter)
     entry = log.read(chunk.log_entry, skip_cache=chunk.size >= LARGE_CHUNK_BYTES)
@@ -129,7 +139,18 @@ def _convert_to_chunk(
     if chunk_filter is not None and not any(
         chunk_filter.matches(read_filter_values(one) or [None]) for one in records
     ):
-        return StoredChunk(first, count, count, 0, 0, size, 0, 0, stamp_ms), None
+        skipped = StoredChunk(
+            first,
+            count,
+            count,
+            log_entry=0,
+            offset=0,
+            size=size,
+            values_size=0,
+            crc=0,
+            timestamp_ms=stamp_ms,
+        )
+        return skipped, None
     parts: list[bytes] = []
     for record in records:
         if is_time_slice_used_up() and parts:
@@ -137,4 +158,15 @@ def _convert_to_chunk(
         message = convert_to_amqp10(bytes(record), redelivered=False)
         parts.append(ENTRY_SIZE_STRUCT.pack(len(message)) + message)
     count, data = len(parts), b"".join(parts)
-    return StoredChunk(first, count, count, 0, 0, len(data), 0, zlib.crc32(data), stamp_ms), data
+    chunk = StoredChunk(
+        first,
+        count,
+        count,
+        log_entry=0,
+        offset=0,
+        size=len(data),
+        values_size=0,
+        crc=zlib.crc32(data),
+        timestamp_ms=stamp_ms,
+    )
+    return chunk, data

@@ -85,7 +85,8 @@ class StreamHub:
 
     def address(self, node: int, *, is_tls: bool, host: str) -> Address | None:
         """Return a node's address for a client that connected to `host`, or None."""
-        advertised = self._addresses.get(node, (None, None))[is_tls]
+        plain, tls = self._addresses.get(node, (None, None))
+        advertised = tls if is_tls else plain
         return advertised and Address(advertised.host or host, advertised.port)
 
     def _send_addresses(self, node: NodeId) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Literal
 
 from leveret.actors import is_time_slice_used_up
 from leveret.broker.queues.replicated import commands
@@ -67,6 +67,9 @@ class StreamSubscription:
             if state is None or position is None
             else state.next_sequence - max(position, state.first_sequence)
         )
+        status: Literal["up", "single_active", "waiting"] = "up"
+        if self.membership is not None:
+            status = "single_active" if position else "waiting"
         return SubscriptionInfo(
             stream=self.queue.name,
             subscription_id=self.subscription_id,
@@ -75,11 +78,7 @@ class StreamSubscription:
             offset=0 if position is None else position - 1,
             offset_lag=lag,
             active=position is not None,
-            activity_status="up"
-            if self.membership is None
-            else "single_active"
-            if position
-            else "waiting",
+            activity_status=status,
             properties=self._properties,
         )
 

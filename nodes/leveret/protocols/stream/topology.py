@@ -136,10 +136,18 @@ class StreamTopology:
                     ResponseCode.STREAM_EXISTS, f"queue '{partition}' already exists"
                 )
         exchange_arguments = encode_table({"x-super-stream": True})
-        exchange = DeclareExchange(vhost, name, "direct", True, False, False, exchange_arguments)
+        exchange = DeclareExchange(
+            vhost,
+            name,
+            "direct",
+            durable=True,
+            auto_delete=False,
+            internal=False,
+            arguments=exchange_arguments,
+        )
         if (await self._change_catalog(exchange)).outcome != "created":
             raise RequestRefused(ResponseCode.STREAM_EXISTS, f"exchange '{name}' already exists")
-        undo: list[Command[Any]] = [DeleteExchange(vhost, name, False)]
+        undo: list[Command[Any]] = [DeleteExchange(vhost, name, if_unused=False)]
         try:
             for order, (partition, key) in enumerate(zip(partitions, binding_keys, strict=True)):
                 queue = await self._declare_stream(partition, tables[order])
@@ -161,7 +169,7 @@ class StreamTopology:
         for partition in partitions:
             if (queue := self.lookup(partition)) is not None:
                 await self._delete_stream(queue)
-        await self._change_catalog(DeleteExchange(self._vhost, name, False))
+        await self._change_catalog(DeleteExchange(self._vhost, name, if_unused=False))
         await self._wait_applied_on_all()
 
     def _build_arguments(
@@ -187,10 +195,18 @@ class StreamTopology:
         return table
 
     async def _declare_stream(self, name: str, table: Mapping[str, Value]) -> Queue:
-        node, boot = self._services.node, self._services.boot
-        result = await self._change_catalog(
-            DeclareQueue(self._vhost, name, True, False, False, encode_table(table), node, boot, 0)
+        command = DeclareQueue(
+            self._vhost,
+            name,
+            durable=True,
+            exclusive=False,
+            auto_delete=False,
+            arguments=encode_table(table),
+            node=self._services.node,
+            boot=self._services.boot,
+            owner=0,
         )
+        result = await self._change_catalog(command)
         queue = cast("Queue", result.entity)
         if result.outcome == "created":
             return queue
