@@ -73,13 +73,12 @@ class CertificateFiles:
             self.in_use, self.error = list(self._read_certificates()), ""
 
     def _read_certificates(self) -> Iterator[Certificate]:
-        # A chain needs all its links, but a file of authorities may keep replaced ones.
-        choices = dict.fromkeys(self._authorities, -1) | dict.fromkeys(self._chains, 0)
-        for path in filter(None, choices):
+        for path in filter(None, dict.fromkeys([*self._authorities, *self._chains])):
             with suppress(OSError, ValueError, x509.InvalidVersion):  # OpenSSL reads more formats
                 found = x509.load_pem_x509_certificates(path.read_bytes())
-                periods = sorted((c.not_valid_after_utc, c.not_valid_before_utc) for c in found)
-                end, start = periods[choices[path]]
+                periods = [(one.not_valid_after_utc, one.not_valid_before_utc) for one in found]
+                # A chain needs all its links, but a file of authorities may keep replaced ones.
+                end, start = min(periods) if path in self._chains else max(periods)
                 notice = min(WARNING_PERIOD, (end - start) / 4)
                 yield Certificate(self.purpose, path, end, end - notice)
 

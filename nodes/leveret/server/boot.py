@@ -166,7 +166,8 @@ async def serve_until(
         environment = replace(environment, hash_password=hash_without_quick_digest)
     config = _with_absolute_disk_limit(config, environment)
     async with AsyncExitStack() as stack:
-        stack.callback((disk := environment.open_disk(config)).close)
+        disk = environment.open_disk(config)
+        stack.callback(disk.close)
         await stack.enter_async_context(
             open_runtime(environment.open_selector, environment.fair_queue)
         )
@@ -457,7 +458,8 @@ async def _run_broker(
                 nursery.start_soon(store_sightings, stack.disk, stack.witness)
                 nursery.start_soon(context.placer.run)
                 nursery.start_soon(_build_lost_node_recorder(stack, services).run)
-            nursery.start_soon((upgrader := _build_format_upgrader(stack)).run)
+            upgrader = _build_format_upgrader(stack)
+            nursery.start_soon(upgrader.run)
             nursery.start_soon(context.scrubber.run, config.storage.scrub_interval_s)
             if len(membership.members) < 2:
                 nursery.start_soon(snapshot_catalog_after_changes, stack.catalog, replicas)
@@ -633,7 +635,7 @@ def _build_services(
         sync_barrier=stack.journal.sync_barrier,
     )
     environment.watch_broker(services)
-    CatalogFollower(services)
+    CatalogFollower(services)  # It subscribes to the catalog, which keeps it alive.
     for number, machine in enumerate(stack.shards, 1):
         services.logs.add_shard(number, stack.replicas.groups[number], machine)
     return services

@@ -83,7 +83,12 @@ class ConsensusStack:
         """Return one node of each machine, a reachable one if possible."""
         up, location = self.peers.up_nodes, self.catalog.model.location
         nodes = sorted(self.all_members(), key=lambda node: (node == self.node, node in up, node))
-        return set({at.host if (at := location(n)) and at.host else n: n for n in nodes}.values())
+        by_machine: dict[str | NodeId, NodeId] = {}
+        for node in nodes:  # The best node of a machine comes last, and replaces the others.
+            at = location(node)
+            machine = at.host if at and at.host else node
+            by_machine[machine] = node
+        return set(by_machine.values())
 
     def abandoned_incarnation(self) -> int | None:
         """Return the incarnation that this folder has given up, although it has all its data.

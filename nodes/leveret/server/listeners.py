@@ -180,20 +180,20 @@ class ClientListeners:
     @property
     def endpoints(self) -> Endpoints:
         """The bound addresses, with port 0 replaced by the port that the system chose."""
-        found = {
-            name: [tuple(map(_bound_address, sockets)) for sockets in (port.plain, port.tls)]
-            for name, port in self._sockets_by_protocol.items()
-        }
-        amqp, stomp, mqtt = (found.get(name, [(), ()]) for name in ("amqp", "stomp", "mqtt"))
+        plain = {}
+        tls = {}
+        for name, port in self._sockets_by_protocol.items():
+            plain[name] = tuple(map(_bound_address, port.plain))
+            tls[name] = tuple(map(_bound_address, port.tls))
         return Endpoints(
-            amqp=amqp[0],
-            amqp_tls=amqp[1],
-            stomp=stomp[0],
-            stomp_tls=stomp[1],
-            mqtt=mqtt[0],
-            mqtt_tls=mqtt[1],
-            stream=found["stream"][0],
-            stream_tls=found["stream_tls"][1],
+            amqp=plain.get("amqp", ()),
+            amqp_tls=tls.get("amqp", ()),
+            stomp=plain.get("stomp", ()),
+            stomp_tls=tls.get("stomp", ()),
+            mqtt=plain.get("mqtt", ()),
+            mqtt_tls=tls.get("mqtt", ()),
+            stream=plain["stream"],
+            stream_tls=tls["stream_tls"],
         )
 
     async def serve(self, nursery: trio.Nursery) -> None:
@@ -245,14 +245,13 @@ class ClientListeners:
 def with_bound_ports(config: NodeConfig, endpoints: Endpoints) -> NodeConfig:
     """Return the configuration with the ports that the system chose for port 0."""
     amqp = config.amqp
-    listen, tls_listen = (
-        tuple(at._replace(port=bound.port) for at, bound in zip(wanted, found, strict=True))
-        for wanted, found in (
-            (amqp.listen, endpoints.amqp),
-            (amqp.tls_listen, endpoints.amqp_tls),
-        )
-    )
+    listen = _with_ports_of(amqp.listen, endpoints.amqp)
+    tls_listen = _with_ports_of(amqp.tls_listen, endpoints.amqp_tls)
     return replace(config, amqp=replace(amqp, listen=listen, tls_listen=tls_listen))
+
+
+def _with_ports_of(wanted: tuple[Address, ...], found: tuple[Address, ...]) -> tuple[Address, ...]:
+    return tuple(at._replace(port=bound.port) for at, bound in zip(wanted, found, strict=True))
 
 
 def _bound_address(sock: trio.socket.SocketType) -> Address:

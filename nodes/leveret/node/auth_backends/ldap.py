@@ -85,7 +85,8 @@ class LdapBackend(RemoteBackend):
             groups = await self._groups_of(connection, name, user_dn)
         scopes = [*self._settings.user_scopes]
         for group, granted in self._settings.group_scopes:
-            scopes += granted.split() if normalize_dn(group) in groups else ()
+            if normalize_dn(group) in groups:
+                scopes += granted.split()
         scope_rules = ScopeRules(scopes, {"username": name})
         return Grant(name, scope_rules.tags, scope_rules)
 

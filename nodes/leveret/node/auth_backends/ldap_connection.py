@@ -144,8 +144,8 @@ class LdapConnection:
         """Return the values of an entry's attribute."""
         present = sansldap.FilterPresent(attribute)
         entries = await self._search(entry, SearchScope.BASE, present, attribute)
-        values = (value for one in entries for found in one.attributes for value in found.values)
-        return [value.decode(errors="replace") for value in values]
+        attributes = [found for one in entries for found in one.attributes]
+        return [value.decode(errors="replace") for found in attributes for value in found.values]
 
     async def _search(
         self,

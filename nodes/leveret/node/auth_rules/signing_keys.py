@@ -72,6 +72,6 @@ def _with_algorithms(key: object) -> SigningKey:
             return SigningKey(key, (_CURVE_ALGORITHMS[key.curve.name],))
         case ed25519.Ed25519PublicKey() | ed448.Ed448PublicKey():
             return SigningKey(key, ("EdDSA",))
-        case bytes() if len(key) >= 32:
+        case bytes() if len(key) >= 32:  # HS256 needs a key of 256 bits.
             return SigningKey(key, tuple(f"HS{bits}" for bits in sizes if len(key) * 8 >= bits))
     raise ValueError("unsupported key")

@@ -113,7 +113,9 @@ class Setting:
         )
         if low is not None and high is not None:
             return f"{low} to {high}"
-        return f"at least {low}" if low is not None else f"at most {high}" if high else ""
+        if low is not None:
+            return f"at least {low}"
+        return f"at most {high}" if high else ""
 
     @property
     def display_default(self) -> str:

@@ -137,17 +137,17 @@ async def export_vhost(
     full_export = await export_catalog(
         model, rabbitmq_version=rabbitmq_version, version=version, system_queues=system_queues
     )
-    return {
-        **{about: text for about, text in full_export.items() if not isinstance(text, list)},
-        **{
-            part: [
-                {key: value for key, value in one.items() if key != "vhost"}
-                async for one in paced(full_export[part])
-                if one["vhost"] == vhost
-            ]
-            for part in VHOST_SECTIONS
-        },
+    export: dict[str, object] = {
+        about: text for about, text in full_export.items() if not isinstance(text, list)
     }
+    for part in VHOST_SECTIONS:
+        rows = []
+        async for one in paced(full_export[part]):
+            if one["vhost"] == vhost:
+                row = {key: value for key, value in one.items() if key != "vhost"}
+                rows.append(row)
+        export[part] = rows
+    return export
 
 
 def _vhost_json(vhost: VirtualHost) -> dict[str, object]:

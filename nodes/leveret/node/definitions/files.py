@@ -68,7 +68,8 @@ def read_definitions(
             if file != path and file.suffix != ".json":
                 all_skipped.append(f"the file {file.name}, whose name doesn't end with .json")
                 continue
-            on_read(data := file.read_bytes())
+            data = file.read_bytes()
+            on_read(data)
             definitions, skipped = decode_definitions(data, str(file))
             all_skipped += skipped
             for section in Definitions.__struct_fields__:
@@ -194,9 +195,9 @@ def _assign_vhost(sections: Mapping[str, Any], vhost: str | None, name: str) -> 
     for section, rows in lists.items():
         if not isinstance(rows, list) or not all(isinstance(one, dict) for one in rows):
             raise ValueError(f"`{section}` must be a list of objects")
-    assigned: dict[str, object] = {
-        section: [{**one, "vhost": target} for one in rows] for section, rows in lists.items()
-    }
+    assigned: dict[str, object] = {}
+    for section, rows in lists.items():
+        assigned[section] = [{**one, "vhost": target} for one in rows]
     limits = sections.get("limits") or {}
     if vhost is None:
         vhost_definition = {

@@ -28,7 +28,9 @@ def limits_of_user(user: User) -> dict[str, int]:
 
 def to_catalog_limit(limit: int | None) -> int:
     """Convert a limit for the catalog. As in RabbitMQ, a negative number means no limit."""
-    return NO_LIMIT if limit is None else UNLIMITED if limit < 0 else limit
+    if limit is None:
+        return NO_LIMIT
+    return UNLIMITED if limit < 0 else limit
 
 
 def with_limits(command: UpdateVirtualHost, limits: Mapping[str, int]) -> UpdateVirtualHost:

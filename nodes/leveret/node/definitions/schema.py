@@ -345,13 +345,13 @@ class QueueDefinition(msgspec.Struct):
         return DeclareQueue(
             self.vhost,
             self.name,
-            self.durable,
-            False,  # imported queues are never exclusive
-            self.auto_delete,
-            _encode_arguments(self.arguments),
-            context.node,
-            context.boot,
-            0,
+            durable=self.durable,
+            exclusive=False,
+            auto_delete=self.auto_delete,
+            arguments=_encode_arguments(self.arguments),
+            node=context.node,
+            boot=context.boot,
+            owner=0,
         )
 
 

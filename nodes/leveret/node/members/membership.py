@@ -162,9 +162,16 @@ async def load_or_create_membership(
         )
     if member_file is None:
         # Store the incarnation before sending it, so that a retried join gets the same node ID.
-        await _write_member_file(
-            disk, _MemberFile("", 0, "", incarnation, is_founder=False, listen=None, members={})
+        pending = _MemberFile(
+            cluster="",
+            node=0,
+            name="",
+            incarnation=incarnation,
+            is_founder=False,
+            listen=None,
+            members={},
         )
+        await _write_member_file(disk, pending)
     member = await _join_cluster(
         config, config.node.join, incarnation, software, newest_format, random_bytes
     )

@@ -82,11 +82,14 @@ class ReplicaPlacer:
         now_s = trio.current_time()
         online = {self._node, *self._connected_peers()}
         voters = self._replicas.groups[0].configuration.voters.keys()
-        since_s = now_s - self._last_poll_s if 2 * len(online & voters) <= len(voters) else 0.0
+        # Time without a majority doesn't count as another node's absence.
+        has_majority = 2 * len(online & voters) > len(voters)
+        since_s = 0.0 if has_majority else now_s - self._last_poll_s
         self._last_poll_s = now_s
+        nodes = [NodeId(node.id) for node in self._catalog.model.nodes()]
         self._last_seen_s = {
             node: now_s if node in online else self._last_seen_s.get(node, now_s) + since_s
-            for node in (NodeId(node.id) for node in self._catalog.model.nodes())
+            for node in nodes
         }
 
     def _register_location(self) -> None:
@@ -181,10 +184,11 @@ class ReplicaPlacer:
     def locations(self) -> dict[int, tuple[str, str]]:
         """Return each node's machine and zone, which are empty if unknown."""
         model = self._catalog.model
-        return {
-            node.id: (at.host, at.zone) if (at := model.location(node.id)) else ("", "")
-            for node in model.nodes()
-        }
+        locations = {}
+        for node in model.nodes():
+            at = model.location(node.id)
+            locations[node.id] = (at.host, at.zone) if at else ("", "")
+        return locations
 
     def _target_count(self, group: int) -> int:
         known = {node: at for node, at in self.locations().items() if node in self._last_seen_s}

@@ -144,6 +144,7 @@ def check_not_forked(disk: Disk) -> None:
 
 async def answer_repairs(folder: RecoveryFolder, peers: Peers) -> None:
     """Let the other nodes query this folder for a moment, before its node gives up."""
+    # The RPC registers its handler with `peers`, and answers for as long as they run.
     RepairRpc(peers, {group.log.group_id: group for group in folder.groups})
     with trio.move_on_after(LAST_ANSWERS_S):
         await peers.run()

@@ -111,10 +111,10 @@ def _find_files(folder: Path, variables: Mapping[str, str]) -> tuple[list[Path],
     conf_files = [one for one in conf_files if one.exists() or one.is_symlink()]
     if (pattern := variables.get("RABBITMQ_CONFIG_FILES")) is None:
         conf_files += find_files(folder, "conf.d/*.conf")
+    elif Path(pattern).is_dir():
+        conf_files += find_files(Path(pattern), "*")
     else:
-        conf_files += find_files(
-            *(Path(pattern), "*") if Path(pattern).is_dir() else (Path(), pattern)
-        )
+        conf_files += find_files(Path(), pattern)
     return conf_files, [one for one in erlang_files if one.is_file()]
 
 

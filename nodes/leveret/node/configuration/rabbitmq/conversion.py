@@ -103,7 +103,8 @@ class _Converter:
         if text.lower() == "none":
             return []
         given_host, _, port = text.rpartition(":")
-        hosts = [host.strip("[]")] if (host := given_host or host) else self._wildcards
+        host = given_host or host
+        hosts = [host.strip("[]")] if host else self._wildcards
         return [str(Address(one, int(port))) if port.isdecimal() else text for one in hosts]
 
     def convert_client_ports(self) -> None:

@@ -167,7 +167,8 @@ class LoginConverter:
             source.take_all(start)
             source.notify(start, "has no effect, because Leveret supports only one of them")
         elif names:
-            prefixes.append(server := f"{start}.{names.pop()}")
+            server = f"{start}.{names.pop()}"
+            prefixes.append(server)
             provider = source.take(f"{server}.oauth_provider_id", provider)
         if provider:  # Its keys replace those that are listed outside of any provider.
             prefixes.append(f"auth_oauth2.oauth_providers.{provider}")

@@ -26,7 +26,8 @@ def convert_listener_options(source: Translation) -> None:
     if all(map(source.has, _MANAGEMENT)):  # Leveret has one set of options for both ports.
         source.cannot_enforce(_MANAGEMENT[1])
     prefix = next(filter(source.has, _MANAGEMENT), _MANAGEMENT[0])
-    authorities = source.take(key := f"{prefix}.cacertfile")
+    key = f"{prefix}.cacertfile"
+    authorities = source.take(key)
     if _convert_verification(source, prefix, "management") != "none":
         if not authorities:
             raise source.invalid(f"{prefix}.verify", f"verify_peer needs {key}")
@@ -47,13 +48,17 @@ def _take_mode(source: Translation, prefix: str) -> str:
     if verify not in {"verify_peer", "verify_none"}:
         raise source.invalid(f"{prefix}.verify", "expected verify_peer or verify_none")
     is_required = source.take_flag(f"{prefix}.fail_if_no_peer_cert", default=True)
-    return "none" if verify == "verify_none" else "required" if is_required else "optional"
+    if verify == "verify_none":
+        return "none"
+    return "required" if is_required else "optional"
 
 
 def _convert_verification(source: Translation, prefix: str, section: str) -> str:
     mode = _take_mode(source, prefix)
     if mode == "none":
-        source.take(f"{prefix}.depth"), source.take(f"{prefix}.crl_check")
+        # Without verification, these keys have no effect.
+        source.take(f"{prefix}.depth")
+        source.take(f"{prefix}.crl_check")
     else:
         source.set(f"{section}.tls_verify", mode, f"{prefix}.verify")
         convert_depth(source, prefix, section)

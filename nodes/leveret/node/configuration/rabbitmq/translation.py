@@ -46,7 +46,8 @@ class Conversion:
                 for name in SETTINGS
                 if name.startswith(f"{section}.") and name in self.settings
             ]
-            lines += ["", f"[{section}]", *rows] if rows else []
+            if rows:
+                lines += ["", f"[{section}]", *rows]
         return "\n".join(lines) + "\n"
 
 

@@ -96,7 +96,9 @@ def _convert_mechanisms(source: Translation) -> None:
     source.set("amqp.login_mechanisms", list(mechanisms), "auth_mechanisms")
     for protocol in ("mqtt", "stomp"):
         key = f"{protocol}.ssl_cert_login"
-        own = ["PLAIN", "ANONYMOUS", *["EXTERNAL"] * source.take_flag(key)]
+        own = ["PLAIN", "ANONYMOUS"]
+        if source.take_flag(key):
+            own.append("EXTERNAL")
         if source.has_plugin(protocol, f"web_{protocol}"):
             source.set(f"{protocol}.login_mechanisms", own, key)
 
