@@ -44,6 +44,7 @@ def format_duration(seconds: float) -> str:
 
 def format_short_count(count: float) -> str:
     """Return a count in at most five characters: `9,999`, `12.3k`, `456k`, `7.8M`."""
+    # Each limit is the smallest number that would be rounded up to one more digit.
     if count < 9_999.5:
         return f"{count:,.0f}"
     for unit in "kM":

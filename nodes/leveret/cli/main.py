@@ -112,10 +112,9 @@ class LazyCommandGroup(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         names = self.list_commands(ctx)
-        sections = {
-            title: [(name, about) for name, (_, about) in group.items() if name in names]
-            for title, group in COMMANDS.items()
-        }
+        sections = {}
+        for title, group in COMMANDS.items():
+            sections[title] = [(name, about) for name, (_, about) in group.items() if name in names]
         sections["Added by the project"] = [
             (name, self.commands[name].get_short_help_str())
             for name in names

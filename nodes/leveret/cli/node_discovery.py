@@ -92,15 +92,12 @@ def _running_nodes(*, accepts_any_process: bool) -> Iterator[Path]:
         {*NODES_FOLDER.glob(f"*/{SOCKET_FILE}"), *CLUSTER_FOLDER.glob(f"*/{SOCKET_FILE}")}
     ):
         folder = socket_file.parent.absolute()
-        found = (
-            _first_running_process(folder)
-            if accepts_any_process
-            else folder
-            if is_running(folder)
-            else None
-        )
-        if found is not None:
-            yield found
+        if accepts_any_process:
+            found = _first_running_process(folder)
+            if found is not None:
+                yield found
+        elif is_running(folder):
+            yield folder
 
 
 def _first_running_process(folder: Path) -> Path | None:

@@ -152,7 +152,7 @@ def _run_list(words: list[str], options: dict[str, str]) -> list[str] | None:
             return [*_heading(words, options), _format_limits(found, "max-channels")]
         case _:
             return None
-    lines = ["\t".join(rows[0])] * _has_headers(options)
+    lines = ["\t".join(rows[0])] if _has_headers(options) else []
     lines += ["\t".join(map(_printable, row.values())) for row in rows]
     return [*_heading(words, options), *lines]
 
@@ -188,7 +188,9 @@ def _run_ctl(words: list[str], options: dict[str, str]) -> NoReturn:
     if formatter == "json":
         flags = ["--json"]
     elif formatter == "table" and "".join(words[:1]).startswith("list_") and "--json" not in words:
-        flags = ["--quiet", *["--table-headers"] * _has_headers(options)]
+        flags = ["--quiet"]
+        if _has_headers(options):
+            flags.append("--table-headers")
         sys.stdout.writelines(f"{line}\n" for line in _heading(words, options))
     if len(folders := _data_folders()) == 1:
         os.environ[DATA_DIR_VARIABLE] = str(folders[0])

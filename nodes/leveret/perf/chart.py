@@ -49,17 +49,16 @@ def render_svg(brokers: Sequence[tuple[str, Sequence[IntervalResult]]], *, title
     """
     # Skip the short last interval of a run, whose rates are unreliable.
     shortest_s = max((f.span_s for _, intervals in brokers for f in intervals), default=0.0) / 2
-    kept = [
-        (name, [interval for interval in intervals if interval.span_s > shortest_s])
-        for name, intervals in brokers
-    ]
+    kept = []
+    for name, intervals in brokers:
+        kept.append((name, [interval for interval in intervals if interval.span_s > shortest_s]))
     all_intervals = [interval for _, intervals in kept for interval in intervals]
     rates = linear_axis(max((c.value(f) for c in RATE_CURVES for f in all_intervals), default=0.0))
     values = [c.value(f) for c in LATENCY_CURVES for f in all_intervals]
     latencies = log_axis([value for value in values if value > 0])
-    end_s = max(
-        (sum(interval.span_s for interval in intervals) for _, intervals in kept), default=0.0
-    )
+    end_s = 0.0
+    for _, intervals in kept:
+        end_s = max(end_s, sum(interval.span_s for interval in intervals))
     canvas = SvgCanvas(WIDTH)
     canvas.draw_text(_LEFT_MARGIN, 24, title, size=15)
     for left, unit, curves, axis in (
@@ -93,7 +92,8 @@ def _draw_chart(
         canvas.draw_line((time_axis.left, y), (time_axis.right, y))
         canvas.draw_text(time_axis.left - 6, y + 4, f"{tick:,g}", anchor="end")
     time_axis.draw_ticks(canvas, bottom)
-    ends = [time_axis.x(end_s) for end_s in accumulate(interval.span_s for interval in intervals)]
+    ends_s = accumulate(interval.span_s for interval in intervals)
+    ends = [time_axis.x(end_s) for end_s in ends_s]
     for curve in curves:
         points = [
             (x, bottom - axis.position(value) * _PLOT_HEIGHT)

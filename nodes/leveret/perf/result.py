@@ -209,7 +209,7 @@ def _merge_verdicts(verdicts: Sequence[VerificationResult]) -> VerificationResul
     """Add up the counts of several verification results, or return None if there are none."""
     if not verdicts:
         return None
-    names = VerificationResult.__struct_fields__
-    return VerificationResult(
-        **{name: sum(getattr(one, name) for one in verdicts) for name in names}
-    )
+    totals = {}
+    for name in VerificationResult.__struct_fields__:
+        totals[name] = sum(getattr(one, name) for one in verdicts)
+    return VerificationResult(**totals)

@@ -278,7 +278,8 @@ class LoadRun:
                 worker.last_interval = report.number
                 self._consumed_count += report.consumed
                 # While a client is reconnecting, silence doesn't mean that the queue is empty.
-                self._activity_count += report.consumed > 0 or report.disconnected > 0
+                if report.consumed > 0 or report.disconnected > 0:
+                    self._activity_count += 1
                 if report.reconnects or report.cancelled:
                     self._had_failover = True
                 pending = self._incomplete_intervals.get(report.number)

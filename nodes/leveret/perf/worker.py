@@ -179,8 +179,10 @@ class LoadWorker:
         interval.client_cpu_s = interval.busiest_cpu_s = cpu_s - self._reported_cpu_s
         interval.unconfirmed = sum(one.unconfirmed for one in statistics.values())
         for client in self._running_clients:
-            interval.disconnected += statistics[client].state in _DISCONNECTED_STATES
-            interval.blocked += isinstance(client, Producer) and bool(statistics[client].blocked)
+            if statistics[client].state in _DISCONNECTED_STATES:
+                interval.disconnected += 1
+            if isinstance(client, Producer) and statistics[client].blocked:
+                interval.blocked += 1
         self._reported_recoveries, self._reported_cpu_s = recoveries, cpu_s
         self._send_report(interval)
 

@@ -131,11 +131,9 @@ def chaos(
         port=port,
         folder=keep.absolute(),
     )
-    repeat = [
-        "leveret",
-        *sys.argv[1:],
-        *([] if seed is not None else ["--seed", str(options.seed)]),
-    ]
+    repeat = ["leveret", *sys.argv[1:]]
+    if seed is None:
+        repeat += ["--seed", str(options.seed)]
     check_ports(port, 2 * NODE_COUNT, "chaos")  # the proxies, and the nodes behind them
     _check_folder(options.folder)
     page = options.folder / "report.html"

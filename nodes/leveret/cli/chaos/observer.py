@@ -179,7 +179,8 @@ class ConnectionObserver:
             case spec.BasicPublish():
                 self._on_publish(channel, method)
             case spec.BasicAck():
-                self.ack_count += channel.has_received
+                if channel.has_received:
+                    self.ack_count += 1
                 for id_ in _settle(channel.unacked_tasks, method):
                     activity.tasks.acked_at[id_] = time.time()  # noqa: TID251 - as in events
                     if self.fault or self._events_before < activity.tasks.event_count:
@@ -207,7 +208,8 @@ class ConnectionObserver:
             case spec.TxSelect():
                 channel.is_transactional = True
             case spec.ChannelClose() | spec.ChannelOpen():
-                self.close_count += isinstance(method, spec.ChannelClose)
+                if isinstance(method, spec.ChannelClose):
+                    self.close_count += 1
                 del self._channels[number]
             case spec.ConnectionClose():
                 self.close_count += 1
@@ -247,7 +249,8 @@ class ConnectionObserver:
                 self.activity.auto_ack_queues.add(queue)
 
     def _on_publish(self, channel: _Channel, method: spec.BasicPublish) -> None:
-        channel.publish_count += channel.has_confirms
+        if channel.has_confirms:
+            channel.publish_count += 1
         channel.events = bytearray() if method.exchange == events.EXCHANGE else None
         destination = self._label(method.exchange or method.routing_key)
         if not destination:  # A reply is lost with its queue anyway.
@@ -330,9 +333,10 @@ class ConnectionObserver:
         if queue is not None:
             channel.has_received = True
             self.activity.delivered[int(self._now_s())] += 1
-            self.activity.redelivered[queue] += method.redelivered
+            self.activity.redelivered[queue] += 1 if method.redelivered else 0
             channel.delivery_tag = method.delivery_tag
-            self.deliveries_at_risk += no_ack and queue != TEMPORARY
+            if no_ack and queue != TEMPORARY:
+                self.deliveries_at_risk += 1
 
     def _on_delivered_header(self, channel: _Channel, header: bytes) -> None:
         tag, channel.delivery_tag = channel.delivery_tag, 0

@@ -88,12 +88,10 @@ class OwnerFinder:
 
 def _search_owners(running: dict[int, Program], wanted: set[str]) -> dict[str, Program]:
     names, tree = _socket_names(wanted), reaper.ProcessTree()
-    owners = {
-        name: program
-        for root, program in running.items()
-        for pid in tree.descendants(root)
-        for name in _open_files(pid)
-    }
+    owners = {}
+    for root, program in running.items():
+        for pid in tree.descendants(root):
+            owners.update(dict.fromkeys(_open_files(pid), program))
     return {ports: owners[name] for ports, name in names.items() if name in owners}
 
 

@@ -41,13 +41,14 @@ class RunScreen(LiveTable):
             one, connections = program.activity, self.run.proxy.connections
             nodes = {each.node.id for each in connections if each.observer.activity is one}
             rates = [one.published[at] + one.delivered[at] for at in range(now - SPARKLINE_S, now)]
+            idle_style = "yellow" if program.process else "dim"
             table.add_row(
                 Text(escape_invisible(one.command), no_wrap=True, overflow="ellipsis"),
                 " ".join(map(str, sorted(nodes))) or "none",
                 f"{one.published.total():,}",
                 f"{one.delivered.total():,}",
                 sparkline(rates),
-                style="green" if rates[-1] else "yellow" if program.process else "dim",
+                style="green" if rates[-1] else idle_style,
             )
         yield from ("", table, Text(f" {now} s: {self.run.phase}", style="bold"))
 

@@ -123,8 +123,8 @@ class _TimelineChart:
     def _draw_legend(self, y: int) -> int:
         """Draw the legend, and return the y coordinate below it."""
         x = float(LEFT_MARGIN)
-        legend = [(kind, COLORS.get(kind, DEFAULT_COLOR)) for kind in sorted(
-            {fault.kind for fault in self._timeline.faults})]  # fmt: skip
+        kinds = sorted({fault.kind for fault in self._timeline.faults})
+        legend = [(kind, COLORS.get(kind, DEFAULT_COLOR)) for kind in kinds]
         if self._timeline.recovery_end_by_start or self._timeline.outages:
             legend += [("recovering", "#aed6f1"), ("majority hit", "#fdedec")]
         legend += [(self._timeline.sent_label, "#2e86c1"), ("delivered", "#28b463")]

@@ -303,5 +303,5 @@ async def _wait_until_removed(folder: Path, removed: RemovedNode, *, is_quiet: b
 
 def _groups_containing(node: int, status: ClusterStatus) -> list[int]:
     return [
-        group.group for group in status.groups if node in {member.node for member in group.members}
+        group.group for group in status.groups if any(one.node == node for one in group.members)
     ]

@@ -123,7 +123,10 @@ class CtlTarget:
 
     def print_table(self, rows: Sequence[object], columns: Sequence[str]) -> None:
         """Print rows as a table, as JSON, or as tab-separated lines without headings."""
-        chosen = [{name: row.get(name) for name in columns} for row in msgspec.to_builtins(rows)]
+        chosen = []
+        for row in msgspec.to_builtins(rows):
+            cells = {name: row.get(name) for name in columns}
+            chosen.append(cells)
         if self.as_json:
             print_json(chosen)
         elif self._is_quiet:

@@ -164,9 +164,9 @@ def _peer_port(base_port: int, node_id: int, node_count: int) -> int:
 
 
 def _offset_port(base_port: int, offset: int, node_id: int, node_count: int) -> int:
-    return (
-        base_port + (offset if base_port + offset + node_count <= 65536 else -offset) + node_id - 1
-    )
+    if base_port + offset + node_count > 65536:  # The last node's port would not exist.
+        offset = -offset
+    return base_port + offset + node_id - 1
 
 
 def _management_address(base_port: int, node_id: int, node_count: int) -> Address | None:
@@ -210,10 +210,11 @@ def _listener_settings(node_id: int, node_count: int, own_ports: set[int]) -> li
         ports = [first, *itertools.islice(free, node_count - 1)]
         taken.update(ports)
         chosen[first] = ports[node_id - 1]
-    return [
-        f"--set={name}={','.join(str(at._replace(port=chosen[at.port])) for at in addresses)}"
-        for name, addresses in given.items()
-    ]
+    flags = []
+    for name, addresses in given.items():
+        moved = [str(at._replace(port=chosen[at.port])) for at in addresses]
+        flags.append(f"--set={name}={','.join(moved)}")
+    return flags
 
 
 def check_ports(base_port: int, node_count: int, command: str = "cluster") -> None:

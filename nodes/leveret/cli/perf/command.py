@@ -221,37 +221,37 @@ class _PerfSession:
             raise VerificationFailed("\n".join(broken))
 
     def _render_plot(self, results_by_broker: Sequence[Sequence[RunResult]]) -> str:
-        return render_svg(
-            [
-                (results[0].broker, [each for one in results for each in one.intervals])
-                for results in results_by_broker
-            ],
-            title=describe_load(results_by_broker[0][0].plan),
-        )
+        curves = []
+        for results in results_by_broker:
+            intervals = [interval for one in results for interval in one.intervals]
+            curves.append((results[0].broker, intervals))
+        return render_svg(curves, title=describe_load(results_by_broker[0][0].plan))
 
     def _format_json_report(
         self, results_by_broker: Sequence[Sequence[RunResult]], summaries: Sequence[BrokerSummary]
     ) -> str:
-        brokers = [
-            {
-                "broker": summary.broker,
-                "hosts": [without_password(url) for url in results[0].plan.urls],
-                "guarantee": results[0].guarantee,
-                "processes": results[0].broker_pids,
-                "summary": summary,
-                "slices": [
-                    {
-                        "published_s": one.published_s,
-                        "confirmed_s": one.confirmed_s,
-                        "consumed_s": one.consumed_s,
-                        "verdict": one.verdict,
-                        "intervals": one.intervals,
-                    }
-                    for one in results
-                ],
-            }
-            for results, summary in zip(results_by_broker, summaries, strict=True)
-        ]
+        brokers = []
+        for results, summary in zip(results_by_broker, summaries, strict=True):
+            slices = [
+                {
+                    "published_s": one.published_s,
+                    "confirmed_s": one.confirmed_s,
+                    "consumed_s": one.consumed_s,
+                    "verdict": one.verdict,
+                    "intervals": one.intervals,
+                }
+                for one in results
+            ]
+            brokers.append(
+                {
+                    "broker": summary.broker,
+                    "hosts": [without_password(url) for url in results[0].plan.urls],
+                    "guarantee": results[0].guarantee,
+                    "processes": results[0].broker_pids,
+                    "summary": summary,
+                    "slices": slices,
+                }
+            )
         document = {
             "leveret": version(),
             "started_at": self._started_at,

@@ -40,6 +40,7 @@ def format_ms(ms: float) -> str:
         return "0"
     if ms < 1:
         return f"{ms:.3f}"
+    # Each limit is the smallest number that would be rounded up to one more digit.
     if ms < 9.995:
         return f"{ms:.2f}"
     if ms < 99.95:

@@ -78,7 +78,9 @@ def warn_about_pool(app: App, choice: PoolChoice) -> None:
                 name,
             )
     if choice.celery_pool is not None:
-        kinds = ["soft_time_limit", *([] if choice.celery_pool == GEVENT else ["time_limit"])]
+        kinds = ["soft_time_limit"]
+        if choice.celery_pool != GEVENT:
+            kinds.append("time_limit")
         for kind in kinds:
             if app.conf[f"task_{kind}"] or any(getattr(one, kind) for one in app.tasks.values()):
                 log.warning(

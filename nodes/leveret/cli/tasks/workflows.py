@@ -71,11 +71,13 @@ def check_workflows(app: App, url: str | None, data_dir: Path | None) -> None:
         problem, warnings = workflow.check_history(
             History(_read_history_records(call, vhost, run.workflow, run.run)), run.run
         )
-        changed += bool(warnings)
+        if warnings:
+            changed += 1
         if warnings and changed <= PROBLEMS_SHOWN_MAX:
             echo_escaped(escape_invisible(f"{run.workflow} {run.run}: warning: {warnings[0]}"))
         checked += 1
-        broken += problem is not None
+        if problem is not None:
+            broken += 1
         if problem is not None and broken <= PROBLEMS_SHOWN_MAX:
             echo_escaped(escape_invisible(f"{run.workflow} {run.run}: {problem.splitlines()[0]}"))
     for name in sorted(unknown):

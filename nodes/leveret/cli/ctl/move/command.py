@@ -81,7 +81,11 @@ class Move:
         counts = Counter(one.section for one in due)
         replaced = [one.title for one in due if self._definitions.would_replace(one)]
         queues = self._mover.poll(is_unused=False, is_dry_run=True)
-        tied = [[name for _, name in group] for group in self._mover.groups if len(group) > 1]
+        tied = []
+        for group in self._mover.groups:
+            if len(group) > 1:
+                names = [name for _, name in group]
+                tied.append(names)
         left = [*self._list_left(only_unmoved=True), *self._list_notes()]
         lines = [
             "This is a dry run, so nothing changes.",

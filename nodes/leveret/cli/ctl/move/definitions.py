@@ -196,24 +196,22 @@ def _without_temporary(definitions: dict[str, Any]) -> dict[str, Any]:
         if PURPOSE_ARGUMENT in (one.get("arguments") or {})
         or (kind == "queue" and one.get("auto_delete"))
     }
-    return definitions | {
-        **{
-            f"{kind}s": [
-                one
-                for one in definitions[f"{kind}s"]
-                if (kind, one["vhost"], one["name"]) not in skipped
-            ]
-            for kind in ("queue", "exchange")
-        },
-        "bindings": [
+    kept = dict(definitions)
+    for kind in ("queue", "exchange"):
+        kept[f"{kind}s"] = [
             one
-            for one in definitions["bindings"]
-            if (one["destination_type"], one["vhost"], one["destination"]) not in skipped
-            and ("exchange", one["vhost"], one["source"]) not in skipped
-        ],
-        "global_parameters": [
-            one
-            for one in definitions.get("global_parameters", ())
-            if one["name"] not in CLUSTER_SPECIFIC_NAMES
-        ],
-    }
+            for one in definitions[f"{kind}s"]
+            if (kind, one["vhost"], one["name"]) not in skipped
+        ]
+    kept["bindings"] = [
+        one
+        for one in definitions["bindings"]
+        if (one["destination_type"], one["vhost"], one["destination"]) not in skipped
+        and ("exchange", one["vhost"], one["source"]) not in skipped
+    ]
+    kept["global_parameters"] = [
+        one
+        for one in definitions.get("global_parameters", ())
+        if one["name"] not in CLUSTER_SPECIFIC_NAMES
+    ]
+    return kept

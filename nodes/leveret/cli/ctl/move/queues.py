@@ -257,9 +257,10 @@ class QueueMover:
 
     def _list_here(self) -> dict[QueueKey, QueueInfo]:
         vhosts = {one.name for one in self._target.invoke(list_vhosts)}
+        wanted = {vhost for vhost, _ in self.queues}
         return {
             (vhost, one.name): one
-            for vhost in sorted(vhosts & {vhost for vhost, _ in self.queues})
+            for vhost in sorted(vhosts & wanted)
             for one in self._target.invoke(list_queues, vhost=vhost).rows
         }
 
@@ -319,12 +320,13 @@ class QueueMover:
         waits_for_own = self._steps.get(key) == Step(demand=key[1])
         is_wanted = has_shovel and (here or not waits_for_own)
         polls = LINGER_POLLS if is_wanted else self._own_consumer_polls.get(key, 0) - 1
-        self._own_consumer_polls[key], own = polls, polls > 0
+        self._own_consumer_polls[key] = polls
+        own_count = 1 if polls > 0 else 0
         if self._state(key) == ORDERED or key in self._shovelled or key in self.streams:
             return
         if here:
             self._plan.put("queue", (self._rabbitmq.name, *key), SWITCHED)
-        elif isinstance(there, QueueCounts) and there.consumers > own:
+        elif isinstance(there, QueueCounts) and there.consumers > own_count:
             self._plan.put("queue", (self._rabbitmq.name, *key), AT_RABBITMQ)
 
     def _apply(self, key: QueueKey, step: Step, link: LinkInfo | None) -> None:

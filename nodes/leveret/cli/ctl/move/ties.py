@@ -50,12 +50,16 @@ def find_groups(
             tied_by[route].append(queue["name"])
     for (vhost, exchange, key), sources in tied_by.items():
         targets = [one for one in reached(vhost, exchange, key, set()) if (vhost, one) in group_of]
-        for name in [*sources, *targets] if targets else ():
+        if not targets:
+            continue
+        for name in sources + targets:
             small, large = sorted((group_of[vhost, name], group_of[vhost, targets[0]]), key=len)
             if small is not large:
                 large += small
                 group_of.update(dict.fromkeys(small, large))
-    return sorted(sorted(one) for one in {id(one): one for one in group_of.values()}.values())
+    # All queues of a group share one list, so its identity tells the groups apart.
+    groups = {id(group): group for group in group_of.values()}
+    return sorted(sorted(group) for group in groups.values())
 
 
 def settings_of(queue: Json, policies: Sequence[Json]) -> Mapping[str, Any]:
