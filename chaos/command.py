@@ -236,9 +236,8 @@ def _execute_plan_in(
     if plan.steps is None:
         plan = replace(plan, kinds=tuple(supported))
     else:
-        plan = replace(plan, steps=tuple(
-            step for step in plan.steps if all(fault.kind in supported for fault in step.faults)
-        ))  # fmt: skip
+        steps = [step for step in plan.steps if all(one.kind in supported for one in step.faults)]
+        plan = replace(plan, steps=tuple(steps))
     print(
         f"Starting a real cluster of {plan.nodes}. For {plan.seconds:g} s, seed {plan.seed} draws "
         f"from these faults: {', '.join(supported)}.",

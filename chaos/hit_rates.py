@@ -118,17 +118,21 @@ def scripted_tests(name: str) -> list[str]:
 @cache
 def _tests_with_mistakes() -> dict[str, set[object]]:
     """Return the constants in each test that calls `mutated`."""
-    return {
-        f"{path.relative_to(ROOT)}::{function.name}": {
-            node.value for node in ast.walk(function) if isinstance(node, ast.Constant)
-        }
-        for path in sorted(ROOT.glob("tests/**/test_*.py"))
-        if "mutated(" in (text := path.read_text(encoding="utf-8"))
-        for function in ast.parse(text).body
-        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
-        and function.name.startswith("test_")
-        and "mutated(" in ast.unparse(function)
-    }
+    constants: dict[str, set[object]] = {}
+    for path in sorted(ROOT.glob("tests/**/test_*.py")):
+        text = path.read_text(encoding="utf-8")
+        if "mutated(" not in text:
+            continue
+        for function in ast.parse(text).body:
+            if (
+                isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
+                and function.name.startswith("test_")
+                and "mutated(" in ast.unparse(function)
+            ):
+                constants[f"{path.relative_to(ROOT)}::{function.name}"] = {
+                    node.value for node in ast.walk(function) if isinstance(node, ast.Constant)
+                }
+    return constants
 
 
 def run_tests(tests: list[str]) -> bool:

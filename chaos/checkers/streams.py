@@ -283,8 +283,10 @@ def _check_lost(stream: _StreamHistory) -> Iterator[str]:
             offset < stream.first_kept_offset for offset in stream.first_reads
         )
         never_read = [id_ for id_ in missing if id_ not in stream.offsets]
-        seen = [id_ for id_ in missing if id_ in stream.offsets]
-        for id_ in (*seen, *(never_read if len(never_read) > unseen else ())):
+        lost = [id_ for id_ in missing if id_ in stream.offsets]
+        if len(never_read) > unseen:
+            lost += never_read
+        for id_ in lost:
             yield (
                 f"{format_id(id_)}, confirmed at {stream.confirm_times[id_]:.3f}, for "
                 f"{complete.subscription.session}"

@@ -138,7 +138,8 @@ class DelayQueue:
 
     def _release(self, sequence: int, frame: bytes) -> bytes:
         self._queued_bytes -= len(frame)
-        self.counts.overtaken += sequence < self._highest_released_sequence
+        if sequence < self._highest_released_sequence:
+            self.counts.overtaken += 1
         self._highest_released_sequence = max(self._highest_released_sequence, sequence)
         return frame
 
@@ -202,9 +203,10 @@ class DelayedWires:
     def _total_counts(self) -> FrameCounts:
         """Return the sum of all queues' counters."""
         each = [queue.counts for queue, _ in self._queues.values()]
-        return FrameCounts(
-            *(sum(getattr(one, field.name) for one in each) for field in fields(FrameCounts))
-        )
+        totals = {}
+        for counter in fields(FrameCounts):
+            totals[counter.name] = sum(getattr(one, counter.name) for one in each)
+        return FrameCounts(**totals)
 
 
 def _write_frames(output_fd: int, frames: Iterator[bytes], counts: FrameCounts) -> None:

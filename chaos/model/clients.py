@@ -174,7 +174,8 @@ class Client(ABC):
         return reply
 
     def _number(self, message: Message) -> int:
-        self._unconfirmed[number := next(self._numbers)] = message.id
+        number = next(self._numbers)
+        self._unconfirmed[number] = message.id
         return number
 
     def _confirm(self, first: int, last: int, *, is_accepted: bool) -> None:
@@ -511,9 +512,13 @@ class Amqp10Client(Client):
         self, address: str, properties: Table, source: p.Source | None = None
     ) -> None:
         """Attach the sender with the handle 0, or the receiver with the handle 1."""
-        attach = p.Attach("", 0, False, target=p.Target(address), initial_delivery_count=0)
+        attach = p.Attach(
+            "", handle=0, role=False, target=p.Target(address), initial_delivery_count=0
+        )
         if source is not None:
-            attach = p.Attach("", 1, True, source=source, snd_settle_mode=properties.get("mode"))
+            attach = p.Attach(
+                "", handle=1, role=True, source=source, snd_settle_mode=properties.get("mode")
+            )
         attach.properties = {Symbol(name): value for name, value in properties.items()}
         await self._call(encode_frame(0, attach), p.Attach)
 
@@ -540,7 +545,10 @@ class Amqp10Client(Client):
 
     def encode_outcome(self, tag: int, outcome: str) -> bytes:
         """Return an answer that gives no new credit."""
-        return encode_frame(0, p.Disposition(True, tag, None, True, self._OUTCOMES[outcome]))
+        disposition = p.Disposition(
+            role=True, first=tag, settled=True, state=self._OUTCOMES[outcome]
+        )
+        return encode_frame(0, disposition)
 
     def encode_answer(self, tag: int, outcome: str) -> bytes:
         return self.encode_outcome(tag, outcome) + self.encode_credit(1)

@@ -37,7 +37,8 @@ def model(seeds: str, no_shrink: bool, jobs: int) -> None:  # noqa: FBT001 - cli
     outcomes = run_seeds(run_seed, chosen, processes=min(jobs, len(chosen)))
     for seed, outcome in zip(chosen, outcomes, strict=True):
         step_count += outcome.step_count
-        complete_count += outcome.is_complete
+        if outcome.is_complete:
+            complete_count += 1
         if outcome.problem:
             failed += 1
             text = (

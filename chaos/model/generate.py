@@ -181,16 +181,18 @@ class _Generator:
             ("delay_ms", (0, rng.choice(DELAYS_MS))),
             ("delay_ms", (rng.choice(DELAYS_MS),)),
             ("is_retry", (False, False, False, has_groups)),
-            ("group_weight", (0, 3 * has_groups)),
+            ("group_weight", (0, 3 if has_groups else 0)),
         ]
         self._fields = dict(self._some(optional, 0.2))
         if is_retry_loop:
             arguments["overflow"] = "reject-publish"
             self._fields.pop("ttl_ms", None)
             self._protocols.append("dead-letter")
-        self._fields |= {"group": groups} if has_groups else {}
-        self._fields |= {"priority": range(5)} if "max-priority" in arguments else {}
-        self._protocols += self._some(["dead-letter", *["move"] * (not is_race)], 0.15)
+        if has_groups:
+            self._fields["group"] = groups
+        if "max-priority" in arguments:
+            self._fields["priority"] = range(5)
+        self._protocols += self._some(["dead-letter"] if is_race else ["dead-letter", "move"], 0.15)
         # A new active consumer is unpredictable if several wait through a change of leader.
         names = ["c1", "c2"] if "single-active-consumer" in arguments else ["c1", "c2", "c3"]
         names = names[: rng.randint(1, 3)]
@@ -250,8 +252,10 @@ class _Generator:
         def short_wait() -> Step:
             return Wait(rng.choice((1, 2, 5, 20, 100)))
 
+        follow_up = short_wait if is_race else settle
+        race_steps = [keep_writing] if is_race else []
         steps = self._steps(
-            [self._publish, self._publish, consume, *[short_wait if is_race else settle] * 2],
+            [self._publish, self._publish, consume, follow_up, follow_up],
             [
                 lambda: Get(rng.random() < no_ack_chance, self._node()),
                 lambda: Leave(rng.choice([*names, "get"]), rng.random() < 0.3),
@@ -261,7 +265,7 @@ class _Generator:
                 remove,
                 lambda: SetTarget(rng.choice(("open", "open", "full", "missing"))),
                 self._fault if is_durable else self._wait,
-                *[keep_writing] * is_race,
+                *race_steps,
             ],
         )
         declared_via = rng.choice(("amqp", "amqp", "amqp10", "stomp"))

@@ -308,7 +308,8 @@ class QueueModel:
                 self._active = best
             subscribed = [one for one in subscribed if one is self._active]
         free = [one for one in subscribed if one.has_room and not self.is_paused]
-        return [one for one in free if one.priority == max(other.priority for other in free)]
+        highest = max((one.priority for one in free), default=0)
+        return [one for one in free if one.priority == highest]
 
     @property
     def _has_idle_filter(self) -> bool:

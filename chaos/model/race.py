@@ -217,8 +217,10 @@ class RaceModel:
         """Return the lines of the balance in which the message may have ended."""
         fates = {f"forwarded as {reason}" for _, reason in life.deaths}
         answers = {one.answer for one in life.attempts}
-        fates |= {"acknowledged"} if "ack" in answers else set()
-        fates |= {"auto_acknowledged"} if "none" in answers else set()
+        if "ack" in answers:
+            fates.add("acknowledged")
+        if "none" in answers:
+            fates.add("auto_acknowledged")
         if not all(may_be_forgotten for _, may_be_forgotten in self._endings(life)):
             return fates
         # It may have left without any client seeing it.

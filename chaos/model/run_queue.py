@@ -273,7 +273,8 @@ class QueueRun(Run):
         timers = [time_ms for time_ms, cause in model.timers() if "timeout" not in cause]
         held = [entry for consumer in model.consumers.values() for entry in consumer.held]
         end_ms = now_ms() + duration_ms
-        return any(now_ms() < at < end_ms for at in (*timers, *(one.expires_ms for one in held)))
+        expiries_ms = [one.expires_ms for one in held]
+        return any(now_ms() < at < end_ms for at in (*timers, *expiries_ms))
 
     async def _change_target(self, state: str) -> None:
         model = self._model

@@ -40,7 +40,6 @@ from chaos.model.steps import (
 from chaos.simulation.maintenance import move_leaders
 from chaos.simulation.world import SimulatedCluster, wait_until
 from leveret.amqp import Method, spec
-from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.management.operations.queues import listing
 from leveret.management.operations.table import OperationError
 
@@ -187,7 +186,8 @@ class RaceRun(Run):
         with suppress(Disconnected):
             while True:
                 await client.wait_for(lambda: arrived, "a delivery", math.inf)
-                attempts += (new := [Attempt(one, client.name) for one in arrived])
+                new = [Attempt(one, client.name) for one in arrived]
+                attempts += new
                 arrived.clear()
                 for one in new:
                     life = self._model.lives[one.delivery.id or 0]
@@ -241,7 +241,8 @@ class RaceRun(Run):
                 await self._pause(step)
             case Remove() if step.how != "purge-group" or has_groups:
                 count = await self._remove(step)
-                model.removed_count += 0 if step.how == "move" else count
+                if step.how != "move":
+                    model.removed_count += count
 
     def _cause(self, fault: Fault) -> None:
         world, leader = self._world, self._world.leader(SHARD)
@@ -272,7 +273,9 @@ class RaceRun(Run):
             await trio.sleep_until((model.crashes_ms[-1] + RECOVERY_MS / 2) / 1000)
         groups = {one.group for one in self._steps_of(Pause)}
         undoing: list[Step] = [Pause(one, is_paused=False) for one in sorted(groups, key=str)]
-        for step in undoing + [SetTarget("open")] * bool(model.target_states):
+        if model.target_states:
+            undoing.append(SetTarget("open"))
+        for step in undoing:
             await self._act_as_operator(step)
         for queue in (DEAD_LETTER_QUEUE, MOVED_QUEUE):
             await self._collect(queue)
@@ -307,18 +310,13 @@ class RaceRun(Run):
             if left < fewest:
                 fewest, progress_ms = left, now_ms()
             require(now_ms() < progress_ms + STALL_MS, f"messages stay forever: {left}")
-            await trio.sleep(pause_s := min(pause_s * 2, 5))
+            pause_s = min(pause_s * 2, 5)
+            await trio.sleep(pause_s)
 
     async def _stored_counts(self) -> tuple[int, int]:
         """Return the messages in all replicas, and the bytes in a transient queue."""
         # The replicas also know the dead letters that wait, which no count includes.
-        counts = [
-            queue.live_count
-            for replicas in filter(None, map(self._world.replicas, self._world.nodes))
-            for machine in replicas.machines
-            if isinstance(machine, ShardMachine)
-            for queue in machine.queues.values()
-        ]
+        counts = [queue.live_count for queue in self._world.queue_states()]
         if not self._script.is_durable:
             (row,) = (await self._operate(listing.list_queues, names=[QUEUE])).rows
             return sum(counts), row.message_bytes or 0

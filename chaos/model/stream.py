@@ -129,11 +129,14 @@ class StreamModel:
                 newer_keys if settings.get("stream-compact") else deleted_keys
             )
             if not record.is_gone:
-                most_bytes += (size := message.size + PROPERTIES_BYTES_MAX)
+                size = message.size + PROPERTIES_BYTES_MAX
+                most_bytes += size
                 if message.key and settings.get("stream-compact"):
                     # Even in a burst, a key needs room only for its value, and one for a look-up.
-                    insort(sizes := sizes_by_key.setdefault(message.key, []), size)
-                    most_bytes -= sizes.pop(0) if len(sizes) > 2 else 0
+                    sizes = sizes_by_key.setdefault(message.key, [])
+                    insort(sizes, size)
+                    if len(sizes) > 2:
+                        most_bytes -= sizes.pop(0)
             if not (record.is_doomed or is_obsolete):
                 fewest_bytes += message.size
             is_newest = record is self.records[-1]

@@ -34,7 +34,8 @@ class _Plot(NamedTuple):
 def render_usage_chart(events: Sequence[Event], *, title: str) -> str:
     """Return the chart as SVG. It is empty if the run has no samples."""
     plots = [plot for plot in _build_plots(events) if any(plot.lines.values())]
-    end = max((t for plot in plots for line in plot.lines.values() for t, _ in line), default=1.0)
+    lines = [line for plot in plots for line in plot.lines.values()]
+    end = max((t for line in lines for t, _ in line), default=1.0)
     time_axis = TimeAxis(LEFT_MARGIN, WIDTH - RIGHT_MARGIN, end)
     canvas = SvgCanvas(WIDTH)
     canvas.draw_text(LEFT_MARGIN, 24, title, size=16, weight="bold")
@@ -54,18 +55,12 @@ def _build_plots(events: Sequence[Event]) -> Iterator[_Plot]:
         ("disk", "MiB", "disk", MIB),
         ("descriptors", "", "descriptors", 1),
     ):
-        yield _Plot(
-            title,
-            unit,
-            {
-                f"node {node}": [
-                    (level.t, getattr(level, name) / divisor)
-                    for level in samples
-                    if level.node == node
-                ]
-                for node in nodes
-            },
-        )
+        lines = {}
+        for node in nodes:
+            lines[f"node {node}"] = [
+                (level.t, getattr(level, name) / divisor) for level in samples if level.node == node
+            ]
+        yield _Plot(title, unit, lines)
     yield _Plot("confirm, half of them", "ms", {"": _median_confirm_latencies(events)})
     recovered = [
         (event.t, event.after_s)
@@ -84,7 +79,11 @@ def _median_confirm_latencies(events: Sequence[Event]) -> Series:
         elif isinstance(event, Outcome) and event.id in sent:
             latencies_ms.append((event.t, 1000 * (event.t - sent.pop(event.id))))
     buckets = groupby(latencies_ms, key=lambda pair: int(pair[0] // BUCKET_S))
-    return [((n + 0.5) * BUCKET_S, median(ms for _, ms in pairs)) for n, pairs in buckets]
+    medians = []
+    for number, pairs in buckets:
+        middle_s = (number + 0.5) * BUCKET_S
+        medians.append((middle_s, median(ms for _, ms in pairs)))
+    return medians
 
 
 def _draw_plot(canvas: SvgCanvas, plot: _Plot, y: int, time_axis: TimeAxis) -> None:

@@ -26,7 +26,8 @@ async def change_addresses(world: SimulatedCluster, history: History) -> list[st
     hosts = [world.hosts[node] for node in rng.sample(world.nodes, len(world.nodes))]
     moved = hosts[rng.choice((0, rng.randrange(len(hosts)))) :]
     free = [host.address for host in moved]
-    free += [f"127.0.8.{host.node_id}" for host in moved] if rng.random() < 0.7 else []
+    if rng.random() < 0.7:
+        free += [f"127.0.8.{host.node_id}" for host in moved]
     addresses = rng.sample(free, len(moved))
     for address in free:
         if address not in addresses and rng.random() < 0.5:

@@ -329,8 +329,9 @@ class Amqp10Clients(SimulatedClients):
                 if not self.is_draining and rng.random() < 0.1:
                     unsettled[performative.delivery_tag] = state.to_described()
                 else:
+                    first = performative.delivery_id or 0
                     await client.send_frame(
-                        p.Disposition(True, performative.delivery_id or 0, None, True, state)
+                        p.Disposition(role=True, first=first, settled=True, state=state)
                     )
             if unsettled or rng.random() < 0.5:
                 raise ConnectionLost("it left without a word")
@@ -346,7 +347,10 @@ class Amqp10Clients(SimulatedClients):
         """
         if not self.is_draining and rng.random() < 0.1:
             note: dict[object, object] = {Symbol("x-opt-by"): session}
-            return rng.choice((p.Released(), p.Modified(True, False, note)))
+            modified = p.Modified(
+                delivery_failed=True, undeliverable_here=False, message_annotations=note
+            )
+            return rng.choice((p.Released(), modified))
         id_, is_first = (
             parse_body(self.run_id, queue, message[_DATA_SECTION]),
             message[_HEADER_SECTION][3],
@@ -364,7 +368,9 @@ class Amqp10Clients(SimulatedClients):
             sender.properties = paired
             await client.send_frame(sender)
             await client.send_frame(
-                p.Attach("", 1, True, source=p.Source(MANAGEMENT_ADDRESS), properties=paired)
+                p.Attach(
+                    "", handle=1, role=True, source=p.Source(MANAGEMENT_ADDRESS), properties=paired
+                )
             )
             await client.send_flow(1, 0, 1_000)
             await client.expect(p.Flow)
@@ -393,4 +399,4 @@ class Amqp10Clients(SimulatedClients):
 
 
 def _make_sender_attach(address: str | None) -> p.Attach:
-    return p.Attach("", 0, False, target=p.Target(address), initial_delivery_count=0)
+    return p.Attach("", handle=0, role=False, target=p.Target(address), initial_delivery_count=0)

@@ -138,7 +138,8 @@ def sim(
         for name, value in (("faults", faults), ("nodes", nodes), ("mutation", mutation))
         if value
     )
-    options += " --amqp10" if amqp10 else ""
+    if amqp10:
+        options += " --amqp10"
     for summary in failed:
         print(f"replay: python -m chaos sim --seed {summary.seed}{options} --trace")
     is_pass = not failed and total["faults"] > 0

@@ -86,7 +86,8 @@ async def _roll_back(
         world.allow_start(node)
         await trio.sleep(1.5)
         stop(node)
-    for nodes, pause_s in (witnesses, 1), ([node], 4 * (witnesses is lagging)), (rest, 0):
+    copy_pause_s = 4 if witnesses is lagging else 0
+    for nodes, pause_s in (witnesses, 1), ([node], copy_pause_s), (rest, 0):
         for one in nodes:
             world.allow_start(one)
         await trio.sleep(pause_s)

@@ -66,10 +66,11 @@ class DelayScenario:
 
     def __str__(self) -> str:
         times = self.timings.consensus
+        suffix = " no-lease-waits" if self.skips_lease_waits else ""
         return (
             f"{self.kind} heartbeat={times.heartbeat_s:.3g} quorum={times.quorum_timeout_s:.3g}"
             f" election={times.election_timeout_min_s:.3g}-{times.election_timeout_max_s:.3g}"
-            f" lost={self.timings.node.lost_after_s:g}{' no-lease-waits' * self.skips_lease_waits}"
+            f" lost={self.timings.node.lost_after_s:g}{suffix}"
         )
 
 

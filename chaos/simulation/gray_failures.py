@@ -159,7 +159,11 @@ class _GrayFailure:
     def _current_terms(self) -> list[int]:
         world = self._world
         running = [replicas for node in world.nodes if (replicas := world.replicas(node))]
-        return [max(one.groups[n].term for one in running) for n in range(world.group_count)]
+        highest = []
+        for group in range(world.group_count):
+            terms = [one.groups[group].term for one in running]
+            highest.append(max(terms))
+        return highest
 
     async def _break_link(self, node: NodeId) -> None:
         world, network = self._world, self._world.network

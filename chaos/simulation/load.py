@@ -61,7 +61,8 @@ class RandomSlices(FairQueue):
 
     def ends_slice_early(self) -> bool:
         is_over = self._rng.random() < self._load.slice_end_rate
-        self.spent_s += is_over * SLICE_S
+        if is_over:
+            self.spent_s += SLICE_S
         return is_over
 
     async def serve_others(self) -> None:

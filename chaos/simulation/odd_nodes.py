@@ -56,7 +56,7 @@ class OddScenario:
     is_format_held: bool
 
     def __str__(self) -> str:
-        return self.kind + " format-held" * self.is_format_held
+        return f"{self.kind} format-held" if self.is_format_held else self.kind
 
 
 def generate_odd_scenario(seed: int, kinds: tuple[str, ...]) -> OddScenario | None:
@@ -103,7 +103,8 @@ class OddRun:
             self._recovered_s = began_s + ODD_NODE_RECOVERY_S
             world.trace(f"fault {kind} {self._odd}")
             await self._make_odd(old_disk)
-            await trio.sleep_until(killed_s := self._recovered_s + MEASURE_S)
+            killed_s = self._recovered_s + MEASURE_S
+            await trio.sleep_until(killed_s)
             self._history.add(Fault(began_s, killed_s, kind, (self._odd,)))
             if any(self._compare_waits(killed_s)):  # Shorter waits pass whatever follows.
                 self._kill_odd_node()
@@ -138,7 +139,8 @@ class OddRun:
 
     async def _make_odd(self, old_disk: SimulatedDisk) -> None:
         world, host, rng = self._world, self._host, self._rng
-        match kind := self._scenario.kind:
+        kind = self._scenario.kind
+        match kind:
             case "odd-foreign" | "odd-old-copy":
                 world.kill(self._odd)
                 host.disk, host.disk_count = old_disk, host.disk_count + 1
@@ -160,14 +162,18 @@ class OddRun:
 
     def _delay_links(self) -> None:
         world, rng = self._world, self._rng
-        steps = {"odd-lag-in": [-1], "odd-lag-out": [1]}.get(self._scenario.kind, [-1, 1])
-        delay_s = log_uniform(rng, *ROUND_TRIP_RANGE_S) / len(steps)
+        directions = {"odd-lag-in": ["in"], "odd-lag-out": ["out"]}.get(
+            self._scenario.kind, ["in", "out"]
+        )
+        delay_s = log_uniform(rng, *ROUND_TRIP_RANGE_S) / len(directions)
         lag = Lag(trio.current_time(), math.inf, delay_s, growth=rng.choice((0.3, 0.5, 1.0, 1e6)))
         world.trace(f"fault {lag}")
         for node in self._healthy:
-            for step in steps:
-                source, target = (self._host.address, world.hosts[node].address)[::step]
-                world.network.lags[source, target] = lag
+            healthy = world.hosts[node].address
+            if "in" in directions:
+                world.network.lags[healthy, self._host.address] = lag
+            if "out" in directions:
+                world.network.lags[self._host.address, healthy] = lag
 
     def _kill_odd_node(self) -> None:
         world = self._world
@@ -194,7 +200,8 @@ class OddRun:
 
     @contextmanager
     def _timed(self, request: str) -> Iterator[None]:
-        self._waits.append(wait := _Wait(request, trio.current_time()))
+        wait = _Wait(request, trio.current_time())
+        self._waits.append(wait)
         yield
         wait.end_s = trio.current_time()
 

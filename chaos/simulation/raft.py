@@ -214,7 +214,8 @@ class RaftSimulation(RaftRunState):
                 if found.learners or found.voters != {n: self.desired_members[n] for n in wanted}:
                     return f"{node} has {found} in place of {wanted}"
                 is_member = node in wanted
-                if group.is_remote is is_member or machine.applied_count != length * is_member:
+                expected_count = length if is_member else 0
+                if group.is_remote is is_member or machine.applied_count != expected_count:
                     return f"{node} has {machine.applied_count} of {length} commands"
         return ""
 
@@ -608,7 +609,8 @@ def run_seed(
         seed, guard=guard, fault_window_s=fault_window_s, has_placement=has_placement
     )
     # Without a handler, Python would print each failure a second time, as a traceback.
-    logging.getLogger().addHandler(silent := logging.NullHandler())
+    silent = logging.NullHandler()
+    logging.getLogger().addHandler(silent)
     try:
         world.run()
     except (ConsensusError, StorageError, AssertionError, LookupError) as error:

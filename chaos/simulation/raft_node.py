@@ -166,7 +166,7 @@ class CheckingStateMachine:
         self.applied_count, live = msgpack.unpackb(state)
         self.live_commands = {position: tuple(where) for position, where in live}
         self._run.on_restored(self._node, self._group_id, self.applied_count)
-        self._run.counts["installs"] += self.has_started
+        self._run.counts["installs"] += 1 if self.has_started else 0
 
     def live_entries(self) -> Iterable[int]:
         return sorted({index for index, _, _ in self.live_commands.values()})

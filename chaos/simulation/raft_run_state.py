@@ -78,6 +78,6 @@ class RaftRunState:
     def on_reply(self, group: int, command: bytes, reply: object) -> None:
         """Check that a command has been applied by the time its submitter gets a reply."""
         self.counts["answered"] += 1
-        self.counts["unknown"] += reply is UnknownReply.REPLY
+        self.counts["unknown"] += 1 if reply is UnknownReply.REPLY else 0
         if (group, command) not in self._seen_commands:
             raise SimulationFailed(f"{command!r} of group {group} was answered and not applied")

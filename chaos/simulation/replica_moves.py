@@ -175,6 +175,7 @@ class PlacementChecker:
             used = {machines.get(node) for node in voters}
             if len(used) < min(len(voters), len(set(machines.values()))):
                 yield f"copies of group {number} share a machine: they are on {voters}"
-            most = max(sum(machines.get(node) == one for node in voters) for one in used)
+            voter_machines = [machines.get(node) for node in voters]
+            most = max(map(voter_machines.count, used))
             if len(used) >= REPLICA_COUNT and 2 * most >= len(voters):
                 yield f"group {number} depends on one machine: its voters are {voters}"

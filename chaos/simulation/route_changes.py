@@ -127,7 +127,8 @@ class RouteClients:
             async with trio.open_nursery() as changing:
                 numbers = count()
                 while self._clients.is_publishing:
-                    changing.start_soon(self._change_something, number := next(numbers))
+                    number = next(numbers)
+                    changing.start_soon(self._change_something, number)
                     if number >= 3:  # The first ones must be ready for the first fault.
                         await self._pause()
                 changing.cancel_scope.cancel()
@@ -189,7 +190,9 @@ class RouteClients:
     async def _change_something(self, number: int) -> None:
         changes = [self._add_queue, self._add_second_queue, self._bind_dead_letters]
         changes += [self._bind_through_exchange]
-        changes += [self._remove_policy] * 2 + [self._widen_fanout] * (len(self._fanout_queues) < 3)
+        changes += [self._remove_policy] * 2
+        if len(self._fanout_queues) < 3:
+            changes.append(self._widen_fanout)
         with suppress(ConnectionLost, ChannelClosed, OperationError):
             await self._rng.choice(changes if number else [self._widen_fanout])(number)
 

@@ -49,7 +49,6 @@ from chaos.simulation.upgrades import (
 )
 from chaos.simulation.workload import QUEUES, SINGLE_CONSUMER_QUEUES, STREAM, SimulatedClients
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
-from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.consensus import NEWEST_FORMAT
 from leveret.transport import NodeId
 from leveret.transport.timing import LEASE_S
@@ -592,15 +591,7 @@ def _are_queues_empty(world: SimulatedCluster) -> bool:
 
     Streams are ignored.
     """
-    return not any(
-        queue.live_count
-        for node in world.nodes
-        if (replicas := world.replicas(node)) is not None
-        for machine in replicas.machines
-        if isinstance(machine, ShardMachine)
-        for queue in machine.queues.values()
-        if queue.arrivals is None
-    )
+    return not any(queue.live_count for queue in world.queue_states() if queue.arrivals is None)
 
 
 async def _record_replica_states(world: SimulatedCluster, history: History) -> list[str]:

@@ -164,7 +164,8 @@ class SessionClients:
             may_be_purged = self._unanswered_purges or int(body) < self._purged_below
             if not (body in left or may_be_purged or any(job.is_acked for job in starts)):
                 self._problems.append(f"sessions: message {body!r} was lost")
-            if sum(job.is_finished_in_time for job in starts) + (body in left) > 1:
+            finished_count = sum(job.is_finished_in_time for job in starts)
+            if finished_count > 1 or (finished_count and body in left):
                 self._problems.append(f"sessions: message {body!r} came again after {starts}")
         for body, start_count in self._never_again.items():
             if body in left or len(self._starts[body]) > start_count:

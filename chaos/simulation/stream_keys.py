@@ -21,7 +21,6 @@ from chaos.simulation.workload import CONFIRM_TIMEOUT_S, SimulatedClients
 from chaos.simulation.world import wait_until
 from leveret.amqp import Ack, ContentReceived, Properties, spec
 from leveret.amqp.fields import Table
-from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.stream_keys import (
     DELETE_HEADER,
     END_HEADER,
@@ -228,20 +227,13 @@ class StreamKeyClients:
 
     def _is_only_live_data_stored(self) -> bool:
         world = self._clients.world
-        allowed = {
-            sum(len(stream.history(key, count)) for key in KEYS) + tombstones
-            for stream in self._streams
-            for count in (stream.confirmed_count, len(stream.writes))
-            for tombstones in stream.tombstone_counts(count)
-        }
+        allowed: set[int] = set()
+        for stream in self._streams:
+            for count in (stream.confirmed_count, len(stream.writes)):
+                values = sum(len(stream.history(key, count)) for key in KEYS)
+                allowed.update(values + tombstones for tombstones in stream.tombstone_counts(count))
         return all(
-            queue.live_count in allowed
-            for node in world.nodes
-            if (replicas := world.replicas(node)) is not None
-            for machine in replicas.machines
-            if isinstance(machine, ShardMachine)
-            for queue in machine.queues.values()
-            if queue.keys is not None
+            queue.live_count in allowed for queue in world.queue_states() if queue.keys is not None
         )
 
 

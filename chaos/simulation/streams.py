@@ -29,7 +29,6 @@ from chaos.simulation.workload import BODY_SIZES, CONFIRM_TIMEOUT_S, STREAM, Sim
 from chaos.simulation.world import SimulatedCluster
 from leveret.amqp import ContentReceived, Event, MethodReceived, Properties, spec
 from leveret.amqp.fields import Table
-from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.transport import NodeId
 
 FANOUT_EXCHANGE: Final = "read-too"
@@ -224,18 +223,8 @@ class StreamClients:
 
 def next_stream_offset(world: SimulatedCluster) -> int:
     """Return the offset that the stream's next message will get, according to the replicas."""
-    return max(
-        (
-            queue.next_sequence - 1
-            for node in world.nodes
-            if (replicas := world.replicas(node)) is not None
-            for machine in replicas.machines
-            if isinstance(machine, ShardMachine)
-            for queue in machine.queues.values()
-            if queue.arrivals is not None
-        ),
-        default=0,
-    )
+    streams = [queue for queue in world.queue_states() if queue.arrivals is not None]
+    return max((stream.next_sequence - 1 for stream in streams), default=0)
 
 
 def _choose_start_offset(rng: Random, position: int) -> str | int:

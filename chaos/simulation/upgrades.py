@@ -93,9 +93,9 @@ def check_format_supported(world: SimulatedCluster) -> list[str]:
 
 def agreed_formats(world: SimulatedCluster) -> dict[NodeId, int]:
     """Return the cluster's agreed data format version, as each running node knows it."""
-    return {
-        node: machine.model.format
-        for node in world.nodes
-        if (replicas := world.replicas(node)) is not None
-        and isinstance(machine := replicas.machines[0], CatalogMachine)
-    }
+    formats = {}
+    for node in world.nodes:
+        replicas = world.replicas(node)
+        if replicas is not None and isinstance(replicas.machines[0], CatalogMachine):
+            formats[node] = replicas.machines[0].model.format
+    return formats

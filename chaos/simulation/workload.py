@@ -412,7 +412,8 @@ class Publisher(ConfirmTracker):
         )
         for settled in tags:
             id_ = self._unconfirmed.pop(settled)
-            self.confirmed_count += outcome == "ok"
+            if outcome == "ok":
+                self.confirmed_count += 1
             result = "returned" if outcome == "ok" and id_ in self._returned else outcome
             self._clients.history.add(Outcome(trio.current_time(), id_, result))
 

@@ -40,6 +40,8 @@ from chaos.simulation.network import NetworkConditions, SimulatedNetwork
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess, install_pausable_run_queue
 from leveret.actors import ActorStopped
 from leveret.actors.poller import Selector
+from leveret.broker.queues.replicated.machine import ShardMachine
+from leveret.broker.queues.replicated.state import QueueState
 from leveret.consensus import NEWEST_FORMAT
 from leveret.management.operations.table import OperationError
 from leveret.node.configuration.sections import (
@@ -355,7 +357,8 @@ class SimulatedCluster:
     @property
     def is_awaiting_node_id(self) -> bool:
         """Whether the newest host may still have to get the ID that `add_host` has promised."""
-        host = self.hosts[newest := max(self.hosts)]
+        newest = max(self.hosts)
+        host = self.hosts[newest]
         return bool(host.join_address) and not host.is_retired and not self.replicas(newest)
 
     def add_host(self, via: NodeId) -> NodeId:
@@ -451,6 +454,16 @@ class SimulatedCluster:
         """Return a node's replicas, or None if it isn't running."""
         process = self.hosts[node].process
         return None if process is None or process.is_dead else process.replicas
+
+    def queue_states(self) -> Iterator[QueueState]:
+        """Yield the state of each queue's replica on each running node."""
+        for node in self.nodes:
+            replicas = self.replicas(node)
+            if replicas is None:
+                continue
+            for machine in replicas.machines:
+                if isinstance(machine, ShardMachine):
+                    yield from machine.queues.values()
 
     def leader(self, group: int) -> NodeId | None:
         """Return the node that considers itself the group's leader in the highest term, if any."""

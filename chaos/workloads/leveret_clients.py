@@ -85,11 +85,12 @@ class _PublisherSession:
 
     async def run(self, channel: Channel, routes: tuple[Route, ...]) -> None:
         clients, rng = self._clients, self._rng
+        exchanges = {route.exchange for route in routes}
         publishers = {
             exchange: channel.publisher(
                 exchange=exchange, mandatory=True, on_settled=self._on_settled
             )
-            for exchange in {route.exchange for route in routes}
+            for exchange in exchanges
         }
         until_s = trio.current_time() + rng.uniform(*SESSION_RANGE_S)
         while clients.is_publishing and trio.current_time() < until_s:

@@ -176,8 +176,10 @@ class _Publisher(_TimedConnection):
             tags = [tag for tag in self._unconfirmed if tag <= confirm.delivery_tag]
         for tag in tags:
             id_ = self._unconfirmed.pop(tag)
-            clients.confirms_by_node[self._node] += is_ack
-            outcome = "returned" if id_ in self._returned else "ok" if is_ack else "nack"
+            clients.confirms_by_node[self._node] += 1 if is_ack else 0
+            outcome = "ok" if is_ack else "nack"
+            if id_ in self._returned:
+                outcome = "returned"
             clients.history.add(Outcome(clients.now(), id_, outcome))
 
 

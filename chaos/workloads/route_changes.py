@@ -88,7 +88,8 @@ class _Round:
                 ):
                     try:
                         while message := await channel.get(queue):
-                            owed.discard(id_ := MessageId(*json.loads(message.body)))
+                            id_ = MessageId(*json.loads(message.body))
+                            owed.discard(id_)
                             now, session = self._clients.now(), f"{queue}.{attempt}"
                             self._events.append(
                                 Deliver(now, queue, session, message.redelivered, id_, 0)
