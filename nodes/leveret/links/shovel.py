@@ -226,7 +226,8 @@ class Shovel(Link):
             self._count_rivals_at_s = trio.current_time() + POLL_INTERVAL_S
             async with source.channel(confirms=False) as channel:
                 there = await channel.declare_queue(self._queue, passive=True)
-            self._has_rivals = there.consumer_count > self.is_consuming
+            own_count = 1 if self.is_consuming else 0
+            self._has_rivals = there.consumer_count > own_count
 
     def has_waited(self, message: BaseMessage) -> bool:
         shovel = self._definition

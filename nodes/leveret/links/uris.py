@@ -73,7 +73,9 @@ def has_host(uri: str) -> bool:
 def credentials_in(uri: str) -> Literal["none", "user", "password"]:
     """Return how much of a login a URI has. The client fills in `guest` for the rest."""
     login = split_url(uri).netloc.rpartition("@")[0]
-    return "password" if ":" in login else "user" if login else "none"
+    if ":" in login:
+        return "password"
+    return "user" if login else "none"
 
 
 @lru_cache(maxsize=4_096)  # every list of links, and every new plan, asks about all URIs

@@ -97,11 +97,11 @@ def declare_queue_command(
     return DeclareQueue(
         vhost,
         name,
-        True,
-        False,
-        False,
-        encode_table(arguments),
-        broker.node,
-        broker.boot,
-        0,
+        durable=True,
+        exclusive=False,
+        auto_delete=False,
+        arguments=encode_table(arguments),
+        node=broker.node,
+        boot=broker.boot,
+        owner=0,
     )

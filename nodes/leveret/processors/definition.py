@@ -120,7 +120,7 @@ class ProcessorDefinition(
                 "queue. Messages would loop forever, so choose another queue"
             )
         if self.dest_exchange_key is not None:
-            Template(self.dest_exchange_key)
+            Template(self.dest_exchange_key)  # raises if it is invalid
 
 
 class TransformDefinition(ProcessorDefinition, frozen=True, kw_only=True, tag="transform"):
@@ -135,7 +135,7 @@ class TransformDefinition(ProcessorDefinition, frozen=True, kw_only=True, tag="t
         super().validate()
         for text in (self.body, self.headers):
             if text is not None:
-                Expression(text)
+                Expression(text)  # raises if it is invalid
 
 
 class SplitDefinition(ProcessorDefinition, frozen=True, kw_only=True, tag="split"):
@@ -149,7 +149,7 @@ class SplitDefinition(ProcessorDefinition, frozen=True, kw_only=True, tag="split
     def validate(self) -> None:
         super().validate()
         if self.elements is not None:
-            Expression(self.elements)
+            Expression(self.elements)  # raises if it is invalid
 
 
 class AggregateDefinition(ProcessorDefinition, frozen=True, kw_only=True, tag="aggregate"):
@@ -216,9 +216,9 @@ class WebDefinition(ProcessorDefinition, frozen=True, kw_only=True):
         for name, text in self.request_headers.items():
             if not HEADER_NAME_PATTERN.fullmatch(name) or name.lower() in RESERVED_HEADERS:
                 raise DefinitionError(f"a processor cannot set the request header {name!r}")
-            Template(text)
+            Template(text)  # raises if it is invalid
         if self.request_body is not None:
-            Expression(self.request_body)
+            Expression(self.request_body)  # raises if it is invalid
 
 
 class WebCallDefinition(WebDefinition, frozen=True, kw_only=True, tag="web-call"):
@@ -314,7 +314,7 @@ def split_url(url: str) -> Url:
             f"{url_for_error} has an invalid host name, or a port outside the range 1 to 65535"
         )
     target = url_match["target"].partition("#")[0]
-    Template(target)
+    Template(target)  # raises if it is invalid
     return Url(scheme, host, port, target if target.startswith("/") else f"/{target}")
 
 

@@ -174,15 +174,9 @@ class WebCaller:
         ]
         body = definition.request_body
         self._body_expression = None if body is None else Expression(body)
-        self._growth_factor = 1 + sum(
-            one.growth_factor
-            for one in (
-                self._target_template,
-                self._body_expression,
-                *(text for _, text in self._header_templates),
-            )
-            if one is not None
-        )
+        parts = [self._target_template, self._body_expression]
+        parts += [text for _, text in self._header_templates]
+        self._growth_factor = 1 + sum(one.growth_factor for one in parts if one is not None)
         self._destination = Destination(definition)
         self._cluster_id = cluster_id
         self._now_ms = now_ms

@@ -73,5 +73,6 @@ def _replies(
     request: Request, cursor: str | None, **arguments: object
 ) -> Iterator[Mapping[str, Any]]:
     while cursor is not None:
-        yield (reply := request(cursor=cursor, **arguments))
+        reply = request(cursor=cursor, **arguments)
+        yield reply
         cursor = reply["next"]

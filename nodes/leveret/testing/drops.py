@@ -32,7 +32,8 @@ def check_drops() -> Iterator[DropCheck]:
     Raises:
         AssertionError: at the block's end, if the dropped messages aren't the expected ones.
     """
-    _checks.append(check := DropCheck())
+    check = DropCheck()
+    _checks.append(check)
     try:
         yield check
     finally:
