@@ -17,7 +17,7 @@ from leveret.client import MessageTooLarge, connect
 from leveret.task_protocol.failures import failed_queue_name
 from leveret.tasks import App, chord, group
 from leveret.tasks.execution.runner import exception_to_dict
-from leveret.tasks.protocol.stored_errors import TASK_STATE_SIZE, exception_from_dict
+from leveret.tasks.protocol.stored_errors import TASK_STATE_SIZE, exception_from_dict, public_error
 from leveret.tasks.worker.pools.portable import portable_error
 
 
@@ -51,6 +51,65 @@ def invalid_login():
 
 def received(error):
     return exception_from_dict(json.loads(json.dumps(exception_to_dict(error))))
+
+
+class Database(pydantic.BaseModel):
+    port: int
+    password: pydantic.SecretStr
+
+
+class Masked(str):
+    __slots__ = ()
+
+    def __repr__(self):
+        return "***"
+
+
+@pytest.mark.parametrize(
+    ("given", "is_shown"),
+    [
+        ({"host": "db" * 20, "password": "hunter2", "name": "shop" * 10}, False),
+        ({"password": Masked("hunter2")}, False),
+        ({"password": "hunter2"}, True),
+    ],
+)
+def test_a_validation_error_keeps_an_input_only_if_its_text_shows_it(given, is_shown):
+    with pytest.raises(pydantic.ValidationError) as raised:
+        Database(**given)
+
+    error = received(received(raised.value))
+
+    assert str(raised.value) == str(error)
+    assert is_shown == (given == error.errors()[0]["input"])
+    assert is_shown == ("hunter2" in json.dumps(exception_to_dict(raised.value)))
+    assert is_shown == (b"hunter2" in pickle.dumps(public_error(raised.value)))
+
+
+def library_object(module, name, base=object, **attributes):
+    """Imitate an object of a library that the tests don't install."""
+    value = type(name, (base,), {"__module__": module})()
+    vars(value).update(attributes, _credentials="hunter2")
+    return value
+
+
+def test_the_named_fields_of_libraries_errors_arrive_without_credentials():
+    metadata = ("retry-after", "3"), ("x-token", "hunter2")
+    state = library_object("grpc._channel", "_RPCState", code=5, trailing_metadata=metadata)
+    odata = library_object("azure.core.exceptions", "ODataV4Format", code="Gone")
+    errors = [
+        library_object("grpc._channel", "_InactiveRpcError", OSError, _state=state),
+        library_object("pymongo.errors", "PyMongoError", OSError, _error_labels={"Transient"}),
+        library_object("google.api_core", "NotFound", OSError, _errors=[{"reason": "gone"}]),
+        library_object("azure.core.exceptions", "HttpResponseError", OSError, error=odata),
+    ]
+
+    grpc, mongo, google, azure = (received(received(error)) for error in errors)
+
+    assert (5, metadata[:1]) == (grpc._state.code, grpc._state.trailing_metadata)
+    assert {"Transient"} == mongo._error_labels
+    assert [{"reason": "gone"}] == google._errors
+    assert "Gone" == azure.error.code
+    assert "hunter2" not in json.dumps([exception_to_dict(error) for error in errors])
 
 
 @pytest.mark.parametrize("in_child", [False, True])

@@ -16,7 +16,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from enum import Enum
-from http import HTTPStatus
 from itertools import takewhile
 from pathlib import Path, PurePath
 from types import SimpleNamespace
@@ -25,7 +24,17 @@ from typing import Any, Final
 from leveret.tasks.support import public_data
 from leveret.tasks.support.public_data import DEPTH_MAX, peek, safe_text
 
-from .library_errors import error_attributes, named_fields, request_fields, response_fields
+from . import validation_errors
+from .library_errors import (
+    StoredFields,
+    error_attributes,
+    look_alike_methods,
+    named_fields,
+    request_fields,
+    response_fields,
+    restore_library_objects,
+    status_phrase,
+)
 from .serialization import from_json, json_default
 
 STATE_KEY: Final = "exc_state"
@@ -106,6 +115,7 @@ def add_state(error: BaseException, state: str) -> None:
         ):
             del missing[name]
     _set_attributes(error, missing)
+    restore_library_objects(error)
     _set_cause(error, packed)
 
 
@@ -178,9 +188,8 @@ def _pack_error(error: Exception, depth: int, budget: _Budget) -> dict[str, Any]
         state["hidden"] = hidden
     if hasattr(type(error), "from_exception_data"):  # pydantic's ValidationError
         validation: Any = error
-        lines = validation.errors()
-        if _hides_input(state):
-            lines = [{**line, "input": None} for line in lines]
+        lines = validation_errors.public_lines(validation, budget.text)
+        budget.has_left_out = True  # the error itself holds all inputs
         packed = (
             ["dict", *([key, _pack(value, depth - 2, budget)] for key, value in line.items())]
             for line in budget.take(lines)
@@ -197,11 +206,6 @@ def _pack_args(error: Exception, depth: int, budget: _Budget) -> Iterator[object
         packed = _pack(argument, depth, budget)
         is_foreign = isinstance(packed, str) and not public_data.is_scalar(argument)
         yield budget.cut(public_data.argument_text(error, argument)) if is_foreign else packed
-
-
-def _hides_input(state: dict[str, Any]) -> bool:
-    """Return whether a ValidationError comes from a model with `hide_input_in_errors`."""
-    return "input_value=" not in state["text"]
 
 
 def _pack_members(
@@ -297,7 +301,7 @@ class _Response(SimpleNamespace):
 
 def _status_fields(code: Any) -> dict[str, object]:
     """Return the attributes that httpx and requests derive from a status code."""
-    phrase = next((one.phrase for one in HTTPStatus if one == code), "")
+    phrase = status_phrase(code)
     category = code // 100 if isinstance(code, int) else 0
     return {
         "status_code": code,
@@ -327,7 +331,12 @@ def _find_class(module: str, qualname: str, *, base: type = object) -> Any:
 
 def _look_alike(name: tuple[str, str], bases: tuple[type, ...], text: str) -> Any:
     module, qualname = name
-    members = {"__module__": module, "__qualname__": qualname, "__str__": lambda _: text}
+    members: dict[str, object] = {
+        "__module__": module,
+        "__qualname__": qualname,
+        "__str__": lambda _: text,
+    }
+    members |= look_alike_methods(module)
     return type(qualname.rpartition(".")[2], bases, {**members, "_is_look_alike": True})
 
 
@@ -338,7 +347,8 @@ def _unpack_error(state: dict[str, Any]) -> Exception:
         known = [one for name in names[1:] if (one := _find_class(*name, base=Exception))]
         kind = _look_alike(names[0], tuple(known) or (Exception,), text)
     if hasattr(kind, "from_exception_data"):
-        return _validation_error(kind, state)
+        title, lines = state.get("validation", (text, ["list"]))
+        return validation_errors.from_lines(kind, title, _unpack(lines), text)
     error = _new_error(kind, state)
     if safe_text(error) != text:  # it depends on something that wasn't stored
         error = _new_error(_look_alike(names[0], (kind,), text), state)
@@ -361,6 +371,7 @@ def _new_error(kind: Any, state: dict[str, Any]) -> Exception:
     # Its methods expect the hidden attributes to exist.
     hidden = [name for name in state.get("hidden", ()) if peek(error, name) is None]
     _set_attributes(error, dict.fromkeys(hidden) | state.get("attributes", {}))
+    restore_library_objects(error)
     _set_cause(error, state)
     return error
 
@@ -376,22 +387,6 @@ def _set_attributes(target: object, packed: dict[str, Any]) -> None:
         lists_itself = name == "error_list" and value == ["list", public_data.stand_in(target)]
         with suppress(AttributeError, TypeError):  # read-only
             object.__setattr__(target, name, [target] if lists_itself else _unpack(value))
-
-
-def _validation_error(kind: Any, state: dict[str, Any]) -> Exception:
-    """Rebuild pydantic's ValidationError, which only its own factory can create."""
-    custom_error = sys.modules["pydantic_core"].PydanticCustomError
-    title, packed = state.get("validation", (state["text"], ["list"]))
-    lines = []
-    for line in _unpack(packed):
-        is_known = "url" in line
-        lines.append(
-            line
-            if is_known
-            else {**line, "type": custom_error(line["type"], line["msg"], line.get("ctx"))}
-        )
-    error: Exception = kind.from_exception_data(title, lines, hide_input=_hides_input(state))
-    return error
 
 
 def _unpack(packed: Any) -> Any:
@@ -424,6 +419,6 @@ def _unpack(packed: Any) -> Any:
 def _unpack_object(kind: Any, fields: dict[str, Any]) -> object:
     if hasattr(kind, "model_construct"):
         return kind.model_construct(**{name: _unpack(one) for name, one in fields.items()})
-    value = object.__new__(kind) if dataclasses.is_dataclass(kind) else SimpleNamespace()  # type: ignore[arg-type]
+    value = object.__new__(kind) if dataclasses.is_dataclass(kind) else StoredFields()  # type: ignore[arg-type]
     _set_attributes(value, fields)
     return value

@@ -7,8 +7,11 @@ shows them.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from contextlib import suppress
+import sys
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext, suppress
+from http import HTTPStatus
+from types import SimpleNamespace
 from typing import Any, Final
 from urllib.parse import urlsplit, urlunsplit
 
@@ -26,16 +29,48 @@ _POSTGRES_FIELDS: Final = b"SVCMDHstcdn"
 """The protocol's letters for severity, code, message, detail, hint, and the objects' names."""
 _NAMED_FIELDS: Final[dict[tuple[str, str], tuple[str, ...]]] = {
     ("aiohttp", "ConnectionKey"): ("host", "port", "is_ssl", "ssl"),
+    ("azure", "ODataV4Format"): ("code", "message", "target", "details", "innererror"),
     ("tenacity", "Future"): ("attempt_number",),
     ("tornado", "HTTPResponse"): ("code", "reason"),
     ("yaml", "Mark"): ("name", "index", "line", "column"),
 }
+_PRIVATE_FIELDS: Final[dict[str, tuple[str, ...]]] = {
+    "aiohttp": ("_conn_key",),
+    "google": ("_errors", "_details", "_error_info"),
+    "grpc": ("_code", "_details", "_debug_error_string"),
+    "pymongo": ("_message", "_error_labels"),
+}
+"""By package, the private attributes of its errors that their public methods read."""
+_GRPC_STATUS_FIELDS: Final = "code", "details", "debug_error_string", "cancelled"
+_GRPC_METADATA_FIELDS: Final = "initial_metadata", "trailing_metadata"
+
+
+class StoredFields(SimpleNamespace):
+    """The stored fields of an object. They are kept if its error is stored again."""
+
+    def __repr__(self) -> str:
+        """Show the original's text if it was stored, because an error's text may include it."""
+        return str(vars(self).get("_repr") or SimpleNamespace(**vars(self)))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return SimpleNamespace, (), vars(self)  # a reader may lack this class
+
+
+def _packages(kind: type) -> set[str]:
+    return {base.__module__.partition(".")[0] for base in kind.__mro__}
 
 
 def error_attributes(error: BaseException, text: str) -> tuple[dict[str, Any], list[str]]:
     """Return the attributes to store for an exception with this text, and the others' names."""
     public, hidden = public_attributes(error)
-    packages = {kind.__module__.partition(".")[0] for kind in type(error).__mro__}
+    packages = _packages(type(error))
+    for package, names in _PRIVATE_FIELDS.items():
+        if package in packages:
+            public |= {name: peek(error, name) for name in names if name in hidden}
+    if "grpc" in packages:
+        public |= _grpc_attributes(error, hidden)
+    if "googleapiclient" in packages and "resp" in public:
+        public["resp"] = _headers(public["resp"]) or public["resp"]
     if "_request" in hidden and request_fields(request := peek(error, "_request"), text):
         public["_request"] = request  # httpx's property `request` returns it
     if not issubclass(type(headers := public.get("headers")), dict | None) and _headers(headers):
@@ -55,8 +90,6 @@ def error_attributes(error: BaseException, text: str) -> tuple[dict[str, Any], l
         read = info.get if isinstance(info, dict) else info.error_field
         public["_info"] = {letter: read(letter) for letter in _POSTGRES_FIELDS}  # for `diag`
         public["_encoding"] = peek(error, "_encoding")
-    if "aiohttp" in packages and "_conn_key" in hidden:
-        public["_conn_key"] = peek(error, "_conn_key")  # for `host` and `port`
     # A plural has no text until it gets its number.
     message: Any = public.get("message")
     params = public.get("params")
@@ -68,8 +101,77 @@ def error_attributes(error: BaseException, text: str) -> tuple[dict[str, Any], l
 def named_fields(value: object) -> dict[str, Any]:
     """Return the fields that handlers use of a library's object, if any are known."""
     kind = type(value)
-    names = _NAMED_FIELDS.get((kind.__module__.partition(".")[0], kind.__name__), ())
-    return {name: peek(value, name) for name in names}
+    if kind is StoredFields:
+        return vars(value)
+    if kind.__module__ in {"google.rpc.error_details_pb2", "google.protobuf.duration_pb2"}:
+        return _protobuf_fields(value)
+    for base in kind.__mro__:
+        if names := _NAMED_FIELDS.get((base.__module__.partition(".")[0], base.__name__)):
+            return {name: peek(value, name) for name in names}
+    return {}
+
+
+def _protobuf_fields(message: Any) -> dict[str, Any]:
+    """Return the fields of one of Google's error details. The error's text shows them all."""
+    fields = {field.name: getattr(message, field.name) for field in message.DESCRIPTOR.fields}
+    for name, value in fields.items():
+        if isinstance(value, Mapping):
+            fields[name] = dict(value)
+        elif hasattr(value, "append"):
+            fields[name] = list(value)
+    return fields | {"_repr": repr(message)}
+
+
+def _grpc_attributes(error: BaseException, hidden: list[str]) -> dict[str, Any]:
+    """Return a call's status and metadata. Only the errors of `grpc.aio` hold them directly."""
+    if (state := peek(error, "_state")) is None:
+        names = [f"_{name}" for name in _GRPC_METADATA_FIELDS if f"_{name}" in hidden]
+        return {name: _grpc_metadata(peek(error, name)) for name in names}
+    status = {name: peek(state, name) for name in _GRPC_STATUS_FIELDS}
+    metadata = {name: _grpc_metadata(peek(state, name)) for name in _GRPC_METADATA_FIELDS}
+    return {"_state": StoredFields(**status, **metadata)}
+
+
+def _grpc_metadata(metadata: Any) -> tuple[tuple[str, object], ...]:
+    if "grpc" not in _packages(type(metadata)) and type(metadata) not in {tuple, list}:
+        return ()
+    return tuple((key, value) for key, value in metadata if not _SECRET_HEADER_PATTERN.search(key))
+
+
+def restore_library_objects(error: Any) -> None:
+    """Turn the stored fields of a rebuilt error into the objects that its methods expect."""
+    packages = _packages(type(error))
+    if "grpc" in packages and type(state := peek(error, "_state")) is StoredFields:
+        state.condition = nullcontext()  # the call has ended, and a lock can't be pickled
+        state.condition.wait = None
+    if "grpc" in packages and (aio := sys.modules.get("grpc.aio")):
+        for name in _GRPC_METADATA_FIELDS:
+            if type(pairs := peek(error, f"_{name}")) is tuple:
+                setattr(error, f"_{name}", aio.Metadata(*pairs))
+    httplib2 = sys.modules.get("httplib2")
+    if "googleapiclient" in packages and httplib2 and type(peek(error, "resp")) is dict:
+        error.resp = httplib2.Response(error.resp)
+        error.resp.reason = status_phrase(error.resp.status)
+
+
+def status_phrase(code: object) -> str:
+    """Return the standard text of an HTTP status."""
+    return next((one.phrase for one in HTTPStatus if one == code), "")
+
+
+def look_alike_methods(module: str) -> dict[str, Callable[[Any], object]]:
+    """Return the methods of an error class whose module the program hasn't imported."""
+    if module != "grpc._channel":  # gRPC imports it only when it opens a channel
+        return {}
+
+    def getter(name: str) -> Callable[[Any], object]:
+        def get(error: Any) -> object:
+            value = getattr(error._state, name)
+            return value.decode(errors="replace") if isinstance(value, bytes) else value
+
+        return get
+
+    return {name: getter(name) for name in (*_GRPC_STATUS_FIELDS, *_GRPC_METADATA_FIELDS)}
 
 
 def _aws_response(response: dict[str, Any]) -> dict[str, Any]:

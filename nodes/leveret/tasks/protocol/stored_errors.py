@@ -49,7 +49,7 @@ def stored_args(error: BaseException) -> list[Any]:
 def _stored_argument(argument: object) -> object:
     kinds = {type(part) for part in public_data.non_public_parts(argument)}
     body = serialization.encode(argument, "json").body
-    if issubclass(type(argument), tuple) and not public_data.collection_class(argument):
+    if issubclass(type(argument), tuple | dict) and not public_data.collection_class(argument):
         raise TypeError("JSON would show the items that its `repr` hides")
     if any(issubclass(kind, tuple) or public_data.is_data_class(kind) for kind in kinds):
         argument = public_data.public_copy(argument)  # its JSON has the hidden fields, too

@@ -70,6 +70,8 @@ def collection_class(value: object) -> Any:
         return (
             tuple if getattr(kind.__repr__, "__module__", None) in {None, "collections"} else None
         )
+    if kind.__module__ == "httplib2":  # its response is a dictionary of all headers, with cookies
+        return None
     return next((base for base in (dict, list, set, frozenset) if issubclass(kind, base)), None)
 
 
