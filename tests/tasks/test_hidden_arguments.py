@@ -2,7 +2,9 @@
 
 import json
 import logging
+from typing import Literal
 
+import pydantic
 import pytest
 import trio
 
@@ -89,6 +91,43 @@ async def test_no_argument_is_readable(
     }
     readable = [place for place, content in places.items() if CARD in repr(content)]
     assert ([] if is_hidden else list(places)) == readable
+
+
+class Payment(pydantic.BaseModel):
+    cents: int
+
+
+@pytest.mark.parametrize("is_hidden", [True, False])
+async def test_no_log_line_shows_an_argument(leveret_broker, autojump_clock, caplog, is_hidden):
+    caplog.set_level(logging.INFO, "celery")
+    app = App("shop", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
+    app.conf.task_hide_arguments = is_hidden
+
+    @app.task(name="show", shared=False, bind=True)
+    async def show(self, card):
+        logging.getLogger("celery.task").info("show %r", self.request)
+
+    @app.task(name="replace", shared=False, bind=True)
+    async def replace(self, card):
+        self.replace(show.s(card))
+
+    @app.task(name="convert", shared=False, convert_values=True)
+    async def convert(card: Literal["cash"]):
+        pass
+
+    @app.task(name="validate", shared=False, autoretry_for=[ValueError], max_retries=1)
+    async def validate(card):
+        Payment(cents=card)
+
+    async with worker(app, leveret_broker.url), app.open():
+        await (await replace.send(CARD))
+        for task in convert, validate:
+            with pytest.raises(ValueError, match=CARD):
+                await (await task.send(CARD))
+
+    lines = [caplog.handler.format(record) for record in caplog.records]
+    assert (0 if is_hidden else 5) == sum(CARD in line for line in lines)
+    assert is_hidden != (CARD in repr([vars(record) for record in caplog.records]))
 
 
 def test_a_periodic_task_is_renamed_when_the_settings_are_loaded():

@@ -430,6 +430,8 @@ class Task(RunnableTask[P, R, T]):
     def on_replace(self, sig: Signature) -> None:
         """Called when the task is replaced. If you override it, call the base method."""
         replaced = Replaced(sig)
+        if self.request._hides_arguments:
+            replaced.hide_arguments()
         self._set_next_attempt(replaced)
         raise replaced
 

@@ -7,13 +7,23 @@ Celery's names, for example to keep results out of the log.
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable
+from traceback import format_exception
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from leveret.client.typed_values import ValidationError
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import states
-from leveret.tasks.execution.runner import BlockingTask, TaskResult, run_untraced, tracer_finders
+from leveret.tasks.exceptions import Retry
+from leveret.tasks.execution.runner import (
+    BlockingTask,
+    Replaced,
+    TaskResult,
+    run_untraced,
+    tracer_finders,
+)
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.support.public_data import printable
 
@@ -73,18 +83,22 @@ def log_result(request: Request, task: Any, result: TaskResult) -> None:
     elif result.is_snooze:
         _log_task_event(logger, LOG_SNOOZE, request, when=value.humanize())
     elif result.state == states.RETRY:
-        _log_task_event(logger, LOG_RETRY, request, exc=value)
+        cause = _without_input(request, getattr(value, "exc", None))
+        shown = value if cause is None else Retry(value.message, cause, value.when)
+        _log_task_event(logger, LOG_RETRY, request, exc=shown)
     elif result.is_failure and not isinstance(value, tuple(task.throws)):
         if value.__traceback__ is None and result.traceback:
             value.add_note(result.traceback)  # it was raised in another process
         log_failure(request, "raised unexpected", value, result.traceback)
     else:
+        if isinstance(value, Replaced) and request._hides_arguments:
+            value.hide_arguments()  # one from a child process has been built anew
         _log_task_event(
             logger,
             LOG_FAILURE,
             request,
             description=f"ended in the state {result.state}",
-            exc=value,
+            exc=_without_input(request, value) or value,
         )
 
 
@@ -92,10 +106,30 @@ def log_failure(
     request: Request, description: str, error: BaseException, traceback: str | None
 ) -> None:
     """Log that a task, or a step or run of a workflow, has failed for good."""
+    if (stand_in := _without_input(request, error)) is not None:
+        error = stand_in
+        traceback = "".join(format_exception(stand_in))
     details: dict[str, Any] = {"description": description, "exc": repr(printable(error))}
     _log_task_event(
         logger, LOG_FAILURE, request, logging.ERROR, error, traceback=traceback, **details
     )
+
+
+def _without_input(request: Request, error: Any) -> Exception | None:
+    """Return what to log instead of a validation error, if its text may quote a hidden argument."""
+    if not request._hides_arguments:
+        return None
+    if isinstance(error, ValidationError):
+        paths = [error.field]
+    elif hasattr(type(error), "from_exception_data"):  # pydantic's
+        paths = [str(line["loc"][0]) for line in error.errors() if line["loc"]]
+    else:
+        return None
+    # The rest of a path may be a key of a dictionary.
+    names = ", ".join(dict.fromkeys(re.split(r"[.\[]", path)[0] for path in paths)) or "a value"
+    text = f"{names} is invalid. The reason may quote an argument, so read it in the result"
+    stand_in: Exception = type(type(error).__name__, (Exception,), {})(text)
+    return stand_in.with_traceback(error.__traceback__)
 
 
 class _FailedWork(BlockingTask):

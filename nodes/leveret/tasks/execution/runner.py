@@ -62,6 +62,10 @@ class Replaced(Ignore):
         super().__init__(sig)
         self.sig, self.batch = sig, batch
 
+    def hide_arguments(self) -> None:
+        """Leave only the task's name in this exception's text, which logs show."""
+        self.args = (f"{self.sig.task}(...)",)
+
 
 class TaskKilled(BaseException):
     """Raised in a task to end it. Its hooks don't run, because the worker reports the reason."""

@@ -311,6 +311,14 @@ class Request:
         self.argsrepr, self.kwargsrepr = "(...)", "{...}"
         self._hides_arguments = True
 
+    def __repr__(self) -> str:
+        shown = {one.name: repr(getattr(self, one.name)) for one in fields(self) if one.repr}
+        if self._hides_arguments:
+            names = "args", "kwargs", "callbacks", "errbacks", "chain", "chord"
+            shown |= {name: "..." for name in names if getattr(self, name)}
+        parts = ", ".join(f"{name}={text}" for name, text in shown.items())
+        return f"{type(self).__qualname__}({parts})"
+
     def save_context(self) -> None:
         """Remember the task's context variables for `run_in_saved_context`."""
         self._saved_context = copy_context()

@@ -21,6 +21,8 @@ log = logging.getLogger("leveret.tasks.workflows")
 
 async def report_failure(app: Any, request: Request, what: str, error: BaseException) -> None:
     """Report an error. `what` tells the log's reader which step or run `request` stands for."""
+    if app.conf.task_hide_arguments:
+        request._hide_arguments()
     try:
         info = ExceptionInfo(error, "".join(format_exception(error)))
         trace.log_failure(request, f"({what}) raised unexpected", error, info.traceback)

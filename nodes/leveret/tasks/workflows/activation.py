@@ -536,7 +536,7 @@ class WorkflowActivation:
                 "the workflow run %s has ignored the signal %s. Reason: %s",
                 self._history_queue,
                 report.name,
-                report.body.decode(),
+                "(...)" if self._workflow.app.conf.task_hide_arguments else report.body.decode(),
             )
             if report.step == records.ANSWERED and report.key in self._history.pending_requests:
                 await self._writer.reply(self._history.pending_requests.pop(report.key), error)

@@ -195,6 +195,8 @@ class Attempt:
             self._call_on_trio(self._start_timeouts)
         task = task_for_step(self._app, self._step.name)
         request = Request(task.name, context.key, call.args, call.keywords)
+        if self._app.conf.task_hide_arguments:
+            request._hide_arguments()
         request.retries = self._step.failed_attempts
         request.headers = tenants.to_headers(self._tenant)
         fields = {"task": task, "task_id": context.key, "args": call.args, "kwargs": call.keywords}
