@@ -1,4 +1,4 @@
-"""Under Celery's name, kombu is the installed one, and works with our calls and workers."""
+"""In Celery mode, kombu is the installed one, and works with our calls and workers."""
 
 import subprocess
 import sys

@@ -471,7 +471,7 @@ class _MapSignature(Signature):
         return _MapResults(super().__call__(*args, **kwargs))
 
     def apply_async(self, *args: Any, **options: Any) -> Any:
-        """Send the call. Under Celery's name, it takes the route of the task that it applies."""
+        """Send the call. In Celery mode, it takes the route of the task that it applies."""
         routed = self.clone(route_name=self.kwargs["task"]["task"])
         return Signature.apply_async(routed, *args, **options)
 

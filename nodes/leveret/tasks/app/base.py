@@ -384,7 +384,7 @@ class App(Producer):
         )
 
     def connection(self, url: str | None = None, **options: Any) -> Any:
-        """Return a connection to the app's broker or to `url`. Under Celery's name, it is kombu's.
+        """Return a connection to the app's broker or to `url`. In Celery mode, it is kombu's.
 
         Examples:
             >>> def is_up(app: App) -> bool:

@@ -1,6 +1,6 @@
 """The connections and pools that an app gives to programs. Its own calls don't use them.
 
-Under Celery's name they are the installed kombu's, and otherwise those of `leveret.tasks.kombu`.
+In Celery mode they are the installed kombu's, and otherwise those of `leveret.tasks.kombu`.
 """
 
 from __future__ import annotations

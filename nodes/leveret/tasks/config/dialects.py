@@ -1,4 +1,4 @@
-"""The rules that change when Leveret runs under Celery's name.
+"""The rules that change when Leveret runs in Celery mode.
 
 Read `dialects.current` when you need a rule, because `install_as_celery()` replaces it.
 """

@@ -192,7 +192,7 @@ def _find_idle_option(options: Mapping[str, object], base: type) -> tuple[str, s
 def warn_about_dropped_options(task_name: str, options: Iterable[str]) -> None:
     """Log the options of `app.task(function, ...)`.
 
-    They apply only under Celery's name. Elsewhere, they could rename the steps of open runs.
+    They apply only in Celery mode. Elsewhere, they could rename the steps of open runs.
     """
     for name in options:
         problem = f"has no effect next to the function. Write app.task({name}=...)({task_name})"

@@ -243,7 +243,7 @@ _SERIALIZERS_BY_CONTENT_TYPE: Final[dict[str, Serializer]] = {}
 register_hooks: Final[list[Callable[[Serializer], None]]] = []
 """Functions to call for each new serializer."""
 encode_error: type[TypeError] = TypeError
-"""The error for an unsupported argument of a call. Under Celery's name, it is kombu's too."""
+"""The error for an unsupported argument of a call. In Celery mode, it is kombu's too."""
 
 
 def register(serializer: Serializer) -> None:

@@ -138,7 +138,7 @@ class RunnableTask(Generic[P, R, T]):
     """Whether the arguments and the result are converted to their annotated types.
 
     None converts models, dataclasses, structs and enums. True also checks all other annotations.
-    Under Celery's name, None leaves plain data as it is.
+    In Celery mode, None leaves plain data as it is.
     """
     pydantic: bool = False
     """Validate arguments that are annotated with a model, and serialize a returned model.

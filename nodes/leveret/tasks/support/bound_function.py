@@ -1,4 +1,4 @@
-"""The `__wrapped__` of a bound task under Celery's name."""
+"""The `__wrapped__` of a bound task in Celery mode."""
 
 from __future__ import annotations
 
