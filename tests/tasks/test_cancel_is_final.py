@@ -10,7 +10,7 @@ import trio
 from leveret.broker.queues.leader.sessions import SessionKeeper
 from leveret.client import connect
 from leveret.management.task_services.revocations.store import RevocationStore
-from leveret.management.task_services.workflows import revoked_steps
+from leveret.management.task_services.workflows import revoked_steps, step_revocation
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.result_reader import Report
@@ -215,3 +215,40 @@ def keep_a_failure_after_a_rerun(monkeypatch):
 )
 def test_a_planted_mistake_is_found(monkeypatch, plant, problem):
     assert problem in play(0, [plant(monkeypatch)] * 4).problems
+
+
+async def test_a_node_revokes_all_tasks_of_a_run_after_its_caller_has_left(
+    app, autojump_clock, monkeypatch
+):
+    revoked = []
+
+    async def revoke_slowly(_context, _vhost, request):
+        await trio.sleep(step_revocation.WAIT_S - 1)
+        revoked.extend(request.ids)
+
+    monkeypatch.setattr(step_revocation, "KEYS_MAX", 1)
+    monkeypatch.setattr(step_revocation, "serve_revocations", revoke_slowly)
+
+    @app.task(queue="unread")
+    async def mail():
+        pass
+
+    @app.workflow
+    async def region(flow):
+        await flow.call(mail)
+
+    @app.workflow
+    async def newsletter(flow):
+        await flow.gather(*map(flow.call, [mail, mail, region, region]))
+
+    async with managed() as here:
+        app.conf.broker_url = here.cluster.url
+        async with worker(app, here.cluster.url, queues=["celery"]):
+            run = await newsletter.send()
+            await trio.sleep(5)
+        async with app.open():
+            await run.cancel_async()
+        assert 1 == len(revoked)
+        await trio.sleep(20)
+
+    assert 4 == len(set(revoked))

@@ -65,6 +65,7 @@ from leveret.management.task_services.workflows.cleaner import RunCleaner
 from leveret.management.task_services.workflows.expiry import is_replaceable_run
 from leveret.management.task_services.workflows.revoked_steps import serve_revoked_steps
 from leveret.management.task_services.workflows.run_states import RunStateReader
+from leveret.management.task_services.workflows.step_revocation import serve_step_revocations
 from leveret.management.task_services.workflows.watchdog import RunWatchdog
 from leveret.node.alarms import Alarms
 from leveret.node.auth_backends.chain import AuthChain
@@ -492,6 +493,7 @@ async def _run_broker(
                 nursery.start_soon(context.links.run)
                 nursery.start_soon(RunWatchdog(context).run)
                 nursery.start_soon(RunCleaner(context).run)
+                nursery.start_soon(serve_step_revocations, context)
                 nursery.start_soon(serve_revoked_steps, context)
                 nursery.start_soon(report_when_confirmed, context)
                 if is_managed:

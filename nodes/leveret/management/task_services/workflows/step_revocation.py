@@ -5,12 +5,15 @@ The run's worker does that too. But if it is busy or away, another may start a t
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import suppress
-from typing import Final
+import logging
+from collections import deque
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
+from typing import Final, NamedTuple
 
 import trio
 
+from leveret.actors import paced
 from leveret.amqp.errors import AmqpError
 from leveret.catalog.model import Queue
 from leveret.extensions.revocations import KEYS_MAX, Revoke
@@ -24,34 +27,87 @@ from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 from leveret.transport import Format
 
-TIMEOUT_S: Final = 5.0
+log = logging.getLogger(__name__)
+
+WAIT_S: Final = 5.0
+"""How long a caller waits. The work goes on without it."""
+RUN_TIMEOUT_S: Final = 30.0
+"""How long to wait for the history of one run."""
+BATCH_CHILDREN: Final = 16
+"""How many children are cancelled at once. Their tasks share the requests that revoke them."""
+
+
+class _Child(NamedTuple):
+    run: Queue
+    key: str
+    parent: History
+    parent_name: str
 
 
 async def revoke_steps(context: NodeContext, run: Queue) -> None:
-    """Act on the cancel in a run's history. Whatever fails here is left to the run's worker."""
-    if not context.services.supports_format(Format.RUN_STATES):
-        return
-    with trio.move_on_after(TIMEOUT_S), suppress(OperationError, AmqpError):
-        runs = [(run, await load_history(context, run))]
-        seen = {run.uid}
-        while runs:
-            parent, history = runs.pop()
-            steps = list(_cancelled_steps(history))
-            ids = [key for step, key in steps if step.step == "task"]
-            for start in range(0, len(ids), KEYS_MAX):
-                await serve_revocations(context, run.vhost, Revoke(ids[start : start + KEYS_MAX]))
-            context.runs_with_revocations.add(run.vhost, [parent.name])
-            for step, key in steps:
+    """Have this node act on the cancel in a run's history, and wait briefly for that."""
+    if context.services.supports_format(Format.RUN_STATES):
+        with trio.move_on_after(WAIT_S):
+            await context.step_revocations.add(run).wait()
+
+
+async def serve_step_revocations(context: NodeContext) -> None:
+    """Carry out the requests of `revoke_steps`, until cancelled."""
+    async with trio.open_nursery() as nursery:
+        async for run, is_done in context.step_revocations.requests:
+            nursery.start_soon(_revoke_with_children, context, run, is_done)
+
+
+async def _revoke_with_children(context: NodeContext, root: Queue, is_done: trio.Event) -> None:
+    cancelled: list[tuple[Queue, History]] = []
+    children = deque[_Child]()
+    seen = {root.uid}
+
+    async def cancel(child: _Child) -> None:
+        with _left_to_worker(child.run), trio.fail_after(RUN_TIMEOUT_S):
+            history = await load_history(context, child.run)
+            # Anybody who may write to the parent can name any run as its child.
+            if history.start and history.start.reply_to == child.parent_name:
+                history.add(await _cancel_child(context, child.parent, child.run, child.key))
+                cancelled.append((child.run, history))
+
+    with _left_to_worker(root), trio.fail_after(RUN_TIMEOUT_S):
+        cancelled.append((root, await load_history(context, root)))
+    while cancelled or children:
+        ids: list[str] = []
+        for run, history in cancelled:
+            async for step, key in paced(_cancelled_steps(history)):
+                if step.step == "task":
+                    ids.append(key)
+                    continue
                 name = records.history_queue_name(step.name, step.child or key)
                 child = context.catalog.model.queue(run.vhost, name)
-                if child is None or child.uid in seen or not is_run(context, child):
-                    continue
-                seen.add(child.uid)
-                child_history = await load_history(context, child)
-                # Anybody who may write to the parent can name any run as its child.
-                if child_history.start and child_history.start.reply_to == parent.name:
-                    child_history.add(await _cancel_child(context, history, child, key))
-                    runs.append((child, child_history))
+                if child is not None and child.uid not in seen and is_run(context, child):
+                    seen.add(child.uid)
+                    children.append(_Child(child, key, history, run.name))
+        for start in range(0, len(ids), KEYS_MAX):
+            with _left_to_worker(root):
+                await serve_revocations(context, root.vhost, Revoke(ids[start : start + KEYS_MAX]))
+        context.runs_with_revocations.add(root.vhost, [run.name for run, _ in cancelled])
+        cancelled.clear()
+        async with trio.open_nursery() as nursery:
+            for _ in range(min(len(children), BATCH_CHILDREN)):
+                nursery.start_soon(cancel, children.popleft())
+    is_done.set()
+
+
+@contextmanager
+def _left_to_worker(run: Queue) -> Generator[None]:
+    """Log a failure in the block, so that it stops neither the other runs nor the node."""
+    try:
+        yield
+    except Exception as error:
+        log.warning(
+            "could not revoke the tasks of the cancelled run %s, so its worker will: %r",
+            run.name,
+            error,
+            exc_info=not isinstance(error, OperationError | AmqpError | trio.TooSlowError),
+        )
 
 
 def _cancelled_steps(history: History) -> Iterator[tuple[Record, str]]:
