@@ -48,6 +48,16 @@ def catches(self, path):
         open(path, "a").close()
         time.sleep(60)
 
+def wait_in_hook(task, state, value, id_, args, *_):
+    open(args[0], "a").close()
+    while not task.request.task_context.is_stop_due:
+        time.sleep(0.01)
+    note_hook(task)
+
+@app.task(pool="processes", after_return=wait_in_hook)
+def cleans_up(path):
+    pass
+
 @app.task(pool="processes")
 def dies():
     os._exit(7)
@@ -105,3 +115,11 @@ async def test_limits_hold_for_the_task_and_not_for_its_process(
             while not hooks.read_text():  # noqa: ASYNC110 - as above
                 await trio.sleep(0.01)
             assert "hook" == hooks.read_text()  # only `after_return`
+            hooks.unlink()
+            terminated = await slow_farm.cleans_up.send(str(hooks))
+            while not hooks.exists():  # noqa: ASYNC110 - as above
+                await trio.sleep(0.01)
+            running.registry.revoke([terminated.id], terminate=True)
+            while not hooks.read_text():  # noqa: ASYNC110 - as above
+                await trio.sleep(0.01)
+            assert "hook" == hooks.read_text()  # it had begun, so it has run to its end

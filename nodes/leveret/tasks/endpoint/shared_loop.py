@@ -36,10 +36,14 @@ _loops_by_pid: Final[dict[int, asyncio.AbstractEventLoop]] = {}
 _lock: Final = interruptible_lock()
 
 
-async def run_on_asyncio(function: Callable[[], Awaitable[T]]) -> T:
+async def run_on_asyncio(
+    function: Callable[[], Awaitable[T]], may_cancel: Callable[[], bool] | None = None
+) -> T:
     """Run a coroutine on the shared loop, and return its result. Call this from trio.
 
     Cancellation is passed on. If the coroutine catches it and returns, its result still counts.
+
+    may_cancel: asked in the coroutine's context, just before the cancellation would reach it.
     """
     import asyncio  # noqa: PLC0415 - for programs that use it
 
@@ -57,7 +61,7 @@ async def run_on_asyncio(function: Callable[[], Awaitable[T]]) -> T:
         try:
             await wait_for_job(job.done)
         except BaseException:  # a cancellation, possibly in an exception group
-            dispatcher.cancel(job)
+            dispatcher.cancel(job, may_cancel)
             with trio.move_on_after(CLEANUP_TIMEOUT_S, shield=True):
                 await wait_for_job(job.done)
             if not isinstance(job.outcome, Value):
@@ -144,9 +148,13 @@ class _Dispatcher:
         jobs, self._submitted = self._submitted, []
         self._loop.call_soon_threadsafe(self._start, jobs)
 
-    def cancel(self, job: _Job) -> None:
+    def cancel(self, job: _Job, may_cancel: Callable[[], bool] | None) -> None:
+        def cancel_task() -> None:
+            if job.task and (may_cancel is None or may_cancel()):
+                job.task.cancel()
+
         job.is_cancelled = True
-        self._loop.call_soon_threadsafe(lambda: job.task and job.task.cancel())
+        self._loop.call_soon_threadsafe(cancel_task, context=job.context)
 
     @staticmethod
     def _wake_callers(jobs: list[_Job]) -> None:

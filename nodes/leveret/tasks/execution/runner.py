@@ -39,6 +39,7 @@ from leveret.tasks.runtime import hook_thread
 from leveret.tasks.runtime.async_library import ASYNCIO, TRIO, explain_wrong_library, run_on
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.runnable import RunnableTask
+from leveret.tasks.runtime.termination import is_shielded, may_interrupt
 from leveret.tasks.signature import Signature
 from leveret.tasks.support import hooks
 from leveret.tasks.support.public_data import printable
@@ -199,14 +200,25 @@ def run_untraced(
 ) -> TaskResult:
     """Run a task in the current thread without any tracer. An async one needs `blocking`."""
     started_at, has_begun = time.perf_counter(), False
+    context = request.task_context
     with _CurrentTaskScope(task, request):
         try:
+            if context is not None:
+                is_shielded.set(True)
             _before_run(task, request)
             has_begun = True
             entry = task.entry
             request.is_called_by_worker = entry is task
             args, kwargs = task._convert_arguments(request.args, request.kwargs)
-            value = (blocking or entry)(*args, **kwargs)
+            try:
+                if context is not None:
+                    is_shielded.set(False)
+                    if context.is_stop_due:
+                        raise ThreadStopped
+                value = (blocking or entry)(*args, **kwargs)
+            finally:
+                if context is not None:
+                    is_shielded.set(True)
             if type(value) is CoroutineType and not request.is_eager:
                 _refuse_coroutine(value)
         except BaseException as error:
@@ -242,7 +254,8 @@ async def run_async_task(
     if task.app._lifespan.needs_start:  # an eager call, or a task that is isolated in a process
         await task.app._lifespan.start()
     library = task._choose_async_library(task.app.conf)
-    return await run_on(library, partial(_run_in_current_loop, task, request, library, on_start))
+    run = partial(_run_in_current_loop, task, request, library, on_start)
+    return await run_on(library, run, partial(may_interrupt, request.task_context))
 
 
 async def _run_in_current_loop(

@@ -58,9 +58,11 @@ def choose_library(function: Callable[..., object], setting: str) -> str:
     return library
 
 
-async def run_on(library: str, function: Callable[[], Awaitable[T]]) -> T:
-    """Run an async function on `library`. Call this from trio."""
-    return await (function() if library == TRIO else run_on_asyncio(function))
+async def run_on(
+    library: str, function: Callable[[], Awaitable[T]], may_cancel: Callable[[], bool] | None = None
+) -> T:
+    """Run an async function on `library`. Call this from trio. `may_cancel` is for asyncio."""
+    return await (function() if library == TRIO else run_on_asyncio(function, may_cancel))
 
 
 async def run_async_function(

@@ -626,7 +626,7 @@ class RunnableTask(Generic[P, R, T]):
     def is_terminated(self) -> bool:
         """Return whether the running call was revoked with `terminate`. This asks no broker."""
         context = self.request.task_context
-        return context is not None and bool(context.is_terminated)
+        return context is not None and bool(context.notice_terminate())
 
     def send_event(
         self, type_: str, /, *, retry: object = None, retry_policy: object = None, **fields: Any

@@ -122,12 +122,12 @@ class Attempt:
             context.is_revoked = True
             if not is_step(self.request):
                 self.report_revoked(is_terminated=terminate)
-        if is_running and (not terminate or (claim.is_committed and context.is_building)):
+        if is_running and (not terminate or claim.is_committed):
             return
         if terminate:
             self.terminate_signal = signum
             if context:
-                context.is_terminated = True
+                context.is_terminated = context.is_stop_due = True
         claim.close()
         self.cancel_scope.cancel()
 

@@ -19,8 +19,8 @@ from outcome import acapture, capture
 from leveret.tasks.endpoint.shared_loop import running_loop
 from leveret.tasks.exceptions import WorkerLostError
 from leveret.tasks.execution.runner import ThreadStopped
-from leveret.tasks.results.join_guard import finishing_tasks
 from leveret.tasks.runtime import hook_thread
+from leveret.tasks.runtime.termination import is_shielded, take_stop
 
 from . import follow_ups
 
@@ -46,6 +46,8 @@ class TaskContext:
     """Whether the outcome's hooks run although the worker may have missed a cancel."""
     is_revoked = False
     is_terminated = False
+    is_stop_due = False
+    """Whether the function must not begin, because a terminate came during the hooks before it."""
 
     def __init__(
         self,
@@ -69,13 +71,20 @@ class TaskContext:
         commit = self._commit
         return not self.is_revoked if commit is None else commit(result)
 
+    def notice_terminate(self) -> bool:
+        """Return whether the call is terminated. If so, leave it to the current code to stop."""
+        if is_terminated := self.is_terminated:
+            is_shielded.set(True)
+        return is_terminated
+
     def stop_if_terminated(self, task: Any) -> None:
         """Raise `ThreadStopped` in a terminated task's thread, which nothing else can stop."""
-        if not self.is_terminated or task.request.id in finishing_tasks:  # hooks run to their end
+        if not self.is_terminated:
             return
         is_cancelled = trio.lowlevel.in_trio_run() or running_loop()
         is_cleaning_up = not isinstance(sys.exception(), Exception | None)
-        if not (is_cleaning_up or (is_cancelled if task.is_async else self._is_interrupted)):
+        is_stopped_by_pool = is_cancelled if task.is_async else self._is_interrupted
+        if not (is_cleaning_up or is_stopped_by_pool) and take_stop():
             raise ThreadStopped
 
     def pause(self, task: Any, request: Request, result: TaskResult) -> None:
@@ -109,11 +118,6 @@ class TaskContext:
         return None
 
     # In the event loop
-
-    @property
-    def is_building(self) -> bool:
-        """Whether the task has paused, and its follow-ups are being prepared."""
-        return self.has_paused and not self.is_closed
 
     async def next_call(self, reply: Any) -> Any:
         """Return the next function for the task to call, or None if the task may end.

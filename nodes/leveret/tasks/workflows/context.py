@@ -73,7 +73,10 @@ def current_step() -> StepContext:
 
     def is_aborted() -> bool:
         history = app.AsyncResult(request.id).history if app.has_results else ()
-        return any(state == ABORTED for state, _ in history)
+        has_stop = any(state == ABORTED for state, _ in history)
+        if has_stop and request.task_context is not None:
+            request.task_context.notice_terminate()
+        return has_stop
 
     return StepContext(
         workflow,

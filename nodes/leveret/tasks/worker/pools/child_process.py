@@ -37,6 +37,7 @@ from leveret.tasks.execution.runner import (
 from leveret.tasks.execution.step_errors import PickledByState, is_step
 from leveret.tasks.protocol.message import CustomEvent, Request
 from leveret.tasks.runtime.batches import ItemOutcome
+from leveret.tasks.runtime.termination import is_shielded, take_stop
 from leveret.tasks.support import hooks
 from leveret.tasks.worker import follow_ups
 
@@ -58,6 +59,8 @@ COMMIT_MESSAGE: Final = "commit"
 PAUSE_MESSAGE: Final = "pause"
 REPLY_MESSAGE: Final = "reply"
 RESULT_MESSAGE: Final = "result"
+FINISHING_MESSAGE: Final = "finishing"
+"""Says that a terminated task is ending by itself, and so needs more time."""
 SOFT_LIMIT_SIGNAL: Final = signal.SIGUSR1
 """The signal that raises `SoftTimeLimitExceeded`, as in Celery. Tasks may use SIGALRM."""
 CHANGEABLE_FIELDS: Final = ("children", "added_to_chord", "chain", "callbacks", "errbacks", "chord")
@@ -128,6 +131,9 @@ class _TaskLoop:
     def __init__(self, fd: int, *, calls_errbacks: bool) -> None:
         self.may_lack_hooks = False
         """Whether the next failure should point to the start-up hooks that haven't run here."""
+        self.is_stop_due = False
+        """Whether this process knows that its task is terminated."""
+        self._is_finishing = False
         self._calls_errbacks = calls_errbacks
         self._pipe = ChildPipe(fd, is_blocking=True)
         self._send_lock = interruptible_lock()
@@ -172,7 +178,7 @@ class _TaskLoop:
         self._task_count += 1
         request.report_state = partial(self._report_state, task, request)
         request.task_context = self
-        self.is_in_doubt = False
+        self.is_in_doubt = self.is_stop_due = self._is_finishing = False
         try:
             if task.is_async:
                 return trio.run(run_with_time_limits, task, request, (None, soft_s))
@@ -197,6 +203,37 @@ class _TaskLoop:
         """Whether the worker is ending the task. It writes to the pipe before it sends a signal."""
         return self._pipe.is_readable()
 
+    @property
+    def _has_terminate(self) -> bool:
+        """Like `is_terminated`, but false while the pipe may hold another message."""
+        return self._is_interruptible and self.is_terminated
+
+    def notice_terminate(self) -> bool:
+        """Return whether the task is terminated. If so, leave it to the current code to stop."""
+        if is_terminated := self.is_terminated:
+            is_shielded.set(True)
+            self._ask_for_time()
+        return is_terminated
+
+    def _ask_for_time(self) -> None:
+        """Keep the worker from killing this process, which is about to end its terminated task."""
+
+        def send() -> None:
+            with suppress(OSError):  # the worker has given up
+                self._send(pickle.dumps((FINISHING_MESSAGE, None)))
+
+        self.is_stop_due = True
+        if not self._is_finishing:
+            self._is_finishing = True
+            start_new_thread(send, ())  # a signal may have interrupted another message
+
+    def _take_stop(self) -> bool:
+        """Return whether the signal of a terminate must raise an exception."""
+        if not self.is_stop_due and is_shielded.get():
+            self._ask_for_time()
+        self.is_stop_due = True
+        return take_stop()
+
     def stop_if_terminated(self, task: Any) -> None:
         """Do nothing, because the worker's signal stops the task."""
 
@@ -207,9 +244,9 @@ class _TaskLoop:
             states.FAILURE: (task.on_failure, signals.task_failure),
             states.RETRY: (task.on_retry, signals.task_retry),
         }[result.state]
-        if hooks.is_built_in(hook) and not hook_signal.receivers:
+        if hooks.is_built_in(hook) and not (hook_signal.receivers or self.is_stop_due):
             return True
-        if self.is_terminated:  # the task has caught the signal, and the worker no longer answers
+        if self.notice_terminate():  # the worker no longer answers
             return False
         was_interruptible = self._is_interruptible
         self._is_interruptible = False  # an exception would leave the answer in the pipe
@@ -255,7 +292,7 @@ class _TaskLoop:
                     signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
     def _on_soft_limit(self, *_: object) -> None:
-        if self._is_interruptible:
+        if self._take_stop() if self._has_terminate else self._is_interruptible:
             raise SoftTimeLimitExceeded
 
     def _on_unraisable(self, previous_hook: Callable[[Any], object], unraisable: Any) -> None:
@@ -274,7 +311,7 @@ class _TaskLoop:
 
     def _on_stop_signal(self, *_: object) -> None:
         """End the task if the worker sent the signal."""
-        if self._is_interruptible and self.is_terminated:
+        if self._has_terminate and self._take_stop():
             raise TaskKilled
 
     def _leave_after_fork(self) -> None:

@@ -36,6 +36,7 @@ from leveret.tasks.execution.runner import (
     run_with_time_limits,
 )
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.runtime.termination import may_interrupt
 from leveret.tasks.task import Task
 from leveret.tasks.worker.autoscale import CONCURRENCY_MAX
 
@@ -56,7 +57,9 @@ abandoned at a hard time limit and are still running."""
 
 
 class _RunFunction(Protocol):
-    def __call__(self, function: Callable[[], T], /) -> Awaitable[T]: ...
+    def __call__(
+        self, function: Callable[[], T], may_kill: Callable[[], bool], /
+    ) -> Awaitable[T]: ...
 
 
 class ExecutionPools:
@@ -141,7 +144,7 @@ class ExecutionPools:
         if self._run_function is None:
             await thread_pool.run_sync_in_thread(function, abandon_on_cancel=True)
         else:
-            await self._run_function(function)
+            await self._run_function(function, lambda: True)
 
     def enforced_limits(self, task: Task[..., Any, Any], limits: TimeLimits) -> TimeLimits:
         """Return those of a task's time limits that its pool enforces."""
@@ -261,7 +264,7 @@ class ExecutionPools:
 
         if self._run_function is not None:
             with trio.move_on_after(limits[0] or float("inf")):
-                return await self._run_function(call)
+                return await self._run_function(call, partial(may_interrupt, request.task_context))
         elif in_time := await self._run_in_thread(call, limits):
             return in_time
         return await fail_abandoned_task(task, request, TimeLimitExceeded(limits[0]))

@@ -130,8 +130,11 @@ def _adapted_namespaces() -> Iterator[dict[str, Any]]:
     yield threads.RunSync.__init__.__globals__
 
 
-async def run_in_greenlet(function: Callable[[], T]) -> T:
-    """Run a function in a new greenlet. Cancellation raises `TaskKilled` in it."""
+async def run_in_greenlet(function: Callable[[], T], may_kill: Callable[[], bool]) -> T:
+    """Run a function in a new greenlet. Cancellation raises `TaskKilled` in it.
+
+    may_kill: asked in the function's context, just before that.
+    """
     token, has_finished = trio.lowlevel.current_trio_token(), trio.Event()
 
     def run() -> Outcome[T]:
@@ -142,11 +145,15 @@ async def run_in_greenlet(function: Callable[[], T]) -> T:
             with suppress(trio.RunFinishedError):
                 token.run_sync_soon(has_finished.set)
 
+    def kill() -> None:
+        if greenlet.gr_context is None or greenlet.gr_context.copy().run(may_kill):
+            greenlet.throw(TaskKilled)
+
     greenlet = sys.modules["gevent"].spawn(run)
     try:
         await has_finished.wait()
     except trio.Cancelled:
-        greenlet.kill(TaskKilled, block=False)
+        greenlet.parent.loop.run_callback(kill)  # only the hub may switch to another greenlet
         raise
     value: T = greenlet.get().unwrap()
     return value

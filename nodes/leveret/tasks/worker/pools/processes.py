@@ -32,6 +32,7 @@ from .child_pipe import ChildPipe
 from .child_process import (
     CHANGEABLE_FIELDS,
     COMMIT_MESSAGE,
+    FINISHING_MESSAGE,
     LOG_MESSAGE,
     REPLY_MESSAGE,
     RESULT_MESSAGE,
@@ -51,6 +52,8 @@ EXIT_TIMEOUT_S: Final = 2.0
 EXIT_POLL_INTERVAL_S: Final = 0.01
 TERMINATE_TIMEOUT_S: Final = 1.0
 """How long a terminated task may clean up before its process is killed."""
+FINISH_TIMEOUT_S: Final = 30.0
+"""The same for a task that runs its hooks, or has noticed the terminate by itself."""
 
 
 def describe_exit(code: int | None) -> str:
@@ -88,6 +91,8 @@ class _ChildProcess:
             elif kind == COMMIT_MESSAGE and request is not None:
                 answer = request.task_context.commit(), request.task_context.is_in_doubt
                 await self.pipe.send_async(pickle.dumps(answer))
+            elif kind == FINISHING_MESSAGE and request is not None:
+                continue  # a task's thread has taken our answer in the pipe for a terminate
             elif kind != STATE_MESSAGE:
                 return kind, payload
             elif request is not None and request.report_state is not None:
@@ -139,10 +144,14 @@ class _ChildProcess:
 
     async def terminate(self, number: int) -> None:
         """Send a signal that should end the running task, and wait briefly for that."""
-        with trio.move_on_after(TERMINATE_TIMEOUT_S, shield=True), suppress(EOFError, OSError):
+        scope = trio.move_on_after(TERMINATE_TIMEOUT_S, shield=True)
+        with scope, suppress(EOFError, OSError):
             await self.pipe.send_async(b"")  # shows that the signal isn't for the process group
             self.send_signal(number)
-            await self.receive_reply()
+            kind, _ = await self.receive_reply()
+            if kind == FINISHING_MESSAGE:
+                scope.deadline = trio.current_time() + FINISH_TIMEOUT_S
+                await self.receive_reply()
 
     def worker_lost_error(self) -> WorkerLostError:
         """Return an error that describes how the child died."""

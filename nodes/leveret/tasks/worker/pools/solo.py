@@ -32,7 +32,8 @@ class MainThreadRunner:
     def __init__(self) -> None:
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = SimpleQueue()
         self._running: Future[Any] | None = None
-        self._cancelled: Future[Any] | None = None
+        self._may_kill: dict[Future[Any] | None, Callable[[], bool]] = {}
+        """Has the job that was cancelled last while it ran."""
 
     def serve(self, main: Callable[[], Awaitable[None]]) -> None:
         """Run `main` in an event loop in a new thread, and run its functions until it ends."""
@@ -52,19 +53,23 @@ class MainThreadRunner:
                 self._running = None
         outcomes[0].unwrap()
 
-    async def run(self, function: Callable[[], T]) -> T:
-        """Run a function in the main thread. Cancellation raises `TaskKilled` in it."""
+    async def run(self, function: Callable[[], T], may_kill: Callable[[], bool]) -> T:
+        """Run a function in the main thread. Cancellation raises `TaskKilled` in it.
+
+        may_kill: asked in the function's context, just before that.
+        """
         future: Future[Outcome[T]] = Future()
         self._jobs.put((function, future))
         try:
             return (await await_future(future)).unwrap()
         except trio.Cancelled:
             if not future.cancel():
-                self._cancelled = future
+                self._may_kill = {future: may_kill}
                 signal.pthread_kill(threading.main_thread().ident or 0, _INTERRUPT_SIGNAL)
             raise
 
     def _on_interrupt(self, *_: object) -> None:
-        if self._running is not None and self._running is self._cancelled:
+        may_kill = self._may_kill.get(self._running)
+        if may_kill is not None and may_kill():
             self._running = None
             raise TaskKilled
