@@ -92,6 +92,19 @@ def test_a_block_that_opens_too_late_is_closed():
     assert is_closed.wait(60)
 
 
+def test_the_end_of_a_block_gets_only_the_rest_of_the_timeout():
+    limits = []
+
+    @contextmanager
+    def block():
+        yield
+        limits.append(waits.time_left(3600))
+
+    with Deadline(60).enter(block):
+        pass
+    assert limits[0] <= 60
+
+
 @contextmanager
 def stalled_app(monkeypatch):
     """Yield an app whose attempts to connect fail after the block, and their time limits."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 import time
 from contextlib import ExitStack
 from datetime import UTC, datetime
@@ -15,7 +16,8 @@ from leveret.client.blocking import connect as connect_blocking
 from leveret.management.http import task_watches
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import REUSABLE_HEADER, TaskMeta
-from leveret.tasks import App
+from leveret.tasks import App, ResultSet
+from leveret.tasks.endpoint import deadlines
 from leveret.tasks.endpoint.result_cache import describe_run, state_message
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.testing.blocking import broker
@@ -129,6 +131,48 @@ def test_a_failure_that_was_read_needs_no_broker(monkeypatch):
             monkeypatch.setattr(app.link, "run_on_idle_channel", None)
 
             assert ("FAILURE", "FAILURE") == (result.state, end_by_get(result))
+
+
+def test_known_failures_share_one_request_and_wait_only_once_for_a_silent_broker(url, monkeypatch):
+    may_answer = threading.Event()
+    asked = []
+    with another_process(url) as app:
+        results = ResultSet([app.AsyncResult(f"known {number}") for number in range(3)], app=app)
+        for result in results:
+            publish(url, result.id, "FAILURE:0")
+        assert 0 == results.completed_count()
+        poll = app.link.poll
+
+        def poll_when_allowed(*ids):
+            asked.append(len(ids))
+            may_answer.wait(60)
+            return poll(*ids)
+
+        async def await_first():
+            await results[0]
+
+        monkeypatch.setattr(app.link, "poll", poll_when_allowed)
+        monkeypatch.setattr(deadlines, "REQUESTS_MIN_S", 60)
+        may_answer.set()
+        publish(url, "known 2", "SUCCESS:9")
+        assert "hay" == results.get(60, propagate=False)[2]
+        assert [3] == asked
+
+        may_answer.clear()
+        monkeypatch.setattr(deadlines, "REQUESTS_MIN_S", 0)
+        try:
+            assert ["FAILURE"] * 4 == [read(results[0]) for read in READERS.values()]
+            assert 1 == results.completed_count()
+            with pytest.raises(ValueError, match="fox"):
+                trio.run(await_first)
+        finally:
+            may_answer.set()
+        app._end_refresher._missed[1].result(60)
+        assert [3, 1] == asked
+
+        monkeypatch.setattr(deadlines, "REQUESTS_MIN_S", 60)
+        publish(url, "known 0", "SUCCESS:9")
+        assert "SUCCESS" == results[0].state
 
 
 def test_celerys_backend_reads_the_end(url):

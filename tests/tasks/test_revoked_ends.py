@@ -12,7 +12,7 @@ import trio
 from leveret.amqp import Properties
 from leveret.client import connect
 from leveret.task_protocol.names import RESULT_STREAM
-from leveret.task_protocol.results import STATE_HEADER
+from leveret.task_protocol.results import STATE_HEADER, TaskMeta
 from leveret.tasks import chord, states
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.revocations import revoke
@@ -241,8 +241,7 @@ def test_only_a_terminate_stops_a_thread(app, leveret_blocking_broker, kind, ter
                     task.progress(row)
                 rows.append(row)
         finally:
-            if kind != "def that asks":
-                task.progress(3)
+            task.progress(3)
             has_ended.set()
 
     async def on_asyncio(task):
@@ -269,6 +268,63 @@ def test_only_a_terminate_stops_a_thread(app, leveret_blocking_broker, kind, ter
         assert 7 == echo.delay(7).get(timeout=60)
 
     assert ([] if terminate else [0, 1, 2]) == rows
+
+
+@pytest.mark.parametrize("place", ["before_start", "asyncio"])
+def test_a_terminate_spares_a_hook_and_a_coroutine_that_has_noticed_it(
+    app, leveret_blocking_broker, place
+):
+    app.conf.broker_url = leveret_blocking_broker.url
+    started = threading.Event()
+    may_go_on = threading.Event()
+    has_ended = threading.Event()
+    calls = []
+
+    def before_start(task, *_):
+        started.set()
+        may_go_on.wait()
+        task.progress(0)
+        calls.append("finished")
+
+    async def notice(task):
+        started.set()
+        may_go_on.wait()  # blocks the loop, so the cancellation can't come first
+        if task.is_terminated():
+            await asyncio.sleep(0.01)
+            await asyncio.to_thread(task.progress, 1)
+            calls.append("finished")
+
+    options = {"name": "load", "bind": True, "after_return": lambda *_: has_ended.set()}
+    if place == "asyncio":
+        load = app.task(**options)(notice)
+    else:
+        load = app.task(before_start=before_start, **options)(lambda _: calls.append("function"))
+
+    with app, worker(app, app.conf.broker_url):
+        try:
+            result = load.delay()
+            started.wait()
+            result.revoke(terminate=True, wait=True, timeout=60, limit=1)
+        finally:
+            may_go_on.set()
+        assert has_ended.wait(60)
+
+    assert ["finished"] == calls
+
+
+def test_a_group_revokes_its_members_before_it_looks_for_their_descendants(app, monkeypatch):
+    requests = []
+
+    def look_up(id_, **_):
+        requests.append(id_)
+        children = [app.AsyncResult("child").as_tuple()] if id_ == "first" else []
+        return TaskMeta(id_, "SUCCESS", children=children)
+
+    monkeypatch.setattr(app, "look_up", look_up)
+    monkeypatch.setattr(app.control, "revoke", lambda ids, **_: requests.append(ids))
+    app.GroupResult("group", [app.AsyncResult("first"), app.AsyncResult("second")]).revoke()
+
+    assert (["first", "second"], ["child"]) == (requests[0], requests[-1])
 
 
 def test_the_reply_to_a_terminate_by_stamp_counts_the_tasks(app, leveret_blocking_broker):

@@ -132,15 +132,23 @@ class Channel(ChannelDeclarations):
             await self._close(core)
 
     async def _close(self, core: ChannelCore) -> None:
-        connection, began_s = self._connection, self._loop.now()
+        began_s = self._loop.now()
         try:
-            with connection._close_scope(), suppress(ClientError):
+            with self._connection._close_scope(), suppress(ClientError):
                 await self._loop.wait_for(core.close())
         finally:
-            if core.error is None:  # the broker hasn't replied yet
-                reply = connection._core.expect_close_ok(core.number)
-                connection._finish_close_later(reply, began_s)
-            core.close_locally()
+            self._close_locally(core, began_s)
+
+    def _close_nowait(self) -> None:
+        if (core := self._core).error is None:
+            core.close()
+            self._close_locally(core, self._loop.now())
+
+    def _close_locally(self, core: ChannelCore, began_s: float) -> None:
+        if core.error is None:  # the broker hasn't replied yet
+            reply = self._connection._core.expect_close_ok(core.number)
+            self._connection._finish_close_later(reply, began_s)
+        core.close_locally()
 
     # Publishing
 

@@ -69,6 +69,11 @@ def open_nowait(channel: Channel) -> None:
     channel._open_nowait()
 
 
+def close_nowait(channel: Channel) -> None:
+    """Close a channel without waiting for the broker's reply."""
+    channel._close_nowait()
+
+
 async def start_consumer(deliveries: Deliveries, *, is_resumable: bool = True) -> None:
     """Start a consumer without `async with`.
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, cast
@@ -243,7 +244,7 @@ class Control:
             unreleased += revocation.unreleased
         options = _with_remaining_time(options, deadline)
         replies = self.broadcast("revoke", arguments, destination=destination, **options)
-        self._release(unreleased)
+        self._release(unreleased, deadline)
         return replies
 
     def revoke_by_stamped_headers(
@@ -270,12 +271,15 @@ class Control:
         replies = self.broadcast(
             "revoke_by_stamped_headers", arguments, destination=destination, **options
         )
-        self._release(revocation.unreleased)
+        self._release(revocation.unreleased, deadline)
         return replies
 
-    def _release(self, keys: Sequence[str]) -> None:
+    def _release(self, keys: Sequence[str], deadline: Deadline) -> None:
         if keys:
-            self.app.link.run_operation(partial(revocations.release, keys=keys))
+            release = partial(revocations.release, keys=keys)
+            rest = Deadline(deadline.remaining_s, min_s=REQUEST_MIN_S)
+            with suppress(BrokerTimeout):  # the calls are revoked, and the release goes on
+                rest.run(partial(self.app.link.run_operation, release))
 
     def terminate(
         self,

@@ -27,7 +27,6 @@ from .endpoint.result_cache import decoded_result, discarded_error
 from .endpoint.updates import Subscription, Update, Updates
 from .exceptions import (
     ImproperlyConfigured,
-    OperationalError,
     TaskRevokedError,
     TimeoutError,  # noqa: A004
 )
@@ -222,7 +221,7 @@ class AsyncResult(ResultBase, Generic[T]):
         if (own_meta := finishing_task_meta(self.id)) is not None:
             return self._value_or_raise(own_meta, propagate=propagate)
         if self.app._has_stale_end(self.id):
-            self.app._refresh_end(self.id, Deadline(timeout))
+            self.app._refresh_end(self.id)
         meta = self.app.replies.meta(self.id)
         if on_message is not None or not meta.is_ready:
             meta = self._wait_blocking(timeout, interval, on_message, on_interval)
@@ -282,8 +281,7 @@ class AsyncResult(ResultBase, Generic[T]):
             return cast("T", None)
         self._check_results_enabled()
         if self.app._has_stale_end(self.id):
-            with suppress(OperationalError):  # The cached end is the best answer then.
-                await self.app._poll_async(self.id)
+            await self.app._refresh_end_async(self.id)
         replies = self.app.replies
         future = replies.when_ready(self.id)
         stop_watching = None
@@ -334,7 +332,8 @@ class AsyncResult(ResultBase, Generic[T]):
 
     def _value_or_raise(self, meta: TaskMeta, *, propagate: bool) -> T:
         if propagate and self.parent is not None:
-            self.parent.maybe_throw()
+            with self._one_refresh():
+                self.parent.maybe_throw()
         value = self._decode(meta)
         if propagate and meta.status in states.PROPAGATE_STATES:
             assert isinstance(value, BaseException)
@@ -365,8 +364,11 @@ class AsyncResult(ResultBase, Generic[T]):
         if self.parent is not None:
             self.parent.forget()
 
-    def _task_ids(self) -> str | list[str]:
-        return self.id
+    def _ids_to_revoke(self) -> Iterator[str | list[str]]:
+        yield self.id
+
+    def _own_ids(self) -> Iterator[str]:
+        yield self.id
 
     def revoke_by_stamped_headers(
         self,
@@ -484,7 +486,8 @@ class ResultSet(ResultBase, Generic[T]):
 
     def ready(self) -> bool:
         """Return whether all tasks have finished."""
-        return all(result.ready() for result in self.results)
+        with self._one_refresh():
+            return all(result.ready() for result in self.results)
 
     def waiting(self) -> bool:
         """Return whether any task hasn't finished."""
@@ -492,11 +495,13 @@ class ResultSet(ResultBase, Generic[T]):
 
     def successful(self) -> bool:
         """Return whether all tasks have succeeded."""
-        return all(result.successful() for result in self.results)
+        with self._one_refresh():
+            return all(result.successful() for result in self.results)
 
     def failed(self) -> bool:
         """Return whether any task has failed."""
-        return any(result.failed() for result in self.results)
+        with self._one_refresh():
+            return any(result.failed() for result in self.results)
 
     def _failed_join_report(self) -> Iterator[AnyResult]:
         """Yield the results of the failed tasks.
@@ -507,7 +512,8 @@ class ResultSet(ResultBase, Generic[T]):
 
     def completed_count(self) -> int:
         """Return how many tasks have succeeded."""
-        return sum(result.successful() for result in self.results)
+        with self._one_refresh():
+            return sum(result.successful() for result in self.results)
 
     def get(
         self,
@@ -541,18 +547,19 @@ class ResultSet(ResultBase, Generic[T]):
                 if self.app.replies.status(later.id) in states.PROPAGATE_STATES:
                     later.maybe_throw()
 
-        for result in self.results:
-            values.append(  # noqa: PERF401 - too long for a comprehension
-                result.get(
-                    deadline.remaining_s,
-                    propagate=propagate,
-                    interval=interval,
-                    on_interval=raise_if_any_failed,
-                    disable_sync_subtasks=disable_sync_subtasks,
-                    callback=callback,
-                    on_message=on_message,
+        with self._one_refresh():
+            for result in self.results:
+                values.append(  # noqa: PERF401 - too long for a comprehension
+                    result.get(
+                        deadline.remaining_s,
+                        propagate=propagate,
+                        interval=interval,
+                        on_interval=raise_if_any_failed,
+                        disable_sync_subtasks=disable_sync_subtasks,
+                        callback=callback,
+                        on_message=on_message,
+                    )
                 )
-            )
         return cast("list[T]", values)
 
     join = join_native = get
@@ -561,7 +568,8 @@ class ResultSet(ResultBase, Generic[T]):
         return self._wait().__await__()
 
     async def _wait(self) -> list[T]:
-        return cast("list[T]", [await result for result in self.results])
+        with self._one_refresh():
+            return cast("list[T]", [await result for result in self.results])
 
     def iterate(self, timeout: float | None = None, *, propagate: bool = True) -> Iterator[T]:
         """Yield the values in the order of the calls. Each gets the whole `timeout`."""
@@ -586,10 +594,11 @@ class ResultSet(ResultBase, Generic[T]):
         propagate: bool = True,  # noqa: FBT001, FBT002 - as in Celery
     ) -> None:
         """Raise the exception of the first task that failed, if any."""
-        if propagate and self.parent is not None:
-            self.parent.maybe_throw()  # the cause, if the members didn't run
-        for result in self.results:
-            result.maybe_throw(propagate=propagate, callback=callback)
+        with self._one_refresh():
+            if propagate and self.parent is not None:
+                self.parent.maybe_throw()  # the cause, if the members didn't run
+            for result in self.results:
+                result.maybe_throw(propagate=propagate, callback=callback)
 
     maybe_reraise = maybe_throw
 
@@ -598,8 +607,23 @@ class ResultSet(ResultBase, Generic[T]):
         for result in self.results:
             result.forget()
 
-    def _task_ids(self) -> str | list[str]:
-        return [node.id for result in self.results for _, node in result.iterdeps()]
+    def _ids_to_revoke(self) -> Iterator[str | list[str]]:
+        # Finding the descendants may take a request for each member, while the others would start.
+        members = dict.fromkeys(self._member_ids())
+        yield list(members)
+        ids = (node.id for result in self.results for _, node in result.iterdeps())
+        if descendants := [id_ for id_ in ids if id_ not in members]:
+            yield descendants
+
+    def _member_ids(self) -> Iterator[str]:
+        for result in self.results:
+            yield result.id
+            if isinstance(result, ResultSet):
+                yield from result._member_ids()
+
+    def _own_ids(self) -> Iterator[str]:
+        for result in self.results:
+            yield from result._ids_with_parents()
 
 
 class GroupResult(ResultSet[T]):

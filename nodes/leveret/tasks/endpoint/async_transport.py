@@ -25,7 +25,13 @@ from leveret.client import (
 from leveret.client.core import stream_keys
 from leveret.client.core.connection import State
 from leveret.client.loops import current_loop
-from leveret.client.lowlevel import ack_nowait, change_watch, connection_core, open_nowait
+from leveret.client.lowlevel import (
+    ack_nowait,
+    change_watch,
+    close_nowait,
+    connection_core,
+    open_nowait,
+)
 from leveret.client.reconnect import Backoff
 from leveret.extensions.key_watches import WATCH_ARGUMENT
 from leveret.task_protocol.names import RESULT_STREAM
@@ -206,6 +212,9 @@ class AsyncTransport:
         open_nowait(channel)
         try:
             return await operation(OperationChannel(channel))
+        except trio.Cancelled:  # on trio, `close` would outlast the caller's timeout
+            close_nowait(channel)
+            raise
         finally:
             await channel.close()
 

@@ -226,6 +226,7 @@ class BlockingTransport:
             try:
                 return run_blocking(operation(OperationChannel(channel)))
             except ClientError as error:
+                _close_after(error, channel)
                 raise self._to_operational_error(error) from error
 
     @contextmanager
@@ -243,8 +244,8 @@ class BlockingTransport:
         except GeneratorExit:  # a generator that has borrowed the channel is no longer needed
             self._give_back(channel, idle)
             raise
-        except BaseException:
-            channel.close()
+        except BaseException as error:
+            _close_after(error, channel)
             raise
         self._give_back(channel, idle)
 
@@ -527,12 +528,12 @@ class BlockingTransport:
                 if message.properties.correlation_id == task_id:
                     yield message
 
-    def poll(self, task_id: str) -> StoredMessages:
+    def poll(self, *task_ids: str) -> StoredMessages:
         """Return what `poll_stored` does. Raise `OperationalError` if the broker is unreachable."""
         return self.run_on_idle_channel(
             partial(
                 poll_stored,
-                keys=[task_id],
+                keys=task_ids,
                 has_index=self.has_stream_index,
                 checked=self.checked_offsets,
             )
@@ -724,6 +725,11 @@ class BlockingTransport:
                 yield stored, receive
         except ClientError as error:
             raise self._to_operational_error(error) from error
+
+
+def _close_after(error: BaseException, channel: Channel) -> None:
+    """Close a channel. After a timeout, don't wait for the broker again."""
+    run_within(0 if isinstance(error, TimedOut) else inf, channel.close)
 
 
 def _results_error(reason: object) -> OperationalError:

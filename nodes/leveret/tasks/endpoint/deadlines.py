@@ -13,12 +13,14 @@ from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar, copy_context
+from functools import partial
 from math import inf
 from typing import Final, TypeVar
 
 import outcome
 
 from leveret.client.blocking.interruptible import InterruptibleFuture, start_thread
+from leveret.client.blocking.waits import run_within
 from leveret.tasks.exceptions import (
     OperationalError,
     TimeoutError,  # noqa: A004 - Celery's name
@@ -33,6 +35,20 @@ _caller_id: Final[ContextVar[int | None]] = ContextVar("leveret_caller_id", defa
 def caller_thread_id() -> int:
     """Return the ID of the thread that is waiting for the current requests."""
     return _caller_id.get() or threading.get_ident()
+
+
+def start_requests(requests: Callable[[], T], done: Future[T]) -> None:
+    """Run `requests` in a new thread, and give `done` their outcome."""
+
+    def run() -> None:
+        try:
+            done.set_result(context.run(requests))
+        except BaseException as error:  # noqa: BLE001 - raised in the caller
+            done.set_exception(error)
+
+    context = copy_context()
+    context.run(_caller_id.set, caller_thread_id())
+    start_thread(threading.Thread(target=run, name="leveret.tasks request", daemon=True))
 
 
 class BrokerTimeout(TimeoutError, OperationalError):
@@ -61,6 +77,10 @@ class Deadline:
         """The rest of the timeout, which may be infinite."""
         return max(self._began_s + self.timeout_s - time.monotonic(), 0)
 
+    @property
+    def _requests_left_s(self) -> float:
+        return max(self._began_s + self._requests_s - time.monotonic(), 0)
+
     def check_caller(self) -> None:
         """Call this before a request that has an effect.
 
@@ -79,16 +99,9 @@ class Deadline:
         if self._requests_s >= threading.TIMEOUT_MAX:
             return requests()
         done: Future[outcome.Outcome[T]] = InterruptibleFuture()
-        context = copy_context()
-        context.run(_caller_id.set, caller_thread_id())
-        thread = threading.Thread(
-            target=lambda: done.set_result(outcome.capture(context.run, requests)),
-            name="leveret.tasks request",
-            daemon=True,
-        )
         try:
-            start_thread(thread)
-            ended = done.result(max(self._began_s + self._requests_s - time.monotonic(), 0))
+            start_requests(partial(outcome.capture, requests), done)
+            ended = done.result(self._requests_left_s)
         except BaseException as error:
             self._has_caller_left = True
             done.add_done_callback(lambda _: undo())
@@ -101,11 +114,17 @@ class Deadline:
 
     @contextmanager
     def enter(self, open_block: Callable[[], AbstractContextManager[T]]) -> Generator[T]:
-        """Like `run`, for a block whose start makes requests."""
+        """Like `run`, for a block whose start and end make requests."""
         stack = ExitStack()
         value = self.run(lambda: stack.enter_context(open_block()), stack.close)
-        with stack:
+        try:
             yield value
+        except BaseException as error:
+            exception = type(error), error, error.__traceback__
+            if not run_within(self._requests_left_s, stack.__exit__, *exception):
+                raise
+        else:
+            run_within(self._requests_left_s, stack.close)
 
 
 NO_DEADLINE: Final = Deadline(None)

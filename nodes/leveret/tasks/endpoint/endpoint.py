@@ -18,7 +18,7 @@ import trio
 from outcome import Error, Outcome
 
 from leveret.client import connect
-from leveret.client.blocking.interruptible import interruptible_lock
+from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
 from leveret.client.blocking.waits import run_within
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.ids import is_celery_address, is_own_id
@@ -26,7 +26,7 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.results import TIMESTAMP_HEADER, TaskMeta
 from leveret.tasks import states
-from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
+from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import serialization
 from leveret.tasks.routing import Routes
 
@@ -34,8 +34,9 @@ from .async_bridge import await_future, run_in_thread
 from .async_transport import AsyncTransport
 from .batch import OutgoingBatch
 from .blocking_transport import BlockingTransport
-from .deadlines import NO_DEADLINE, Deadline
+from .deadlines import NO_DEADLINE, Deadline, start_requests
 from .direct_reply import result_store_wait_s
+from .end_refresh import EndRefresher
 from .result_cache import SAVED, SMALL_RESULT_BYTES_MAX, ResultCache, state_message
 from .result_queue import DELETE_HEADER, ResultQueue, choose_result_queue
 from .result_store import (
@@ -88,6 +89,7 @@ class Endpoint:
         self.main = main
         self.conf = conf
         self.replies = ResultCache()
+        self._end_refresher = EndRefresher(self._has_stale_end)
         self._routes: Routes | None = None
         self.runs_tasks = False
         """Whether this process belongs to a worker, and so must keep going during an alarm."""
@@ -315,7 +317,7 @@ class Endpoint:
         deadline: limits the requests that start a wait.
         """
         if timeout is None and self._has_stale_end(task_id):
-            self._refresh_end(task_id, deadline)
+            self._refresh_end(task_id)
         elif (
             self.has_results
             and not self._receives_states_of(task_id)
@@ -352,12 +354,40 @@ class Endpoint:
         queue = self._consumed_result_queue()
         return queue is not None and queue.is_stream
 
-    def _refresh_end(self, task_id: str, deadline: Deadline) -> None:
+    def _refresh_end(self, task_id: str) -> None:
         """Read a cached end again, unless that would block the app's event loop."""
         transport = self._async_transport
         if transport is None or not transport.background.is_in_loop_thread:
-            with suppress(OperationalError):  # The cached end is the best answer then.
-                self._take_polled(task_id, deadline.run(partial(self.link.poll, task_id)))
+            self._end_refresher.refresh(task_id, self._refresh_in_thread)
+
+    async def _refresh_end_async(self, task_id: str) -> None:
+        """Read a cached end again, in trio or asyncio code."""
+        transport = self._async_transport
+        if transport is None:
+            await self._end_refresher.refresh_async(task_id, self._refresh_in_thread)
+        else:
+            start = partial(self._refresh_in_loop, transport)
+            await self._end_refresher.refresh_async(task_id, start)
+
+    def _refresh_in_thread(self, task_ids: list[str]) -> Future[None]:
+        done: Future[None] = InterruptibleFuture()
+        start_requests(lambda: self._take_refreshed(task_ids, self.link.poll(*task_ids)), done)
+        return done
+
+    def _refresh_in_loop(self, transport: AsyncTransport, task_ids: list[str]) -> Future[None]:
+        async def refresh() -> None:
+            has_index = transport.has_stream_index
+            poll = partial(poll_stored, keys=task_ids, has_index=has_index, checked={})
+            timeout_s = self.conf.task_publish_timeout
+            stored = await transport.run_operation_with_timeout(poll, timeout_s)
+            self._take_refreshed(task_ids, stored)
+
+        return transport.background.submit(refresh)
+
+    def _take_refreshed(self, task_ids: Iterable[str], stored: StoredMessages) -> None:
+        for task_id in task_ids:
+            if self.replies.has_final_state(task_id):  # it may have been forgotten meanwhile
+                self._take_polled(task_id, stored)
 
     async def _poll_async(self, task_id: str) -> TaskMeta:
         """Read a task's current state from the result stream, in trio or asyncio code."""
@@ -406,8 +436,7 @@ class Endpoint:
     ) -> tuple[FollowedTask, Callable[[], None]]:
         """Read a task's current and later states, until the returned function is called."""
         make_listener = partial(FollowedTask, self.replies, self._decode_reply)
-        has_end = self.replies.has_final_state(task_id) and not self._has_stale_end(task_id)
-        is_cached = has_end or self._receives_states_of(task_id)
+        is_cached = self.replies.has_final_state(task_id) or self._receives_states_of(task_id)
         if not (is_task and is_cached):
             return self._watch(task_id, make_listener, -RECENT_STATES, blocks=blocks)
         task = make_listener(task_id)

@@ -81,6 +81,8 @@ class Subscription:
         self._reading: tuple[FollowedTask, Callable[[], None]] | None = None
 
     def next(self, timeout_s: float) -> TaskMeta | None:
+        if self._starts_with_stale_end:
+            self._app._refresh_end(self._key)
         while not isinstance(taken := self._take(blocks=True), TaskMeta):
             if taken is None:
                 self._confirm(self._app.look_up(self._key, is_poll=True) if self._is_task else None)
@@ -93,7 +95,10 @@ class Subscription:
 
     async def next_async(self, timeout_s: float) -> TaskMeta | None:
         loop = current_loop()
-        with loop.cancel_scope(loop.now() + timeout_s):
+        deadline_s = loop.now() + timeout_s
+        if self._starts_with_stale_end:
+            await self._app._refresh_end_async(self._key)
+        with loop.cancel_scope(deadline_s):
             while not isinstance(taken := self._take(blocks=False), TaskMeta):
                 if taken is None:
                     self._confirm(await self._app._poll_async(self._key) if self._is_task else None)
@@ -101,6 +106,10 @@ class Subscription:
                     await await_future(taken)
             return taken
         return None
+
+    @property
+    def _starts_with_stale_end(self) -> bool:
+        return self._reading is None and self._is_task and self._app._has_stale_end(self._key)
 
     def _confirm(self, polled: TaskMeta | None) -> None:
         if (reading := self._reading) is not None:

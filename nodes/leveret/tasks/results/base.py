@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
+from leveret.tasks.endpoint.end_refresh import refreshing_together
 from leveret.tasks.exceptions import TimeoutError  # noqa: A004 - Celery's name
 from leveret.tasks.support.unused_keywords import check_unused
 from leveret.tasks.utils.graph import DependencyGraph
@@ -40,8 +42,23 @@ class ResultBase:
         """The app's result store. Airflow assigns to this attribute."""
         return cast("Any", self.app).backend
 
-    def _task_ids(self) -> str | list[str]:
+    def _ids_to_revoke(self) -> Iterator[str | list[str]]:
+        """Yield the IDs for each request. The next ones are looked up after it."""
         raise NotImplementedError
+
+    def _own_ids(self) -> Iterator[str]:
+        """Yield the ID of this result, or those of its members and their parents."""
+        raise NotImplementedError
+
+    def _ids_with_parents(self) -> Iterator[str]:
+        result: ResultBase | None = self
+        while result is not None:
+            yield from result._own_ids()
+            result = result.parent
+
+    def _one_refresh(self) -> AbstractContextManager[None]:
+        """Return a block in which the known failures of this result share one short wait."""
+        return refreshing_together(self._ids_with_parents)
 
     def revoke(
         self,
@@ -57,7 +74,8 @@ class ResultBase:
         With `wait`, the call waits for the workers' replies.
         """
         control = control_options(connection, signal, timeout, wait=wait)
-        self.app.control.revoke(self._task_ids(), terminate=terminate, **{**control, **options})
+        for ids in self._ids_to_revoke():
+            self.app.control.revoke(ids, terminate=terminate, **{**control, **options})
 
     def iterdeps(self, *_: object, **__: object) -> Iterator[tuple[AnyResult | None, AnyResult]]:
         """Yield this result and its descendants, each with its parent."""

@@ -77,8 +77,9 @@ class ResultWaiter:
         while True:
             with loop.cancel_scope(loop.now() + delay_s):
                 return await self._answer
-            with suppress(OperationalError):
-                await self._app._run_operation_async(self._check_history)
+            if not self._app.replies.has_final_state(self._answer.id):
+                with suppress(OperationalError):
+                    await self._app._run_operation_async(self._check_history)
             delay_s *= CHECK_BACKOFF_FACTOR
 
     async def _check_history(self, channel: OperationChannel) -> None:
