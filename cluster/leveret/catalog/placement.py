@@ -70,7 +70,8 @@ def target_replica_count(
 
     fewest = max(FAULT_TOLERANT_REPLICAS, min(replicas, len(failure_domains(locations, "machine"))))
     # An even count tolerates no more failures than the next lower one.
-    return min((n for n in range(most, fewest - 1, -1) if n % 2 or n in (most, fewest)), key=risks)
+    counts = [n for n in range(most, fewest - 1, -1) if n % 2 == 1 or n in (most, fewest)]
+    return min(counts, key=risks)
 
 
 def place_replicas(
@@ -205,7 +206,10 @@ class _PlacementPlan:
         if self.locations:
             for group, members in self.nodes_by_group.items():
                 cost = self.colocation_cost(members)
-                for source in [n for n in members if any(cost if n in sources else cost[:2])]:
+                # Any member moves to save votes, but only a source moves to separate a pair.
+                has_excess_votes = any(cost[:2])
+                movable = [n for n in members if has_excess_votes or (n in sources and any(cost))]
+                for source in movable:
                     for target in targets:
                         if target not in members and (
                             self.colocation_cost(members, without=source, adding=target) < cost

@@ -114,11 +114,15 @@ class Hello:
         dial, resume = fields.integer("dial"), fields.optional_integer("resume")
         address = fields.address() if fields.optional_integer("port") else None
         seen = fields.optional_integers("seen", count=8)
-        known = (
-            Testimony(seen[0], seen[1], seen[2], bool(seen[3]), Sighting(*seen[4:]))
-            if seen
-            else None
-        )
+        known = None
+        if seen:
+            known = Testimony(
+                node=seen[0],
+                incarnation=seen[1],
+                session_boot=seen[2],
+                is_taken=bool(seen[3]),
+                sighting=Sighting(*seen[4:]),
+            )
         return cls(
             identity,
             dial,

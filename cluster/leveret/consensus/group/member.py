@@ -302,10 +302,9 @@ class RaftMember:
         engine, leader = self.engine, self.engine.leader
         if leader is None or leader == self._node or self._node not in engine.configuration.voters:
             return False
-        is_caught_up = engine.applied_index >= engine.commit_index
-        return is_caught_up and self._send(
-            leader, self.group_id, LeadershipTransferRequest(engine.term)
-        )
+        if engine.applied_index < engine.commit_index:
+            return False
+        return self._send(leader, self.group_id, LeadershipTransferRequest(engine.term))
 
     # Incoming events.
 

@@ -272,9 +272,9 @@ class Replication:
         indexes = self._log.last_index, self.core.commit_index, self.safe_index
         connected, configuration = self._links.connected_members, self._links.configuration
         voters = sum(voter in connected or voter == self._node for voter in configuration.voters)
-        return configuration.is_majority(voters) and all(
-            self.followers[peer].is_up_to_date(*indexes) for peer in connected
-        )
+        if not configuration.is_majority(voters):
+            return False
+        return all(self.followers[peer].is_up_to_date(*indexes) for peer in connected)
 
     def has_active_quorum(self, timeout_s: float) -> bool:
         """Return whether a majority has responded within `timeout_s`."""

@@ -441,9 +441,9 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
         """Return whether this node is the leader or has recently heard from the leader."""
         if self.core.is_leader:
             return True
-        return self.core.leader is not None and self._election_timer.has_recent_leader_contact(
-            self.core.now_s
-        )
+        if self.core.leader is None:
+            return False
+        return self._election_timer.has_recent_leader_contact(self.core.now_s)
 
     def _receive_pre_vote_request(self, peer: NodeId, message: PreVoteRequest) -> None:
         core, last = self.core, self._log.last_index

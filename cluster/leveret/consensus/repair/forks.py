@@ -82,10 +82,14 @@ def watch_for_forks(peers: Peers, logs: Sequence[GroupLog]) -> None:
     def compare(node: NodeId, entry: CommittedEntry) -> None:
         group, index, term, stamp_ms = entry
         own = _mark_at(logs[group], index) if 0 <= group < len(logs) else None
-        if own is None or (own[2] == stamp_ms if own[2] and stamp_ms else own[1] == term):
+        if own is None:
+            return
+        _, own_term, own_stamp_ms = own
+        is_same = own_stamp_ms == stamp_ms if own_stamp_ms and stamp_ms else own_term == term
+        if is_same:
             return
         reason = f"node {node} has replaced the committed entry {index} of group {group}"
-        if 0 < stamp_ms < own[2]:
+        if 0 < stamp_ms < own_stamp_ms:
             peers.send(node, CHANNEL, CommittedEntry(group, *own))
         elif peers.overrule(node, reason) or not stamp_ms:
             return

@@ -89,9 +89,8 @@ class LoadTracker:
         leader = self._get_leader(group)
         if leader is None:
             return True
-        if self._last_sample_at_s - self._first_sample_s < HALF_LIFE_S and is_high_load(
-            self.node_load(leader)
-        ):
+        is_early = self._last_sample_at_s - self._first_sample_s < HALF_LIFE_S
+        if is_early and is_high_load(self.node_load(leader)):
             # It is too early to tell whether this group is the cause of the leader's load.
             return False
         if not self._is_busy(group):

@@ -275,9 +275,9 @@ class LeaderBalancer:
             < self._config.balance_retry_s
         ):
             return False
-        return group_id in self._preferred_leader_overrides or self._loads.may_take_leadership(
-            group_id
-        )
+        if group_id in self._preferred_leader_overrides:
+            return True
+        return self._loads.may_take_leadership(group_id)
 
     def _shed_load(self, now_s: float) -> None:
         """If this node is busy, broadcast its load and transfer a busy group to another node."""

@@ -297,7 +297,9 @@ class Replicas:
         members = self._cluster_members() if members is None else members
         chosen = self._desired_voters(group, members)
         voters = {node: i for node, i in members.items() if node in chosen}
-        learners = {} if group or not voters else {n: members[n] for n in members.keys() - voters}
+        learners = {}
+        if group == 0 and voters:  # Every other node follows the catalog.
+            learners = {node: members[node] for node in members.keys() - voters}
         draining, placement = self.draining_nodes, self._placement(group)
         # If another node can replace a draining node, wait for the catalog to reassign the group.
         if not members.keys() - draining - set(placement or voters):
