@@ -236,7 +236,8 @@ class AuditTrail:
         own, found = self._uncommitted(), dict[tuple[int, int, int], AuditEntry]()
         replaced = {entry for one in own for entry in one.replaced if entry not in one.entries}
         stored = self._catalog.model.audit_trail.values()
-        async for encoded in paced(list(chain(*stored, *(one.entries for one in own)))):
+        unstored = [one.entries for one in own]
+        async for encoded in paced(list(chain(*stored, *unstored))):
             entry = msgspec.msgpack.decode(encoded, type=AuditEntry)
             key = entry.at_ms, entry.number, entry.node
             # A repeated command can bring back an entry that was replaced.

@@ -122,9 +122,8 @@ class DeliveryHandler:
             return  # The consumer was removed, and its `Detach` has already been sent.
         held = consumer.unacked_sequences()
         attach_without_waiting(self._connection, uid, consumer, held, is_unasked=is_unasked)
-        if ack_handler.shared_prefetch is not None and ack_handler.shared_prefetch.is_paused(
-            consumer
-        ):
+        shared_prefetch = ack_handler.shared_prefetch
+        if shared_prefetch is not None and shared_prefetch.is_paused(consumer):
             send_to_queue(
                 self._connection,
                 uid,

@@ -187,10 +187,9 @@ class PrefetchAllocator:
     @property
     def is_waiting_on_grant(self) -> bool:
         """Whether some consumers are waiting while another has slots that it hasn't used."""
-        turns = self._shares.values()
-        return any(consumer_share.granted_count for consumer_share in turns) and any(
-            consumer_share.is_waiting for consumer_share in turns
-        )
+        shares = self._shares.values()
+        has_unused_grant = any(share.granted_count for share in shares)
+        return has_unused_grant and any(share.is_waiting for share in shares)
 
     def rebalance(self) -> Iterator[LocalConsumer]:
         """Grant free slots to waiting consumers.

@@ -112,9 +112,9 @@ def check_properties(
 def any_has_attributes(records: list[bytes]) -> bool:
     """Return whether any of these stored messages may have an expiration, a delay or a group."""
     present, found, *_ = summarize_records(records, CHECKED_MARKERS)
-    return bool(present & CHECKED_PROPERTIES or found) and any(
-        may_have_attributes(Record(record).header) for record in records
-    )
+    if not (present & CHECKED_PROPERTIES or found):
+        return False
+    return any(may_have_attributes(Record(record).header) for record in records)
 
 
 def _extract_cc_keys(header: bytes) -> tuple[bytes, tuple[str, ...]]:

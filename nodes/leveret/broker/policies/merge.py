@@ -75,7 +75,9 @@ def stricter_limit(one: int | None, other: int | None) -> int | None:
     """Return the stricter of two limits. A negative number or None means no limit."""
     if one is None or other is None:
         return other if one is None else one
-    return max(one, other) if one < 0 or other < 0 else min(one, other)
+    if one < 0 or other < 0:
+        return max(one, other)
+    return min(one, other)
 
 
 def _magnitude(value_type: type, value: object) -> float:

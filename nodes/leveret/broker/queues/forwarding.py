@@ -203,9 +203,8 @@ class ForwardingGate:
         count_max, bytes_max = limit
         if count_max is not None:
             count_max -= max(self._sent_count - state.credit, 0)
-        if is_full(state, (count_max, bytes_max), self._sent_bytes + min(sizes)) and all(
-            needs_room(state, kind, now_ms) for kind in kinds_of(batch)
-        ):
+        has_no_room = is_full(state, (count_max, bytes_max), self._sent_bytes + min(sizes))
+        if has_no_room and all(needs_room(state, kind, now_ms) for kind in kinds_of(batch)):
             self._watch_until_ms = now_ms + WATCH_MS
             return True
         self._sent_bytes += sum(sizes[max(state.credit - self._sent_count, 0) :])

@@ -93,7 +93,9 @@ def choice(allowed: Collection[str], problem: str) -> ArgumentCheck:
     """
 
     def check(value: object) -> str | None:
-        return string(value) or (None if value in allowed else problem.replace("{}", str(value)))
+        if error := string(value):
+            return error
+        return None if value in allowed else problem.replace("{}", str(value))
 
     return check
 

@@ -272,9 +272,9 @@ class TraceRecorder:
 
     def should_record_output(self, source: int, output: RawBytes) -> bool:
         """Return whether a message that a processor produced from queue `source` must be traced."""
-        return source in self._always_traced_queues and is_always_traced_message(
-            output, self.always_traced_header_bytes
-        )
+        if source not in self._always_traced_queues:
+            return False
+        return is_always_traced_message(output, self.always_traced_header_bytes)
 
     def propagate_tracing(self, source: int, destination: int) -> None:
         """Mark `destination` as always traced if `source` is, because messages are moving there."""

@@ -75,9 +75,8 @@ def examine(
     declared_kind: _DeclaredKind,
 ) -> list[Queue]:
     """Record a guess in `kinds` if related objects agree. Return the queues that have changed."""
-    if queue.name.startswith(SCHEDULER_PREFIXES) and model.bindings_to(
-        queue.vhost, "queue", queue.name
-    ):
+    has_scheduler_name = queue.name.startswith(SCHEDULER_PREFIXES)
+    if has_scheduler_name and model.bindings_to(queue.vhost, "queue", queue.name):
         return [queue] if kinds.pop(queue.uid, None) else []
     if guess in {"history", "timers"}:
         # A workflow is genuine if it has both kinds of queues, or a worker has declared its

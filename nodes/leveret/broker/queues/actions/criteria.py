@@ -111,9 +111,9 @@ class CriteriaMatcher:
             edited = HeaderEditor(header)
         except AmqpError:
             return False
-        return self._header in edited and _matches_value(
-            edited.get(self._header), self._header_value
-        )
+        if self._header not in edited:
+            return False
+        return _matches_value(edited.get(self._header), self._header_value)
 
     def _has_field(self, body: bytes) -> bool:
         if not all(map(body.__contains__, self._body_needles)):

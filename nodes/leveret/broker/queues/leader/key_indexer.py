@@ -534,9 +534,8 @@ class KeyIndexer:
     def _remove_entry(self, key_hash: int, sequence: int) -> None:
         for added in self._unapplied_batches():
             sequences = added.get(key_hash, [])
-            if (at := bisect_left(sequences, sequence)) < len(sequences) and sequences[
-                at
-            ] == sequence:
+            at = bisect_left(sequences, sequence)
+            if at < len(sequences) and sequences[at] == sequence:
                 del sequences[at]
         location = self._state.locate(sequence)
         self.removing[sequence] = 0 if location is None else location.size

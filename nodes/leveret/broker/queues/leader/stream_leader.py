@@ -359,8 +359,9 @@ class StreamLeader(Leader):
                 self._remove_reader((node, message.consumer))
             case protocol.KnownConsumers():
                 known = set(message.consumers)
-                for key in [k for k in self._readers if k[0] == node and k[1] not in known]:
-                    self._remove_reader(key)
+                for reader_node, number in list(self._readers):
+                    if reader_node == node and number not in known:
+                        self._remove_reader((reader_node, number))
             case protocol.GetCounts():
                 live = self.state.live_count
                 consumers = self._features.traits.count_consumers(len(self._readers), live)

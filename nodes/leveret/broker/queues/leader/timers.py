@@ -121,7 +121,8 @@ class MessageTimers:
         delays, expiries, stop = self._delays, self._expiries, (now_ms + 1) << RANK_SHIFT
         self.is_overdue = False
         for _ in range(count_max):
-            heap = delays if delays and not (expiries and expiries[0] < delays[0]) else expiries
+            is_expiry_next = not delays or (expiries and expiries[0] < delays[0])
+            heap = expiries if is_expiry_next else delays
             if not heap or heap[0] >= stop:
                 return
             sequence = heappop(heap) & SEQUENCE_MASK

@@ -333,10 +333,8 @@ class RemoteTransientLog:
 
     def on_queue_deleted(self) -> None:
         """Complete all pending commands with `GONE`, because the queue was deleted."""
-        pending = [
-            *self._in_doubt_callbacks,
-            *(w.done for w in [*self._sent.values(), *self._unsent]),
-        ]
+        waiting = [*self._sent.values(), *self._unsent]
+        pending = [*self._in_doubt_callbacks, *(one.done for one in waiting)]
         self._in_doubt_callbacks, self._sent, self._unsent = [], {}, []
         for done in pending:
             done(GONE)

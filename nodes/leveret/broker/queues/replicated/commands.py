@@ -745,8 +745,12 @@ def count_requeue(
 
     retry: the delay before their redelivery, or None. It is lengthened by `margin_ms`.
     """
-    wait = () if retry is None else [ms and ms + margin_ms for ms in (retry.min_ms, retry.max_ms)]
-    return CountRequeue(uid, to_bounds(ranges), *wait).encode()
+    if retry is None:
+        return CountRequeue(uid, to_bounds(ranges)).encode()
+    # A bound that is zero or absent gets no margin.
+    min_ms = retry.min_ms + margin_ms if retry.min_ms else retry.min_ms
+    max_ms = retry.max_ms + margin_ms if retry.max_ms else retry.max_ms
+    return CountRequeue(uid, to_bounds(ranges), min_ms, max_ms).encode()
 
 
 def to_bounds(ranges: Iterable[Range]) -> Bounds:
