@@ -150,7 +150,8 @@ def _fail(channel: ChannelState, unacked: UnackedMessage, request: OutcomeReques
 def describe_delivery(channel: ChannelState, query: Table) -> tuple[int, int]:
     """Return whether a reject would dead-letter, and the flags that answer `DEAD_LETTER_QUERY`."""
     tag = query.get("x-delivery-tag")
-    if (unacked := channel.ack_handler.unacked.get(tag) if isinstance(tag, int) else None) is None:
+    unacked = channel.ack_handler.unacked.get(tag) if isinstance(tag, int) else None
+    if unacked is None:
         return _NO_EXCHANGE, 0
     if (features := _queue_features(channel, unacked)) is None:
         return _NO_EXCHANGE, IS_TAKEN_BACK if unacked.uid == REVOKED_UID else 0

@@ -158,7 +158,9 @@ def convert_from_amqp10(payload: bytes) -> ConvertedMessage:
             f"the message's properties and annotations are larger than {HEADER_BYTES_MAX} bytes",
         )
     head = payload[:head_end]
-    sizes = b"" if is_encoded or len(body) == 1 else encode(Array(UInt(len(one)) for one in body))
+    sizes = b""
+    if not is_encoded and len(body) != 1:
+        sizes = encode(Array(UInt(len(one)) for one in body))
     is_small = len(head) + len(sizes) + len(footer) <= CACHED_HEADER_BYTES_MAX
     encoded_properties, named = (_convert_head if is_small else _convert_head.__wrapped__)(
         head, is_encoded, sizes, footer

@@ -231,9 +231,9 @@ class PublishEncoder:
                 if options.identifiers:
                     values[Property.SUBSCRIPTION_IDENTIFIER] = options.identifiers
                 encoded_properties = encode_properties(values)
-        size = (
-            len(options.topic) + len(encoded_properties) + len(record) - body_at + (2 if qos else 0)
-        )
+        size = len(options.topic) + len(encoded_properties) + len(record) - body_at
+        if qos:
+            size += 2  # the packet identifier
         is_outdated = attributes.retain and deliveries.retained_order.is_outdated(
             route, attributes.retain, attributes.publisher, record[body_at:]
         )

@@ -235,7 +235,8 @@ def _parse_properties(encoded_properties: bytes) -> MqttAttributes:
     elif isinstance(correlation, bytes) and len(correlation) <= FIELD_BYTES_MAX:
         props[Property.CORRELATION_DATA] = correlation
     topic = headers.get(RESPONSE_KEY_HEADER)
-    if topic is None and (reply_to := properties.reply_to or "").startswith(_TOPIC_ADDRESS_PREFIX):
+    reply_to = properties.reply_to or ""
+    if topic is None and reply_to.startswith(_TOPIC_ADDRESS_PREFIX):
         topic = unquote(reply_to.removeprefix(_TOPIC_ADDRESS_PREFIX)) or None
     if isinstance(topic, str) and _fits_mqtt_string(topic):
         exact_topic = headers.get(RESPONSE_TOPIC_HEADER)
@@ -278,11 +279,9 @@ def _to_user_properties(headers: Mapping[str, Value]) -> list[tuple[str, str]]:
             count += 1
             text = _header_value_to_text(one)
             # A character takes at most 4 bytes, so a short text always fits.
-            if text is not None and (
-                (size := len(text)) <= FIELD_BYTES_MAX // 4 or _fits_mqtt_string(text)
-            ):
+            if text is not None and (len(text) <= FIELD_BYTES_MAX // 4 or _fits_mqtt_string(text)):
                 user_properties.append((clean_name, _sanitize_string(text)))
-                size_bytes += name_size + size
+                size_bytes += name_size + len(text)
             if count > PROPERTIES_MAX or size_bytes > USER_PROPERTIES_BYTES_MAX:
                 return [
                     (

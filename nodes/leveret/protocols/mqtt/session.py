@@ -428,9 +428,8 @@ class MqttSession:
                     )
             if previous is not None and not subscription.filter.group:
                 old_queue, _ = self._queue_and_tag(request.topic_filter, previous)
-                if old_queue != queue or self._binding_arguments(
-                    previous
-                ) != self._binding_arguments(subscription):
+                old_arguments = self._binding_arguments(previous)
+                if old_queue != queue or old_arguments != self._binding_arguments(subscription):
                     await self._bind(old_queue, previous, is_bind=False)
             self.subscriptions[request.topic_filter] = subscription
         finally:

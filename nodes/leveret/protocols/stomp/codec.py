@@ -192,11 +192,12 @@ def _too_large_error(size: str, size_max: int) -> StompError:
 
 def _check_first_command(prefix: bytes) -> None:
     """Reject a client that speaks another protocol at once, without waiting for a full frame."""
-    if not any(
-        prefix[: len(one)] == one[: len(prefix)] and prefix[len(one) :][:1] in b"\r\n"
-        for one in _CONNECT_COMMANDS
-    ):
-        raise StompError("Illegal command", "You must log in using CONNECT first")
+    for command in _CONNECT_COMMANDS:
+        # The prefix may end within the command. Otherwise, a line break must follow the command.
+        following = prefix[len(command) : len(command) + 1]
+        if command.startswith(prefix[: len(command)]) and following in (b"", b"\r", b"\n"):
+            return
+    raise StompError("Illegal command", "You must log in using CONNECT first")
 
 
 def _negotiate_version(accepted: str) -> str:
