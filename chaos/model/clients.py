@@ -420,7 +420,9 @@ class MqttClient(Client):
     def _split_sized(data: bytes) -> tuple[bytes, bytes] | None:
         """Undo `_sized`, and also return the rest. Return None if the data is incomplete."""
         start = 1 if data[:1] < b"\x80" else 2
-        end = start + sum(byte % 128 << 7 * place for place, byte in enumerate(data[:start]))
+        # Each byte holds seven bits of the size, the lowest first.
+        size = sum((byte & 0x7F) << (7 * place) for place, byte in enumerate(data[:start]))
+        end = start + size
         return (data[start:end], data[end:]) if len(data) >= end else None
 
     async def _log_in(self) -> None:

@@ -46,24 +46,24 @@ def _parse_fault_kinds(text: str) -> tuple[str, ...]:
         raise click.BadParameter(
             f"{', '.join(unknown)}: there is no such fault; there are {', '.join(known)}"
         )
-    if {*kinds} & {*FAULT_KINDS} and {*kinds} & {*maintenance.MAINTENANCE_KINDS}:
+    chosen = set(kinds)
+    if chosen.intersection(FAULT_KINDS) and chosen.intersection(maintenance.MAINTENANCE_KINDS):
         raise click.BadParameter(
             f"{' and '.join(maintenance.MAINTENANCE_KINDS)} allow no repeats, so they run without "
             "other faults"
         )
-    if {*kinds} & {*gray_failures.GRAY_FAILURE_KINDS} and {*kinds} - {
-        *gray_failures.GRAY_FAILURE_KINDS
-    }:
+    gray_kinds = gray_failures.GRAY_FAILURE_KINDS
+    if chosen.intersection(gray_kinds) and chosen.difference(gray_kinds):
         raise click.BadParameter(
-            f"{', '.join(gray_failures.GRAY_FAILURE_KINDS)} must not delay confirms, so they run "
+            f"{', '.join(gray_kinds)} must not delay confirms, so they run "
             "without other faults. To combine faults, use slow-disk and bridge"
         )
-    if {*kinds} & {*DELAY_KINDS} and {*kinds} - {*DELAY_KINDS}:
+    if chosen.intersection(DELAY_KINDS) and chosen.difference(DELAY_KINDS):
         raise click.BadParameter(
             f"{', '.join(DELAY_KINDS)} have their own clients, so they run without other faults. "
             "To combine faults, use lag, half-open and pause"
         )
-    if {*kinds} & {*ODD_KINDS} and {*kinds} - {*ODD_KINDS}:
+    if chosen.intersection(ODD_KINDS) and chosen.difference(ODD_KINDS):
         raise click.BadParameter("an odd node needs healthy peers, so it runs without other faults")
     return kinds
 

@@ -76,13 +76,13 @@ def corrupt_log_entries(world: SimulatedCluster, node: NodeId, rng: Random) -> N
         return
     host.has_bad_disk = True
     logs = [group.member.log for group in replicas.groups]
-    rows = [
-        row
-        for log in logs
-        for index in log.table.indexes
-        if index % len(world.hosts) == node - 1 and index <= log.commit_index
-        if (row := log.locate(index)) is not None and host.disk.has_file(segment_name(row.segment))
-    ]
+    rows = []
+    for log in logs:
+        for index in log.table.indexes:
+            if index % len(world.hosts) == node - 1 and index <= log.commit_index:
+                row = log.locate(index)
+                if row is not None and host.disk.has_file(segment_name(row.segment)):
+                    rows.append(row)
     # Prefer the newest entries, because the node is most likely to read them.
     rows.sort(key=lambda row: (row.segment, row.offset))
     for row in rng.sample(rows[-30:], min(len(rows), rng.randint(1, 8))):

@@ -606,6 +606,7 @@ async def _record_replica_states(world: SimulatedCluster, history: History) -> l
             for number, group in enumerate(replicas.groups)
             if not group.is_remote
         ]  # fmt: skip
+        # The replicas agree if each group has only one state.
         is_equal = len({entry[1:] for entry in found}) == len({entry[1] for entry in found})
         if is_equal or trio.current_time() > until_s:
             break

@@ -188,7 +188,8 @@ async def record_replica_states(clients: ClientContext) -> list[str]:
             states = {
                 (one.group, one.applied_index, one.digest) for groups in reported for one in groups
             }
-            if len(reported) == len(digests) and len(states) == len({state[0] for state in states}):
+            is_one_state_per_group = len(states) == len({group for group, _, _ in states})
+            if len(reported) == len(digests) and is_one_state_per_group:
                 break
             await trio.sleep(0.3)
     missing = []
