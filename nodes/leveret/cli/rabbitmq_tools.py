@@ -304,9 +304,11 @@ def _check(name: str, argument: str, status: dict[str, Any]) -> None:
         raise CheckFailed(f"only {online} of {argument} nodes are online")
     listeners = _listeners(status)
     protocol = _PROTOCOL_ALIASES.get(argument) or argument.rstrip("0123456789-._")
-    if (name == "check_port_listener" and all(port != argument for _, _, port in listeners)) or (
-        name == "check_protocol_listener" and all(one != protocol for one, _, _ in listeners)
-    ):
+    lacks_port = name == "check_port_listener" and all(port != argument for _, _, port in listeners)
+    lacks_protocol = name == "check_protocol_listener" and all(
+        one != protocol for one, _, _ in listeners
+    )
+    if lacks_port or lacks_protocol:
         raise CheckFailed(f"node {status['name']} has no listener for {argument!r}")
 
 

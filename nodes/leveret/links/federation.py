@@ -106,9 +106,8 @@ class QueueLink(FederationLink):
             here: dict[str, Value] = {"uri": self.source_uri, "queue": self.key.upstream_name}
             visits, others = 0, []
             for entry in _tables(editor.get(RECEIVED_FROM)):
-                if here.items() <= entry.items() and isinstance(
-                    count := entry.get("visit-count"), int
-                ):
+                count = entry.get("visit-count")
+                if here.items() <= entry.items() and isinstance(count, int):
                     visits = min(count, 2**62)
                 else:
                     others.append(entry)

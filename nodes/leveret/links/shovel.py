@@ -206,9 +206,10 @@ class Shovel(Link):
         shovel, broker = self._definition, self.services.broker
         vhost = local_vhost(self.destination.uris[0]) or ""
         queue = self._catalog.model.queue(vhost, shovel.dest_demand_queue or "")
-        if queue is None or not isinstance(
-            leader := broker.directory.running_leader(queue.uid), QueueLeader
-        ):
+        if queue is None:
+            return "none"
+        leader = broker.directory.running_leader(queue.uid)
+        if not isinstance(leader, QueueLeader):
             return "none"
         is_own = queue.name == shovel.dest_queue
         if leader.subscribed_count:

@@ -69,11 +69,9 @@ class BrokerProcesses:
 
     def _find_listening_pids(self) -> list[int]:
         inodes = set(self._listening_inodes()) if self._ports else set()
-        return (
-            [pid for pid in self._all_pids() if inodes & set(self._socket_inodes(pid))]
-            if inodes
-            else []
-        )
+        if not inodes:
+            return []
+        return [pid for pid in self._all_pids() if inodes & set(self._socket_inodes(pid))]
 
     def _listening_inodes(self) -> Iterator[str]:
         """Yield the inodes of the sockets that listen on the watched ports."""

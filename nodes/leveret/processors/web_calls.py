@@ -497,9 +497,8 @@ def _check_header_value(name: str, text: str) -> str:
         ProcessingFailed: the value is invalid. The error text omits the value, which could be a
             password.
     """
-    if any(ord(one) > 255 for one in text) or not HEADER_VALUE_PATTERN.fullmatch(
-        text.encode("latin-1")
-    ):
+    is_latin_1 = all(ord(one) <= 255 for one in text)
+    if not is_latin_1 or not HEADER_VALUE_PATTERN.fullmatch(text.encode("latin-1")):
         raise ProcessingFailed(
             f"request header {name!r} contains a character that is not allowed in HTTP headers"
         )

@@ -50,8 +50,9 @@ def process_numbers(config: NodeConfig, cpu_count: int) -> list[int]:
             f"node.processes is {wanted}; start the node with --processes {1 + len(existing)}. "
             "If you want fewer processes, run this afterwards: " + "; ".join(removals)
         )
-    free = (number for number in range(2, 2 + wanted) if number not in existing)
-    return sorted([1, *existing, *(next(free) for _ in range(wanted - 1 - len(existing)))])
+    free = [number for number in range(2, 2 + wanted) if number not in existing]
+    missing_count = wanted - 1 - len(existing)
+    return sorted([1, *existing, *free[:missing_count]])
 
 
 def process_config(config: NodeConfig, process_number: int, process_count: int) -> NodeConfig:

@@ -112,9 +112,10 @@ def chaos(
     \b
     Exit codes: 0 passed, 1 failed, 130 interrupted. Others are those of `leveret node`.
     """  # noqa: D301 - click's marker against rewrapping
-    if not (commands or kill) or not all(
-        map(str.strip, (*commands, *kill, "-" if check is None else check))
-    ):
+    given = [*commands, *kill]
+    if check is not None:
+        given.append(check)
+    if not (commands or kill) or not all(map(str.strip, given)):
         raise click.UsageError(
             'name your commands, for example: --run "python shop.py". None may be empty'
         )

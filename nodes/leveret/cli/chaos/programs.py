@@ -101,7 +101,9 @@ def _socket_names(wanted: set[str]) -> dict[str, str]:
     for table in "tcp", "tcp6":
         with suppress(FileNotFoundError), Path("/proc/net", table).open() as rows:
             for columns in map(str.split, rows):
-                if (ports := columns[1][-4:] + columns[2][-4:]) in wanted:
+                # The local and the remote address each end with a port of four hex digits.
+                ports = columns[1][-4:] + columns[2][-4:]
+                if ports in wanted:
                     names.setdefault(ports, f"socket:[{columns[9]}]")
                     if len(names) == len(wanted):
                         return names

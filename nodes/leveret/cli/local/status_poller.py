@@ -46,7 +46,8 @@ class StatusPoller:
     @property
     def lacks_majority(self) -> bool:
         """Whether at most half of the nodes are replying."""
-        return 2 * sum(self.status_of(node) is not None for node in self._nodes) <= len(self._nodes)
+        replying_count = sum(self.status_of(node) is not None for node in self._nodes)
+        return 2 * replying_count <= len(self._nodes)
 
     def leaderless_groups(self) -> list[int] | None:
         """Return the groups that no node claims to lead, or None if no node is replying."""

@@ -191,9 +191,9 @@ class UserDefinition(msgspec.Struct, omit_defaults=True):
 
     @property
     def has_known_hash(self) -> bool:
-        return bool(self.password or not self.password_hash) or is_known_hash(
-            self.hashing_algorithm, str(self.password_hash)
-        )
+        if self.password or not self.password_hash:
+            return True
+        return is_known_hash(self.hashing_algorithm, str(self.password_hash))
 
     @property
     def has_unusable_hash(self) -> bool:
@@ -444,11 +444,11 @@ class Definitions(msgspec.Struct, omit_defaults=True):
             if is_listing_exchange(x.name, is_internal=x.internal)
         }
         kinds = {(q.vhost, q.name): kind_by_declaration(q.name, q.arguments) for q in self.queues}
-        workflows = {(vhost, name.partition("/")[0]) for vhost, name in listings} | {
-            timers
-            for (vhost, name), kind in kinds.items()
-            if kind == "history" and kinds.get(timers := (vhost, name.partition("/")[0]))
-        }
+        workflows = {(vhost, name.partition("/")[0]) for vhost, name in listings}
+        for (vhost, name), kind in kinds.items():
+            timers = (vhost, name.partition("/")[0])
+            if kind == "history" and kinds.get(timers):
+                workflows.add(timers)
         bound = {(b.vhost, b.destination) for b in self.bindings}
         system = {
             (vhost, name)

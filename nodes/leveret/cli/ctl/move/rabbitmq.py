@@ -117,9 +117,8 @@ class RabbitMq:
         for one in self.get("connections"):
             name = str(dict(one.get("client_properties") or {}).get("connection_name") or "")
             is_own_link = str(one.get("protocol")).startswith("Direct")
-            if not is_own_link and not name.startswith(
-                (CONNECTION_NAME, f"Shovel {SHOVEL_PREFIX}", f"Shovel {RETURN_QUEUE}")
-            ):
+            own_prefixes = (CONNECTION_NAME, f"Shovel {SHOVEL_PREFIX}", f"Shovel {RETURN_QUEUE}")
+            if not is_own_link and not name.startswith(own_prefixes):
                 client = f"{name or one.get('user')} at {one.get('peer_host')}"
                 clients.append(escape_invisible(client))
         return clients

@@ -93,7 +93,9 @@ def convert_protocols(source: Translation, prefixes: Sequence[str], section: str
         if section in {"amqp", "management"} and (listed := list(source.take_all(key).values())):
             old = [one for one in listed if not one.startswith("TLS_")]
             has_new = len(old) < len(listed)
-            ciphers = [one for one in old if one in (ciphers or old)] if old else ciphers
+            if old:
+                allowed = ciphers or old  # An earlier prefix may have narrowed the list.
+                ciphers = [one for one in old if one in allowed]
             versions = [one for one in versions if (has_new if one == "tlsv1.3" else old)]
             source.set(f"{section}.tls_versions", versions, key)
             if old:

@@ -82,6 +82,7 @@ def _expand(word: str, shell: Mapping[str, str]) -> str:
     """Remove a word's quotes, and replace its variables. Raise ValueError if it runs a command."""
 
     def replace(found: re.Match[str]) -> str:
+        # Without a group, the match is a `$` or a backtick that starts a command.
         value = found[1] or shell.get(found[2] or found[3] or "", "" if found.lastindex else "\0")
         if value == "\0":
             raise ValueError(word)
