@@ -8,12 +8,17 @@ from unittest.mock import Mock, patch
 
 import pytest
 import trio
-from sqlalchemy import MetaData, create_engine, func, select
+from sqlalchemy import MetaData, StaticPool, create_engine, func, select
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 
+from leveret.broker.queues.replicated.deduplication import (
+    RANGES_PER_PUBLISHER_MAX,
+    DeduplicationTable,
+)
 from leveret.client import TimedOut, connect
+from leveret.client.core.channel import ChannelCore
 from leveret.tasks import Task, signals
-from leveret.tasks.calls.outbox import sender
+from leveret.tasks.calls.outbox import rows, sender, starts
 from leveret.tasks.calls.outbox.relay import OutboxRelay
 from leveret.tasks.endpoint.endpoint import Endpoint
 from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
@@ -117,6 +122,25 @@ async def test_calls_left_by_a_crash_are_sent_by_the_next_process(app, leveret_w
         assert 1 == await result
 
 
+async def test_an_event_loop_can_commit_calls_to_a_static_pool(app, leveret_worker):
+    engine = create_engine("sqlite://", poolclass=StaticPool)
+    outbox = Outbox(app, MetaData(), engine=engine)
+    outbox.table.create(engine)
+
+    @app.workflow
+    async def order(flow):
+        return "done"
+
+    async with leveret_worker(app):
+        with Session(engine) as session, session.begin():
+            result = outbox.call(session, order.s())
+        with trio.fail_after(WITHIN_S):
+            assert "done" == await order.run(result.id)
+        await trio.to_thread.run_sync(outbox.close)
+    assert 0 == left(engine, outbox)
+    engine.dispose()
+
+
 def queued_after_two_rows_are_sent_twice(app, shop):
     engine, _, outbox = shop
     outbox._relay.wake = lambda: None
@@ -124,11 +148,11 @@ def queued_after_two_rows_are_sent_twice(app, shop):
         for _ in range(2):
             outbox.call(session, app.signature("pack", queue="idle", task_id="reused"))
         session.commit()
-        rows = [dict(row) for row in session.execute(select(outbox.table)).mappings()]
+        stored = [dict(row) for row in session.execute(select(outbox.table)).mappings()]
     for _ in range(2):
         assert 2 == sum(iter(Outbox(app, MetaData(), engine=engine).send_one, False))
         with engine.begin() as database:  # as if the sender had died before its commit
-            database.execute(outbox.table.insert(), rows)
+            database.execute(outbox.table.insert(), stored)
     queue = app._run_operation(lambda channel: channel.declare_queue("idle", passive=True))
     return queue.message_count
 
@@ -142,6 +166,101 @@ def test_a_row_that_outlives_its_confirm_is_queued_once(app, leveret_blocking_br
 async def test_a_row_that_a_worker_sends_again_is_queued_once(app, leveret_worker, shop):
     async with leveret_worker(app):
         assert 2 == await trio.to_thread.run_sync(queued_after_two_rows_are_sent_twice, app, shop)
+
+
+def check_cost_of_rows(app, shop):
+    engine, _, outbox = shop
+    outbox._relay.wake = lambda: None
+    rows._latest_numbers.clear()
+    with Session(engine) as session:
+        for end in [session.rollback, session.commit] * 21:  # so that the numbers have gaps
+            outbox.call(session, app.signature("pack", queue="idle"))
+            end()
+    assert outbox.send_one()  # it declares the queue
+    events, publishers = [], set()
+    publish, send_call, receive = ChannelCore.publish, ChannelCore._send_call, ChannelCore.receive
+
+    def noting(function, letter):
+        def note(channel, *args, **options):
+            if channel.publisher.startswith("outbox/"):
+                events.append(letter)
+                publishers.add(channel.publisher)
+            return function(channel, *args, **options)
+
+        return note
+
+    with patch.multiple(
+        ChannelCore,
+        publish=noting(publish, ">"),
+        _send_call=noting(send_call, ">"),
+        receive=noting(receive, "<"),
+    ):
+        assert 20 == sum(iter(outbox.send_one, False))
+    queue = app._run_operation(lambda channel: channel.declare_queue("idle", passive=True))
+    round_trips = "".join(events).count("><")
+    assert (20, 1, 21) == (round_trips, len(publishers), queue.message_count)
+
+
+def test_a_row_takes_one_round_trip_and_no_new_publisher(app, leveret_blocking_broker, shop):
+    app.conf.broker_url = leveret_blocking_broker.url
+    with app:
+        check_cost_of_rows(app, shop)
+
+
+async def test_a_worker_sends_a_row_in_one_round_trip(app, leveret_worker, shop):
+    async with leveret_worker(app):
+        await trio.to_thread.run_sync(check_cost_of_rows, app, shop)
+
+
+def test_a_row_for_a_deleted_queue_takes_no_number_of_the_next(
+    app, leveret_blocking_broker, leveret_drops, shop
+):
+    leveret_drops.expect("deleted", "idle")
+    engine, _, outbox = shop
+    app.conf.update(broker_url=leveret_blocking_broker.url, task_send_sent_event=True)
+    outbox._relay.wake = lambda: None
+    with app, Session(engine) as session:
+        for _ in range(4):
+            outbox.call(session, app.signature("pack", queue="idle"))
+        session.commit()
+        assert outbox.send_one()
+        app._run_operation(lambda channel: channel.delete_queue("idle"))
+        assert 3 == sum(iter(outbox.send_one, False))
+        queue = app._run_operation(lambda channel: channel.declare_queue("idle", passive=True))
+    assert 3 == queue.message_count
+
+
+def test_a_queue_stores_a_late_row_however_many_have_passed_it():
+    late, *later = [rows._reserve_numbers(1) for _ in range(4 * RANGES_PER_PUBLISHER_MAX)][1:]
+    table = DeduplicationTable()
+    table.add(late.publisher, late.first - 1, late.first, 0)
+    for numbers in *later[1::2], late:
+        assert table.add(*numbers, 0)
+    assert len(table) <= 4
+
+
+def test_a_database_that_was_never_used_cannot_fail_or_hold_up_a_search(app, monkeypatch):
+    monkeypatch.setattr(starts, "UNUSED_WAIT_S", 0.01)
+    is_over = threading.Event()
+    finds = {
+        "silent": lambda _: is_over.wait(),
+        "broken": Mock(side_effect=OSError("refused")),
+        "stale": lambda _: True,
+    }
+    senders = {name: sender.OutboxSender(app, name) for name in finds}
+    start = starts.PendingStart(app, "run")
+    start._searches = lambda: [(senders[name], find) for name, find in finds.items()]
+    app._run_operation = lambda _: False
+    try:
+        start.wait()
+        del finds["stale"]
+        for name in "broken", "silent":
+            app.conf.task_publish_timeout = 0.01
+            senders[name].is_used = True
+            with pytest.raises(OperationalError, match=f"Database: {name}"):
+                start.wait()
+    finally:
+        is_over.set()
 
 
 def test_the_error_of_an_outage_keeps_its_released_text(app):
@@ -553,7 +672,7 @@ def test_closing_the_relay_waits_for_the_send_in_progress() -> None:
         is_done.set()
         return False
 
-    relay = OutboxRelay(send_one)
+    relay = OutboxRelay(send_one, lambda: "shop")
     relay.wake()
     has_begun.wait()
 

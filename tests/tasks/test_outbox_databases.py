@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import sqlite3
 import threading
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,7 +14,7 @@ from sqlalchemy import URL, MetaData, create_engine, event, func, select, text
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 from sqlalchemy.ext.horizontal_shard import ShardedSession
 from sqlalchemy.orm import Session, scoped_session, sessionmaker
-from sqlalchemy.pool import NullPool, StaticPool
+from sqlalchemy.pool import NullPool, SingletonThreadPool, StaticPool
 
 from leveret.tasks import App, Task
 from leveret.tasks.calls.outbox import relay, rows, sqlalchemy_table, sqlite
@@ -256,6 +257,7 @@ def test_a_transaction_that_has_read_can_write_while_and_after_calls_are_sent(ru
 def test_a_run_is_known_once_its_start_has_committed(run):
     run("""
         import asyncio, pytest, trio
+        from leveret.tasks.endpoint.deadlines import Deadline
         from leveret.tasks.exceptions import OperationalError, TimeoutError
         from leveret.tasks.workflows import UnknownRun
 
@@ -326,12 +328,12 @@ def test_a_run_is_known_once_its_start_has_committed(run):
             for number, start in enumerate([order.s(), in_turn.s(1), in_turn.s(1), order.s()]):
                 call(start.set(task_id=f"run-{number}"))
         for run in order.run("run-3"), in_turn.run("run-2"):
-            assert run._start._search().result() and send_one()
+            assert run._start._is_pending(Deadline(60)) and send_one()
         send_all()
         assert ["run-3", "run-0", "run-1", "run-2"] == sent, sent
 
         threading._shutdown()  # as when the main thread of a server has returned
-        assert order.run("never started")._start._search().result() is False
+        assert order.run("never started")._start._is_pending(Deadline(60)) is False
     """)
 
 
@@ -431,6 +433,29 @@ def test_a_loop_over_an_iterator_can_write_while_calls_are_sent(run):
     """)
 
 
+@on_sqlite
+@pytest.mark.parametrize("run", ["django"], indirect=True)
+def test_a_query_cache_neither_hides_a_row_nor_repeats_it(run):
+    run("""
+        from django.db.models.sql.compiler import SQLCompiler
+
+        stop_relays()
+        execute, answers = SQLCompiler.execute_sql, {}
+
+        def execute_once(compiler, *args, **options):
+            if type(compiler) is not SQLCompiler:
+                return execute(compiler, *args, **options)
+            if (query := str(compiler.query)) not in answers:
+                answers[query] = execute(compiler, *args, **options)
+            return answers[query]
+
+        SQLCompiler.execute_sql = execute_once
+        assert not send_one()
+        call(1)
+        assert [True, False] == [send_one(), send_one()]
+    """)
+
+
 # SQLAlchemy's sessions
 
 
@@ -515,7 +540,13 @@ def translating_session(shop):
     return Session(tenant)
 
 
+def session_with_other_binds(shop):
+    shop.outbox.engine = shop.south
+    return Session(binds={Shop: shop.north, Task: shop.south})
+
+
 SESSIONS = {
+    "other binds": session_with_other_binds,
     "scoped": lambda shop: scoped_session(sessionmaker(shop.north)),
     "binds": lambda shop: Session(shop.north, binds={shop.outbox.table: shop.south}),
     "routing": routing_session,
@@ -607,13 +638,56 @@ def test_a_slow_broker_does_not_keep_the_last_connection_of_a_pool(app, shop):
 
 @on_sqlite
 @pytest.mark.parametrize("options", [{}, {"poolclass": StaticPool}])
-def test_a_database_in_memory_sends_its_calls(shop, options):
-    engine = create_engine("sqlite://", connect_args={"check_same_thread": False}, **options)
+@pytest.mark.parametrize("has_outer_transaction", [False, True])
+def test_only_the_programs_thread_uses_a_database_in_memory(shop, options, has_outer_transaction):
+    engine = shop.engine("sqlite://", connect_args={"check_same_thread": False}, **options)
+    threads = set()
+    event.listen(engine, "engine_connect", lambda _: threads.add(threading.current_thread()))
     shop.outbox.table.create(engine)
-    with Session(engine) as session, session.begin():
-        shop.call(session)
+    shop.outbox.engine = engine
+    shop.outbox.start()
+    with ExitStack() as stack:
+        bind = stack.enter_context(engine.begin()) if has_outer_transaction else engine
+        with Session(bind) as session, session.begin():
+            shop.call(session)
     shop.check()
-    engine.dispose()
+    assert {threading.current_thread()} == threads
+
+
+@on_sqlite
+@pytest.mark.parametrize("poolclass", [StaticPool, SingletonThreadPool])
+def test_a_sender_has_its_own_connection_if_the_pool_shares_one(shop, poolclass):
+    engine = shop.engine(shop.north.url, poolclass=poolclass)
+    shop.outbox._relay.wake = lambda: None
+    with Session(engine) as session:
+        shop.call(session)
+        session.commit()
+        shop.call(session, "rolled back ")
+        session.flush()
+        assert 2 == sum(iter(shop.outbox.send_one, False))
+    assert not shop.outbox.send_one()
+    shop.check()
+
+
+@on_sqlite
+@pytest.mark.parametrize("suffix", ["-outbox", "-outbox-gate", "-outbox-changes"])
+def test_a_warning_names_a_side_file_that_cannot_be_used(shop, caplog, monkeypatch, suffix):
+    path = shop.north.url.database + suffix
+    connect = sqlite3.connect
+
+    def connect_read_only(file, **options):  # root could write despite any permissions
+        if str(file) == path:
+            return connect(f"file:{path}?mode=ro", uri=True, **options)
+        return connect(file, **options)
+
+    shop.outbox._relay.wake = lambda: None
+    shop.commit_one_of_two(Session(shop.north))
+    assert shop.outbox.send_one()
+    if suffix == "-outbox":  # reading it is enough
+        Path(path).write_text("no database" * 100)
+    monkeypatch.setattr(sqlite3, "connect", connect_read_only)
+    shop.outbox._relay.send_all()
+    assert f"cannot use {path}: " in caplog.text
 
 
 @pytest.mark.parametrize("server", ["sqlite", SERVERS[0]], indirect=True)
@@ -659,7 +733,7 @@ def test_calls_are_found_and_sent_while_requests_hold_the_whole_pool(app, shop):
     with Session(engine) as session, session.begin():
         shop.call(session)
     with engine.connect():
-        assert [True] == [search("plain") for search in shop.outbox._searches(app)]
+        assert [True] == [find("plain") for _, find in shop.outbox._searches(app)]
         wake()
         shop.check()
 
@@ -692,9 +766,9 @@ def test_a_full_pool_with_idle_connections_keeps_them(shop):
 
 
 @on_sqlite
-def test_a_sender_does_not_hang_on_a_shared_connection(app, shop, monkeypatch):
-    monkeypatch.setattr(sqlalchemy_table, "SHARED_WAIT_S", 0)
-    shop.outbox.engine = shop.engine(shop.north.url, poolclass=StaticPool)
+def test_a_sender_leaves_an_open_transaction_on_a_shared_connection_alone(shop):
+    shop.outbox.engine = shop.engine("sqlite://", poolclass=StaticPool)
+    shop.outbox.table.create(shop.outbox.engine)
     with Session(shop.outbox.engine) as session, session.begin():
         shop.call(session)
         session.flush()
@@ -726,10 +800,11 @@ def test_a_draft_is_sent_once_if_its_own_thread_sends_before_it_finishes_it(app,
         connection.execute(shop.outbox.table.insert().values(id=1, call=stored))
     database = shop.outbox._database(shop.north, {})
     leave = sqlite.enter_gate(shop.north.url.database)  # another thread's transaction
-    relay.OutboxRelay(database.send_one).send_all()
+    sending = relay.OutboxRelay(database.send_one, lambda: "north")
+    sending.send_all()
     database.sender.finish_own(sqlalchemy_table.EngineTable(database), Row(1, stored))
     leave()
-    relay.OutboxRelay(database.send_one).send_all()
+    sending.send_all()
     assert (["draft"], ["draft"]) == (shop.sent, shop.finished)
 
 

@@ -7,7 +7,7 @@ applications, and may change in any release.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from leveret.amqp import spec
 from leveret.extensions.requests import Request
@@ -37,6 +37,8 @@ if TYPE_CHECKING:
 
     NextRequest = Callable[[str, int], Watch | None]
     """The signature of `WatchedKeys.next_request`."""
+
+T = TypeVar("T")
 
 
 def connection_core(connection: Connection) -> ConnectionCore:
@@ -72,6 +74,11 @@ def open_nowait(channel: Channel) -> None:
 def close_nowait(channel: Channel) -> None:
     """Close a channel without waiting for the broker's reply."""
     channel._close_nowait()
+
+
+def set_publisher(channel: Channel | blocking.Channel, publisher: tuple[str, int]) -> None:
+    """Call `ChannelCore.set_publisher`. A blocking channel needs `write_at_once` around it."""
+    channel._core.set_publisher(*publisher)
 
 
 async def start_consumer(deliveries: Deliveries, *, is_resumable: bool = True) -> None:
@@ -173,6 +180,6 @@ def cancel_nowait(deliveries: blocking.Deliveries) -> None:
     deliveries._cancel_soon()
 
 
-def write_at_once(connection: blocking.Connection, write: Callable[[], None]) -> None:
+def write_at_once(connection: blocking.Connection, write: Callable[[], T]) -> T:
     """Call `write`, and send all that it publishes in one socket write."""
-    connection._write_at_once(write)
+    return connection._write_at_once(write)

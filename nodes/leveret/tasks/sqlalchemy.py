@@ -15,14 +15,15 @@ import threading
 import time
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
-from weakref import WeakSet, WeakValueDictionary
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, cast
+from weakref import WeakSet, WeakValueDictionary, finalize
 
 from . import signals
 from .app.base import _apps
 from .calls.outbox import OUTBOX_TABLE_NAME
 from .calls.outbox.relay import OutboxRelay
 from .calls.outbox.rows import Draft, serialize_call
+from .calls.outbox.sender import OutboxSender
 from .calls.outbox.starts import Search, search_providers
 from .calls.outbox.table import Row
 from .exceptions import ImproperlyConfigured
@@ -35,12 +36,16 @@ try:
         Engine,
         Integer,
         MetaData,
+        QueuePool,
+        StaticPool,
         Table,
         Text,
+        create_engine,
         event,
         inspect,
     )
     from sqlalchemy.dialects.mysql import LONGTEXT
+    from sqlalchemy.exc import UnboundExecutionError
     from sqlalchemy.orm import Session, SessionTransaction, registry
     from sqlalchemy.util import await_only
 except ImportError:
@@ -49,12 +54,12 @@ except ImportError:
     ) from None
 
 from .calls.outbox.sqlalchemy_table import (
-    COMMIT_POLL_S,
     Database,
     EngineTable,
     SessionTable,
     guard_transactions,
     schema_of,
+    sqlite_files,
 )
 
 if TYPE_CHECKING:
@@ -70,6 +75,8 @@ if TYPE_CHECKING:
 
     AnySession = Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any]
 
+COMMIT_POLL_S: Final = 0.005
+
 
 class _Inserted(NamedTuple):
     """A row in a transaction that hasn't ended."""
@@ -79,6 +86,26 @@ class _Inserted(NamedTuple):
     draft: Draft | None
     connection: Connection
     database: Database
+
+
+def _choose_bind(session: Session, engine: Engine | None) -> Engine | Connection | None:
+    """Return the only one of a session's `binds` that leads to the engine's database."""
+    binds = getattr(session, "binds", None) or getattr(session, "_Session__binds", {})  # 2.1, 2.0
+    found: set[Engine | Connection] = set(binds.values())
+    if engine is not None:
+        url = engine.url.set(drivername="")
+        found = (
+            {bind for bind in found if bind.engine is engine}
+            or {bind for bind in found if bind.engine.url.set(drivername="") == url}
+            or {bind for bind in found if bind.dialect.is_async}  # the flush checks its database
+        )
+    return found.pop() if len(found) == 1 else None
+
+
+def _is_static_in_memory(engine: Engine) -> bool:
+    if engine.name != "sqlite" or not isinstance(engine.pool, StaticPool):
+        return False
+    return not any(sqlite_files(engine.pool.connection.driver_connection).values())
 
 
 class Outbox:
@@ -105,11 +132,16 @@ class Outbox:
         event.listen(self._row_class, "after_insert", self._after_insert)
         self._databases = WeakValueDictionary[object, Database]()
         self._polled: Database | None = None
+        self._private: Database | None = None
         self._with_calls: dict[Database, None] = {}
         self._committing: list[tuple[Any, int, Database]] = []
         self._checked_dialects = WeakSet[object]()
         self._lock = threading.Lock()
-        self._relay = OutboxRelay(self.send_one)
+        self._unfinished: dict[str, None] = {}
+        """The names of the databases whose latest sending has failed, or is under way."""
+        self._relay = OutboxRelay(
+            partial(self._send_one, from_shared=False), lambda: ", ".join(list(self._unfinished))
+        )
         if engine is not None:
             guard_transactions(engine)
         signals.worker_ready.connect(self._on_worker_ready)
@@ -145,6 +177,8 @@ class Outbox:
         instance = self._row_class()
         instance.call = text
         instance.draft = draft
+        if sync_session.bind is None:
+            self._add_bind(sync_session, instance)
         if self.engine is None or self.engine.dialect.is_async:
             self._check_bind(sync_session, instance)
         sync_session.add(instance)
@@ -153,10 +187,25 @@ class Outbox:
             event.listen(sync_session, "after_transaction_end", self._on_transaction_end)
         return result
 
-    def _check_bind(self, session: Session, instance: object) -> None:
+    def _get_bind(self, session: Session, instance: object) -> Engine | Connection:
         options: Any = {"instance": instance} if session.connection_callable else {}  # shards
+        return session.get_bind(inspect(self._row_class), **options)
+
+    def _add_bind(self, session: Session, instance: object) -> None:
+        """If a session has `binds` only for other tables, add the one for the outbox's database."""
         try:
-            bind = session.get_bind(inspect(self._row_class), **options)
+            self._get_bind(session, instance)
+        except UnboundExecutionError:
+            if bind := _choose_bind(session, self.engine):
+                session.bind_mapper(self._row_class, bind)
+            else:
+                self._check_bind(session, instance)  # it raises the error with the advice
+        except Exception:  # noqa: BLE001 - a session's own `get_bind` may work only in a flush
+            return
+
+    def _check_bind(self, session: Session, instance: object) -> None:
+        try:
+            bind = self._get_bind(session, instance)
         except Exception as error:
             raise ImproperlyConfigured(
                 f"this session can't choose a database for the outbox's table ({error!r}). Add "
@@ -171,6 +220,7 @@ class Outbox:
     def _before_insert(self, _mapper: object, connection: Connection, instance: Any) -> None:
         """Refuse a call that can't be sent. Only the flush knows the database of every session."""
         database = self._database_of(connection)
+        database.sender.is_used = True
         if connection.dialect not in self._checked_dialects:
             if connection.dialect.is_async:
                 database.require_same(connection)
@@ -231,11 +281,17 @@ class Outbox:
 
     def _await_outer_commit(self, inserted: _Inserted) -> None:
         _, _, draft, connection, database = inserted
-        database.sender.adopt([draft] if draft else [])
+        self._sending_database(database).sender.adopt([draft] if draft else [])
         if connection not in database.awaited_connections:
             database.awaited_connections.add(connection)
 
             def on_commit(connection: Connection, *_: object) -> None:  # just before the commit
+                if database.is_shared and connection.dialect.name == "sqlite":
+                    # No event follows the commit. If this one fails, so does SQLAlchemy's.
+                    with suppress(connection.dialect.loaded_dbapi.Error):
+                        connection.connection.commit()
+                        self._send_from(database)
+                    return
                 committing = connection.get_transaction(), threading.get_ident(), database
                 self._committing.append(committing)
                 self._relay.wake()
@@ -244,11 +300,52 @@ class Outbox:
             event.listen(connection, "commit_twophase", on_commit)
 
     def _send_from(self, database: Database) -> None:
-        if database.is_per_thread:  # SQLite in memory
-            OutboxRelay(database.send_one).send_all()
-        else:
-            self._with_calls[database] = None
+        self._with_calls[database] = None
+        if not database.is_shared:
             self._relay.wake()
+            return
+        step = partial(self._send_one_of, [database])
+        if (target := self._sending_database(database)) is not database:
+            step = partial(self._move_one, database, target)
+        OutboxRelay(step, lambda: database.sender.database).send_all()
+
+    def _sending_database(self, database: Database) -> Database:
+        """Return the database from which another one's rows are sent.
+
+        The sending thread must not use a StaticPool's connection, and an event loop can't wait for
+        the broker. If the rows are only in memory, they are as safe in a private database.
+        """
+        if not (database.is_shared and _is_static_in_memory(database.engine)):
+            return database
+        if self._private is None:
+            engine = create_engine(
+                "sqlite://",
+                poolclass=QueuePool,
+                pool_size=1,
+                max_overflow=0,
+                connect_args={"check_same_thread": False},
+                execution_options={"schema_translate_map": {self.table.schema: None}},
+            )
+            self.table.create(engine)
+            finalize(self, engine.dispose).atexit = False
+            self._private = self._database(engine, engine.get_execution_options())
+            self._private.sender.is_used = True
+        return self._private
+
+    def _move_one(self, source: Database, target: Database) -> bool:
+        table = EngineTable(source)
+        with table.oldest() as row:
+            if row is None:
+                self._with_calls.pop(source, None)
+                return False
+
+        def insert() -> None:
+            with target.engine.begin() as connection:
+                connection.execute(self.table.insert().values(call=row.text))
+
+        table.replace(row, insert)
+        self._send_from(target)
+        return True
 
     def _on_worker_ready(self, sender: Any, **_: object) -> None:
         if self.engine is not None and sender.app is self.app:
@@ -258,13 +355,20 @@ class Outbox:
         if app is not self.app:
             return []
         if self.engine is None:
-            return [lambda _: None]
+            return [(OutboxSender(app, "unknown"), lambda _: True)]  # it may have the row
         own = self._database(self.engine, self.engine.get_execution_options())
         with self._lock:
             databases = dict.fromkeys([own, *self._databases.values()])
-        return [partial(self._search, database) for database in databases]
+        return [
+            (one.sender, partial(self._search, one))
+            for one in databases
+            if not one.is_shared  # its commits send their calls
+        ]
 
-    def _search(self, database: Database, marker: str) -> bool | None:
+    def _search(self, database: Database, marker: str) -> bool:
+        if database.is_in_memory and database is not self._private:
+            # The callers may hold the only connection that has the rows.
+            return database in self._with_calls or database.sender.database in self._unfinished
         if is_pending := database.hurry_row(marker):
             self._send_from(database)
         return is_pending
@@ -280,6 +384,9 @@ class Outbox:
 
     def close(self) -> None:
         """Send the committed calls if the broker takes them, and stop. The exit does this too."""
+        for database in list(self._with_calls):
+            if database.is_shared:
+                self._send_from(database)
         self._relay.close()
 
     def send_one(self) -> bool:
@@ -288,6 +395,9 @@ class Outbox:
         Raises:
             OperationalError: the broker didn't confirm the call.
         """
+        return self._send_one(from_shared=True)
+
+    def _send_one(self, *, from_shared: bool) -> bool:
         assert self.engine is not None, "known by the first call"
         self._polled = self._database(self.engine, self.engine.get_execution_options())
         is_committing = False
@@ -299,18 +409,29 @@ class Outbox:
                 self._with_calls[database] = None
                 with suppress(ValueError):
                     self._committing.remove(committing)
-        errors = []
-        for database in dict.fromkeys([*self._with_calls, self._polled]):
-            self._with_calls.pop(database, None)  # first, because a commit may add it again
-            try:
-                if database.send_one():
-                    self._with_calls[database] = None
-                    return True
-            except Exception as error:  # noqa: BLE001 - one database must not hold up the others
-                errors.append(error)
-                self._with_calls[database] = None
-        if errors:
-            raise errors[0]
+        databases = dict.fromkeys([*self._with_calls, self._polled])
+        if self._send_one_of([one for one in databases if from_shared or not one.is_shared]):
+            return True
         if is_committing:
             time.sleep(COMMIT_POLL_S)
         return is_committing
+
+    def _send_one_of(self, databases: list[Database]) -> bool:
+        errors = []
+        for database in databases:
+            self._unfinished[database.sender.database] = None
+            self._with_calls.pop(database, None)  # first, because a commit may add it again
+            try:
+                has_sent = database.send_one()
+            except Exception as error:  # noqa: BLE001 - one database must not hold up the others
+                errors.append(error)
+                self._with_calls[database] = None
+                continue
+            if has_sent:
+                self._with_calls[database] = None
+            self._unfinished.pop(database.sender.database, None)
+            if has_sent:
+                return True
+        if errors:
+            raise errors[0]
+        return False

@@ -413,6 +413,19 @@ class ChannelCore:
             pending.is_done = True
         return pending
 
+    def set_publisher(self, name: str, first: int) -> None:
+        """Number the following messages as those of this publisher, without waiting for a reply.
+
+        The broker must have all earlier messages, and the capability `publisher_renumbering`.
+        """
+        if name == self.publisher and first == self.confirm_window.next_sequence:
+            return
+        self.publisher = name
+        self.confirm_window.restart_at(first)
+        if self.settlements.is_channel_open:  # or else `open` names the publisher
+            request = spec.AccessRequest(realm=f"publisher={name} after={first - 1}")
+            self._send_call(MethodCall(request, spec.AccessRequestOk, is_internal=True))
+
     def encode_publish(self, exchange: str, routing_key: str, header: bytes, body: bytes) -> bytes:
         """Encode the frames of a publish without confirm, for a caller that sends them itself."""
         method = _encode_publish_method(exchange, routing_key)

@@ -144,9 +144,20 @@ class ConfirmWindow:
         """The number to add to a confirm's delivery tag to get the message's sequence number."""
         return self._sequence_offset
 
+    @property
+    def next_sequence(self) -> int:
+        """The number that the next message gets."""
+        return self._first_sequence + len(self)
+
     def add(self, publish: PendingPublish) -> None:
         """Give a message the next sequence number. The caller must `write` it."""
         self._unconfirmed.append(publish)
+
+    def restart_at(self, sequence: int) -> None:
+        """Give the next message this number, and ignore the confirms of earlier messages."""
+        self._sequence_offset += sequence - self.next_sequence
+        self._first_sequence = sequence
+        self._unconfirmed.clear()
 
     def add_unsent(self, publish: PendingPublish) -> None:
         """Keep a message until the channel is opened again."""

@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
-from typing import Any
+from typing import Any, Final
 from uuid import UUID
 
 from django.apps import apps
@@ -24,6 +24,11 @@ from leveret.tasks.calls.outbox.starts import Search
 from leveret.tasks.calls.outbox.table import Columns, Row, require_mysql_fit
 from leveret.tasks.calls.producer import Producer
 from leveret.tasks.signature import Signature
+
+_READ_ONLY_QUERIES: Final = {
+    "postgresql": "SELECT current_setting('transaction_read_only')::boolean",
+    "mysql": "SELECT CAST(@@read_only AS CHAR) IN ('1', 'ON')",
+}
 
 
 def is_installed() -> bool:
@@ -49,6 +54,7 @@ def send_on_commit(
     using = using or DEFAULT_DB_ALIAS
     result, text, draft = serialize_call(app, task, args, kwargs, options)
     _require_fit(using, text)
+    _get_sender(app, using).is_used = True
     row = Row(OutboxCall.objects.using(using).create(call=text).pk, text)
     transaction.on_commit(partial(_on_commit, app, using, row, draft), using=using)
     return result
@@ -103,7 +109,7 @@ def _on_commit(app: Producer, using: str, row: Row, draft: Draft | None) -> None
     if draft is not None:
         _get_sender(app, using).finish_own(_Table(app, using), row)
     # In a test, another connection wouldn't see the rows, and would keep the database in use.
-    if _is_under_test() or connections[using].in_atomic_block:
+    if _is_under_test() or connections[using].in_atomic_block or _is_in_memory(using):
         get_relay(app, using).send_all()
     else:
         get_relay(app, using).wake()
@@ -114,54 +120,93 @@ def _is_under_test() -> bool:
     return hasattr(getattr(utils, "_TestState", None), "saved_data")
 
 
+def _is_in_memory(using: str) -> bool:
+    name = str(connections.settings[using]["NAME"])
+    return ":memory:" in name or "mode=memory" in name
+
+
 def send_left_calls(sender: Any, **_: object) -> None:
     """Let a worker keep sending the calls that other processes have left in any database."""
     for using in _databases():
-        OutboxRelay(partial(_send_left_call, sender.app, using), connections.close_all).wake()
+        if _may_have_table(using):
+            _new_relay(partial(_send_left_call, sender.app, using), using).wake()
+
+
+def _new_relay(send: Callable[[], bool], using: str) -> OutboxRelay:
+    on_start = partial(_use_own_connection, using)
+    return OutboxRelay(send, lambda: using, on_start=on_start, on_idle=connections.close_all)
+
+
+def _use_own_connection(using: str) -> None:
+    """Keep a new thread away from the pool, which requests may hold while they wait for it."""
+    settings = connections[using].settings_dict
+    options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
+    if options != settings["OPTIONS"] or not settings["AUTOCOMMIT"]:
+        connections[using].settings_dict = {**settings, "OPTIONS": options, "AUTOCOMMIT": True}
 
 
 def _databases() -> list[str]:
-    """Return the databases that may have calls which another thread must send."""
+    """Return the databases whose calls another thread must send."""
     return [
         using
         for using, settings in ({} if _is_under_test() else connections.settings).items()
-        if settings["NAME"] and router.allow_migrate(using, "leveret")
+        if settings["ENGINE"] != "django.db.backends.dummy" and not _is_in_memory(using)
     ]
+
+
+def _may_have_table(using: str) -> bool:
+    from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
+
+    # A project may run its migrations through another alias, or not at all.
+    return using == DEFAULT_DB_ALIAS or bool(router.allow_migrate_model(using, OutboxCall))
 
 
 def _send_left_call(app: Producer, using: str) -> bool:
-    has_calls = _exist(_pending_rows(app, using))  # a replica allows no locks
-    return has_calls and send_one(app, using)
+    return _first_to_send(_pending_rows(app, using)) is not None and send_one(app, using)
 
 
-def _exist(rows: Any) -> bool:
+def _select(rows: Any) -> list[Row]:
+    """Run a query past the ORM, where a cache may show rows that are sent, and hide new ones."""
+    query = rows.values_list("pk", "call").query
+    with connections[rows.db].cursor() as cursor:
+        cursor.execute(*query.get_compiler(rows.db).as_sql())
+        return [Row(*values) for values in cursor.fetchall()]
+
+
+def _first_to_send(rows: Any) -> Row | None:
+    """Return the oldest row, unless the database lacks the table or is a read-only replica."""
+    database = connections[rows.db]
     try:
-        return bool(rows.exists())
+        found = _select(rows[:1])
     except DatabaseError:
-        if OUTBOX_TABLE_NAME in connections[rows.db].introspection.table_names():
-            raise
-        return False
+        if database.connection and OUTBOX_TABLE_NAME not in database.introspection.table_names():
+            return None
+        raise
+    query = _READ_ONLY_QUERIES.get(database.vendor)
+    return None if not found or (query and _fetch_one(rows.db, query)[0]) else found[0]
 
 
 def searches(app: Producer) -> list[Search]:
-    """Return a search for each database but the replicas, which may show rows that were sent."""
-    return [
-        partial(_search, app, using)
-        for using in _databases()
-        if connections.settings[using]["TEST"]["MIRROR"] not in connections
-    ]
+    """Return a search for each database that may have calls, and isn't a declared replica."""
+    found: list[Search] = []
+    for using in _databases():
+        sender = _get_sender(app, using)
+        is_mirror = connections.settings[using]["TEST"]["MIRROR"] in connections
+        if sender.is_used or (_may_have_table(using) and not is_mirror):
+            found.append((sender, partial(_search, app, using)))
+    return found
 
 
 def _search(app: Producer, using: str, marker: str) -> bool:
+    _use_own_connection(using)
     try:
-        rows = _pending_rows(app, using).filter(call__contains=marker)
-        id_ = rows.values_list("pk", flat=True).first() if _exist(rows) else None
+        row = _first_to_send(_pending_rows(app, using).filter(call__contains=marker))
     finally:
         connections.close_all()
-    if id_ is not None:
-        _get_sender(app, using).urgent_ids.add(id_)
+    if row is not None:
+        _get_sender(app, using).urgent_ids.add(row.id)
         get_relay(app, using).wake()
-    return id_ is not None
+    return row is not None
 
 
 def _pending_rows(app: Producer, using: str) -> Any:
@@ -178,8 +223,8 @@ def find_pending_call(
     from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
 
     task_id = id_text(task_id)
-    for row in OutboxCall.objects.using(using).filter(call__contains=task_id):
-        if (call := find_call(row.call, task_id, app)) is not None:
+    for row in _select(OutboxCall.objects.using(using).filter(call__contains=task_id)):
+        if (call := find_call(row.text, task_id, app)) is not None:
             return call
     return None
 
@@ -187,7 +232,7 @@ def find_pending_call(
 @cache
 def get_relay(app: Producer, using: str) -> OutboxRelay:
     """Return the relay that sends the calls stored in the database `using`."""
-    return OutboxRelay(partial(send_one, app, using), connections.close_all)
+    return _new_relay(partial(send_one, app, using), using)
 
 
 def send_one(app: Producer, using: str = DEFAULT_DB_ALIAS) -> bool:
@@ -200,8 +245,8 @@ def send_one(app: Producer, using: str = DEFAULT_DB_ALIAS) -> bool:
 
 
 @cache
-def _get_sender(app: Producer, _using: str) -> OutboxSender:
-    return OutboxSender(app)
+def _get_sender(app: Producer, using: str) -> OutboxSender:
+    return OutboxSender(app, using)
 
 
 class _Table:
@@ -211,7 +256,10 @@ class _Table:
         self._using = using
         self._rows = _pending_rows(app, using)
         self._database = database = connections[using]
-        self._has_row_locks = database.features.has_select_for_update_skip_locked
+        self._has_row_locks = (
+            database.features.has_select_for_update_skip_locked
+            and database.features.supports_select_for_update_with_limit  # Oracle doesn't
+        )
         self.sqlite_file: str | None = None
         if database.vendor == "sqlite":  # a test's transaction hides its rows
             self.sqlite_file = "" if database.in_atomic_block else _sqlite_file(database)
@@ -241,8 +289,7 @@ class _Table:
             if self._has_row_locks:
                 stack.enter_context(self._transaction())
                 rows = rows.select_for_update(skip_locked=True)
-            found = rows.first()
-            yield found and Row(found.pk, found.call)
+            yield next(iter(_select(rows[:1])), None)
 
     def replace(self, row: Row, change: Callable[[], Columns | None]) -> None:
         with self._transaction():

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import logging
 from concurrent.futures import Future
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager, suppress
 from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -31,6 +31,7 @@ from leveret.client.lowlevel import (
     close_nowait,
     connection_core,
     open_nowait,
+    set_publisher,
 )
 from leveret.client.reconnect import Backoff
 from leveret.extensions.key_watches import WATCH_ARGUMENT
@@ -158,6 +159,8 @@ class AsyncTransport:
         self.connection = connection
         self.channel = channel
         self._planner = PublishPlanner()
+        self._numbered_channels: list[Channel] = []
+        """Idle channels for batches with reserved numbers. Other messages would use those up."""
         self._direct_replies: tuple[DirectReplyReceiver, Callable[[], None]] | None = None
         """The receiver of direct replies, and a function that publishes a probe to learn the reply
         address. None unless results come from the result stream."""
@@ -181,11 +184,7 @@ class AsyncTransport:
                 send_probe()
         for publisher in batch.step_through_chunks():
             with self._publish_timeout(timeout_s):
-                if publisher and self.connection.capabilities.publisher_deduplication:
-                    async with self.connection.channel(publisher=publisher) as channel:
-                        await self.send(batch, channel)
-                else:
-                    await self.send(batch)
+                await self.send(batch, publisher=publisher)
 
     @contextmanager
     def _publish_timeout(self, timeout_s: float) -> Generator[None]:
@@ -277,10 +276,12 @@ class AsyncTransport:
         channel: Channel | None = None,
         *,
         owner: Owner | None = None,
+        publisher: tuple[str, int] | None = None,
     ) -> None:
         """Publish a batch, and wait until the broker has confirmed all its messages.
 
         channel: the channel to use instead of the transport's own.
+        publisher: the publisher and first number of a batch that is a single chunk.
 
         Raises:
             PublishRefused: the broker refused some messages for now. They stay in the batch.
@@ -289,9 +290,10 @@ class AsyncTransport:
         refused: list[OutgoingMessage] = []
         refusal: PublishRefused | None = None
         publish = partial(self._publish, channel or self.channel, owner)
+        numbered = publisher and partial(self._publish_numbered, publisher)
         for _ in batch.step_through_chunks():
             try:
-                await self._planner.send(batch, self._declare_for, publish)
+                await self._planner.send(batch, self._declare_for, publish, numbered)
             except PublishRefused as error:
                 refusal = refusal or error
                 refused += batch.messages
@@ -315,6 +317,25 @@ class AsyncTransport:
             declare={one.routing_key: one.declare for one in messages if one.declare is not None},
             owner=owner,
         )
+
+    async def _publish_numbered(
+        self, publisher: tuple[str, int], batch: OutgoingBatch
+    ) -> list[ClientError | None]:
+        if not self.connection.capabilities.publisher_renumbering:
+            return await self._publish(self.channel, None, batch)
+        if self._numbered_channels:
+            channel = self._numbered_channels.pop()
+        else:
+            channel = self.connection.channel(publisher=publisher)
+            open_nowait(channel)
+        with ExitStack() as on_failure:
+            on_failure.callback(close_nowait, channel)  # it may have unconfirmed messages
+            set_publisher(channel, publisher)
+            errors = await self._publish(channel, None, batch)
+            if not any(errors):
+                on_failure.pop_all()
+                self._numbered_channels.append(channel)
+            return errors
 
     async def consume_results(
         self,

@@ -41,31 +41,45 @@ class OutgoingMessage(NamedTuple):
         return OutgoingMessage, self[:-1]  # a context can't be pickled
 
 
+class ReservedNumbers(NamedTuple):
+    """The sequence numbers of a publisher that only one batch uses, from `first` up to `stop`."""
+
+    publisher: str
+    first: int
+    stop: int
+
+    def for_chunk(self, start: int, length: int) -> tuple[str, int] | None:
+        """Return the publisher and first number of a chunk, or None if there are too few."""
+        if start:
+            return f"{self.publisher}/{self.first}/{start}", 1
+        return (self.publisher, self.first) if self.first + length <= self.stop else None
+
+
 class OutgoingBatch:
     """The messages that one task call publishes, and the queues to declare only for that call."""
 
-    __slots__ = ("is_announced", "messages", "publisher", "queues")
+    __slots__ = ("is_announced", "messages", "numbers", "queues")
 
     def __init__(self) -> None:
         self.queues: list[Queue] = []
         self.messages: list[OutgoingMessage] = []
         self.is_announced = False
         """Whether `after_task_publish` is left to an outbox."""
-        self.publisher: str | None = None
-        """A name by which the broker drops the messages if anybody sends this batch again."""
+        self.numbers: ReservedNumbers | None = None
+        """By these, the broker drops the messages if anybody sends this batch again."""
 
     def step_through_chunks(self) -> Iterator[tuple[str, int] | None]:
         """Split the messages into chunks, and yield once per chunk with `messages` set to it.
 
-        Each chunk has at most `CHUNK_MESSAGES_MAX` messages. With a `publisher`, this yields the
-        chunk's own name and first number, since a returned message would shift later numbers.
+        Each chunk has at most `CHUNK_MESSAGES_MAX` messages. With `numbers`, this yields the
+        chunk's publisher and first number.
         """
         all_messages = self.messages
         for start in range(0, len(all_messages) or bool(self.queues), CHUNK_MESSAGES_MAX):
             self.messages = all_messages[start : start + CHUNK_MESSAGES_MAX]
             if len(all_messages) > CHUNK_MESSAGES_MAX:
                 refresh_delays(self.messages)
-            yield (f"{self.publisher}/{start}", 1) if self.publisher else None
+            yield self.numbers and self.numbers.for_chunk(start, len(self.messages))
 
 
 def refresh_delays(messages: Sequence[OutgoingMessage]) -> None:

@@ -119,6 +119,8 @@ class BlockingTransport:
         self._connection: Connection | None = None
         self._channel: Channel | None = None
         self._idle_channels: list[Channel] = []
+        self._numbered_channels: list[Channel] = []
+        """Idle channels for batches with reserved numbers. Other messages would use those up."""
         self._idle_watches: dict[bool, list[ReusableWatch]] = {False: [], True: []}
         """By their `in_full`."""
         self._planner = PublishPlanner()
@@ -151,7 +153,9 @@ class BlockingTransport:
             with self._lock:
                 if self._connection is connection:
                     self._connection = self._channel = self._direct_replies = None
-                    self._planner, self._idle_channels = PublishPlanner(), []
+                    self._planner = PublishPlanner()
+                    self._idle_channels = []
+                    self._numbered_channels = []
         elif statistics.recoveries == self._timed_out_outage:
             # Fail fast, so that repeated calls neither block each time nor fill the memory.
             raise OperationalError(
@@ -278,7 +282,9 @@ class BlockingTransport:
         with self._lock:
             connection = self._connection
             self._connection = self._channel = self._direct_replies = None
-            self._planner, self._idle_channels = PublishPlanner(), []
+            self._planner = PublishPlanner()
+            self._idle_channels = []
+            self._numbered_channels = []
         if connection is not None:
             connection.close()
 
@@ -363,12 +369,10 @@ class BlockingTransport:
     def _send_chunk(self, batch: OutgoingBatch, publisher: tuple[str, int] | None) -> None:
         self._ensure_channel()
         connection = self._connection
-        if publisher and connection and connection.capabilities.publisher_deduplication:
-            with connection.channel(publisher=publisher) as channel:
-                publish = partial(self._publish_and_wait, channel=channel)
-                run_blocking(self._planner.send(batch, self._declare_for, publish))
-        else:
-            run_blocking(self._planner.send(batch, self._declare_for, self._publish_and_wait))
+        numbered = None
+        if publisher and connection and connection.capabilities.publisher_renumbering:
+            numbered = partial(self._publish_numbered, connection, publisher)
+        run_blocking(self._planner.send(batch, self._declare_for, self._publish_and_wait, numbered))
 
     async def send_async(self, batch: OutgoingBatch) -> None:
         """Publish messages from trio or asyncio code, and wait for the broker's confirms."""
@@ -391,15 +395,35 @@ class BlockingTransport:
             await run_in_thread(self._ensure_channel)
         await self._planner.send(batch, declare, partial(self._publish_and_await, deadline))
 
-    async def _publish_and_wait(
-        self, batch: OutgoingBatch, channel: Channel | None = None
-    ) -> list[BaseException | None]:
-        sent = self._publish(channel or self._ensure_channel(), batch)
+    async def _publish_and_wait(self, batch: OutgoingBatch) -> list[BaseException | None]:
+        sent = self._publish(self._ensure_channel(), batch)
         try:
             return [confirm.exception(time_left(threading.TIMEOUT_MAX)) for _, confirm in sent]
         except BaseException:
             _cancel_unconfirmed(sent)
             raise
+
+    async def _publish_numbered(
+        self, connection: Connection, publisher: tuple[str, int], batch: OutgoingBatch
+    ) -> list[BaseException | None]:
+        idle = self._numbered_channels
+        try:
+            channel = idle.pop()
+        except IndexError:
+            channel = connection.channel(publisher=publisher)
+
+        def write() -> list[tuple[OutgoingMessage, Future[None]]]:
+            lowlevel.set_publisher(channel, publisher)
+            return self._publish(channel, batch)
+
+        with ExitStack() as on_failure:
+            on_failure.callback(channel.close)  # it may have unconfirmed messages
+            sent = lowlevel.write_at_once(connection, write)
+            errors = [confirm.exception(time_left(threading.TIMEOUT_MAX)) for _, confirm in sent]
+            if not any(errors):
+                on_failure.pop_all()
+                idle.append(channel)
+            return errors
 
     async def _publish_and_await(
         self, deadline: Deadline, batch: OutgoingBatch

@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from .operations import Operation, OperationChannel
     from .result_queue import ResultQueue
 
+    Publish = Callable[[OutgoingBatch], Awaitable[Sequence[BaseException | None]]]
+
 log = logging.getLogger("leveret.tasks")
 
 PUBLISH_ATTEMPTS_MAX: Final = 2
@@ -94,12 +96,14 @@ class PublishPlanner:
         self,
         batch: OutgoingBatch,
         declare: Callable[[OutgoingBatch], Awaitable[None]],
-        publish: Callable[[OutgoingBatch], Awaitable[Sequence[BaseException | None]]],
+        publish: Publish,
+        publish_numbered: Publish | None = None,
     ) -> None:
         """Declare what a batch needs, and publish it until the broker has confirmed all of it.
 
         declare, publish: the transport's functions, which get `batch`. The first runs its
             `declarations`. The second returns an error or None for each message.
+        publish_numbered: replaces `publish` in the first attempt, which uses up a batch's numbers.
 
         Raises:
             PublishRefused: the broker doesn't take the messages that remain in the batch, for now.
@@ -110,7 +114,8 @@ class PublishPlanner:
         for _ in range(PUBLISH_ATTEMPTS_MAX):
             if not self.is_declared(batch):
                 await declare(batch)
-            errors = await publish(batch)
+            errors = await (publish_numbered or publish)(batch)
+            publish_numbered = None
             returned: list[OutgoingMessage] = []
             for outgoing, error in zip(batch.messages, errors, strict=True):
                 if error is None:

@@ -24,7 +24,7 @@ from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import id_text, new_id, new_untagged_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
-from leveret.tasks.calls.outbox.starts import START_WAIT_S, PendingStart
+from leveret.tasks.calls.outbox.starts import PendingStart
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.endpoint.operations import Operation, OperationChannel
@@ -386,11 +386,11 @@ class Run(Generic[T]):
                 self._remember_watch(stored, watch)
         return self._typed(await self._waiter(answer, watch).wait())
 
-    def _look_up(self, read: Operation[R], deadline: Deadline, limit_s: float = START_WAIT_S) -> R:
+    def _look_up(self, read: Operation[R], deadline: Deadline, limit_s: float | None = None) -> R:
         self._start.wait(deadline, limit_s)
         return self._app._run_operation(read)
 
-    async def _look_up_async(self, read: Operation[R], limit_s: float = START_WAIT_S) -> R:
+    async def _look_up_async(self, read: Operation[R], limit_s: float | None = None) -> R:
         await self._start.wait_async(limit_s)
         return await self._app._run_operation_async(read)
 

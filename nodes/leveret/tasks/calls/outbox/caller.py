@@ -64,9 +64,8 @@ def _without_resources(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _tenant_databases() -> dict[str, Any]:
-    if "django_tenants.postgresql_backend.base" not in sys.modules:
-        return {}
-    databases = sys.modules["django.db"].connections.all()
+    has_tenants = "django_tenants.postgresql_backend.base" in sys.modules
+    databases = sys.modules["django.db"].connections.all() if has_tenants else ()
     return {database.alias: database for database in databases if hasattr(database, "set_tenant")}
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import os
 import threading
 from collections.abc import Callable
@@ -11,7 +10,7 @@ from typing import Final
 
 from leveret.client.blocking.interruptible import interruptible_lock, start_thread
 
-log = logging.getLogger("leveret.tasks.outbox")
+from . import log
 
 POLL_INTERVAL_S: Final = 10.0
 """How often a process checks for calls that another process has left unsent."""
@@ -26,18 +25,29 @@ class OutboxRelay:
     """Sends the outbox's calls from a background thread after each commit, and before the exit.
 
     send_one: sends one pending call, and returns False if there is none.
+    describe: names the database that has failed, or is being sent from.
+    on_start: called in the thread before it sends anything.
     on_idle: called in the thread after an error, and when no further call follows.
     """
 
     def __init__(
-        self, send_one: Callable[[], bool], on_idle: Callable[[], None] = lambda: None
+        self,
+        send_one: Callable[[], bool],
+        describe: Callable[[], str],
+        *,
+        on_start: Callable[[], None] = lambda: None,
+        on_idle: Callable[[], None] = lambda: None,
     ) -> None:
-        self._send_one, self._on_idle = send_one, on_idle
+        self._send_one = send_one
+        self._describe = describe
+        self._on_start = on_start
+        self._on_idle = on_idle
         self._lock = interruptible_lock()
         self._wakeup = threading.Event()
         self._pid: int | None = None
         self._thread: threading.Thread | None = None
-        self._is_closed = self._is_exiting = self._has_new_calls = self._has_failed = False
+        self._is_closed = self._is_exiting = self._has_new_calls = False
+        self._failed_database: str | None = None
         self._sent_count = 0
 
     def wake(self) -> None:
@@ -48,7 +58,8 @@ class OutboxRelay:
         with self._lock:
             self._has_new_calls = True
             if self._pid != os.getpid():  # a forked child has none of its parent's threads
-                self._pid, self._wakeup = os.getpid(), threading.Event()
+                self._pid = os.getpid()
+                self._wakeup = threading.Event()
                 self._thread = threading.Thread(
                     target=self._run, name="leveret outbox", daemon=True
                 )
@@ -66,13 +77,18 @@ class OutboxRelay:
         """Send the committed calls, for as long as that makes progress, and then stop."""
         self._is_closed = True
         self._wakeup.set()
-        thread, self._thread, sent_count = self._thread, None, -1
+        thread = self._thread
+        self._thread = None
         if thread is None or self._pid != os.getpid():
             return
+        sent_count = -1
         while sent_count < (sent_count := self._sent_count):
             thread.join(CLOSE_TIMEOUT_S)
         if thread.is_alive():
-            log.warning("some tasks stay in the outbox, until a worker or a caller can send them")
+            log.warning(
+                "some tasks stay in the outbox, until a worker or a caller can send them from %s",
+                self._describe(),
+            )
 
     def send_all(self) -> None:
         """Send the pending calls from the current thread. An error is only logged."""
@@ -80,21 +96,25 @@ class OutboxRelay:
             while self._send_one():
                 self._sent_count += 1
         except Exception as error:  # noqa: BLE001 - the broker or the database; both come back
-            if not self._has_failed:
+            if self._failed_database != self._describe():
                 log.warning(
-                    "could not send the tasks in the outbox; trying again later. Reason: %s", error
+                    "could not send the tasks in the outbox; trying again later. Database: %s. "
+                    "Reason: %s",
+                    self._describe(),
+                    error,
                 )
-            self._has_failed = True
+            self._failed_database = self._describe()
         else:
-            self._has_failed = False
+            self._failed_database = None
 
     def _run(self) -> None:
+        self._on_start()
         while not self._is_closed or self._has_new_calls:
             self._has_new_calls = False
             self.send_all()
-            if not self._wakeup.wait(IDLE_AFTER_S) or self._has_failed:
+            if not self._wakeup.wait(IDLE_AFTER_S) or self._failed_database:
                 self._on_idle()
-                self._wakeup.wait(RETRY_DELAY_S if self._has_failed else POLL_INTERVAL_S)
+                self._wakeup.wait(RETRY_DELAY_S if self._failed_database else POLL_INTERVAL_S)
             self._wakeup.clear()
             if self._is_closed:
                 self._wakeup.set()

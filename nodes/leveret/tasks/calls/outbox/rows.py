@@ -27,12 +27,18 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 from leveret.amqp.state_machine import MESSAGE_SIZE_MAX
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
+from leveret.task_protocol.histories import records
 from leveret.task_protocol.ids import new_id, process_tag
 from leveret.tasks.calls.message_builder import send_after_publish
 from leveret.tasks.calls.planner import UnsentCall, freeze
 from leveret.tasks.calls.producer import Producer
 from leveret.tasks.calls.unique import UniqueKey
-from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.batch import (
+    CHUNK_MESSAGES_MAX,
+    OutgoingBatch,
+    OutgoingMessage,
+    ReservedNumbers,
+)
 from leveret.tasks.endpoint.urls import split_urls
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol import message, serialization
@@ -42,8 +48,7 @@ from leveret.tasks.signals import Handler, after_task_publish
 from leveret.tasks.signature import Signature, SignatureApp, signature
 
 from .caller import CallerContext
-from .starts import start_markers
-from .stored_messages import decode_batch, encode_batch
+from .stored_messages import decode_batch, decode_request, encode_batch
 
 MESSAGES_KEY: Final = "leveret_messages"
 DRAFT_KEY: Final = "leveret_draft"
@@ -59,12 +64,15 @@ STARTS_KEY: Final = "leveret_starts"
 VHOST_KEY: Final = "leveret_vhost"
 CONTEXTS_MAX: Final = 1000
 """How many unsent calls keep their context for `after_task_publish`."""
+NUMBER_MAX: Final = 2048
+"""Keeps a publisher within a queue's 1,024 ranges. Beyond them, a late row counts as stored."""
 _TRACERS: Final = frozenset({"ddtrace", "instana", "opentelemetry"})
 """Packages that end a span in `after_task_publish`. Their handlers run at the call, because
 another process may send the row."""
 
 _contexts: Final[OrderedDict[str, tuple[CallerContext, list[Context | None]]]] = OrderedDict()
 _used_brokers: Final[WeakKeyDictionary[Producer, set[_Broker]]] = WeakKeyDictionary()
+_latest_numbers: Final[dict[str, ReservedNumbers]] = {}
 own_drafts: Final[WeakValueDictionary[str, Draft]] = WeakValueDictionary()
 """This process's reserved drafts by their IDs, for as long as their transactions hold them."""
 
@@ -140,14 +148,11 @@ def serialize_call(
         ImproperlyConfigured: there is nothing to call.
     """
     call = deepcopy(task).clone(args, kwargs, **(options or {}))
-    countdown = call.options.pop("countdown", None)
-    if countdown is not None:  # count from now, not from when the relay sends it
+    if (countdown := call.options.pop("countdown", None)) is not None:  # it counts from now
         call.options["eta"] = clock.now() + timedelta(seconds=float(countdown))
-    current = current_call.get()
-    if current is not None and not current[1].called_directly:
+    if (current := current_call.get()) is not None and not current[1].called_directly:
         call.options.update(root_id=current[1].root_id, parent_id=current[1].id)
-    result = freeze(call, app, None)
-    if result is None:
+    if (result := freeze(call, app, None)) is None:
         raise ImproperlyConfigured("an empty chain cannot be called")
     unsent = UnsentCall(app, is_draft=True)
     try:
@@ -157,23 +162,27 @@ def serialize_call(
             raise
         unsent = UnsentCall(app)  # the serializer or a router may need the task's method
         batch, key = _build(app, call, unsent)
-    sizes = (len(outgoing.body) for outgoing in batch.messages)
-    if not unsent.skipped and (size := max(sizes, default=0)) > MESSAGE_SIZE_MAX:
+    size = max((len(outgoing.body) for outgoing in batch.messages), default=0)
+    if not unsent.skipped and size > MESSAGE_SIZE_MAX:
         raise ValueError(
             f"this call takes {size} bytes, but a broker accepts at most {MESSAGE_SIZE_MAX}. Pass "
             "smaller arguments"
         )
-    is_hidden = app.conf.task_hide_arguments and not unsent.skipped
     readable = (
-        {CALL_ID_KEY: call.id} if is_hidden else _as_json(call, is_needed=any(unsent.skipped))
+        {CALL_ID_KEY: call.id}
+        if app.conf.task_hide_arguments and not unsent.skipped
+        else _as_json(call, is_needed=any(unsent.skipped))
     )
     broker = _broker_of(app)
-    stored = {**readable, APP_KEY: app.main, VHOST_KEY: broker.vhost}
-    stored[ID_KEY] = f"{broker.address}:{new_id()}"
+    stored = {
+        **readable,
+        APP_KEY: app.main,
+        VHOST_KEY: broker.vhost,
+        ID_KEY: f"{broker.address}:{new_id()}",
+    }
     _used_brokers.setdefault(app, set()).add(broker)
     stored[DRAFT_KEY if unsent.skipped else MESSAGES_KEY] = encode_batch(batch, key)
-    if markers := start_markers(batch):
-        stored[STARTS_KEY] = markers
+    stored[STARTS_KEY] = _start_markers(batch)
     draft = None
     if None in unsent.skipped:
         stored[RESERVED_KEY] = process_tag()
@@ -186,8 +195,32 @@ def _build(
     app: Producer, call: Signature, unsent: UnsentCall, **options: object
 ) -> tuple[OutgoingBatch, UniqueKey | None]:
     batch, key = app.build_unsent(call, unsent, **options)
+    if key is None:  # a dropped copy would never free the key that it has taken
+        batch.numbers = _reserve_numbers(len(batch.messages) + bool(app.conf.task_send_sent_event))
     send_after_publish(batch.messages, after_task_publish.filtered(_is_tracer))
     return batch, key
+
+
+def _reserve_numbers(count: int) -> ReservedNumbers:
+    """Return unused numbers. Rows share a publisher, because a queue remembers only so many."""
+    count = min(count, CHUNK_MESSAGES_MAX)
+    # Neither another thread nor a forked child may continue from the same numbers.
+    latest = _latest_numbers.pop(process_tag(), None)
+    if latest is None or latest.stop + count > NUMBER_MAX:
+        latest = ReservedNumbers(f"outbox/{new_id()}", first=1, stop=1)
+    reserved = ReservedNumbers(latest.publisher, latest.stop, latest.stop + count)
+    _latest_numbers[process_tag()] = reserved
+    return reserved
+
+
+def _start_markers(batch: OutgoingBatch) -> list[str]:
+    queues = (outgoing.routing_key for outgoing in batch.messages)
+    return [start_marker(queue) for queue in queues if records.is_history_queue(queue)]
+
+
+def start_marker(run: str) -> str:
+    """Return the text in the row that starts a run."""
+    return sha256(run.encode()).hexdigest()  # no database needs to escape these characters
 
 
 def _is_tracer(handler: Handler) -> bool:
@@ -241,15 +274,14 @@ def deserialize_call(text: str, app: SignatureApp) -> Signature:
 
 def find_call(text: str, task_id: str, app: SignatureApp) -> Signature | None:
     """Return a row's call if it has this ID."""
-    stored = json.loads(text)
-    if CALL_ID_KEY not in stored:
+    if CALL_ID_KEY not in (stored := json.loads(text)):
         call = deserialize_call(text, app)
         return call if call.id == task_id else None
     for outgoing in decode_batch(stored[MESSAGES_KEY])[0].messages:
-        properties = outgoing.properties
-        if (headers := properties.headers or {}).get("id") == task_id and "task" in headers:
-            accept = frozenset({properties.content_type or ""})
-            request = message.decode(properties, outgoing.body, accept)
+        if (headers := outgoing.properties.headers or {}).get(
+            "id"
+        ) == task_id and "task" in headers:
+            request = decode_request(outgoing)
             return Signature(request.task, request.args, request.kwargs, task_id=task_id, app=app)
     return None
 

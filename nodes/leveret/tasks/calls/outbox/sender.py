@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import logging
 import threading
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
-from functools import partial
+from functools import cache, cached_property, partial
 from typing import Any, Final, TypeAlias
 
 from leveret.task_protocol.names import RESULT_STREAM
@@ -24,6 +23,7 @@ from leveret.tasks.exceptions import DuplicateTaskError, OperationalError
 from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.support.public_data import printable
 
+from . import log
 from .rows import (
     CONTEXTS_MAX,
     ID_KEY,
@@ -40,28 +40,37 @@ from .table import Columns, OutboxTable, Row
 with suppress(ImportError):  # some Pythons lack SQLite
     from . import sqlite
 
-log = logging.getLogger("leveret.tasks.outbox")
 
 RESERVATION_S: Final = 10.0
 """How long a sender waits for a caller to finish its draft, before it assumes a crash."""
 RESERVATION_POLL_S: Final = 0.05
+SEARCHES_MAX: Final = 4  # each may open a connection
 ERROR_LENGTH_MAX: Final = 10_000
 _Stored: TypeAlias = dict[str, Any]
 
 
 class OutboxSender:
-    """Sends the calls of one app from one database."""
+    """Sends the calls of one app from the database that has the name `database`."""
 
-    def __init__(self, app: Producer) -> None:
+    def __init__(self, app: Producer, database: str) -> None:
         self._app = app
+        self.database = database
+        self.is_used = False
+        """Whether this process has stored a call in the database, or has claimed one there."""
+        self.search_slots = threading.Semaphore(SEARCHES_MAX)
         self._sqlite_lock = threading.Lock()
-        self._deferred: sqlite.DeferredChanges | None = None
         self._awaited: tuple[Row, float] | None = None
         self.urgent_ids: set[int] = set()
         """The rows that somebody waits for. They are sent first."""
         self._crashed_callers: set[str] = set()
         self._adopted: deque[Draft] = deque(maxlen=CONTEXTS_MAX)
-        self._undeleted: tuple[Row, Columns | None, list[OutgoingMessage]] | None = None
+        self._undeleted: tuple[Row, Callable[[], Columns | None], list[OutgoingMessage]] | None = (
+            None
+        )
+
+    @cached_property
+    def _deferred(self) -> sqlite.DeferredChanges:
+        return sqlite.DeferredChanges()
 
     def send_one(self, table: OutboxTable) -> bool:
         """Send the oldest pending call, or wait a moment for it. Return False if there is none.
@@ -70,17 +79,16 @@ class OutboxSender:
             OperationalError: the broker didn't confirm the call.
         """
         while True:
-            urgent_id = None
-            with suppress(KeyError):
-                urgent_id = None if self._undeleted else self.urgent_ids.pop()
+            urgent_id = None if self._undeleted else min(self.urgent_ids.copy(), default=None)
+            self.urgent_ids -= {urgent_id}
             with self._oldest(table, urgent_id) as row:
                 if urgent_id is not None and not (row and row.id == urgent_id and _may_pass(row)):
                     continue
                 if row is None:
                     self._crashed_callers.clear()
                     return False
-                stored = _parse(row)
-                if MESSAGES_KEY in stored:
+                self.is_used = True
+                if MESSAGES_KEY in (stored := _parse(row)):
                     sent = self._send_row(table, row, stored)
                     break
                 if table.sqlite_file and not self._may_have_finisher(stored):
@@ -90,7 +98,7 @@ class OutboxSender:
                 time.sleep(RESERVATION_POLL_S)
                 return True
             with sqlite.closed_gate(table.sqlite_file) if table.sqlite_file else nullcontext():
-                self._finish(table, row)
+                table.replace(row, partial(self._finished_columns, table, row))
         if ID_KEY in stored:
             announce(self._app, stored[ID_KEY], sent)
         return True
@@ -98,21 +106,25 @@ class OutboxSender:
     def finish_own(self, table: OutboxTable, row: Row) -> None:
         """Finish a draft right after its commit. If that fails, a sender will do it."""
         try:
-            self._finish(table, row)
+            table.replace(row, partial(self._finished_columns, table, row))
         except Exception as error:  # noqa: BLE001 - the program's commit has succeeded
-            log.warning("could not prepare a task in the outbox; trying again later: %s", error)
+            log.warning(
+                "could not prepare a task in the outbox; trying again later. Database: %s. "
+                "Reason: %s",
+                self.database,
+                error,
+            )
 
     def adopt(self, drafts: Iterable[Draft]) -> None:
         """Keep drafts whose caller won't see the commit, to finish them when their rows appear."""
         self._adopted.extend(drafts)
 
-    def _finish(self, table: OutboxTable, row: Row) -> None:
-        table.replace(row, partial(self._finished_columns, table, row))
-
     def _finished_columns(self, table: OutboxTable, row: Row) -> Columns | None:
         # The messages are committed before they are sent, because a second `apply_async` would
         # find the lock of the first, and drop the call.
-        return _or_error(row, lambda: {"call": finish_call(self._app, row.text, table.require_fit)})
+        return self._or_error(
+            row, lambda: {"call": finish_call(self._app, row.text, table.require_fit)}
+        )
 
     def _may_have_finisher(self, stored: _Stored) -> bool:
         """Return whether the row's caller may finish it, who wouldn't see a deferred change."""
@@ -129,8 +141,10 @@ class OutboxSender:
             return True
         log.warning(
             "a process stopped right after its commit, so the outbox runs the apply_async of %s "
-            "without the caller's context. If that method needs it, set apply_after_commit=False",
+            "without the caller's context. If that method needs it, set apply_after_commit=False. "
+            "Database: %s",
             stored.get("task", "a task"),
+            self.database,
         )
         self._crashed_callers.add(stored[RESERVED_KEY])
         return False
@@ -139,28 +153,44 @@ class OutboxSender:
     def _oldest(self, table: OutboxTable, first_id: int | None) -> Generator[Row | None]:
         after = None if first_id is None else first_id - 1
         with nullcontext() if table.sqlite_file is None else self._sqlite_lock:
-            if table.sqlite_file:
-                self._deferred = self._deferred or sqlite.DeferredChanges()
-            deferred = self._deferred if table.sqlite_file else None
-            with deferred.oldest(table, after) if deferred else table.oldest(after) as row:
+            with (
+                self._deferred.oldest(table, after)
+                if table.sqlite_file
+                else table.oldest(after) as row
+            ):
                 yield row
             self._undeleted = None
 
     def _replace(self, table: OutboxTable, row: Row, change: Callable[[], Columns | None]) -> None:
-        (self._deferred if table.sqlite_file and self._deferred else table).replace(row, change)
+        (self._deferred if table.sqlite_file else table).replace(row, change)
 
     def _send_row(self, table: OutboxTable, row: Row, stored: _Stored) -> list[OutgoingMessage]:
-        sent: list[OutgoingMessage] = []
-        send = partial(_or_error, row, lambda: sent.extend(_send_messages(self._app, stored)))
-        if table.sqlite_file is None:
-            table.replace(row, send)
-            return sent
-        # If the deletion fails, only that is repeated.
-        if self._undeleted is None or self._undeleted[0] != row:
-            self._undeleted = row, send(), sent
-        _, columns, messages_sent = self._undeleted
-        self._replace(table, row, lambda: columns)
-        return messages_sent
+        attempt = self._undeleted  # if the deletion has failed, only that is repeated
+        if attempt is None or attempt[0] != row:
+            sent: list[OutgoingMessage] = []
+            step = partial(
+                self._or_error, row, lambda: sent.extend(_send_messages(self._app, stored))
+            )
+            attempt = self._undeleted = row, cache(step), sent
+        _, send_once, messages = attempt
+        if table.sqlite_file is not None:  # SQLite's only lock must not wait for the broker
+            send_once()
+        self._replace(table, row, send_once)
+        return messages
+
+    def _or_error(self, row: Row, step: Callable[[], Columns | None]) -> Columns | None:
+        """Return what `step` returns, or else the columns of a row that can never be sent."""
+        try:
+            return step()
+        except (OperationalError, RuntimeError):  # Python may refuse new threads while it exits
+            raise
+        except Exception as error:  # noqa: BLE001 - it is logged and stored
+            log.exception(
+                "could not send a task from the outbox; the task stays in the outbox, and the "
+                "error is stored with it. Database: %s",
+                self.database,
+            )
+            return {"call": row.text, "error": repr(printable(error))[:ERROR_LENGTH_MAX]}
 
 
 def _parse(row: Row) -> _Stored:
@@ -178,20 +208,6 @@ def _may_pass(row: Row) -> bool:
     return False
 
 
-def _or_error(row: Row, step: Callable[[], Columns | None]) -> Columns | None:
-    """Return what `step` returns, or else the columns of a row that can never be sent."""
-    try:
-        return step()
-    except (OperationalError, RuntimeError):  # Python may refuse new threads while it exits
-        raise
-    except Exception as error:
-        log.exception(
-            "could not send a task from the outbox; the task stays in the outbox, and the error "
-            "is stored with it"
-        )
-        return {"call": row.text, "error": repr(printable(error))[:ERROR_LENGTH_MAX]}
-
-
 def _send_messages(app: Producer, stored: _Stored) -> list[OutgoingMessage]:
     batch, key = decode_batch(stored[MESSAGES_KEY])
     batch.is_announced = True
@@ -200,8 +216,7 @@ def _send_messages(app: Producer, stored: _Stored) -> list[OutgoingMessage]:
         batch.messages = [with_reply_to(one, reply_to) for one in batch.messages]
     refresh_delays(batch.messages)
     messages = list(batch.messages)
-    if key is None:  # a dropped copy would never free the key that it has taken
-        batch.publisher = f"outbox/{stored[ID_KEY]}" if ID_KEY in stored else None
+    if key is None:
         app._send(batch)
         return messages
     try:

@@ -3,33 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import logging
-import time
 from collections.abc import Callable, Generator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import cached_property, partial
-from pathlib import Path
 from typing import Any, Final
 from weakref import WeakSet
 
-from sqlalchemy import ColumnElement, Connection, Engine, Table, event, inspect, select
+from sqlalchemy import URL, ColumnElement, Connection, Engine, Table, event, inspect
 from sqlalchemy.exc import SQLAlchemyError
 from sqlalchemy.orm import Session
-from sqlalchemy.pool import QueuePool, SingletonThreadPool, StaticPool
+from sqlalchemy.pool import NullPool, QueuePool, StaticPool
 from sqlalchemy.util import await_only
 
 from leveret.tasks.calls.producer import Producer
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
 
+from . import log
 from .rows import own_rows
 from .sender import OutboxSender
-from .table import ALWAYS_FITS_BYTES, Columns, Row, require_mysql_fit
+from .table import Columns, Row, require_mysql_fit
 
-log = logging.getLogger("leveret.tasks.outbox")
-
-COMMIT_POLL_S: Final = 0.005
-SHARED_WAIT_S: Final = 1.0
-"""How long a sender waits for the only connection of a StaticPool, before it tries again later."""
 _MYSQL: Final = ("mysql", "mariadb")
 _IDENTITY_QUERIES: Final = {
     "postgresql": "SELECT current_database(), extract(epoch FROM pg_postmaster_start_time())::text",
@@ -44,7 +37,7 @@ def schema_of(table: Table, options: Mapping[str, Any]) -> str | None:
     return schemas.get(table.schema, table.schema)
 
 
-def _sqlite_files(connection: Any) -> dict[str, str]:
+def sqlite_files(connection: Any) -> dict[str, str]:
     """Return the files of a driver's connection by their schemas. Memory has the file ""."""
     with closing(connection.cursor()) as cursor:
         cursor.execute("PRAGMA database_list")
@@ -60,7 +53,7 @@ def _enter_gates(connection: Connection, *statement: Any) -> None:
     # a result is still being read.
     is_streamed = context is not None and context.execution_options.get("stream_results")
     if _GATE_KEY not in pooled.info and (is_streamed or pooled.driver_connection.in_transaction):
-        pooled.info[_GATE_KEY] = [enter_gate(file) for file in _sqlite_files(pooled).values()]
+        pooled.info[_GATE_KEY] = [enter_gate(file) for file in sqlite_files(pooled).values()]
 
 
 def _leave_gates(holder: Any) -> None:
@@ -72,8 +65,7 @@ def _leave_gates(holder: Any) -> None:
 def guard_transactions(engine: Engine) -> None:
     """Keep senders from writing to SQLite while one of the engine's transactions is open."""
     engine = getattr(engine, "_proxied", engine)  # `execution_options` copies engines
-    is_new = not event.contains(engine, "before_cursor_execute", _enter_gates)
-    if engine.dialect.name == "sqlite" and is_new:
+    if engine.name == "sqlite" and not event.contains(engine, "commit", _leave_gates):
         event.listen(engine, "before_cursor_execute", _enter_gates)
         event.listen(engine, "commit", _leave_gates)
         event.listen(engine, "rollback", _leave_gates)
@@ -86,18 +78,24 @@ class Database:
     def __init__(
         self, app: Producer, apps: WeakSet[Any], engine: Engine, table: Table, schema: str | None
     ) -> None:
-        self._app = app
-        self._apps = apps
+        self._own_rows: Callable[[Any], Any] = lambda has: own_rows(
+            app, list(apps), has, any_name=True
+        )
         self.definition = table
         self.schema = schema
-        self.sender = OutboxSender(app)
+        name = str(engine.url.set(query={}))  # a query may have a password
+        self.sender = OutboxSender(app, f"{name} (schema {schema})" if schema else name)
         self.awaited_connections = WeakSet[Connection]()
         schemas = engine.get_execution_options().get("schema_translate_map") or {}
         self.options: dict[str, Any] = {"schema_translate_map": {**schemas, table.schema: schema}}
         self.engine = engine
-        has_file = Path(engine.url.database or "").is_file()
-        self._is_in_memory = engine.dialect.name == "sqlite" and not has_file
-        self.is_per_thread = isinstance(engine.pool, SingletonThreadPool) and not has_file
+        self.is_in_memory = _is_in_memory(engine.url)
+        # A program's own `creator` may always return the same connection.
+        has_creator = getattr(engine.pool._creator, "__module__", "") != "sqlalchemy.engine.create"
+        self.is_shared = (self.is_in_memory or has_creator) and not isinstance(
+            engine.pool, QueuePool | NullPool
+        )
+        """Whether only the program's connection reaches the rows, so no other thread may send."""
 
     def require_fit(self, connection: Connection, text: str, copies: int) -> None:
         """Raise ValueError unless the database would store all of the text."""
@@ -110,50 +108,46 @@ class Database:
         """Send the oldest pending call. Return False if there is none."""
         return self.sender.send_one(EngineTable(self))
 
-    def hurry_row(self, text: str) -> bool | None:
-        """Have the row with `text` sent first. Return whether there is one, or None if unknown."""
-        if self.is_per_thread or isinstance(self.engine.pool, StaticPool):
-            return None  # this thread has no connection of its own to that database
-        columns = self.definition.c
-        query = select(columns.id).where(columns.error.is_(None), columns.call.contains(text))
+    def hurry_row(self, text: str) -> bool:
+        """Have the row with `text` sent first. Return whether there is one."""
+        query = self.oldest_row().where(self.definition.c.call.contains(text))
         with self.connect() as connection:
             if not inspect(connection).has_table(self.definition.name, self.schema):
                 return False
-            query = query.where(self.is_own_row()).order_by(columns.id).limit(1)
             ids = connection.execute(query, execution_options=self.options).scalars().all()
         self.sender.urgent_ids.update(ids)
         return bool(ids)
 
-    def is_own_row(self) -> ColumnElement[bool]:
-        """Return the condition for the app's rows. A worker's app may have another name."""
-        has = partial(self.definition.c.call.contains, autoescape=True)
-        is_own: ColumnElement[bool] = own_rows(self._app, list(self._apps), has, any_name=True)
-        return is_own
+    def oldest_row(self) -> Any:
+        """Return the query for the app's oldest pending row. A worker may have another app name."""
+        columns = self.definition.c
+        is_own = self._own_rows(partial(columns.call.contains, autoescape=True))
+        query = self.definition.select().where(columns.error.is_(None), is_own)
+        return query.order_by(columns.id).limit(1)
 
     @contextmanager
     def connect(self) -> Generator[Connection]:
-        """Yield a connection, even if all of the pool's are held by requests that await a run."""
+        """Yield a connection. If the program may need the pool's, open another one."""
         with ExitStack() as stack:
-            if not self._is_in_memory and _is_exhausted(pool := self.engine.pool):
-                stack.callback((pool := pool.recreate()).dispose)
-                yield stack.enter_context(Connection(self.engine, pool.connect()))
-            else:
+            if self.is_shared or self.is_in_memory or _has_spare_connection(self.engine.pool):
                 yield stack.enter_context(self.engine.connect())
+            else:
+                stack.callback((pool := self.engine.pool.recreate()).dispose)
+                yield stack.enter_context(Connection(self.engine, pool.connect()))
 
     @cached_property
     def sqlite_file(self) -> str | None:
         """As in `OutboxTable`."""
         if self.engine.dialect.name != "sqlite":
             return None
-        if isinstance(self.engine.pool, StaticPool):
+        if self.is_shared:
             return ""
         with self.connect() as connection:
-            return _sqlite_files(connection.connection)[self.schema or "main"]
+            return sqlite_files(connection.connection)[self.schema or "main"]
 
     def require_same(self, connection: Connection) -> None:
         """Raise ImproperlyConfigured unless an asynchronous connection leads to this database."""
-        own, other = self.engine.url, connection.engine.url
-        if own.set(drivername="") == other.set(drivername=""):
+        if self.engine.url.set(drivername="") == connection.engine.url.set(drivername=""):
             return
 
         def own_identity() -> object:
@@ -162,14 +156,15 @@ class Database:
 
         if _identity(connection) != await_only(asyncio.to_thread(own_identity)):
             raise ImproperlyConfigured(
-                f"this outbox sends from {own}, but the asynchronous session writes to {other}. "
-                "Give each database its own Outbox(app, MetaData(), engine=create_engine(…))"
+                f"this outbox sends from {self.engine.url}, but the asynchronous session writes "
+                f"to {connection.engine.url}. Give each database its own Outbox(app, MetaData(), "
+                "engine=create_engine(…))"
             )
 
 
 def _identity(connection: Connection) -> object:
     if connection.dialect.name == "sqlite":
-        return _sqlite_files(connection.connection)["main"]
+        return sqlite_files(connection.connection)["main"]
     query = _IDENTITY_QUERIES.get(connection.dialect.name)
     return query and tuple(connection.exec_driver_sql(query).one())
 
@@ -196,13 +191,8 @@ class EngineTable:
         if self._connection is not None:
             yield self._connection
             return
-        pool: Any = self._database.engine.pool
-        if isinstance(pool, StaticPool):  # the program's sessions use the same connection
-            deadline_s = time.monotonic() + SHARED_WAIT_S
-            while getattr(pool.connection.driver_connection, "in_transaction", False):
-                if time.monotonic() > deadline_s:
-                    raise OperationalError("a transaction is open on the engine's only connection")
-                time.sleep(COMMIT_POLL_S)
+        if self._database.is_shared and _has_open_transaction(self._database.engine.pool):
+            raise OperationalError("a transaction is open on the engine's only connection")
         with self._database.connect() as connection:
             connection.execution_options(**self._database.options)
             # Stricter levels lock gaps, or make the program's transactions fail to serialize.
@@ -218,40 +208,52 @@ class EngineTable:
 
     @contextmanager
     def oldest(self, after: int | None = None) -> Generator[Row | None]:
-        columns = self._table.c
-        query = select(columns.id, columns.call).order_by(columns.id).limit(1)
-        query = query.where(columns.error.is_(None), self._database.is_own_row())
+        query = self._database.oldest_row()
         if after is not None:
-            query = query.where(columns.id > after)
+            query = query.where(self._table.c.id > after)
         with ExitStack() as stack:
             connection = stack.enter_context(self._transaction())
             found = connection.execute(query.with_for_update(skip_locked=True)).first()
             if connection.dialect.name == "sqlite":
                 stack.close()
-            elif found and _is_exhausted(connection.engine.pool):
-                connection.detach()  # the program must not wait for the broker
-            yield None if found is None else Row(*found)
+            yield None if found is None else Row(found.id, found.call)
 
     def _matches(self, row: Row) -> ColumnElement[bool]:
         columns = self._table.c
         return (columns.id == row.id) & (columns.call == row.text) & columns.error.is_(None)
 
     def replace(self, row: Row, change: Callable[[], Columns | None]) -> None:
-        table = self._table
-        claim = table.delete().where(self._matches(row))
         with self._transaction() as connection:
-            if connection.execute(claim).rowcount and (columns := change()):
-                connection.execute(table.insert().values(id=row.id, **columns))
+            claimed = connection.execute(self._table.delete().where(self._matches(row)))
+            if claimed.rowcount and (columns := change()):
+                connection.execute(self._table.insert().values(id=row.id, **columns))
 
     def require_fit(self, text: str) -> None:
         if self._connection is not None:
             self._database.require_fit(self._connection, text, copies=1)
 
 
-def _is_exhausted(pool: object) -> bool:
-    if not isinstance(pool, QueuePool):
-        return False
-    return 0 <= pool._max_overflow <= pool.overflow() and not pool.checkedin()
+def _is_in_memory(url: URL) -> bool:
+    is_named = url.database and ":memory:" not in url.database and url.query.get("mode") != "memory"
+    return url.get_backend_name() == "sqlite" and not is_named
+
+
+def _has_open_transaction(pool: Any) -> bool:
+    # Returning StaticPool's connection would roll it back. A thread's connection has a counter.
+    with (
+        nullcontext(pool.connection)
+        if isinstance(pool, StaticPool)
+        else closing(pool.connect()) as pooled
+    ):
+        is_always_open = getattr(pooled.driver_connection, "autocommit", None) is False
+        return getattr(pooled.driver_connection, "in_transaction", False) and not is_always_open
+
+
+def _has_spare_connection(pool: object) -> bool:
+    """Return whether a pool would still have a connection for the program after lending one."""
+    if isinstance(pool, QueuePool):
+        return pool._max_overflow < 0 or pool.checkedout() + 1 < pool.size() + pool._max_overflow
+    return isinstance(pool, NullPool)
 
 
 class SessionTable(EngineTable):
@@ -280,21 +282,25 @@ class SessionTable(EngineTable):
             self._update(row, columns)
             self._session.commit()
         except SQLAlchemyError as error:
-            log.warning("could not store what a task's hooks wrote after the commit: %s", error)
+            log.warning(
+                "could not store what a task's hooks wrote after the commit: %s. Database: %s",
+                error,
+                self._database.sender.database,
+            )
             self._session.rollback()
             self._update(row, columns)
             self._session.commit()
 
     def _update(self, row: Row, columns: Columns) -> bool:
         update = self._table.update().where(self._matches(row)).values(columns)
-        connection = self._session_connection()
-        return bool(connection.execute(update, execution_options=self._database.options).rowcount)
+        return bool(
+            self._begin().execute(update, execution_options=self._database.options).rowcount
+        )
 
-    def _session_connection(self) -> Connection:
+    def _begin(self) -> Connection:
         if not self._session.in_transaction():
             self._session.begin()
         return self._session.connection({"bind": self._bind})
 
     def require_fit(self, text: str) -> None:
-        if len(text) > ALWAYS_FITS_BYTES:
-            self._database.require_fit(self._session_connection(), text, copies=2)
+        self._database.require_fit(self._begin(), text, copies=2)

@@ -15,29 +15,31 @@ beside the database:
 from __future__ import annotations
 
 import json
-import logging
 import os
 import sqlite3
 import threading
-import weakref
 from collections.abc import Callable, Generator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import Any, Final
 
-from . import OUTBOX_TABLE_NAME
+from . import OUTBOX_TABLE_NAME, log
 from .table import Columns, OutboxTable, Row
-
-log = logging.getLogger("leveret.tasks.outbox")
 
 GATE_WAIT_S: Final = 0.02
 """How long new transactions may wait for a sender, while that waits for the running ones."""
+_SHARE: Final = "BEGIN; PRAGMA schema_version"
+# On a read-only file, BEGIN EXCLUSIVE takes just a shared lock. So each script pretends to write.
+_CLOSE_GATE: Final = "PRAGMA journal_mode = OFF; BEGIN EXCLUSIVE; PRAGMA user_version = 0"
 _OPEN_STORE: Final = """
     BEGIN EXCLUSIVE;
     PRAGMA locking_mode = EXCLUSIVE; -- so the lock outlasts commits
     CREATE TABLE IF NOT EXISTS changes (id INTEGER PRIMARY KEY, call, columns);
+    DELETE FROM changes WHERE 0;
     COMMIT
 """
+_warn_once: Final = cache(log.warning)
 _writing_threads: Final[set[int]] = set()
 
 
@@ -45,33 +47,39 @@ def enter_gate(file: str) -> Callable[[], None]:
     """Keep senders from writing to a database, until the returned function is called."""
     stack = ExitStack()
     if file and threading.get_ident() not in _writing_threads:
-        with suppress(sqlite3.Error):  # in a read-only folder, no sender writes
-            _share_lock(file, "-outbox-gate", stack)
+        try:
+            stack.enter_context(_lock(file, "-outbox-gate", _SHARE, check_same_thread=False))
+        except sqlite3.Error as error:
+            if Path(f"{file}-outbox-gate").exists():  # in a read-only folder, no sender writes
+                _warn_once("the outbox may make transactions of %s fail: %s", file, str(error))
     return stack.close
 
 
-def _open_side_file(file: str, suffix: str, **options: Any) -> closing[sqlite3.Connection]:
-    """Open a file that the database's users may use, and nobody else, like SQLite's own files."""
+@contextmanager
+def _lock(file: str, suffix: str, script: str, **options: Any) -> Generator[sqlite3.Connection]:
+    """Lock a file that the database's users may use, and nobody else, like SQLite's own files."""
     is_new = not (path := Path(file + suffix)).exists()
-    connection = sqlite3.connect(path, **options)
-    if is_new and hasattr(os, "chown"):
-        with suppress(OSError):
-            database = Path(file).stat()
-            path.chmod(database.st_mode & 0o666 | 0o600)
-            os.chown(path, -1 if os.geteuid() else database.st_uid, database.st_gid)
-    return closing(connection)
-
-
-def _share_lock(file: str, suffix: str, stack: ExitStack) -> None:
-    lock = stack.enter_context(_open_side_file(file, suffix, check_same_thread=False))
-    lock.executescript("BEGIN; PRAGMA schema_version")
+    with ExitStack() as stack:
+        try:
+            connection = stack.enter_context(closing(sqlite3.connect(path, **options)))
+            if is_new and hasattr(os, "chown"):
+                with suppress(OSError):
+                    database = Path(file).stat()
+                    path.chmod(database.st_mode & 0o666 | 0o600)
+                    os.chown(path, -1 if os.geteuid() else database.st_uid, database.st_gid)
+            connection.executescript(script)
+        except sqlite3.Error as error:
+            advice = (
+                "" if "is locked" in str(error) else ". Check its owner, permissions and folder"
+            )
+            raise sqlite3.OperationalError(f"cannot use {path}: {error}{advice}") from error
+        yield connection
 
 
 @contextmanager
 def closed_gate(file: str, wait_s: float = GATE_WAIT_S) -> Generator[None]:
     """Keep the program's transactions out. If one stays open, raise `sqlite3.OperationalError`."""
-    with _open_side_file(file, "-outbox-gate", timeout=wait_s) as gate:
-        gate.executescript("PRAGMA journal_mode = OFF; BEGIN EXCLUSIVE")
+    with _lock(file, "-outbox-gate", _CLOSE_GATE, timeout=wait_s):
         _writing_threads.add(threading.get_ident())
         try:
             yield
@@ -86,7 +94,6 @@ class DeferredChanges:
         self._last_skipped: Row | None = None
         self._old_senders_lock = ExitStack()
         self._has_unwritten = False
-        weakref.finalize(self, self._old_senders_lock.close)
 
     @contextmanager
     def oldest(self, table: OutboxTable, after: int | None = None) -> Generator[Row | None]:
@@ -97,12 +104,12 @@ class DeferredChanges:
         file = str(table.sqlite_file)
         try:
             if not self._has_unwritten:
-                _share_lock(file, "-outbox", self._old_senders_lock)
-            with _open_side_file(file, "-outbox-changes", isolation_level=None) as store:
-                store.executescript(_OPEN_STORE)
-                row = self._find(table, store, after)
+                self._old_senders_lock.enter_context(
+                    _lock(file, "-outbox", _SHARE, check_same_thread=False)
+                )
+            with _lock(file, "-outbox-changes", _OPEN_STORE, isolation_level=None) as store:
                 self._store = store
-                yield row
+                yield (row := self._find(table, store, after))
                 self._has_unwritten = bool(
                     store.execute("SELECT 1 FROM changes LIMIT 1").fetchall()
                 )
@@ -111,8 +118,8 @@ class DeferredChanges:
                         self._write(table, store, 0 if row else GATE_WAIT_S)
                         self._has_unwritten = False
                     except sqlite3.OperationalError as error:
-                        if row is None and "locked" not in str(error):
-                            log.warning("could not delete sent calls from %s: %s", file, error)
+                        if "is locked" not in str(error):
+                            _warn_once("could not delete sent calls from %s: %s", file, str(error))
                     finally:
                         store.commit()
         finally:
@@ -150,7 +157,8 @@ class DeferredChanges:
             closed_gate(str(table.sqlite_file), wait_s),
             _transaction_if_unused(database),
         ):
-            name, is_row = f'"{schema}".{OUTBOX_TABLE_NAME}', "WHERE id = ? AND call = ?"
+            name = f'"{schema}".{OUTBOX_TABLE_NAME}'
+            is_row = "WHERE id = ? AND call = ?"
             for *row, text in store.execute("SELECT * FROM changes"):
                 if columns := json.loads(text):
                     values = columns["call"], columns.get("error"), *row

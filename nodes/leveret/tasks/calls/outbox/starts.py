@@ -6,16 +6,16 @@ knows the run, or nobody has started it. Only the outbox's sender sends the row.
 
 from __future__ import annotations
 
-import os
 import threading
 import time
-from collections.abc import Callable
-from concurrent.futures import Future
+from collections.abc import Callable, Iterator
+from concurrent.futures import Future, as_completed
 from contextlib import suppress
-from functools import cache
-from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 from weakref import WeakSet
+
+from outcome import Outcome, Value, capture
 
 from leveret.client import AccessRefused, NotFound
 from leveret.client.blocking.interruptible import start_thread
@@ -25,81 +25,75 @@ from leveret.tasks.endpoint.async_bridge import await_future
 from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.exceptions import OperationalError
 
+from .rows import start_marker
+
 if TYPE_CHECKING:
-    from leveret.tasks.endpoint.batch import OutgoingBatch
     from leveret.tasks.endpoint.operations import OperationChannel
     from leveret.tasks.signature import SignatureApp
 
-START_WAIT_S: Final = 30.0
-BLIND_WAIT_S: Final = 2.0
-"""How long to wait if an outbox can't be asked, for example because it has no engine yet."""
-FIRST_PAUSE_S: Final = 0.01
-PAUSE_MAX_S: Final = 0.5
-SEARCHES_MAX: Final = 4
+    from .sender import OutboxSender
 
-Search: TypeAlias = Callable[[str], bool | None]
-"""Returns whether a pending row of one table contains a text, and if so, has it sent first. Returns
-None if the table can't be asked."""
+T = TypeVar("T")
+UNUSED_WAIT_S: Final = 1.5
+"""How long a database counts that this process hasn't used. The shortest deadline is 2 s."""
+FIRST_PAUSE_S: Final = 0.01
+PAUSE_MAX_S: Final = 0.25
+
+
+Search: TypeAlias = "tuple[OutboxSender, Callable[[str], bool]]"
+"""A database's sender, and a function that tells whether a pending row there contains a text. If
+so, it has that row sent first."""
 search_providers: Final[WeakSet[Callable[[Any], list[Search]]]] = WeakSet()
 """For each outbox of this process, a function that returns its searches for an app."""
 
 
-def start_markers(batch: OutgoingBatch) -> list[str]:
-    """Return a text for each run that a batch starts, by which its row can be found."""
-    queues = (outgoing.routing_key for outgoing in batch.messages)
-    return [_marker(queue) for queue in queues if records.is_history_queue(queue)]
+def _find(sender: OutboxSender, find: Callable[[str], bool], run: str, deadline: Deadline) -> bool:
+    if not sender.search_slots.acquire(timeout=deadline.remaining_s):
+        raise TimeoutError
+    try:
+        return find(start_marker(run))
+    finally:
+        sender.search_slots.release()
 
 
-def _marker(run: str) -> str:
-    return sha256(run.encode()).hexdigest()  # no database needs to escape these characters
-
-
-@cache
-def _search_slots(_pid: int) -> threading.Semaphore:
-    """Return the limit for searches, each of which may open a connection to a database."""
-    return threading.Semaphore(SEARCHES_MAX)
-
-
-def _search_all(searches: list[Search], marker: str) -> bool | None:
-    answers, failure = set(), None
-    for search in searches:
-        try:
-            answers.add(search(marker))
-        except Exception as error:  # noqa: BLE001 - another database may have the row
-            failure = error
-        if True in answers:
-            return True
-    if failure is not None:
-        raise OperationalError(
-            f"the broker doesn't know this run, and the outbox can't be searched for it: {failure}"
-        ) from failure
-    return None if None in answers else False
+def _in_thread(function: Callable[[], T]) -> Future[Outcome[T]]:
+    """Call a function in a new thread. A pool would take no work once the main thread has ended."""
+    future: Future[Outcome[T]] = Future()
+    start_thread(
+        threading.Thread(
+            target=lambda: future.set_result(capture(function)),
+            name="leveret outbox search",
+            daemon=True,
+        )
+    )
+    return future
 
 
 class PendingStart:
     """The start of the run whose history is the queue `run`.
 
-    Its waits raise `OperationalError` if the start stays in an outbox, or a database fails.
+    Its waits raise `OperationalError` if the start stays in an outbox, or a database that this
+    process has used for calls fails.
     """
 
     def __init__(self, app: SignatureApp, run: str) -> None:
         self._app = app
         self._run = run
 
-    def wait(self, deadline: Deadline = NO_DEADLINE, limit_s: float = START_WAIT_S) -> None:
-        """Block while the start is in an outbox."""
-        began_s = time.monotonic()
+    def wait(self, deadline: Deadline = NO_DEADLINE, limit_s: float | None = None) -> None:
+        """Block while the start is in an outbox. The default limit is `task_publish_timeout`."""
+        pauses = self._pauses(limit_s)
         while self._searches() and not self._app._run_operation(self._has_arrived):
-            if not (pause_s := self._pause_s(self._search().result(), began_s, limit_s)):
+            if not (pause_s := next(pauses, 0)):
                 return
             time.sleep(pause_s)
             deadline.check_caller()
 
-    async def wait_async(self, limit_s: float = START_WAIT_S) -> None:
+    async def wait_async(self, limit_s: float | None = None) -> None:
         """Like `wait`, for trio and asyncio."""
-        began_s, app = time.monotonic(), self._app
-        while self._searches() and not await app._run_operation_async(self._has_arrived):
-            if not (pause_s := self._pause_s(await await_future(self._search()), began_s, limit_s)):
+        next_pause = partial(next, self._pauses(limit_s), 0)
+        while self._searches() and not await self._app._run_operation_async(self._has_arrived):
+            if not (pause_s := (await await_future(_in_thread(next_pause))).unwrap()):
                 return
             await current_loop().sleep(pause_s)
 
@@ -113,31 +107,38 @@ class PendingStart:
             return bool(history.message_count or history.consumer_count)
         return False
 
-    def _search(self) -> Future[bool | None]:
-        """Search in a new thread, whose connections see just what has committed."""
-        found: Future[bool | None] = Future()
-        searches = self._searches()
+    def _pauses(self, limit_s: float | None) -> Iterator[float]:
+        """Search at each step, and yield how long to pause, until no outbox has the start."""
+        limit_s = self._app.conf.task_publish_timeout if limit_s is None else limit_s
+        began_s = time.monotonic()
+        for_unused = Deadline(UNUSED_WAIT_S)
+        while self._is_pending(for_unused):
+            if (waited_s := time.monotonic() - began_s) > limit_s:
+                workflow, id_ = records.split_history_queue_name(self._run)
+                raise OperationalError(
+                    f"the start of run {id_} of {workflow} has committed, but the outbox hasn't "
+                    f"sent it within {limit_s:g} s. Try again later, and see the log for the reason"
+                )
+            yield min(max(waited_s, FIRST_PAUSE_S), PAUSE_MAX_S)
 
-        def search() -> None:
+    def _is_pending(self, for_unused: Deadline) -> bool:
+        """Search each database in a new thread, whose connection sees just what has committed."""
+        for_used = Deadline(self._app.conf.task_publish_timeout)
+        answers: dict[Future[Outcome[bool]], OutboxSender] = {}
+        for sender, find in self._searches():
+            if (deadline := for_used if sender.is_used else for_unused).wait_s:
+                answers[_in_thread(partial(_find, sender, find, self._run, deadline))] = sender
+        with suppress(TimeoutError):
+            for answer in as_completed(answers, for_unused.wait_s):
+                if isinstance(found := answer.result(), Value) and found.value:
+                    return True
+        for answer, sender in answers.items():
             try:
-                with _search_slots(os.getpid()):
-                    found.set_result(_search_all(searches, _marker(self._run)))
-            except BaseException as error:  # noqa: BLE001 - the waiting caller raises it
-                found.set_exception(error)
-
-        # A pool would take no work once the main thread has ended.
-        start_thread(threading.Thread(target=search, name="leveret outbox search", daemon=True))
-        return found
-
-    def _pause_s(self, found: bool | None, began_s: float, limit_s: float) -> float:  # noqa: FBT001 - a result
-        """Return how long to pause before the next search, or 0 if the wait is over."""
-        waited_s = time.monotonic() - began_s
-        if found is False or (found is None and waited_s > BLIND_WAIT_S):
-            return 0
-        if waited_s > limit_s:
-            workflow, id_ = records.split_history_queue_name(self._run)
-            raise OperationalError(
-                f"the start of run {id_} of {workflow} has committed, but the outbox hasn't sent "
-                f"it within {limit_s:g} s. Try again later, and see the log for the reason"
-            )
-        return min(max(waited_s, FIRST_PAUSE_S), PAUSE_MAX_S)
+                if sender.is_used and answer.result(for_used.remaining_s).unwrap():
+                    return True
+            except Exception as error:
+                raise OperationalError(
+                    "the broker doesn't know this run, and the outbox can't be searched for it: "
+                    f"{str(error) or 'no answer in time'}. Database: {sender.database}"
+                ) from error
+        return False

@@ -10,28 +10,28 @@ from leveret.amqp.fields import decode_table, encode_table
 from leveret.client import Properties
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.calls.unique import UniqueKey
-from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage, ReservedNumbers
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.routing import Exchange, Queue, binding
 
 
 def encode_batch(batch: OutgoingBatch, key: UniqueKey | None) -> str:
-    """Return the messages, their queues and the unique key as an AMQP table in Base64."""
-    messages = [
-        {
-            "exchange": one.exchange,
-            "routing_key": one.routing_key,
-            "properties": one.properties.encode(len(one.body)),
-            "body": one.body,
-            "queue": one.queue and _describe_queue(one.queue),
-            "declare": one.declare,
-        }
-        for one in batch.messages
-    ]
+    """Return the messages, their queues and numbers, and the key as an AMQP table in Base64."""
     table: dict[str, Any] = {
-        "messages": messages,
+        "messages": [
+            {
+                "exchange": one.exchange,
+                "routing_key": one.routing_key,
+                "properties": one.properties.encode(len(one.body)),
+                "body": one.body,
+                "queue": one.queue and _describe_queue(one.queue),
+                "declare": one.declare,
+            }
+            for one in batch.messages
+        ],
         "queues": [_describe_queue(one) for one in batch.queues],
         "key": key and asdict(key),
+        "numbers": batch.numbers and list(batch.numbers),
     }
     return b64encode(encode_table(table)).decode()
 
@@ -40,13 +40,19 @@ def decode_batch(text: str) -> tuple[OutgoingBatch, UniqueKey | None]:
     """Return what `encode_batch` was given."""
     table: dict[str, Any] = decode_table(b64decode(text), 0)[0]
     batch = OutgoingBatch()
-    batch.queues = [_restore_queue(one) for one in table["queues"]]
-    for one in table["messages"]:
-        one["properties"] = Properties.decode(bytes(one["properties"])).copy()
-        one["body"] = bytes(one["body"])
-        one["queue"] = one["queue"] and _restore_queue(one["queue"])
-        batch.messages.append(OutgoingMessage(**one))
+    batch.queues = [_restore_queue(**one) for one in table["queues"]]
+    batch.numbers = ReservedNumbers(*table["numbers"]) if table.get("numbers") else None
+    batch.messages = [_restore_message(**one) for one in table["messages"]]
     return batch, table["key"] and UniqueKey(**table["key"])
+
+
+def _restore_message(properties: bytes, body: bytes, queue: Any, **fields: Any) -> OutgoingMessage:
+    return OutgoingMessage(
+        properties=Properties.decode(bytes(properties)).copy(),
+        body=bytes(body),
+        queue=queue and _restore_queue(**queue),
+        **fields,
+    )
 
 
 def _describe_queue(queue: Queue) -> dict[str, Any]:
@@ -68,11 +74,19 @@ def _describe_exchange(exchange: Exchange) -> dict[str, Any]:
     return {name: getattr(exchange, name) for name in names}
 
 
-def _restore_queue(fields: dict[str, Any]) -> Queue:
-    fields["exchange"] = fields["exchange"] and Exchange(**fields["exchange"])
-    fields["bindings"] = [binding(Exchange(**one), *rest) for one, *rest in fields["bindings"]]
-    fields["fallback"] = fields["fallback"] and _restore_queue(fields["fallback"])
-    return Queue(**fields)
+def _restore_queue(exchange: Any, bindings: Any, fallback: Any, **fields: Any) -> Queue:
+    return Queue(
+        exchange=exchange and Exchange(**exchange),
+        bindings=[binding(Exchange(**one), *rest) for one, *rest in bindings],
+        fallback=fallback and _restore_queue(**fallback),
+        **fields,
+    )
+
+
+def decode_request(outgoing: OutgoingMessage) -> Any:
+    """Return the call in a task's message."""
+    accept = frozenset({outgoing.properties.content_type or ""})
+    return message.decode(outgoing.properties, outgoing.body, accept)
 
 
 def with_reply_to(outgoing: OutgoingMessage, reply_to: str) -> OutgoingMessage:
@@ -80,20 +94,18 @@ def with_reply_to(outgoing: OutgoingMessage, reply_to: str) -> OutgoingMessage:
 
     A caller that hasn't connected yet assumes the stream, which RabbitMQ doesn't have.
     """
-    properties, body = outgoing.properties, outgoing.body
     if outgoing.routing_key == RESULT_STREAM:
         return outgoing._replace(routing_key=reply_to)
-    if properties.reply_to == RESULT_STREAM:
+    if (properties := outgoing.properties).reply_to == RESULT_STREAM:
         properties.reply_to = reply_to
-    if "task" in (headers := properties.headers or {}):
-        content_type = properties.content_type or ""
-        request = message.decode(properties, body, frozenset({content_type}))
-        if request.has_follow_ups:
-            args, kwargs, follow_ups = message.body_of(request)
-            _replace_reply_to(follow_ups, reply_to)
-            body = serialization.encode([args, kwargs, follow_ups], content_type).body
-            if "compression" in headers:
-                body = serialization.compress(body, str(headers["compression"]))[1]
+    headers = properties.headers or {}
+    if "task" not in headers or not (request := decode_request(outgoing)).has_follow_ups:
+        return outgoing
+    args, kwargs, follow_ups = message.body_of(request)
+    _replace_reply_to(follow_ups, reply_to)
+    body = serialization.encode([args, kwargs, follow_ups], properties.content_type or "").body
+    if "compression" in headers:
+        body = serialization.compress(body, str(headers["compression"]))[1]
     return outgoing._replace(body=body)
 
 
