@@ -1,4 +1,4 @@
-# Pushing a tag publishes a release. A manual run only builds and tests. See CONTRIBUTING.md.
+# Pushing a tag publishes a release. A manual run only builds and tests. See docs/internals/releasing.md.
 name: Release
 
 on:
