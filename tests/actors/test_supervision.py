@@ -254,7 +254,7 @@ async def test_leaving_the_block_stops_youngest_first_and_drains(lines: list[str
     assert older == ["made", "0 a", "0 b"]
 
 
-async def test_what_is_queued_survives_a_crash_during_the_drain(lines: list[str]) -> None:
+async def test_queued_messages_survive_a_crash_during_the_drain(lines: list[str]) -> None:
     async with supervise() as supervisor:
         ref = supervisor.spawn(lambda: Fragile(lines), "fragile")
         for message in ("crash", "a", "crash"):
@@ -263,7 +263,7 @@ async def test_what_is_queued_survives_a_crash_during_the_drain(lines: list[str]
     assert lines == ["made", "made", "1 a"]  # no third one is made: nothing was left
 
 
-async def test_who_is_not_done_at_the_deadline_is_cancelled_and_named(
+async def test_stuck_actor_is_cancelled_and_logged_at_the_deadline(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     class Stuck(Actor[str]):

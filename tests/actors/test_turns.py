@@ -80,7 +80,7 @@ async def test_an_edge_needs_no_step_at_all() -> None:
         assert ["a1", "b1"] == lines
 
 
-async def test_who_waits_holds_up_nobody_else() -> None:
+async def test_waiting_actor_does_not_block_other_actors() -> None:
     lines: list[str] = []
     gate = trio.Event()
 
@@ -122,7 +122,7 @@ async def test_a_crash_is_that_of_who_crashed() -> None:
         assert (1, 0) == (fragile.statistics().crashes, first.statistics().crashes)
 
 
-async def test_what_an_actor_leaves_for_itself_is_for_a_later_turn() -> None:
+async def test_message_to_self_waits_for_a_later_turn() -> None:
     class Restless(Actor[int]):
         count = 0
 
@@ -159,7 +159,7 @@ async def test_actors_that_tell_each_other_for_ever_do_not_hold_the_loop() -> No
         await supervisor.stop(within_s=0)
 
 
-async def test_what_is_put_off_to_the_end_is_done_once_and_behind_all_actors() -> None:
+async def test_end_of_turn_callback_runs_once_after_all_actors() -> None:
     lines: list[str] = []
 
     def write() -> None:

@@ -184,7 +184,7 @@ def test_a_table_cut_short_is_an_amqp_error(table: Table, data: st.DataObject) -
 
 
 @pytest.mark.parametrize("value", [object(), 1j, {1, 2}])
-def test_what_has_no_wire_type_is_a_type_error(value: object) -> None:
+def test_value_without_a_wire_type_raises_type_error(value: object) -> None:
     with pytest.raises(TypeError):
         encode_table({"k": value})  # type: ignore[dict-item]
 
@@ -192,7 +192,7 @@ def test_what_has_no_wire_type_is_a_type_error(value: object) -> None:
 @pytest.mark.parametrize(
     "value", [1 << 63, Byte(128), Decimal(-1), Decimal("NaN"), Decimal(1 << 32)]
 )
-def test_what_does_not_fit_its_wire_type_is_a_value_error(value: Value) -> None:
+def test_value_outside_its_wire_type_raises_value_error(value: Value) -> None:
     with pytest.raises(ValueError, match=r"fit|cannot encode|holds|is out of range for AMQP"):
         encode_table({"k": value})
 

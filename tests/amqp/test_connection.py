@@ -133,7 +133,7 @@ def test_octet_by_octet_is_the_same_as_at_once() -> None:
         publish(1, b""),
     ],
 )
-def test_what_is_cut_short_gives_no_event_and_no_error_until_the_rest_comes(
+def test_truncated_input_gives_no_event_until_it_is_complete(
     octets: bytes,
 ) -> None:
     for cut in range(len(octets)):

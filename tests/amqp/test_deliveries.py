@@ -74,7 +74,7 @@ def test_deliveries_cut_anywhere_say_what_they_say_frame_by_frame(
     assert all(type(event) is Parcel for event in events)
 
 
-def test_what_stands_between_deliveries_comes_in_its_place() -> None:
+def test_frames_between_deliveries_keep_their_order() -> None:
     client = client_with_channel(delivery_type=Delivery)
     record = encode_record(encode_route("", "q"), header(1), b"g")
     events = client.receive_data(

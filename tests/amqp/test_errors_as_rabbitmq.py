@@ -237,7 +237,7 @@ def test_an_offence_gets_rabbitmqs_code_text_and_method(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", OFFENCES)
-def test_what_was_parsed_before_an_error_is_not_lost(name: str) -> None:
+def test_events_before_a_protocol_error_are_kept(name: str) -> None:
     octets, _expected = OFFENCES[name]
     server = server_with_channel()
 

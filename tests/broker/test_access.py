@@ -318,9 +318,7 @@ async def test_a_password_changed_while_the_old_one_is_hashed_counts(
         await world.access.authenticate("bob", b"guest", is_loopback=True)
 
 
-async def test_what_is_remembered_of_passwords_is_bounded(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_password_caches_are_bounded(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(password_checks, "CACHED_WRONG_PASSWORDS_MAX", 2)
     for number in range(9):
         record = hash_as_rabbitmq(b"pw", b"%4d" % number)
@@ -401,7 +399,9 @@ def test_a_changed_permission_counts_at_once(world: World) -> None:
 
 
 @pytest.mark.parametrize("pattern", ["[", "(", "[[:nope:]]", r"\C"])
-def test_what_is_no_expression_is_refused_and_allows_nothing(world: World, pattern: str) -> None:
+def test_invalid_permission_pattern_is_refused_and_allows_nothing(
+    world: World, pattern: str
+) -> None:
     with pytest.raises(ValueError, match="not a regular expression"):
         validate_permission_pattern(pattern)
     world.permit(pattern, pattern, pattern)

@@ -30,7 +30,7 @@ def replies(node: Lab) -> list[tuple[object, ...]]:
     return [payload[1] for _, payload in node.links.sent]  # type: ignore[index]
 
 
-async def test_what_another_node_says_of_a_queue_not_yet_known_is_said_when_it_is() -> None:
+async def test_peer_request_for_an_unknown_queue_waits_for_its_declaration() -> None:
     async with lab() as node:
         node.links.connect(2)
         uid = next_uid(node)
@@ -44,7 +44,7 @@ async def test_what_another_node_says_of_a_queue_not_yet_known_is_said_when_it_i
         assert replies(node) == [("reply", 5, "count", 0, 0, 0)]
 
 
-async def test_what_was_said_early_over_a_link_that_broke_is_forgotten() -> None:
+async def test_early_peer_requests_are_dropped_when_the_link_breaks() -> None:
     async with lab() as node:
         node.links.connect(2)
         uid = next_uid(node)
@@ -61,7 +61,7 @@ async def test_what_was_said_early_over_a_link_that_broke_is_forgotten() -> None
         assert ok.consumer_count == 0
 
 
-async def test_what_is_said_of_a_deleted_queue_is_passed_over() -> None:
+async def test_peer_requests_for_a_deleted_queue_start_no_actor() -> None:
     async with lab() as node:
         node.links.connect(2)
         uid = next_uid(node)
@@ -190,7 +190,7 @@ async def test_acknowledgements_to_a_far_queue_are_told_again_after_a_break() ->
         assert [()] == [body[-1] for body in attached]
 
 
-async def test_what_is_published_while_no_actor_can_be_made_any_more_is_not_confirmed() -> None:
+async def test_publish_during_shutdown_is_nacked() -> None:
     async with lab() as node:
         await node.change(DURABLE)
         uid = node.queue("q").uid
@@ -257,7 +257,7 @@ def ignore(_: object) -> None:
     pass
 
 
-async def test_what_comes_from_other_nodes_expires_where_nobody_asks(
+async def test_replicated_message_expires_in_an_unused_queue(
     autojump_clock: MockClock,
 ) -> None:
     async with lab() as node:

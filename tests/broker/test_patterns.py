@@ -75,7 +75,7 @@ NAMES = [
      r"\U0001f407", r"^\U0000002e", r"\u00fc", r"^\d$", r"a{,2}b", "^[]a]", "$", r"\\Z", r"\s",
      "^$", r"(?x) o r d  # all of it", r"\.", "[^a-z]", r"(a)?(?(1)\.|b)"],
 )  # fmt: skip
-def test_what_python_reads_means_what_it_means_there(text: str) -> None:
+def test_patterns_match_as_in_python(text: str) -> None:
     mine = Pattern(text)
     python = re.compile(text, 0 if text.startswith("(?u)") else re.ASCII)
 
@@ -94,7 +94,7 @@ def test_an_octet_that_is_no_text_is_a_character_that_is_no_letter() -> None:
     ("text", "place"),
     [("a[", 2), (r"\Z(", 3), ("*", 1), ("Jos\udce9", 3), (r"\C", 2), ("a{99999}", 7)],
 )
-def test_what_is_no_expression_is_refused_with_its_place(text: str, place: int) -> None:
+def test_invalid_pattern_is_refused_with_the_error_position(text: str, place: int) -> None:
     with pytest.raises(ValueError, match=r"\w") as caught:
         Pattern(text)
 

@@ -192,7 +192,7 @@ def test_a_permission_needs_its_user_and_its_virtual_host(machine: CatalogMachin
     )
 
 
-def test_what_is_not_said_of_a_virtual_host_stays(machine: CatalogMachine) -> None:
+def test_vhost_update_keeps_omitted_fields(machine: CatalogMachine) -> None:
     do(machine, c.AddVirtualHost("v", "orders", ("eu",), "quorum"))
 
     assert outcome(machine, c.UpdateVirtualHost("v", is_protected=True, queues_max=5)) == "changed"

@@ -184,7 +184,7 @@ def by_force(operations: list[Operation]) -> bool:
     return goes_on(frozenset(range(len(operations))), is_there=False)
 
 
-def test_what_happened_in_some_order_is_explained_and_the_search_misses_nothing() -> None:
+def test_linearization_search_agrees_with_brute_force() -> None:
     rng = Random(5)
     refused = 0
     for _ in range(300):

@@ -61,7 +61,7 @@ def test_a_share_of_the_frames_is_overtaken_and_counted() -> None:
     assert 20 < overtaken == wire.counts.overtaken < 80
 
 
-def test_what_is_held_flows_at_once_in_its_order_and_nothing_is_held_any_more() -> None:
+def test_flush_releases_frames_in_order_and_ends_the_delay() -> None:
     wire = way(DelaySpec(5.0, late_share=0.5, late_s=5.0))
     for frame in FRAMES:
         wire.put(frame, 0.0)
@@ -73,7 +73,7 @@ def test_what_is_held_flows_at_once_in_its_order_and_nothing_is_held_any_more() 
 
 
 @pytest.mark.parametrize("size", [1500, 60_000])
-def test_what_finds_no_room_is_lost_and_counted(size: int) -> None:
+def test_frames_beyond_the_queue_limit_are_dropped_and_counted(size: int) -> None:
     wire = way(DelaySpec(1.0))
     fit = QUEUED_BYTES_MAX // size
     for _ in range(fit + 3):

@@ -29,7 +29,7 @@ def noted(name, at):
         ("descriptors", lambda t: 40 + t // 5),
     ],
 )
-def test_what_grows_all_through_a_run_is_told(name, at):
+def test_steady_resource_growth_is_reported(name, at):
     [complaint] = check_resource_growth(noted(name, at))
 
     assert complaint.startswith(f"growth: {name} of node 2 went from ")
@@ -43,7 +43,7 @@ def test_what_grows_all_through_a_run_is_told(name, at):
         lambda t: (150 if t < 500 else 40) * MIB,  # it was started again
     ],
 )
-def test_what_stays_level_is_not(at):
+def test_constant_resource_usage_is_not_reported(at):
     assert [] == list(check_resource_growth(noted("memory", at)))
 
 

@@ -248,7 +248,7 @@ def unmarked_twice() -> set[int]:
     return {sequence for sequence in unmarked if unmarked.count(sequence) > 1}
 
 
-def test_what_two_leaders_deliver_is_marked_the_second_time() -> None:
+def test_second_delivery_by_another_leader_sets_redelivered() -> None:
     assert unmarked_twice() == set()
 
     with mutated("delivered-beyond-the-mark"):

@@ -87,7 +87,7 @@ async def test_a_sender_waits_for_a_reader_that_does_not_read(autojump_clock: Mo
         assert await pair.near.send(b"more") == 4
 
 
-async def test_what_is_sent_into_a_partition_arrives_after_it(autojump_clock: MockClock) -> None:
+async def test_data_sent_during_a_partition_arrives_after_it(autojump_clock: MockClock) -> None:
     async with connected() as pair:
         pair.network.block(HERE_AT, THERE_AT)
         await pair.near.send(b"kept")

@@ -81,7 +81,7 @@ def test_two_faults_at_once_hit_different_nodes_unless_one_hits_all() -> None:
     assert pairs > 100
 
 
-def test_what_hits_any_number_of_nodes_spares_those_that_another_fault_hits() -> None:
+def test_concurrent_faults_hit_different_nodes() -> None:
     pairs = 0
     for step in islice(generate_steps(7, nodes=5, kinds=("delay", "reorder")), 1000):
         one, *rest = (set(fault.nodes) for fault in step.faults)

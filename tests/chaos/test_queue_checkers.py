@@ -49,7 +49,7 @@ def books(*, count: int, ended: bool = True) -> list[Event]:
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_what_no_answer_came_for_may_be_in_the_queue_or_not(count: int) -> None:
+def test_unconfirmed_message_may_or_may_not_be_counted(count: int) -> None:
     assert [] == list(check_message_counts(books(count=count)))
 
 
@@ -185,7 +185,7 @@ def test_a_slow_network_has_ten_seconds_for_its_handover() -> None:
         assert [silence_s] == [gap.duration_s for gap in longest_gaps(events, node_count=3)]
 
 
-def test_what_waits_for_a_lost_node_is_not_owed_unless_another_node_has_it() -> None:
+def test_confirm_gap_is_allowed_only_on_the_lost_node() -> None:
     fault = Fault(1.5, 4.0, "stop", (2,))
 
     def through(node: int) -> list[Event]:

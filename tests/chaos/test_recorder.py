@@ -48,7 +48,7 @@ def test_every_kind_of_event_comes_back_from_its_line() -> None:
 
 
 @pytest.mark.parametrize("line", ["", "{}", "[]", '{"event": "Publish"}', '{"event": "No"}'])
-def test_what_is_no_line_of_a_history_is_refused(line: str) -> None:
+def test_invalid_history_line_is_refused(line: str) -> None:
     with pytest.raises(ValueError, match=r"line|Expecting"):
         decode_event(line)
 
@@ -64,7 +64,7 @@ def test_an_event_is_in_the_file_before_the_next_one_happens(tmp_path: Path) -> 
     assert ONE_OF_EACH == list(read_history(packed))
 
 
-def test_what_is_confirmed_is_missing_until_each_of_its_queues_delivered_it(
+def test_confirmed_message_is_missing_until_all_its_queues_deliver_it(
     tmp_path: Path,
 ) -> None:
     with HistoryRecorder(tmp_path / "history.jsonl") as recorder:

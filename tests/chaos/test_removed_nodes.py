@@ -70,7 +70,7 @@ def test_a_node_that_was_removed_while_it_was_down_hears_of_it_and_ends(place: i
     run_simulated_cluster(1, main)
 
 
-def test_who_leaves_stays_until_a_newcomer_has_all_it_holds() -> None:
+def test_removal_waits_until_the_new_node_has_all_replicas() -> None:
     async def main(world: SimulatedCluster) -> None:
         world.start()
         assert await wait_until(lambda: world.are_all_serving, within_s=20)

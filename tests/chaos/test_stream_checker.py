@@ -191,7 +191,7 @@ def test_a_slow_reader_may_miss_what_the_limit_ended_and_no_more() -> None:
     assert ["stream gap"] == kinds(slow(4))
 
 
-def test_what_the_limit_ended_before_anybody_saw_it_is_not_lost() -> None:
+def test_unread_message_removed_by_retention_is_not_lost() -> None:
     """Offset 2 is ended, and only readers that are left out here have seen it."""
     events = [
         event

@@ -19,7 +19,7 @@ PLAN = StreamPlan(
 )
 
 
-def test_what_a_publisher_with_numbers_left_in_doubt_it_sends_again_and_all_read_it_once() -> None:
+def test_idempotent_publisher_resends_and_readers_see_no_duplicates() -> None:
     history = History()
 
     async def main(world: SimulatedCluster) -> None:

@@ -67,9 +67,7 @@ class Disk:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_what_was_synced_stays_and_the_rest_is_a_torn_part_of_what_was_written(
-    seed: int, root: Path
-) -> None:
+def test_power_cut_keeps_synced_data_and_tears_the_rest(seed: int, root: Path) -> None:
     disk = Disk(root)
     disk.create("log")
     disk.write("log", b"a" * 700)

@@ -18,7 +18,7 @@ def test_a_folder_is_gone_at_the_end(tmp_path: Path) -> None:
     assert [] == list(tmp_path.iterdir())
 
 
-def test_what_a_killed_run_left_is_taken_away_by_the_next_and_what_is_used_is_not(
+def test_workspace_removes_only_the_folders_of_killed_runs(
     tmp_path: Path,
 ) -> None:
     left = tmp_path / f"{FOLDER_PREFIX}of-a-killed-run"

@@ -48,7 +48,7 @@ def test_the_watermark_is_a_fraction_or_absolute(
 @pytest.mark.parametrize(
     "arguments", [["much"], ["2GiB"], ["absolute"], ["absolute", "0.4"], ["0.4", "0.5"]]
 )
-def test_what_is_no_watermark_is_refused_before_a_node_is_asked(
+def test_invalid_watermark_is_refused_before_a_node_is_asked(
     folder: Path, arguments: list[str]
 ) -> None:
     done = run("set_vm_memory_high_watermark", *arguments)

@@ -43,7 +43,7 @@ def test_a_password_is_an_argument_or_the_first_line_that_is_piped_in(
     assert [{"do": verb, "user": "ada", "password": "analytical"}] * 2 == asked
 
 
-def test_who_adds_a_user_is_told_how_to_let_it_in(folder: Path) -> None:
+def test_add_user_suggests_set_permissions(folder: Path) -> None:
     with canned_node(folder, {"add_user": CREATED}):
         assert "leveret ctl set_permissions -p / ada" in run("add_user", "ada", "pw").output
 
@@ -133,7 +133,7 @@ def test_limits_are_json_and_listed_as_json(folder: Path) -> None:
     assert {"do": "set_vhost_limits", "vhost": "shop", "limits": {"max-queues": 5}} == asked[0]
 
 
-def test_what_no_option_says_of_a_virtual_host_stays(folder: Path) -> None:
+def test_vhost_update_sends_only_the_given_options(folder: Path) -> None:
     changed = ChangeOutcome(outcome="changed")
     with recording_node(folder, {"update_vhost_metadata": changed}) as asked:
         assert 0 == run("update_vhost_metadata", "shop", "--tags", "eu, sales").exit_code

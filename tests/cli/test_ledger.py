@@ -43,7 +43,7 @@ def test_duplicates_are_told_apart() -> None:
     assert ledger.received == 3
 
 
-def test_what_nobody_sent_is_invented() -> None:
+def test_unpublished_messages_count_as_unexpected() -> None:
     ledger = MessageLedger()
     ledger.record_published(2)
     for number in (0, 1, 2, 7):

@@ -80,7 +80,7 @@ def test_the_help_has_groups_examples_and_exit_codes() -> None:
         ("amqp://a:0", "0 is not a port"),
     ],
 )
-def test_what_is_wrong_on_the_command_line_is_said_with_a_remedy(arguments: str, text: str) -> None:
+def test_invalid_arguments_are_refused_with_a_remedy(arguments: str, text: str) -> None:
     result = run(*arguments.split())
 
     assert 2 == result.exit_code

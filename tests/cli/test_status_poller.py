@@ -47,7 +47,7 @@ async def until(is_so: Callable[[], bool]) -> None:
             await trio.sleep(0.01)
 
 
-async def test_what_nodes_tell_is_put_together(
+async def test_poller_combines_the_statuses_of_all_nodes(
     tmp_path: Path, process: subprocess.Popen[bytes]
 ) -> None:
     one, two, gone = local(1, process), local(2, process), local(3)
@@ -102,7 +102,7 @@ async def test_a_node_that_ends_is_forgotten_and_asked_again_when_it_is_back(
             await until(lambda: watch.status_of(one) is not None)
 
 
-async def test_what_an_earlier_process_told_is_not_shown_for_the_next(
+async def test_status_from_an_earlier_process_is_ignored(
     tmp_path: Path, process: subprocess.Popen[bytes]
 ) -> None:
     one, other = local(1, process), local(2, process)

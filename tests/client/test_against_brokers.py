@@ -244,7 +244,7 @@ async def test_prefetch_bounds_what_a_consumer_holds(channel: Channel, queue: st
     await comes_to_hold(channel, queue, 7)
 
 
-async def test_what_a_consumer_was_given_and_nobody_took_returns_in_order(
+async def test_prefetched_messages_are_requeued_in_order(
     connection: Connection, channel: Channel, queue: str
 ) -> None:
     for number in range(20):
@@ -329,7 +329,9 @@ async def test_a_consumer_is_told_when_its_queue_is_deleted(
                 await anext(deliveries)
 
 
-async def test_what_is_missing_is_said_and_the_channel_goes_on(channel: Channel, name: str) -> None:
+async def test_missing_queue_or_exchange_raises_and_the_channel_stays_usable(
+    channel: Channel, name: str
+) -> None:
     with pytest.raises(NotFound, match=f"no queue '{name}'"):
         await channel.declare_queue(name, passive=True)
     with pytest.raises(NotFound, match=f"no queue '{name}'"):

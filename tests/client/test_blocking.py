@@ -165,7 +165,7 @@ def test_an_acknowledgement_leaves_though_the_program_does_nothing_more(
     other.close()
 
 
-def test_what_nobody_took_returns(connection: Connection, channel: Channel, queue: str,
+def test_prefetched_messages_are_requeued(connection: Connection, channel: Channel, queue: str,
                                   until: Wait) -> None:  # fmt: skip
     for number in range(10):
         channel.publish(b"%d" % number, queue)
@@ -438,7 +438,7 @@ def test_use_after_close_says_so(target: Target) -> None:
         connection.channel()
 
 
-def test_what_is_published_together_leaves_in_one_piece(
+def test_publishes_made_together_are_sent_in_one_write(
     connection: Connection, channel: Channel, queue: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written: list[int] = []

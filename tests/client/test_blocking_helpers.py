@@ -145,7 +145,9 @@ def test_messages_that_fit_no_queue_are_an_error(connection: Connection) -> None
     assert raised.value.__notes__ == ["and 2 more of the publisher's messages failed"]
 
 
-def test_what_cannot_be_sent_is_refused(connection: Connection, channel: Channel) -> None:
+def test_producer_refuses_invalid_values_and_misuse(
+    connection: Connection, channel: Channel
+) -> None:
     with Producer(connection, "q") as producer, pytest.raises(TypeError):
         producer.send(object())
     with Producer(connection, "q", serializer=RAW) as producer, pytest.raises(TypeError):
@@ -212,7 +214,7 @@ def test_a_failed_message_comes_again_and_others_are_not_held_up(
     assert left(channel) == []
 
 
-def test_what_fails_for_good_goes_to_the_dead_letters(
+def test_message_is_dead_lettered_after_its_last_attempt(
     connection: Connection, channel: Channel
 ) -> None:
     def handle(value: object, message: Message) -> None:
@@ -309,7 +311,7 @@ def test_a_stop_lets_the_running_end_and_returns_the_rest(
     assert (ours.statistics().succeeded, left(channel)) == (2, [])
 
 
-def test_what_does_not_end_in_time_goes_on_but_its_message_returns(
+def test_handler_outlasting_the_drain_continues_but_its_message_is_requeued(
     connection: Connection, channel: Channel
 ) -> None:
     has_ended, may_end = threading.Event(), threading.Event()

@@ -78,7 +78,7 @@ def test_every_public_function_has_an_example() -> None:
     assert without == []
 
 
-def test_what_a_face_lists_is_there() -> None:
+def test_all_exported_names_exist() -> None:
     for face in FACES:
         assert [] == [name for name in face.__all__ if not hasattr(face, name)]
 

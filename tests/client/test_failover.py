@@ -75,7 +75,7 @@ async def test_nothing_is_lost_and_nobody_notices_when_nodes_die(cluster: Nodes,
     assert set(range(MESSAGES)) == set(received)
 
 
-async def test_what_is_sent_again_is_stored_once(cluster: Nodes, name: str) -> None:
+async def test_messages_resent_after_failover_are_stored_once(cluster: Nodes, name: str) -> None:
     with trio.fail_after(90):
         async with connect(cluster.url) as connection, connection.channel() as channel:
             assert connection.guarantee == "exactly once"
@@ -127,7 +127,9 @@ async def publish_until_taken(channel: Channel, exchange: str) -> None:
             return
 
 
-async def test_what_the_program_has_of_its_own_is_made_again(cluster: Nodes, name: str) -> None:
+async def test_exclusive_queue_and_its_binding_are_restored_after_failover(
+    cluster: Nodes, name: str
+) -> None:
     with trio.fail_after(60):
         async with connect(cluster.url) as connection, connection.channel() as channel:
             await channel.declare_exchange(name, "fanout")

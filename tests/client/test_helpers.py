@@ -100,7 +100,7 @@ async def test_messages_that_fit_no_queue_are_an_error(autojump_clock: MockClock
     assert raised.value.__notes__ == ["and 2 more of the publisher's messages failed"]
 
 
-async def test_what_cannot_be_serialized_is_not_sent(autojump_clock: MockClock) -> None:
+async def test_unserializable_value_is_not_sent(autojump_clock: MockClock) -> None:
     cluster = FakeCluster()
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
@@ -217,7 +217,7 @@ async def test_a_failed_message_comes_again_later_and_others_are_not_held_up(
     assert (ours.statistics().failed, ours.statistics().retried) == (2, 2)
 
 
-async def test_what_fails_for_good_goes_to_the_dead_letters(autojump_clock: MockClock) -> None:
+async def test_message_is_dead_lettered_after_its_last_attempt(autojump_clock: MockClock) -> None:
     cluster = FakeCluster()
 
     async def handle(value: object, message: Message) -> None:
@@ -304,7 +304,7 @@ async def test_a_cancelled_consumer_lets_the_running_end_and_returns_the_rest(
         assert cluster.bodies["q"] == [b"2", b"3", b"4"]
 
 
-async def test_what_does_not_end_in_time_is_cancelled_and_returns(
+async def test_handler_outlasting_the_drain_is_cancelled_and_its_message_requeued(
     autojump_clock: MockClock,
 ) -> None:
     cluster = FakeCluster()

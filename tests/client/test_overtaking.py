@@ -38,7 +38,7 @@ async def consume(channel: Channel, queue: str, bodies: list[bytes], count: int 
 
 
 @pytest.mark.parametrize("is_robust", [True, False])
-async def test_what_is_asked_at_once_finds_its_own_answer(
+async def test_concurrent_requests_get_their_own_replies(
     autojump_clock: MockClock, is_robust: bool
 ) -> None:
     cluster = FakeCluster()
@@ -144,7 +144,7 @@ async def test_only_what_is_to_blame_for_the_end_of_a_connection_fails(
     assert sorted(cluster.exchanges) == ["x", "z"]
 
 
-async def test_what_the_broker_refuses_with_a_connection_is_not_declared_for_ever(
+async def test_declaration_that_closes_the_connection_is_not_retried_forever(
     autojump_clock: MockClock,
 ) -> None:
     cluster = FakeCluster()

@@ -266,7 +266,7 @@ def test_methods_with_a_password_do_not_show_it() -> None:
     ("body", "says"),
     [("text", "encode the text"), ({"a": 1}, "not dict"), (3, "not int"), ([1, 2], "not list")],
 )
-def test_what_is_no_body_is_refused_in_words(body: object, says: str) -> None:
+def test_invalid_body_is_refused_with_an_explanation(body: object, says: str) -> None:
     with pytest.raises(TypeError, match=says):
         body_bytes(body)  # type: ignore[arg-type]
 

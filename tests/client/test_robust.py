@@ -134,7 +134,7 @@ async def test_numbers_go_on_over_losses_and_gaps(autojump_clock: MockClock) -> 
     assert [b"0", b"2"] * 3 == cluster.bodies["q"]
 
 
-async def test_what_is_published_while_no_broker_is_there_waits(autojump_clock: MockClock) -> None:
+async def test_publish_waits_while_no_broker_is_available(autojump_clock: MockClock) -> None:
     cluster = FakeCluster("one")
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
@@ -240,7 +240,7 @@ async def test_a_binding_whose_exchange_went_is_there_again(autojump_clock: Mock
     assert bindings == cluster.bindings
 
 
-async def test_what_is_deleted_is_not_declared_again(autojump_clock: MockClock) -> None:
+async def test_deleted_queue_is_not_redeclared(autojump_clock: MockClock) -> None:
     cluster = FakeCluster()
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("kept")

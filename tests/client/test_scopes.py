@@ -79,7 +79,7 @@ async def _cancel_at(step: int) -> bool:
     return instrument.is_done
 
 
-async def test_what_a_cancelled_consumer_held_returns(autojump_clock: MockClock) -> None:
+async def test_messages_of_a_cancelled_consumer_are_requeued(autojump_clock: MockClock) -> None:
     cluster = FakeCluster()
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
@@ -257,7 +257,7 @@ class Stranger:
         ),
     ],
 )
-async def test_what_is_no_broker_is_told_by_its_answer(
+async def test_connect_error_describes_a_non_amqp_server(
     autojump_clock: MockClock, answer: bytes | None, says: str
 ) -> None:
     with pytest.raises(ConnectFailed) as raised:
@@ -325,7 +325,7 @@ async def test_use_after_close_says_so(autojump_clock: MockClock) -> None:
         await connection.update_secret("x")
 
 
-async def test_what_is_not_entered_says_what_to_do(autojump_clock: MockClock) -> None:
+async def test_use_outside_async_with_raises_with_advice(autojump_clock: MockClock) -> None:
     connection = fake_connect(FakeCluster())
     with pytest.raises(Misuse, match="async with connect"):
         connection.channel()

@@ -149,7 +149,7 @@ async def test_headers_are_added_to_a_copy_of_the_properties(channel):
     assert Properties(priority=3, headers={"a": 1, "b": 1}) == given
 
 
-async def test_what_cannot_be_encoded_is_not_sent(cluster, channel):
+async def test_unencodable_message_is_not_sent(cluster, channel):
     with pytest.raises(TypeError, match="this set cannot be serialized"):
         await channel.publish({"numbers": {1}}, "q")
     with pytest.raises(TypeError, match="the content type is 'text/csv'"):

@@ -16,7 +16,7 @@ def connected(url: str) -> pika.BlockingConnection:
     return pika.BlockingConnection(pika.URLParameters(url))
 
 
-def test_what_is_durable_is_there_after_stop_app_and_start_app(make_node: NodeMaker) -> None:
+def test_durable_queue_survives_stop_app_and_start_app(make_node: NodeMaker) -> None:
     node = make_node()
     node.start()
     data, process = str(data_of(node)), node.pid

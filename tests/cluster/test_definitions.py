@@ -64,7 +64,7 @@ def test_a_team_moves_from_rabbitmq_with_its_definitions_and_passwords(
     )
 
 
-def test_what_one_node_takes_in_all_nodes_give_out(cluster: Cluster) -> None:
+def test_definitions_imported_on_one_node_are_exported_by_all(cluster: Cluster) -> None:
     definitions = {
         "vhosts": [{"name": "moved"}],
         "users": [{"name": "mover", "password": "pw", "tags": "management"}],
@@ -154,7 +154,7 @@ def test_a_binding_that_a_client_made_is_not_made_again_by_its_export(make_node:
     assert before == export(node)
 
 
-def test_what_has_no_place_is_refused_alone(cluster: Cluster) -> None:
+def test_import_refuses_only_objects_with_missing_dependencies(cluster: Cluster) -> None:
     told = call_node_blocking(
         data_of(cluster[0]),
         "import_definitions",
@@ -179,7 +179,7 @@ def test_what_has_no_place_is_refused_alone(cluster: Cluster) -> None:
     ] == told.refused
 
 
-def test_what_cannot_be_made_changes_nothing(cluster: Cluster) -> None:
+def test_invalid_import_changes_nothing(cluster: Cluster) -> None:
     users = [{"name": "fine"}, {"name": "broken", "password_hash": "AAAA"}]
     with pytest.raises(
         OperationFailed,
@@ -206,7 +206,7 @@ def test_a_file_of_definitions_fills_a_node_at_its_start(make_node: NodeMaker) -
     assert names == {queue["name"] for queue in export(node)["queues"]}
 
 
-def test_what_one_virtual_host_has_goes_into_another_one(
+def test_vhost_export_can_be_imported_into_another_vhost(
     make_node: NodeMaker, tmp_path: Path
 ) -> None:
     node = make_node()

@@ -11,7 +11,7 @@ from tests.cluster.conftest import Cluster
 from tests.support.waiting import WITHIN_S
 
 
-def test_what_happens_at_any_node_is_told_once(
+def test_events_of_all_nodes_are_published_once(
     cluster: Cluster, connect: Callable[[str], pika.BlockingConnection]
 ) -> None:
     listener = connect(cluster.url(0)).channel()

@@ -65,7 +65,7 @@ def growing(tmp_path: Path) -> Iterator[Growing]:
         cluster.kill_all()
 
 
-def test_what_one_node_had_survives_that_node_once_two_have_joined(growing: Growing) -> None:
+def test_messages_survive_the_first_node_once_two_have_joined(growing: Growing) -> None:
     kept = publish_some(growing, 0, "kept", 50)
     growing.join()
     growing.join()

@@ -17,7 +17,7 @@ from tests.support.waiting import WITHIN_S
 @pytest.mark.parametrize("window", [1, 2000])
 @pytest.mark.smoke
 @pytest.mark.sample(cases=2)
-def test_what_was_in_flight_to_a_killed_leader_is_stored_once_and_in_order(
+def test_publishes_to_a_killed_leader_are_stored_once_in_order(
     publishes_at: int,
     window: int,
     cluster: Cluster,

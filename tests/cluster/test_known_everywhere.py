@@ -11,9 +11,7 @@ from tests.cluster.conftest import Cluster
 ROUNDS = 20
 
 
-def test_what_is_declared_and_bound_over_one_node_is_routed_over_the_next_at_once(
-    cluster: Cluster, name: str
-) -> None:
+def test_new_binding_routes_on_another_node_at_once(cluster: Cluster, name: str) -> None:
     connections = [pika.BlockingConnection(pika.URLParameters(m.urls[0])) for m in cluster.members]
     channels = [connection.channel() for connection in connections]
     for channel in channels:

@@ -61,7 +61,7 @@ def test_consumers_of_a_transient_queue_are_cancelled_when_its_node_is_lost(
 
 @pytest.mark.parametrize("victim", [0, 1, 2])
 @pytest.mark.sample(cases=2)
-def test_what_a_consumer_of_a_killed_node_held_comes_again_in_its_place_and_marked(
+def test_unacked_messages_of_a_killed_node_are_redelivered_in_order(
     victim: int,
     cluster: Cluster,
     name: str,
@@ -87,7 +87,7 @@ def test_what_a_consumer_of_a_killed_node_held_comes_again_in_its_place_and_mark
 
 
 @pytest.mark.parametrize("place", [0, 1, 2])
-def test_what_a_dead_connection_held_comes_again_in_its_place_and_it_alone_is_marked(
+def test_only_unacked_messages_of_a_dead_connection_are_flagged_redelivered(
     place: int,
     cluster: Cluster,
     name: str,

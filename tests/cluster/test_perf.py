@@ -139,9 +139,7 @@ def test_ctrl_c_ends_the_load_and_leaves_neither_queue_nor_process(
         connect(single.urls[0]).channel().queue_declare("not-for-long", passive=True)
 
 
-def test_what_one_command_publishes_another_consumes(
-    single: LeveretProcess, connect: Opener
-) -> None:
+def test_one_run_consumes_the_messages_of_another(single: LeveretProcess, connect: Opener) -> None:
     with perf(single.urls[0], "-u", "handed-on", "-y", "0", "-C", "50") as program:
         assert 0 == program.end()
     with perf(single.urls[0], "-u", "handed-on", "-x", "0", "-C", "50") as program:

@@ -178,7 +178,7 @@ def send_through(
     ids=["connection", "leader", "all nodes"],
 )
 @pytest.mark.sample(cases=2)
-def test_what_a_publisher_sends_again_after_its_node_and_the_leader_died_is_stored_once_in_order(
+def test_resends_after_node_and_leader_die_are_stored_once_in_order(
     at: int,
     victims: list[int],
     cluster: Cluster,

@@ -58,7 +58,7 @@ def test_a_confirmed_stream_survives_sigkill_in_order(
 
 
 @pytest.mark.parametrize("end", [signal.SIGTERM, signal.SIGKILL])
-def test_what_is_durable_comes_back_and_what_is_not_does_not(
+def test_only_durable_objects_survive_a_restart(
     end: signal.Signals, single: LeveretProcess, connect: Opener
 ) -> None:
     owner = connect(single.urls[0])
@@ -102,7 +102,7 @@ def test_what_is_durable_comes_back_and_what_is_not_does_not(
         assert 404 == refused.value.reply_code
 
 
-def test_what_a_killed_nodes_consumer_held_is_delivered_again_with_the_mark(
+def test_unacked_messages_are_redelivered_after_a_kill(
     single: LeveretProcess, connect: Opener
 ) -> None:
     channel = connect(single.urls[0]).channel()

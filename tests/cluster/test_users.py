@@ -176,7 +176,7 @@ def test_users_and_permissions_are_there_after_a_restart(make_node: NodeMaker) -
         ),
     ],
 )
-def test_what_cannot_be_done_is_refused_with_the_reason(
+def test_invalid_operation_is_refused_with_the_reason(
     verb: str, arguments: dict[str, object], text: str, cluster: Cluster
 ) -> None:
     with pytest.raises(OperationFailed, match=text):

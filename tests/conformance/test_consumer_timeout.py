@@ -48,7 +48,7 @@ def wait_for(connection: pika.BlockingConnection, is_true: Callable[[], bool]) -
         connection.process_data_events(time_limit=0.05)
 
 
-def test_what_is_held_for_too_long_is_returned_and_its_consumer_cancelled(
+def test_consumer_timeout_requeues_and_cancels_the_consumer(
     connection: pika.BlockingConnection, name: Callable[[], str], kind: dict[str, object]
 ) -> None:
     """consuming: delivery timeout."""

@@ -279,7 +279,7 @@ def test_recover_delivers_again_to_the_consumer(
 
 
 @pytest.mark.parametrize("end", ["channel close", "connection close", "channel error", "cut"])
-def test_what_a_consumer_held_returns_when_it_goes(
+def test_unacked_messages_are_requeued_when_the_consumer_leaves(
     broker: Broker, connect: Connect, connection: pika.BlockingConnection, queue: str, end: str
 ) -> None:
     """consuming: redelivered flag (pitfall 10): channel close, connection close, lost client."""
@@ -440,7 +440,7 @@ def test_consume_without_an_answer_delivers(
         assert deliver(wire) == b"0"
 
 
-def test_what_is_due_comes_before_cancel_ok(
+def test_pending_deliveries_precede_cancel_ok(
     broker: Broker, connection: pika.BlockingConnection, queue: str
 ) -> None:
     """consuming: basic.consume (pitfall 11): consume, and cancel in the same breath."""

@@ -130,7 +130,7 @@ def test_the_default_exchange_has_the_empty_name(
     assert [queue] == headers["routed_queues"]
 
 
-def test_what_is_not_traced_is_not_copied(
+def test_messages_are_not_copied_while_tracing_is_off(
     broker: Broker, copies: Copies, channel: BlockingChannel, exchange: str
 ) -> None:
     """observability: firehose."""

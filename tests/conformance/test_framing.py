@@ -252,7 +252,7 @@ def test_highest_channel_number_works(broker: Broker) -> None:
         wire.declare_queue("", bits=0b01100, channel=2047)
 
 
-def test_what_is_sent_to_a_closing_channel_is_dropped(broker: Broker) -> None:
+def test_frames_for_a_closing_channel_are_dropped(broker: Broker) -> None:
     """connection: channels; frames for a channel we are closing are dropped until close-ok."""
     with broker.open_wire() as wire:
         wire.open_channel(2)
@@ -386,7 +386,7 @@ def test_many_frames_in_one_segment_and_one_frame_in_many(broker: Broker, name: 
         assert count(wire, queue) == 51
 
 
-def test_what_follows_a_refused_publish_is_discarded(broker: Broker, name: Names) -> None:
+def test_frames_after_a_refused_publish_are_discarded(broker: Broker, name: Names) -> None:
     """exchanges: publish to missing exchange (pitfall 7)."""
     queue = name()
     nothing = frame(HEADER, 1, content_header(0))

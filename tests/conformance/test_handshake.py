@@ -388,7 +388,7 @@ def test_client_may_close_with_any_code(broker: Broker, code: int) -> None:
         wire.expect(CONNECTION_CLOSE_OK, 0)
 
 
-def test_what_was_sent_before_the_close_is_done(broker: Broker) -> None:
+def test_method_sent_before_connection_close_is_answered(broker: Broker) -> None:
     """connection: close."""
     with broker.open_wire() as wire:
         arguments = struct.pack(">H", 0) + shortstr("") + bytes([0b01100]) + table()

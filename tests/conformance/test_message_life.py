@@ -285,7 +285,7 @@ def test_higher_priorities_come_first(channel: BlockingChannel, declare: Declare
     assert bodies(channel, queue) == [b"9", b"3", b"2", b"1", b"None", b"0"]
 
 
-def test_what_is_given_back_keeps_its_priority(channel: BlockingChannel, declare: Declare) -> None:
+def test_requeued_message_keeps_its_priority(channel: BlockingChannel, declare: Declare) -> None:
     """message life: priority queue and requeue."""
     queue = declare(max_priority=5)
     for priority in (1, 4, 4):
@@ -503,7 +503,7 @@ def test_a_missing_dead_letter_exchange_is_silent(
     wait_count(channel, queue, 0)
 
 
-def test_what_expires_in_a_circle_is_dropped(
+def test_message_in_an_expiry_cycle_is_dropped(
     channel: BlockingChannel, declare: Declare, name: Names, durable: bool
 ) -> None:
     """message life: cycles of automatic deaths end."""

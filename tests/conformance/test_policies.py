@@ -176,7 +176,7 @@ def test_a_message_keeps_its_time_to_live_when_the_policy_is_cleared(
     wait_count(channel, queue, 0)
 
 
-def test_what_is_rejected_goes_to_the_dead_letter_exchange_of_the_policy(
+def test_rejected_message_goes_to_the_policys_dead_letter_exchange(
     channel: BlockingChannel, name: Names, durable: bool, dead: str, set_policy: Setter
 ) -> None:
     queue = name()
@@ -283,7 +283,7 @@ def test_a_queue_expires_by_a_policy_that_is_set_later(
             connection.channel().queue_declare(queue, passive=True)
 
 
-def test_what_comes_back_too_often_goes_by_the_policys_limit(
+def test_policys_delivery_limit_dead_letters_a_poison_message(
     channel: BlockingChannel, name: Names, dead: str, set_policy: Setter
 ) -> None:
     queue = name()

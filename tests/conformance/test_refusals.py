@@ -429,7 +429,7 @@ def test_exclusive_queue_is_locked_for_other_connections(bench: Bench, what: str
     assert (refusal.value.reply_code, refusal.value.reply_text) == (405, text)
 
 
-def test_what_is_missing_is_deleted_and_unbound_without_an_error(bench: Bench) -> None:
+def test_deleting_or_unbinding_missing_objects_succeeds(bench: Bench) -> None:
     """queues: delete; exchanges: delete, unbind."""
     assert bench.channel.queue_delete(bench.queue) == 0
     bench.channel.exchange_delete(bench.exchange)

@@ -139,7 +139,7 @@ def test_a_binding_without_a_weight_is_refused(
         ({"hash-property": "nope"}, "Unsupported property: nope"),
     ],
 )
-def test_what_cannot_be_hashed_is_refused(
+def test_invalid_hash_arguments_are_refused(
     offers: Callable[[str], None],
     channel: BlockingChannel,
     name: Names,

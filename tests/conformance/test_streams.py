@@ -345,7 +345,7 @@ def test_a_reader_begins_at_a_time(
 
 
 @pytest.mark.parametrize("start", ["5", "0s", "1h30m", "1y"])
-def test_what_is_no_offset_is_refused(connect: Connect, stream: str, start: str) -> None:
+def test_invalid_stream_offset_is_refused(connect: Connect, stream: str, start: str) -> None:
     """streams: offsets."""
     refused = refusal(connect, lambda channel: reading(channel.connection, stream, start))
 
@@ -481,7 +481,7 @@ def _reject(stream: str, method: str, *, requeue: bool) -> Act:
     return act
 
 
-def test_what_streams_do_not_do_ends_the_connection(connect: Connect, stream: str) -> None:
+def test_unsupported_stream_methods_close_the_connection(connect: Connect, stream: str) -> None:
     """streams: consume."""
     publish_all(connect(), stream, numbered(1))
 

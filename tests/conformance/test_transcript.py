@@ -383,17 +383,13 @@ ELSEWHERE = {
     "redeclare amq.direct same": "refusals.py::test_equal_redeclares_are_accepted",
     "unknown arg ok": "refusals.py::test_equal_redeclares_are_accepted",
     "server named": "queues.py::test_server_named_queues_have_their_form_and_differ",
-    "delete missing queue": (
-        "refusals.py::test_what_is_missing_is_deleted_and_unbound_without_an_error"
-    ),
-    "delete missing ex": (
-        "refusals.py::test_what_is_missing_is_deleted_and_unbound_without_an_error"
-    ),
-    "unbind missing": "refusals.py::test_what_is_missing_is_deleted_and_unbound_without_an_error",
+    "delete missing queue": ("refusals.py::test_deleting_or_unbinding_missing_objects_succeeds"),
+    "delete missing ex": ("refusals.py::test_deleting_or_unbinding_missing_objects_succeeds"),
+    "unbind missing": "refusals.py::test_deleting_or_unbinding_missing_objects_succeeds",
     "purge": "queues.py::test_purge_takes_the_ready_messages_only",
     "CC/BCC": "message_life.py::test_cc_and_bcc_are_routed_too",
     "DLX": "message_life.py::test_a_rejected_message_goes_to_the_dead_letter_exchange",
-    "DL cycle (ttl self)": "message_life.py::test_what_expires_in_a_circle_is_dropped",
+    "DL cycle (ttl self)": "message_life.py::test_message_in_an_expiry_cycle_is_dropped",
     "retry loop x-death after 2 rounds": (
         "message_life.py::test_a_retry_loop_with_a_rejection_goes_on_and_counts"
     ),
@@ -427,8 +423,8 @@ ELSEWHERE = {
     "auto-delete exchange": "exchanges.py::test_auto_delete_exchange_goes_with_its_last_binding",
     "stream offset 2": "streams.py::test_a_reader_begins_where_it_likes",
     "stream w/o prefetch": "streams.py::test_a_reader_must_have_a_prefetch",
-    "stream basic.get": "streams.py::test_what_streams_do_not_do_ends_the_connection",
-    "stream autoack": "streams.py::test_what_streams_do_not_do_ends_the_connection",
+    "stream basic.get": "streams.py::test_unsupported_stream_methods_close_the_connection",
+    "stream autoack": "streams.py::test_unsupported_stream_methods_close_the_connection",
     "consistent hash bad weight": "spreading.py::test_a_binding_without_a_weight_is_refused",
     "perm declare": "broker/test_access.py::test_a_refused_resource_has_rabbitmqs_text",
     "perm publish default": "broker/test_access.py::test_a_refused_resource_has_rabbitmqs_text",

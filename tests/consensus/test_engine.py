@@ -62,7 +62,7 @@ def test_a_restarted_member_replays_what_it_knows_to_be_committed() -> None:
     assert [b"a", b"b"] == again.payloads[:2]
 
 
-def test_what_was_not_known_to_be_committed_is_committed_by_the_next_term() -> None:
+def test_next_term_commits_entries_of_the_previous_one() -> None:
     cluster = single()
     cluster.propose(1, b"a")
     cluster[1].sync()

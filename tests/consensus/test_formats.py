@@ -45,7 +45,7 @@ def test_a_submission_has_its_old_form_until_it_takes_a_later_format() -> None:
         parse((4, 9, 1, 2, 3, b"x", 2))
 
 
-def test_what_follows_a_command_takes_its_format_too() -> None:
+def test_later_batches_keep_the_highest_required_format() -> None:
     outbox = CommandOutbox(NodeId(1), boot=1)
     needed = []
     for needs in (1, 2, 1):

@@ -237,7 +237,7 @@ def test_a_member_alone_commits_nothing_before_its_disk_though_it_has_learners()
     assert [b"a"] == cluster[1].payloads
 
 
-def test_who_is_told_to_stand_does_so_at_once() -> None:
+def test_timeout_now_starts_an_election_at_once() -> None:
     """Else the next append could make a member of it that is no voter, and the core counts it."""
     cluster = three()
     term = cluster[2].engine.term

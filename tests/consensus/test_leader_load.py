@@ -110,7 +110,7 @@ def test_a_group_at_the_line_does_not_go_to_and_fro(monkeypatch: pytest.MonkeyPa
         assert not found.may_take_leadership(2)
 
 
-def test_what_a_node_catches_up_on_is_soon_forgotten(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_load_from_catching_up_decays_quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(leader_load, "HIGH_LOAD_THRESHOLD", HIGH_LOAD_THRESHOLD)
     found = loads({1: TWO}, {1: 0})
     for step in range(9):

@@ -94,7 +94,7 @@ def test_the_steps_lead_to_what_is_desired(now: Configuration, desired: Configur
     assert desired == now
 
 
-def test_who_is_gone_is_removed_when_the_leader_cannot_go_first() -> None:
+def test_disconnected_voter_is_removed_if_the_leader_cannot_leave_first() -> None:
     now, desired = Configuration(dict.fromkeys(ALL, 0), {FOUR: 0}), {ONE: 0, FOUR: 0}
 
     following = next_configuration(
@@ -107,7 +107,7 @@ def test_who_is_gone_is_removed_when_the_leader_cannot_go_first() -> None:
     assert Configuration({ONE: 0, TWO: 0}, {FOUR: 0}) == following
 
 
-def test_who_is_to_lose_its_vote_keeps_it_until_a_newcomer_who_is_there_has_one() -> None:
+def test_voter_is_demoted_only_after_a_connected_learner_is_promoted() -> None:
     def step(now: Configuration, linked: tuple[NodeId, ...]) -> Configuration | None:
         desired = Configuration({ONE: 0, THREE: 0}, {TWO: 0})
         return next_configuration(
@@ -352,7 +352,7 @@ async def test_a_node_that_is_let_go_keeps_the_log_and_gets_its_vote_back_after_
         await settled(it, it.desired)
 
 
-async def test_who_is_let_go_may_die_and_the_other_of_two_goes_on(
+async def test_two_node_group_survives_the_death_of_its_drained_node(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with world((ONE, TWO)) as it:

@@ -38,7 +38,7 @@ async def told(node: Node, command: bytes) -> object:
     return replies[0]
 
 
-async def test_who_leads_a_moment_after_it_got_a_copy_is_heard_by_the_others(
+async def test_new_replica_that_leads_at_once_is_known_to_non_members(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with world(ALL, groups=2) as it:
@@ -57,7 +57,7 @@ async def test_who_leads_a_moment_after_it_got_a_copy_is_heard_by_the_others(
         assert (term, FOUR) == (group.term, it[ONE].replicas.groups[1].leader)
 
 
-async def test_who_leads_before_it_knows_the_catalog_is_heard_by_the_others_later(
+async def test_leader_with_a_stale_catalog_is_announced_later(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with world(ALL, groups=2) as it:

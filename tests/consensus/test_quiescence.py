@@ -84,7 +84,7 @@ def test_beats_are_as_small_with_a_thousand_groups_as_with_one() -> None:
     assert pair.now_s == pair.heard_s(TWO, 999)
 
 
-def test_who_follows_another_leader_takes_its_word_back() -> None:
+def test_follower_of_a_new_leader_withdraws_its_claim() -> None:
     pair = Pair()
     pair.tick(2, groups=(0, 7))
     heard_s = pair.now_s
@@ -206,7 +206,7 @@ def test_a_node_that_knows_none_of_this_gets_no_words() -> None:
         (1, 1, (), 7),
     ],
 )
-def test_what_no_node_says_is_refused(payload: object) -> None:
+def test_malformed_peer_message_is_refused(payload: object) -> None:
     pair = Pair()
 
     with pytest.raises(BadMessage):

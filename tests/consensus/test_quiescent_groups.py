@@ -40,7 +40,7 @@ async def test_an_entry_wakes_its_group_alone_and_lets_it_rest_again(
         assert leads == leaders(it)
 
 
-async def test_what_is_not_urgent_goes_from_a_group_that_rests(
+async def test_deferred_command_is_replicated_from_a_quiesced_group(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with world() as it:

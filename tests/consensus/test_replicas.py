@@ -404,7 +404,7 @@ async def test_listeners_hear_of_roles_and_of_applied_batches(
         assert len(applied) < 10
 
 
-async def test_what_waits_for_company_is_in_the_log_before_another_one_leads(
+async def test_deferred_command_is_logged_before_a_leadership_transfer(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with world() as it:

@@ -50,7 +50,7 @@ async def fill(it: World) -> None:
     await until(lambda: len(done) == COMMANDS)
 
 
-def test_what_clients_write_may_go_to_a_copy_at_once() -> None:
+def test_client_writes_add_credit_to_the_throttle() -> None:
     moving = TokenBucket(LIMIT)
     moving.refill(1.0)
     moving.spend(LIMIT)

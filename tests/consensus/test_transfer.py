@@ -104,7 +104,7 @@ def test_appends_that_come_meanwhile_end_an_install() -> None:
     assert 41 == it.install.caught_up_index(41)
 
 
-def test_what_was_acknowledged_stays_until_the_snapshot_takes_its_place() -> None:
+def test_acknowledged_entries_stay_until_the_snapshot_replaces_them() -> None:
     it = Receiver([1] * 100, [1] * 200, commit=40)
 
     it.fetch_state(it.mark(150), [10, 50, 120])
@@ -119,7 +119,9 @@ def test_what_was_acknowledged_stays_until_the_snapshot_takes_its_place() -> Non
 
 
 @pytest.mark.parametrize(("terms", "last"), [([1] * 50 + [2] * 50, 59), ([1] * 100, 100)])
-def test_what_differs_from_a_committed_entry_goes_at_once(terms: list[int], last: int) -> None:
+def test_entries_that_conflict_with_a_committed_one_are_removed_at_once(
+    terms: list[int], last: int
+) -> None:
     it = Receiver(terms, [1] * 50 + [2] * 9 + [3] * 141 if last < 100 else [1] * 200, commit=40)
 
     it.fetch_state(it.mark(150), [60])

@@ -74,7 +74,7 @@ def test_everything_is_listed_and_shown(admin: Callable[..., str]) -> None:
     admin("delete", "queue", "name=plain")
 
 
-def test_what_is_declared_can_be_used_exported_deleted_and_imported(
+def test_declared_objects_can_be_used_exported_deleted_and_imported(
     admin: Callable[..., str], tmp_path: Path
 ) -> None:
     admin("declare", "queue", "name=orders", "queue_type=quorum")

@@ -235,7 +235,7 @@ async def _assert_what_is_left_can_be_had(url: str) -> None:
 
 @LASTING
 @given(WORK)
-def test_what_one_client_does_ends_no_node_and_holds_nothing_of_anothers(
+def test_one_client_cannot_crash_a_node_or_block_others(
     complaints: list[str], steps: list[tuple[int, int, object]]
 ) -> None:
     async def main() -> None:

@@ -81,7 +81,7 @@ async def test_a_page_sorted_by_messages_counts_the_cluster_once(
     assert 3 == asked["node count_queues"]
 
 
-async def test_what_a_client_takes_it_gets(autojump_clock) -> None:
+async def test_responses_honour_accept_headers(autojump_clock) -> None:
     async with managed() as here:
         zipped = await here.api.call("GET", "/api/overview", headers={"accept-encoding": "gzip"})
         statuses = {

@@ -30,7 +30,7 @@ async def statuses(api: Api, *calls: tuple[str, str, object]) -> list[int]:
         ("operator-policies/%2F/p", {"pattern": "^q", "definition": {"max-length": 1}}, None),
     ],
 )
-async def test_what_is_put_is_new_or_there_or_clashes_and_can_be_deleted(
+async def test_put_creates_repeats_or_conflicts_and_delete_removes(
     path, body, other, autojump_clock
 ) -> None:
     first = 204 if path.endswith("guest") else 201
@@ -134,9 +134,7 @@ async def test_a_connection_is_closed_with_the_reason_that_its_client_reads(auto
     assert 204 == answer.status
 
 
-async def test_what_has_gone_does_not_keep_the_rest_from_its_end(
-    autojump_clock, monkeypatch
-) -> None:
+async def test_bulk_delete_skips_missing_items(autojump_clock, monkeypatch) -> None:
     real = clients._list_clients
 
     async def with_one_that_goes(*arguments):

@@ -14,7 +14,7 @@ from leveret.management.operations.table import OperationTable
 from tests.support.http_api import managed
 
 
-async def test_what_a_dead_node_did_is_remembered_by_the_others(autojump_clock) -> None:
+async def test_history_of_a_dead_node_is_kept_by_the_others(autojump_clock) -> None:
     async with managed(3) as here:
         async with connect(here.cluster.urls[0]) as connection, connection.channel() as channel:
             await channel.declare_queue("q")

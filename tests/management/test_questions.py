@@ -14,7 +14,7 @@ from tests.support.http_api import managed
 ALL = dict.fromkeys(("configure", "write", "read"), ".*")
 
 
-async def test_what_waits_for_its_time_is_seen_together_and_can_be_cancelled(
+async def test_delayed_messages_are_listed_together_and_can_be_cancelled(
     autojump_clock,
 ) -> None:
     async with managed(3) as here, connect(here.cluster.url) as connection:
@@ -70,7 +70,7 @@ async def test_a_node_that_looked_into_a_part_of_its_queues_says_so(
     assert ([], ["node-1"]) == (whole["silent"], part["silent"])
 
 
-async def test_who_asks_whether_a_user_may_hears_what_its_program_would(autojump_clock) -> None:
+async def test_access_check_gives_the_same_reason_as_a_client_gets(autojump_clock) -> None:
     async with managed() as here:
         await here.api.call("PUT", "/api/users/ada", {"password": "ada", "tags": ""})
         place = "/api/users/ada/access/%2F"

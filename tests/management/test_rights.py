@@ -138,7 +138,7 @@ async def test_a_virtual_host_that_is_missing_is_not_found(autojump_clock) -> No
     assert [404] * len(paths) == statuses
 
 
-async def test_who_only_sees_a_connection_may_not_end_it(autojump_clock) -> None:
+async def test_monitoring_user_cannot_close_a_connection(autojump_clock) -> None:
     async with peopled() as api:
         [connection] = await api.get("/api/connections")
         place = connection["name"].replace(" ", "%20").replace(">", "%3E")
@@ -148,7 +148,7 @@ async def test_who_only_sees_a_connection_may_not_end_it(autojump_clock) -> None
     assert (401, 1) == (answer.status, len(still_there))
 
 
-async def test_who_monitors_makes_policies_only_where_the_user_has_permissions(
+async def test_monitoring_policymaker_needs_permissions_in_the_vhost(
     autojump_clock,
 ) -> None:
     async with peopled() as api:

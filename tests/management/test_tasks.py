@@ -171,7 +171,7 @@ async def test_a_result_that_is_cut_or_wrong_tells_no_success(autojump_clock) ->
     assert [("1", "FAILURE")] == [(task["id"], task["state"]) for task in seen["tasks"]]
 
 
-async def test_who_loses_the_permission_sees_no_more_tasks(autojump_clock) -> None:
+async def test_user_without_permission_no_longer_sees_tasks(autojump_clock) -> None:
     every = dict.fromkeys(("configure", "write", "read"), ".*")
     async with managed() as here:
         await here.api.call("PUT", "/api/users/ada", {"password": "ada", "tags": "management"})

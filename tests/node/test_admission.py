@@ -167,7 +167,7 @@ async def test_without_a_majority_nobody_joins(autojump_clock: trio.testing.Mock
         await lab.admissions.admit(request(2))
 
 
-async def test_who_joins_a_cluster_that_has_not_begun_hears_what_that_takes(
+async def test_join_before_the_cluster_has_started_is_refused_with_advice(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     machine = CatalogMachine()

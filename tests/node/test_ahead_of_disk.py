@@ -142,7 +142,7 @@ def test_an_answer_is_ready_when_the_disk_is() -> None:
     ("queue", "consumer", "expected"),
     [({}, {}, []), ({}, HASTY, ["delivery"]), (HASTY, {}, ["confirm", "delivery"])],
 )
-def test_who_wants_it_hears_of_a_message_that_is_written(
+def test_confirm_and_delivery_precede_the_sync_only_on_request(
     queue: dict[str, object], consumer: dict[str, object], expected: list[str]
 ) -> None:
     """The disk needs 50 ms; without it, 20 ms are enough."""

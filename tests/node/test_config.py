@@ -299,7 +299,7 @@ def test_other_nodes_are_let_in_off_loopback_only_with_tls(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("address", ["0.0.0.0:5672", "[::]:5672", "mq.example.org:0"])
-def test_what_clients_are_told_is_an_address_to_connect_to(tmp_path: Path, address: str) -> None:
+def test_advertised_address_must_be_connectable(tmp_path: Path, address: str) -> None:
     (found,) = problems(tmp_path, LEVERET_AMQP_ADVERTISE=f"mq.example.org:5672,{address}")
 
     assert "give a host and port that they can connect to" in found

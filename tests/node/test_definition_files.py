@@ -61,7 +61,9 @@ def test_a_file_is_the_same_however_it_was_saved(octets: bytes) -> None:
         (b"", "truncated"),
     ],
 )
-def test_what_is_no_file_of_definitions_says_where_and_why(octets: bytes, text: str) -> None:
+def test_invalid_definitions_file_is_refused_with_place_and_reason(
+    octets: bytes, text: str
+) -> None:
     with pytest.raises(DefinitionsError, match=text):
         made(octets)
 
@@ -176,11 +178,13 @@ POLICY = {**QUEUE, "pattern": "", "definition": {"max-length": 1}}
         ("policies", {**POLICY, "priority": 0.5}, [{**POLICY, "priority": 1}]),
     ],
 )
-def test_what_rabbitmq_imports_is_imported(section: str, awkward: object, clean: object) -> None:
+def test_import_accepts_the_same_variants_as_rabbitmq(
+    section: str, awkward: object, clean: object
+) -> None:
     assert of(**{section: clean}) == of(**{section: [awkward]})
 
 
-def test_what_is_useless_in_rabbitmq_too_does_not_spoil_the_file() -> None:
+def test_definitions_unusable_in_rabbitmq_too_are_skipped() -> None:
     commands, left_out = of(
         users=[{"name": "ada", "password_hash": "CHANGEME"}],
         queues=[{**QUEUE, "durable": False, "arguments": {"x-queue-type": "quorum"}}],

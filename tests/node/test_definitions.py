@@ -125,7 +125,7 @@ def test_another_format_is_refused_with_its_place(tmp_path: Path, content: objec
         {"permissions": [{"user": "a", "vhost": "v", "configure": "(", "write": "", "read": ""}]},
     ],
 )
-def test_what_the_catalog_could_not_use_is_refused(tmp_path: Path, content: object) -> None:
+def test_invalid_definitions_are_refused(tmp_path: Path, content: object) -> None:
     with pytest.raises(DefinitionsError):
         commands(written(tmp_path, content))
 
@@ -175,7 +175,7 @@ def test_an_export_of_rabbitmq_is_taken_over_but_for_what_is_named() -> None:
     }
 
 
-async def test_what_the_catalog_exports_makes_an_equal_catalog() -> None:
+async def test_export_and_import_give_an_equal_catalog() -> None:
     machine, again = CatalogMachine(), CatalogMachine()
     guest = PasswordHash("sha256", bytes(4), bytes(32))
     for one in (machine, again):
@@ -231,7 +231,7 @@ def test_our_own_hashes_survive_an_export() -> None:
     assert record == import_password_hash(algorithm, encoded)
 
 
-def test_what_there_is_no_type_for_is_left_out_with_its_bindings() -> None:
+def test_objects_of_unknown_types_are_skipped_with_their_bindings() -> None:
     definitions, left_out = decoded(
         exchanges=[{"name": "ring", "vhost": "/", "type": "x-weird"}],
         queues=[
@@ -373,7 +373,7 @@ def test_only_the_argument_gives_a_queue_its_type() -> None:
         ),
     ],
 )
-def test_what_cannot_be_made_is_refused_by_its_name(
+def test_invalid_definition_is_refused_by_name(
     part: str, definition: dict[str, object], text: str
 ) -> None:
     definitions, _ = decoded(**{part: [definition]})

@@ -49,7 +49,7 @@ HOSTILE = "a\n\x1b[2K\x7f\x85\x9b\u200b\u2028\u202e\u2066\U000e0041b"
 
 
 @pytest.mark.parametrize("form", ["text", "json"])
-def test_what_a_client_sent_can_fake_no_line_and_change_no_terminal(form: str) -> None:
+def test_client_text_cannot_forge_log_lines_or_control_the_terminal(form: str) -> None:
     stream = set_up(form)
 
     try:

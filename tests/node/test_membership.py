@@ -417,7 +417,7 @@ async def test_a_name_and_a_cluster_that_are_given_are_asked_for(tmp_path: Path)
     assert ("zwei", "hares") == (requests[0].name, requests[0].cluster)
 
 
-async def test_who_asks_again_after_a_crash_is_the_same(tmp_path: Path) -> None:
+async def test_join_retried_after_a_crash_keeps_its_incarnation(tmp_path: Path) -> None:
     disk = new_disk()
     async with cluster("not now") as (at, requests):
         with pytest.raises(HandshakeRefused, match="not now"):

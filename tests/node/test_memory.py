@@ -49,7 +49,7 @@ def test_a_process_sees_its_memory_grow() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells it")
-def test_what_only_a_cycle_holds_is_given_back_too() -> None:
+def test_trim_collects_reference_cycles() -> None:
     class Cycle:
         def __init__(self) -> None:
             self.itself = self
@@ -117,7 +117,7 @@ def test_a_watermark_is_a_fraction_or_a_size(raw: object, watermark: Watermark) 
 
 
 @pytest.mark.parametrize("raw", ["much", "-1", "2 hares", True])
-def test_what_is_no_watermark_is_told_with_examples(raw: object) -> None:
+def test_invalid_watermark_is_refused_with_examples(raw: object) -> None:
     with pytest.raises(
         ValueError, match=r'a fraction of the memory, such as 0\.6 or "60%", or a size'
     ):

@@ -276,9 +276,7 @@ def test_a_restriction_that_is_not_enforced_stops_the_node_until_it_is_waived(co
         ("rabbitmq.conf", "default_pass = $(<missing)", "missing"),
     ],
 )
-def test_what_is_not_understood_in_any_file_stops_the_node(
-    container, tmp_path, name, text, subject
-):
+def test_unknown_content_in_any_file_stops_the_node(container, tmp_path, name, text, subject):
     (tmp_path / name).write_text(text)
 
     with pytest.raises(ConfigError, match=subject):

@@ -83,7 +83,7 @@ async def test_a_member_that_knows_less_or_is_down_is_waited_for(
     assert 2 == await lab.format()
 
 
-async def test_who_does_not_lead_proposes_nothing(
+async def test_follower_proposes_no_upgrade(
     lab: Lab, autojump_clock: trio.testing.MockClock
 ) -> None:
     assert 1 == await lab.format()

@@ -26,7 +26,9 @@ def bodies(
 @given(
     st.integers(0, 2**63), st.integers(0, 2**63), st.integers(BODY_BYTES_MIN, 5000), st.booleans()
 )
-def test_what_is_stamped_is_read(sequence: int, at_ns: int, size: int, checked: bool) -> None:
+def test_body_header_survives_a_round_trip(
+    sequence: int, at_ns: int, size: int, checked: bool
+) -> None:
     body = bodies(size=size, checked=checked).make_body(sequence, at_ns)
 
     assert size == len(body)

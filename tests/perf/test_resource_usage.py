@@ -59,7 +59,7 @@ def fake_process(proc: Path, pid: int, *, cpu_ticks: int, listens: bool = True) 
         )
 
 
-def test_what_a_process_used_before_and_what_its_successor_uses_are_told_apart(
+def test_cpu_usage_excludes_earlier_time_and_includes_a_successor(
     tmp_path: Path,
 ) -> None:
     hertz = os.sysconf("SC_CLK_TCK")

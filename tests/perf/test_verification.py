@@ -99,7 +99,7 @@ def test_a_message_that_comes_to_two_processes_is_duplicated() -> None:
     assert 1 == judged(3, in_order([0, 1, 2]), in_order([1], consumer=1)).duplicated
 
 
-def test_what_is_marked_as_redelivered_may_come_again_and_late() -> None:
+def test_redelivered_messages_may_repeat_or_arrive_late() -> None:
     verdict = judged(3, [(0, 0, False), (0, 2, False), (0, 1, True), (0, 2, True)])
 
     assert verdict.is_clean

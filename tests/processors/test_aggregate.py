@@ -15,7 +15,7 @@ from tests.support.processors import publish
 from .harness import lab
 
 
-async def test_what_was_split_is_joined_again_in_order(autojump_clock) -> None:
+async def test_split_parts_are_joined_in_order(autojump_clock) -> None:
     """However mixed the parts come, and though one of them comes twice."""
     async with lab(queues=("in", "parts", "shuffled", "out")) as here:
         await here.set("s", type="split", src_queue="in", dest_queue="parts")
@@ -51,7 +51,7 @@ async def test_a_group_ends_at_a_count_or_a_size_of_what_a_field_says(autojump_c
     assert b'{"k":1,"a":1}\n{"k":1,"a":2}\n' == by_size.body
 
 
-async def test_what_is_incomplete_at_its_time_goes_where_it_is_told(autojump_clock) -> None:
+async def test_incomplete_group_goes_to_the_incomplete_queue_on_timeout(autojump_clock) -> None:
     async with lab(queues=("in", "out", "late")) as here:
         await here.set(
             "a",

@@ -30,7 +30,7 @@ def listed(*entries: str):
         ("::ffff:10.1.2.3", 80, ["10.1.2.3"]),
     ],
 )
-def test_what_is_listed_may_be_called(host, port, entries) -> None:
+def test_listed_host_is_allowed(host, port, entries) -> None:
     check_host_allowed(host, port, listed(*entries))
 
 
@@ -48,7 +48,7 @@ def test_what_is_listed_may_be_called(host, port, entries) -> None:
         ("localhost", 80, ["127.0.0.1"]),
     ],
 )
-def test_what_is_not_listed_may_not(host, port, entries) -> None:
+def test_unlisted_host_is_refused(host, port, entries) -> None:
     with pytest.raises(HostRefused, match=r"processors\.web_hosts"):
         check_host_allowed(host, port, listed(*entries))
 
@@ -89,6 +89,6 @@ def test_addresses_of_the_internet_are(address) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "http://a", "a b", "a:b", "a:0", "1.2.3", "a/8", "*", "[a]"])
-def test_what_is_no_host_is_refused_with_an_example(text) -> None:
+def test_invalid_host_is_refused_with_an_example(text) -> None:
     with pytest.raises(ValueError, match=r"such as \"api\.example\.com\""):
         parse_allowed_host(text)

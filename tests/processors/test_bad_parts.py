@@ -63,7 +63,7 @@ async def test_a_plan_is_for_its_queue_alone(autojump_clock) -> None:
     assert [[1, 2], [3, 4]] == [json.loads(one.body) for one in came]
 
 
-async def test_what_is_planned_is_made_though_fewer_parts_may_wait_now(autojump_clock) -> None:
+async def test_planned_group_is_joined_after_the_prefetch_is_lowered(autojump_clock) -> None:
     async with lab(queues=("in",)) as here, here.client.channel() as channel:
         await here.set("a", **JOIN, count=6, src_prefetch_count=10)
         await publish(here, *[b"1"] * 6, headers={"k": "x"})
@@ -76,9 +76,7 @@ async def test_what_is_planned_is_made_though_fewer_parts_may_wait_now(autojump_
     assert [1] * 6 == json.loads(came.body)
 
 
-async def test_who_takes_a_large_group_over_does_not_look_through_it_with_each_part(
-    monkeypatch, autojump_clock
-) -> None:
+async def test_takeover_of_a_large_group_takes_linear_work(monkeypatch, autojump_clock) -> None:
     parts, looked = 600, 0
     locate = QueueState.locate
 

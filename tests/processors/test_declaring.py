@@ -91,7 +91,7 @@ async def test_definitions_have_processors_and_make_them(autojump_clock) -> None
 
 
 @pytest.mark.drops("unroutable", "amq.topic", count=1)
-async def test_what_takes_from_an_exchange_has_a_queue_that_goes_with_it(autojump_clock) -> None:
+async def test_source_queue_for_an_exchange_is_deleted_with_its_processor(autojump_clock) -> None:
     def names(told):
         return sorted(one["name"] for one in told["queues"])
 

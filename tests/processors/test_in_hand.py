@@ -13,7 +13,7 @@ from tests.support.processors import publish
 from .harness import lab
 
 
-async def test_what_had_to_wait_comes_in_its_order(autojump_clock) -> None:
+async def test_messages_that_waited_for_a_destination_keep_their_order(autojump_clock) -> None:
     async with lab(queues=("in",)) as here, here.client.channel() as channel:
         await here.set("t", type="transform", src_queue="in", dest_queue="out")
         await trio.sleep(2)

@@ -41,7 +41,7 @@ async def publish_all(here: Lab, random: Random) -> None:
 
 @pytest.mark.parametrize(("seed", "shards"), [(0, 1), (3, 4)])
 @pytest.mark.sample(cases=1)
-async def test_what_is_split_transformed_and_joined_is_there_once(
+async def test_split_transform_and_join_process_each_message_once(
     seed, shards, autojump_clock
 ) -> None:
     random = Random(seed)

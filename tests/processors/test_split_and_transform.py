@@ -77,7 +77,7 @@ async def test_a_message_is_transformed_and_its_headers_set_renamed_and_taken_aw
     assert ("totals.ada", "t") == (came.routing_key, came.properties.type)
 
 
-async def test_what_cannot_be_processed_goes_aside_as_it_came_and_holds_up_nobody(
+async def test_bad_message_goes_to_the_failed_queue_and_blocks_no_other(
     autojump_clock,
 ) -> None:
     async with lab(queues=("in", "out")) as here:

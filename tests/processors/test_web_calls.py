@@ -93,7 +93,7 @@ async def test_a_call_is_made_again_until_it_works_and_has_the_same_key(
     assert len({request.headers["idempotency-key"] for request in asked.requests}) == 1
 
 
-async def test_what_fails_for_good_goes_aside_with_the_beginning_of_the_answer(
+async def test_failed_call_goes_to_the_failed_queue_with_the_start_of_the_response(
     monkeypatch, autojump_clock
 ) -> None:
     async with (

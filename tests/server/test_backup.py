@@ -231,7 +231,7 @@ async def wrong_after(seed: int, *, slow_s: float) -> list[str]:
 
 @pytest.mark.parametrize("seed", range(4))
 @pytest.mark.sample(cases=2)
-async def test_what_was_confirmed_is_there_once_and_in_order(
+async def test_backup_has_confirmed_messages_once_and_in_order(
     seed, autojump_clock, monkeypatch
 ) -> None:
     monkeypatch.setattr(backup, "REPLY_BYTES_MAX", 200_000)  # some answers come in parts
@@ -325,7 +325,7 @@ async def lost_between_groups(
     return wanted - {body for some in there for body in some}
 
 
-async def test_what_goes_from_group_to_group_is_in_one_of_them(autojump_clock, monkeypatch) -> None:
+async def test_backup_keeps_messages_that_move_between_groups(autojump_clock, monkeypatch) -> None:
     assert set() == await lost_between_groups(monkeypatch)
 
 

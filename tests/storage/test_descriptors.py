@@ -31,7 +31,7 @@ async def test_files_are_opened_written_and_synced_with_no_descriptor_left(tmp_p
     disk.close()
 
 
-async def test_what_is_closed_is_held_back_for_the_next_file_again(tmp_path: Path) -> None:
+async def test_closed_descriptor_is_reserved_for_the_next_file(tmp_path: Path) -> None:
     disk = RealDisk(tmp_path)
     disk.open_for_append("log/0").close()
     with no_descriptor_left():

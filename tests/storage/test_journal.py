@@ -89,7 +89,7 @@ async def test_a_turn_writes_what_it_stored_and_the_writer_is_woken_once(
         assert (11, 5) == (journal.durable_count, steps.count)
 
 
-async def test_what_a_turn_wrote_is_synced_after_a_run_that_was_cancelled(
+async def test_entries_of_a_cancelled_run_are_synced_by_the_next_run(
     autojump_clock: MockClock,
 ) -> None:
     journal = await Journal.open(new_disk(), SMALL)

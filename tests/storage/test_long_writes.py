@@ -21,7 +21,7 @@ LONG = 2_000
 
 
 @pytest.mark.parametrize("seed", range(40))
-async def test_what_is_reported_durable_survives_a_power_loss(
+async def test_entries_reported_durable_survive_a_power_loss(
     seed: int, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     rng, disk, write, writing = Random(seed), new_disk(seed), AppendFile.write, []

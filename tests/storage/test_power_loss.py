@@ -267,7 +267,7 @@ def run(seed: int, wrap: Callable[[Disk], Disk] = lambda disk: disk) -> None:
 
 @pytest.mark.parametrize("start", range(0, 40, 10))
 @pytest.mark.smoke
-def test_what_was_durable_survives_any_power_loss(start: int) -> None:
+def test_durable_entries_survive_any_power_loss(start: int) -> None:
     for seed in range(start, start + 10):
         run(seed)
 

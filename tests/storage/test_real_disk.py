@@ -49,7 +49,7 @@ def syncer(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Syncer]:
     made.close()
 
 
-async def test_who_looks_finds_the_end_of_a_sync_and_who_waits_gets_the_next_one(
+async def test_polled_sync_does_not_complete_the_wait_for_the_next_one(
     tmp_path: Path,
 ) -> None:
     """The one who waits is woken for the first end, too, if the loop saw it before."""

@@ -42,7 +42,7 @@ async def test_a_segment_goes_when_nothing_in_it_is_live_or_untrimmed(
         assert command(300) == log.command_at(300)
 
 
-async def test_what_an_early_entry_has_settled_stays_until_this_entry_is_committed(
+async def test_speculatively_settled_entries_stay_until_the_commit(
     autojump_clock: MockClock,
 ) -> None:
     async with running(new_disk()) as journal:

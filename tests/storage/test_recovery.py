@@ -378,7 +378,7 @@ async def survives_a_failed_sync() -> bool:
     return log.last_index == 2 and command(2) == log.command_at(2)
 
 
-async def test_what_a_failed_sync_lost_is_written_again_before_it_counts(
+async def test_data_lost_by_a_failed_sync_is_rewritten_before_it_counts(
     autojump_clock: MockClock,
 ) -> None:
     assert await survives_a_failed_sync()

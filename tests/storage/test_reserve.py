@@ -98,7 +98,7 @@ async def test_a_full_disk_takes_what_is_settled_and_goes_on(autojump_clock: Moc
         assert count == journal.log(1).last_index
 
 
-async def test_what_somebody_else_filled_to_the_last_byte_takes_what_is_settled(
+async def test_disk_filled_by_another_program_can_still_be_reclaimed(
     autojump_clock: MockClock,
 ) -> None:
     disk = disk_of(1 << 20)
@@ -201,7 +201,7 @@ async def test_a_change_larger_than_the_reserve_waits_and_goes_on_unaided(
         assert 2 == log.durable_index
 
 
-async def test_what_does_not_fit_into_the_reserve_any_more_waits(autojump_clock: MockClock) -> None:
+async def test_writes_beyond_the_reserve_wait_for_space(autojump_clock: MockClock) -> None:
     disk = disk_of(SMALL.segment_bytes + RESERVE_BYTES)
     async with running(disk, CONFIG) as journal:
         log = journal.log(1)
@@ -267,7 +267,7 @@ async def test_the_reserve_of_an_earlier_process_serves_the_next_on_a_full_disk(
         assert RESERVE_BYTES == disk.open_for_read("segments/reserve").read(0, 1 << 20).count(0)
 
 
-async def test_what_is_live_is_not_moved_where_the_copies_would_use_up_the_room(
+async def test_reclaim_moves_live_entries_only_within_the_free_space(
     autojump_clock: MockClock,
 ) -> None:
     disk = disk_of(DISK_BYTES)

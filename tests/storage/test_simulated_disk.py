@@ -14,7 +14,7 @@ def content(disk: SimulatedDisk, name: str = "a/file") -> bytes:
     return disk.open_for_read(name).read(0, 1 << 20)
 
 
-async def test_what_was_synced_survives_a_power_loss(autojump_clock: MockClock) -> None:
+async def test_synced_data_survives_a_power_loss(autojump_clock: MockClock) -> None:
     for seed in range(20):
         disk = new_disk(seed)
         file = disk.open_for_append("a/file")
@@ -25,7 +25,7 @@ async def test_what_was_synced_survives_a_power_loss(autojump_clock: MockClock) 
         assert content(disk.power_loss()).startswith(b"onetwo")
 
 
-async def test_what_was_not_synced_may_be_there_torn_or_lost(autojump_clock: MockClock) -> None:
+async def test_unsynced_data_may_be_kept_torn_or_lost(autojump_clock: MockClock) -> None:
     found = set()
     for seed in range(200):
         disk = new_disk(seed)

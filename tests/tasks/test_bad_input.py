@@ -113,7 +113,7 @@ def test_a_wrong_rate_limit_is_told_before_a_worker_takes_anything(app):
 
 
 @pytest.mark.parametrize("make", [chain, group, lambda one: chord(one, one)])
-def test_what_is_no_signature_is_told(make):
+def test_non_signature_is_refused_with_advice(make):
     with pytest.raises(
         ImproperlyConfigured, match=r"5 is not a signature\. Pass a signature such as add\.s"
     ):
@@ -135,7 +135,7 @@ def test_all_settings_of_celery_are_known_by_their_new_and_their_old_names():
         ("application/json", b'{"a": 1}', InvalidTaskError),
     ],
 )
-async def test_who_called_hears_that_his_message_was_not_read(
+async def test_caller_gets_the_error_for_an_unreadable_message(
     app, leveret_worker, content_type, body, error
 ):
     async with leveret_worker(app):

@@ -55,7 +55,7 @@ def test_a_signature_is_written_in_several_ways(add, make):
     )
 
 
-def test_what_a_signature_holds_can_be_set(add):
+def test_signature_attributes_can_be_set(add):
     task = add.s(1)
 
     task.args, task.kwargs, task.id = [2], {"right": 3}, "one"

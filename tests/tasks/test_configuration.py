@@ -127,7 +127,7 @@ def test_a_task_is_made_without_reading_the_configuration(app):
     assert "10/m" == add.rate_limit
 
 
-def test_what_is_secret_is_masked_for_people(app):
+def test_humanize_masks_secrets(app):
     app.conf.update(broker_url="amqp://ann:geheim@host//", security_key="geheim")
 
     assert "geheim" not in app.conf.humanize()
@@ -214,7 +214,7 @@ def test_settings_without_an_effect_are_known(app):
     assert ["worker_timer"] == app.conf.ignored_settings()
 
 
-def test_who_waits_for_the_configuration_may_add_to_it(app):
+def test_on_configure_handler_can_change_settings(app):
     def add(sender, **_):
         sender.conf.task_default_queue = "feeds"
 

@@ -254,7 +254,7 @@ def test_only_a_worker_with_async_tasks_refuses_an_unknown_asyncio(project):
     assert ["done"] == project.call("print(job.delay().get(50))")
 
 
-def test_what_needs_no_hook_thread_works_on_an_unknown_asyncio(project):
+def test_workflow_without_the_hook_thread_works_on_an_unknown_asyncio(project):
     project.define(
         APP,
         """

@@ -66,7 +66,7 @@ def test_an_empty_chain_gives_nothing():
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_what_ends_a_program_goes_through_a_task_that_runs_in_it(app, is_async):
+def test_keyboard_interrupt_propagates_from_an_eager_task(app, is_async):
     def stopped():
         raise KeyboardInterrupt
 

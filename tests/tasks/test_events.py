@@ -31,7 +31,7 @@ def of_task(kind, uuid="1", **fields):
     return {"type": f"task-{kind}", "uuid": uuid, "hostname": "w1@field", "timestamp": 7, **fields}
 
 
-async def test_what_a_task_tells_monitors_harms_no_worker(app, leveret_worker, autojump_clock):
+async def test_custom_task_events_do_not_harm_the_worker(app, leveret_worker, autojump_clock):
     circle = []
     circle.append(circle)
 
@@ -101,7 +101,7 @@ async def test_a_task_may_have_no_events(app, leveret_worker):
         assert not worker.events._pending_events
 
 
-async def test_what_workers_and_schedulers_send_is_told_like_any_call(
+async def test_calls_from_workers_and_schedulers_emit_task_sent(
     app, leveret_worker, leveret_broker
 ):
     @app.task(name="add")
@@ -204,7 +204,7 @@ def test_the_oldest_tasks_are_forgotten():
 
 
 @pytest.mark.parametrize("body", [b"", b"\xff", b"7", b'"hare"', b"[7, {}]", b'{"type": 7}'])
-def test_what_is_no_event_is_passed_over(body):
+def test_invalid_event_body_is_ignored(body):
     assert [] == parse_events(body)
 
 

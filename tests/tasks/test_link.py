@@ -109,7 +109,7 @@ def end(url, task_id, value):
         other.link.send(batch)
 
 
-def test_who_waits_for_a_result_gets_it_after_the_outage(app):
+def test_waiting_caller_gets_its_result_after_an_outage(app):
     with broker() as b, ThreadPoolExecutor() as threads:
         app.conf.broker_url = b.url
         with app:
@@ -123,7 +123,7 @@ def test_who_waits_for_a_result_gets_it_after_the_outage(app):
             assert "hare" == waiting.result()
 
 
-def test_who_waits_hears_that_no_results_come_and_may_ask_again(app):
+def test_waiting_caller_gets_an_error_for_a_closed_link_and_can_retry(app):
     with broker() as b, ThreadPoolExecutor() as threads:
         app.conf.broker_url = b.url
         with app:
@@ -197,20 +197,20 @@ def test_a_program_on_trio_hears_that_the_broker_is_away(app):
         assert 2 <= waiting(b.url) <= 1 + tries
 
 
-async def test_what_a_program_raises_where_the_app_is_open_comes_as_it_is(app, leveret_broker):
+async def test_exception_inside_an_open_app_propagates_unchanged(app, leveret_broker):
     app.conf.broker_url = leveret_broker.url
     with pytest.raises(LookupError, match="hare"):
         async with app.open():
             raise LookupError("hare")
 
 
-async def test_what_a_test_raises_beside_a_worker_comes_as_it_is(app, leveret_worker):
+async def test_exception_inside_a_test_worker_block_propagates_unchanged(app, leveret_worker):
     with pytest.raises(LookupError, match="hare"):
         async with leveret_worker(app):
             raise LookupError("hare")
 
 
-def test_what_leaves_late_comes_when_it_is_due(app, monkeypatch):
+def test_delay_of_a_late_chunk_is_shortened_to_keep_its_eta(app, monkeypatch):
     batch, begun = OutgoingBatch(), clock.now()
     monkeypatch.setattr(clock, "now", lambda: begun)
     call = app.signature("add").clone(task_id="1", eta=begun + timedelta(seconds=100))

@@ -46,7 +46,7 @@ async def farm(app, leveret_worker):
         ({"group": "g"}, {"chord": {"task": 5}}),
     ],
 )
-async def test_who_sends_a_malformed_task_hears_of_it(farm, task, headers, embed):
+async def test_sender_of_a_malformed_task_gets_a_result(farm, task, headers, embed):
     id_ = new_id()
     future = farm.replies.when_ready(id_)
     properties = Properties(

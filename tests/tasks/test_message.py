@@ -53,7 +53,7 @@ def test_a_call_has_the_headers_that_workers_of_celery_read():
     assert [[2, 2], {}, embed] == json.loads(body)
 
 
-def test_what_is_not_due_is_held_by_the_broker_and_what_is_over_is_told_by_a_worker():
+def test_eta_becomes_a_broker_delay_and_expiry_stays_a_header():
     request = Request(
         task="t", id="7", eta=NOW + timedelta(seconds=1.5), expires=NOW + timedelta(seconds=9)
     )
@@ -154,7 +154,7 @@ def test_protocol_1_is_read():
         ({"task": "t", "id": "7", "compression": "application/x-gzip"}, b"x", "x-gzip"),
     ],
 )
-def test_what_is_no_task_is_refused_in_words(headers, body, words):
+def test_invalid_task_message_is_refused_with_an_explanation(headers, body, words):
     properties = Properties(content_type="application/json", headers=headers)
 
     with pytest.raises(InvalidTaskError, match=words):

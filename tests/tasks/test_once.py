@@ -54,7 +54,7 @@ async def test_an_end_is_known_to_other_workers_whatever_their_clocks_say(
     assert ["hare", "hound"] == runs
 
 
-async def test_what_follows_a_task_that_is_run_again_does_not_run_again(
+async def test_successor_of_a_repeated_task_runs_only_once(
     app, runs, leveret_worker, autojump_clock
 ):
     note, id_ = app.tasks["note"], new_id()

@@ -51,9 +51,7 @@ async def test_a_task_that_never_ends_fails_in_the_end(app, leveret_broker, auto
         (b"", {"suspects": "[" * 100_000}),
     ],
 )
-async def test_what_cannot_be_read_among_revoked_tasks_is_skipped(
-    app, leveret_broker, autojump_clock, body, headers
-):
+async def test_unreadable_revocation_is_skipped(app, leveret_broker, autojump_clock, body, headers):
     @app.task
     async def add(left, right):
         return left + right

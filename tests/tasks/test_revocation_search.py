@@ -96,9 +96,7 @@ async def test_a_revoke_reads_no_queue_that_has_only_grown(autojump_clock):
 
 
 @pytest.mark.parametrize("lost", [b"another call", b"no call"])
-async def test_what_was_read_under_an_earlier_leader_hides_no_call(
-    autojump_clock, monkeypatch, lost
-):
+async def test_index_from_an_earlier_leader_hides_no_call(autojump_clock, monkeypatch, lost):
     async with open_channel() as (_, channel):
         await channel.declare_queue("jobs")
         await send_call(channel, "jobs", "waiting")

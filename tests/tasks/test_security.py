@@ -87,7 +87,7 @@ def farm(tmp_path):
         table.update(was)
 
 
-async def test_what_is_not_signed_is_neither_run_nor_obeyed(farm, leveret_worker, autojump_clock):
+async def test_unsigned_tasks_and_commands_are_ignored(farm, leveret_worker, autojump_clock):
     app = signed_app(farm, "ann")
     ran = []
 
@@ -143,7 +143,7 @@ async def test_periodic_tasks_are_changed_by_signed_messages_alone(
     assert {"bob"} == set(ran)
 
 
-async def test_what_has_no_form_is_told_as_a_signed_failure(farm, leveret_worker):
+async def test_unserializable_result_becomes_a_signed_failure(farm, leveret_worker):
     app = signed_app(farm, "ann")
 
     @app.task
@@ -169,7 +169,7 @@ def test_celery_reads_what_is_signed_here_and_the_other_way_round(farm):
     assert value == serialization.decode("application/data", theirs.serialize(value), accept)
 
 
-def test_what_is_signed_by_a_stranger_or_changed_is_refused(farm):
+def test_tampered_message_or_unknown_signer_is_refused(farm):
     signed_app(farm, "bob")
     accept = serialization.content_types(["auth"])
     body = serialization.encode("hare", "auth").body
@@ -200,7 +200,7 @@ def test_what_is_signed_by_a_stranger_or_changed_is_refused(farm):
         ({"security_digest": "sha"}, "a name such as 'sha256', not 'sha'"),
     ],
 )
-def test_what_is_missing_for_signing_is_named(farm, monkeypatch, settings, text):
+def test_incomplete_signing_configuration_is_explained(farm, monkeypatch, settings, text):
     monkeypatch.chdir(farm)
     write_signer(farm, "elliptic", key=ec.generate_private_key(ec.SECP256R1()))
     (farm / "store" / "elliptic.pem").unlink()

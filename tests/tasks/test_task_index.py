@@ -8,7 +8,7 @@ from leveret.management.operations.task_queues import TaskQueues
 from tests.support.http_api import managed
 
 
-async def test_what_was_read_under_an_earlier_leader_hides_no_task(autojump_clock, monkeypatch):
+async def test_index_from_an_earlier_leader_hides_no_task(autojump_clock, monkeypatch):
     async with managed(1) as here, connect(here.cluster.url) as client, client.channel() as channel:
         await channel.declare_queue("jobs")
         headers = {"task": "report", "group": "waiting"}

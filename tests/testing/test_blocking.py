@@ -69,7 +69,7 @@ def test_the_thread_ends_with_the_broker() -> None:
     assert broker_threads() == before
 
 
-def test_what_the_broker_fails_with_is_raised_in_the_test() -> None:
+def test_broker_start_error_is_raised_in_the_test() -> None:
     with (
         pytest.raises(DefinitionsError),
         broker(settings={"node.definitions": "there/is/none.json"}),
@@ -77,7 +77,7 @@ def test_what_the_broker_fails_with_is_raised_in_the_test() -> None:
         raise AssertionError("it did not start")
 
 
-def test_what_the_test_raises_comes_out_and_the_broker_ends() -> None:
+def test_exception_in_the_block_propagates_and_stops_the_broker() -> None:
     before = broker_threads()
     with pytest.raises(ZeroDivisionError), broker():
         raise ZeroDivisionError

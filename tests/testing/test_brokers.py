@@ -132,7 +132,7 @@ async def test_ten_minutes_of_silence_take_no_time_and_no_connection(
         assert 600 <= trio.current_time() - began_s < 601
 
 
-async def test_who_does_not_log_in_is_cut_off_by_the_virtual_clock(
+async def test_handshake_timeout_follows_the_virtual_clock(
     autojump_clock: MockClock,
 ) -> None:
     async with broker(settings={"amqp.handshake_timeout_s": 10}) as b:
@@ -146,7 +146,7 @@ async def test_who_does_not_log_in_is_cut_off_by_the_virtual_clock(
         assert 10 == pytest.approx(trio.current_time() - began_s, abs=0.1)
 
 
-async def test_what_the_test_raises_comes_out_as_it_is() -> None:
+async def test_exception_in_the_block_propagates_unchanged() -> None:
     reason = LookupError("the reason")
     with pytest.raises(ValueError, match="of the test") as caught:
         async with broker():
@@ -155,7 +155,7 @@ async def test_what_the_test_raises_comes_out_as_it_is() -> None:
     assert caught.value.__cause__ is reason
 
 
-async def test_what_the_broker_fails_with_ends_the_test() -> None:
+async def test_broker_start_error_is_raised_in_the_test() -> None:
     with pytest.raises(DefinitionsError):
         async with broker(settings={"node.definitions": "there/is/none.json"}):
             raise AssertionError("it did not start")

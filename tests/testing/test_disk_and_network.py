@@ -15,7 +15,7 @@ def content(disk: Disk, name: str) -> bytes:
     return disk.open_for_read(name).read(0, 1000)
 
 
-def test_what_was_appended_is_there_when_the_file_is_opened_again() -> None:
+def test_appended_data_is_kept_when_the_file_is_reopened() -> None:
     disk: Disk = MemoryDisk()
     disk.open_for_append("segments/1", preallocate_bytes=1 << 30).write([b"one ", b"two"])
     again = disk.open_for_append("segments/1")

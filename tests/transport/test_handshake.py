@@ -178,7 +178,7 @@ async def test_the_dialler_refuses_another_node_than_it_dialled() -> None:
     ) == accepted
 
 
-async def test_what_the_dialler_does_not_accept_is_refused_before_the_link_is_made() -> None:
+async def test_peer_rejected_by_the_dialler_gets_no_link() -> None:
     def nobody(hello: Hello) -> None:
         raise HandshakeRefused(f"not node {hello.identity.node}")
 
@@ -333,7 +333,7 @@ async def test_a_refusal_cannot_forge_lines_of_the_log() -> None:
     assert caught.value.by_peer
 
 
-async def test_what_follows_the_welcome_is_left_to_the_link() -> None:
+async def test_bytes_after_the_welcome_are_left_for_the_link() -> None:
     near, far = wires()
 
     async def welcome() -> None:

@@ -147,7 +147,7 @@ async def test_a_stranger_is_refused_and_the_cluster_is_not_asked(
     assert is_empty(tmp_path)
 
 
-async def test_what_the_cluster_refuses_is_told_to_both_each_time(
+async def test_refused_join_is_reported_on_both_sides_each_time(
     autojump_clock: MockClock, net: Net, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     cluster = Cluster()

@@ -77,7 +77,7 @@ MANY = settings(max_examples=150, suppress_health_check=[HealthCheck.function_sc
 )
 @MANY
 @given(data=st.data())
-def test_what_is_parsed_is_whole_or_refused(
+def test_mutated_join_frame_is_parsed_or_refused(
     parse: Callable[[object], object], whole: dict[str, object], data: st.DataObject
 ) -> None:
     payload = msgpack.unpackb(

@@ -122,7 +122,7 @@ async def test_large_messages_of_two_channels_take_turns(
     assert [("large", 10_000), ("large", 10_001), ("larger", 1_000_000)] == first.events
 
 
-async def test_what_waits_in_parts_counts_as_queued_until_it_is_sent(
+async def test_fragmented_message_counts_as_queued_until_it_is_sent(
     autojump_clock: MockClock, net: Net
 ) -> None:
     config = dataclasses.replace(IN_PARTS, queue_congested_bytes=100_000)
@@ -165,7 +165,7 @@ async def test_a_link_that_breaks_within_a_large_message_loses_it_whole(
     assert [("down", TWO), ("up", TWO), ("large", 10_000)] == first.events
 
 
-async def test_what_comes_behind_a_large_message_needs_no_sends_of_its_own(
+async def test_small_messages_share_sends_with_a_large_one(
     autojump_clock: MockClock, net: Net
 ) -> None:
     async with trio.open_nursery() as nursery:
@@ -186,7 +186,7 @@ async def test_what_comes_behind_a_large_message_needs_no_sends_of_its_own(
     assert len(sends) <= sum(sends) / IN_PARTS.fragment_bytes + 1
 
 
-async def test_what_waits_behind_a_large_message_keeps_nothing_else_in_memory(
+async def test_messages_queued_after_a_large_one_hold_no_extra_memory(
     autojump_clock: MockClock, net: Net
 ) -> None:
     async with trio.open_nursery() as nursery:

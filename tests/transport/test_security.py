@@ -220,7 +220,7 @@ def test_a_certificate_is_checked_by_whose_key_it_is_for(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("der", [b"", b"garbage", bytes(91)])
-def test_what_is_no_public_key_is_not_certified(der: bytes) -> None:
+def test_malformed_public_key_is_not_certified(der: bytes) -> None:
     with pytest.raises(TransportError, match="public key is malformed"):
         CertificateAuthority.create("hares", now=NOW).sign_certificate(der, TWO, now=NOW)
 

@@ -67,7 +67,7 @@ async def test_nothing_is_answered_without_a_majority_and_all_once_there_is_one(
         assert [answer] == [type(m) for m in await client.hears_methods()]
 
 
-async def test_what_another_node_deleted_meanwhile_is_not_found() -> None:
+async def test_queue_deleted_on_another_node_is_not_found() -> None:
     async with lab() as node:
         client = await with_topology(node)
         uid = node.queue("q").uid

@@ -103,7 +103,7 @@ async def test_of_two_that_wait_for_a_leader_one_may_have_the_queue_for_itself(
         assert 1 == sum(isinstance(event, ContentReceived) for event in (*first, *second))
 
 
-async def test_who_comes_back_for_itself_is_told_if_another_one_has_the_queue(
+async def test_consumer_admitted_without_a_leader_is_cancelled_on_conflict(
     autojump_clock: MockClock,
 ) -> None:
     async with lab() as node:
@@ -130,7 +130,9 @@ async def test_who_comes_back_for_itself_is_told_if_another_one_has_the_queue(
      spec.BasicConsume(queue="q", exclusive=True)],
     ids=lambda method: method.NAME,
 )  # fmt: skip
-async def test_what_needs_a_leader_is_refused(asked: Method, autojump_clock: MockClock) -> None:
+async def test_request_that_needs_a_leader_is_refused_without_one(
+    asked: Method, autojump_clock: MockClock
+) -> None:
     async with lab() as node:
         client = await with_messages(node, 1)
         node.shard_group.lose_leader()

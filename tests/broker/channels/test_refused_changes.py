@@ -34,7 +34,9 @@ from tests.broker.node_lab import lab
     ],
     ids=["node removed", "node started again"],
 )
-async def test_what_the_connection_stands_on_is_gone(changes: list[AnyCommand], text: str) -> None:
+async def test_connection_closes_when_its_node_is_no_longer_a_member(
+    changes: list[AnyCommand], text: str
+) -> None:
     async with lab() as node:
         client = await node.connect()
         for change in changes:

@@ -53,7 +53,7 @@ def test_a_distinguished_name_has_the_most_specific_part_first() -> None:
     assert user_from_certificate(shown, DN) == "CN=ann,OU=\\#1,O=Hares"
 
 
-def test_what_is_special_in_a_distinguished_name_is_escaped() -> None:
+def test_special_characters_in_a_distinguished_name_are_escaped() -> None:
     shown = certificate(
         [(NameOID.COUNTRY_NAME, "DE")],
         [(O, '#Acme, "Inc" + <x>; \\')],

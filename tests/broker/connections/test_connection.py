@@ -296,7 +296,7 @@ async def test_no_consumer_stops_because_deliveries_were_refused_by_the_channels
         )
 
 
-async def test_what_was_written_is_reported_a_part_of_the_window_at_a_time(
+async def test_written_deliveries_are_reported_in_batches(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     reports: list[int] = []
@@ -323,7 +323,7 @@ async def test_what_was_written_is_reported_a_part_of_the_window_at_a_time(
 # Publishing
 
 
-async def test_what_waits_behind_an_operation_counts_in_the_flow() -> None:
+async def test_publishes_waiting_for_an_operation_count_in_flow_control() -> None:
     async with lab() as node:
         client = await node.connect()
         await declared(client)
@@ -472,7 +472,7 @@ async def test_connection_close_is_answered_behind_what_was_published() -> None:
 
 
 @pytest.mark.parametrize("missing", ["queue", "exchange"])
-async def test_what_finds_no_actor_is_not_confirmed(missing: str) -> None:
+async def test_publish_to_a_stopped_actor_is_nacked(missing: str) -> None:
     """So it is while a node ends: what it did not store, nobody is to count on."""
     async with lab() as node:
         client = await node.connect()

@@ -40,7 +40,7 @@ async def test_the_oldest_stranger_leaves_for_the_newest(autojump_clock: MockClo
     assert [0, 1] == crowd.left[:2]
 
 
-async def test_who_has_logged_in_stays(autojump_clock: MockClock) -> None:
+async def test_authenticated_connection_is_not_evicted(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         crowd = Crowd(ConnectionLimiter(100, 3), nursery)
         await crowd.come(1)

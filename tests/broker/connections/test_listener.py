@@ -89,7 +89,7 @@ async def test_a_look_whether_the_port_is_open_is_no_warning(
     assert [] == [r.getMessage() for r in caplog.records if "handshake" in r.getMessage()]
 
 
-async def test_who_logs_in_while_the_node_ends_is_hung_up_on() -> None:
+async def test_login_during_shutdown_is_disconnected() -> None:
     """Nothing would serve it: its publishes would find no actors, and no log that takes them."""
     async with lab() as node, trio.open_nursery() as nursery:
         password = PasswordHash("sha256", b"salt", sha256(b"saltpw").digest())

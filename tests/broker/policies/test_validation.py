@@ -113,7 +113,7 @@ def test_a_wrong_definition_is_refused_in_rabbitmqs_words(definition: str, probl
         '{"consumer-timeout":1000,"delayed-retry-type":"all","delayed-retry-min":1}',
     ],
 )
-def test_what_rabbitmq_knows_is_taken(definition: str) -> None:
+def test_rabbitmq_policy_keys_are_accepted(definition: str) -> None:
     assert "" == problem_of(definition)
 
 
@@ -134,7 +134,7 @@ def test_a_pattern_must_be_an_expression(pattern: str) -> None:
     )
 
 
-def test_what_a_policy_is_for_must_be_known() -> None:
+def test_unknown_apply_to_is_refused() -> None:
     assert "" == problem_of('{"max-length":1}', apply_to="quorum_queues")
     assert problem_of('{"max-length":1}', apply_to="x").startswith(
         "apply-to 'x' unrecognised; should be 'queues', "

@@ -98,7 +98,7 @@ async def test_many_publishers_together_get_no_more_than_the_budget_and_a_read_e
         assert state.live_count == count * 100
 
 
-async def test_who_publishes_nothing_is_read_while_publishers_wait(
+async def test_non_publisher_is_read_while_publishers_are_blocked(
     autojump_clock: MockClock,
 ) -> None:
     budget = InFlightBudget(BUDGET_BYTES)
@@ -193,7 +193,7 @@ async def test_a_large_message_is_refused_before_its_body_comes(autojump_clock: 
     assert (403, 60, 40) == (close.reply_code, close.class_id, close.method_id)
 
 
-async def test_what_a_client_left_under_way_counts_until_the_queues_have_it(
+async def test_publishes_of_a_closed_client_count_until_they_are_stored(
     autojump_clock: MockClock,
 ) -> None:
     budget = InFlightBudget(BUDGET_BYTES)

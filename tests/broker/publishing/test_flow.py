@@ -64,7 +64,7 @@ async def test_the_end_of_an_alarm_does_not_open_a_full_publisher(
     assert not await goes(flow)
 
 
-def test_who_is_not_read_is_not_silent() -> None:
+def test_blocked_client_misses_no_heartbeats() -> None:
     flow = FlowControl()
     flow.set_blocked(blocked=True)
     assert not any(flow.has_missed_heartbeats() for _ in range(SILENT_CHECKS_MAX + 5))

@@ -58,7 +58,7 @@ def test_the_capability_is_announced() -> None:
 
 
 @pytest.mark.parametrize("durable", [True, False], ids=["replicated", "transient"])
-async def test_what_is_sent_again_is_confirmed_and_stored_once(durable: bool) -> None:
+async def test_resent_publishes_are_confirmed_and_stored_once(durable: bool) -> None:
     async with lab() as node:
         await declare(node, "q", durable=durable)
         first = await numbered(node, "p", 0)
@@ -125,7 +125,7 @@ async def test_each_queue_behind_an_exchange_stores_it_once() -> None:
         assert [4, 4, 4] == [await depth(node, name) for name in ("q", "r", "new")]
 
 
-async def test_what_was_meant_for_a_queue_that_is_gone_is_stored_where_it_is_routed_now() -> None:
+async def test_resent_unroutable_publish_is_stored_by_its_new_route() -> None:
     async with lab() as node:
         await declare(node, "q")
         first = await numbered(node, "p", 0)
@@ -155,7 +155,7 @@ async def test_a_headers_exchange_keeps_each_messages_number() -> None:
         assert await depth(node, "q") == 4
 
 
-async def test_what_a_lost_connection_still_hands_in_and_its_repeat_are_stored_once() -> None:
+async def test_pending_publishes_and_their_resends_are_stored_once() -> None:
     async with lab() as node:
         await declare(node, "q")
         node.shard_group.hold()

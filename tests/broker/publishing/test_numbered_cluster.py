@@ -161,7 +161,7 @@ def test_each_number_is_stored_once_and_in_order_whatever_is_sent_again(seed: in
 
 
 @pytest.mark.parametrize("seed", range(30))
-def test_what_is_confirmed_is_stored_once_though_queue_actors_crash(seed: int) -> None:
+def test_confirmed_messages_are_stored_once_despite_actor_crashes(seed: int) -> None:
     course = Course(seed, crashes=True)
 
     course.run()

@@ -444,7 +444,7 @@ async def test_a_declaration_asks_the_node_of_the_requester() -> None:
             assert isinstance(answer, spec.QueueDeclareOk) == is_there
 
 
-async def test_what_another_node_says_out_of_place_is_passed_over() -> None:
+async def test_unexpected_peer_messages_are_ignored() -> None:
     async with lab() as node:
         for payload in ((), ("brought", 9, True), ("bring", "x"), ("else", 1)):
             hears_of_node_2(node, *payload)

@@ -50,7 +50,7 @@ def headers_of(letter: DeadLetter) -> dict[str, Value]:
     return dict(headers)
 
 
-def test_what_a_client_wrote_of_deaths_means_nothing() -> None:
+def test_forged_death_headers_are_replaced() -> None:
     letter = dies(published(FORGED), "wait", "expired")
 
     headers = headers_of(letter)
@@ -68,7 +68,7 @@ def test_what_a_client_wrote_of_deaths_means_nothing() -> None:
     }
 
 
-def test_what_a_client_wrote_of_deaths_keeps_no_queue_from_the_message() -> None:
+def test_forged_death_headers_exclude_no_queue() -> None:
     letter = dies(published(FORGED), "work", "maxlen")
 
     assert letter.excluded_queues == {"work"}
@@ -94,7 +94,7 @@ def test_deaths_are_counted_from_queue_to_queue() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"x" * 10])
-def test_what_is_stored_says_that_it_is_a_dead_letter(body: bytes) -> None:
+def test_stored_dead_letter_is_flagged(body: bytes) -> None:
     octets = encode_record(encode_route("e" * 255, "k" * 255), Properties().encode(len(body)), body)
     record = Record(dies(octets, "work", "rejected").records[0])
 

@@ -93,7 +93,7 @@ async def test_thousands_that_waited_go_in_no_time(autojump_clock: MockClock) ->
         assert trio.current_time() - begun_s < 5
 
 
-async def test_what_is_kept_counts_for_the_queues_limit_and_is_not_ready(
+async def test_kept_dead_letters_count_for_the_limit_but_are_not_ready(
     autojump_clock: MockClock,
 ) -> None:
     async with broker() as b, connect(b.url) as connection, connection.channel() as channel:
@@ -137,7 +137,7 @@ async def test_a_queue_that_is_full_does_not_let_the_others_have_it_again(
         assert (await channel.declare_queue("parked", passive=True)).message_count == 1
 
 
-async def test_what_is_kept_outlives_its_leader(autojump_clock: MockClock) -> None:
+async def test_kept_dead_letters_survive_a_leader_change(autojump_clock: MockClock) -> None:
     async with cluster(3) as c, connect(c.urls) as connection, connection.channel() as channel:
         arguments = {**KEEPS, "x-message-ttl": 100}
         await channel.declare_queue("work", durable=True, arguments=arguments)

@@ -66,7 +66,7 @@ async def test_a_consumer_with_room_has_its_leader_told_later(
         assert urgent == len(released) - len(node.links.late)
 
 
-async def test_what_was_got_from_another_queue_makes_no_release_late() -> None:
+async def test_get_from_another_queue_does_not_defer_releases() -> None:
     async with lab() as node:
         client = await node.connect()
         for name in ("other", "q"):

@@ -98,7 +98,7 @@ async def test_a_purge_visits_no_single_message_and_spares_the_held_one(
         assert await messages(client) == 1
 
 
-async def test_what_expires_at_one_moment_ends_in_parts_and_none_of_it_is_handed_out(
+async def test_mass_expiry_runs_in_steps_and_delivers_nothing(
     autojump_clock: MockClock,
 ) -> None:
     async with lab() as node:
@@ -114,7 +114,7 @@ async def test_what_expires_at_one_moment_ends_in_parts_and_none_of_it_is_handed
         assert max(parts(node)) <= STEP_MESSAGES_MAX
 
 
-async def test_what_is_too_much_by_a_new_policy_ends_in_parts() -> None:
+async def test_lowered_length_limit_drops_messages_in_steps() -> None:
     async with lab() as node:
         client = await filled(node)
         ref, features = node.queue_actor("q").ref, node.queue_actor("q")._features
@@ -128,7 +128,7 @@ async def test_what_is_too_much_by_a_new_policy_ends_in_parts() -> None:
 
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
 @pytest.mark.parametrize("how", ["nack", "close", "hang up"])
-async def test_what_a_consumer_gives_back_is_ready_again_in_parts(kind: str, how: str) -> None:
+async def test_mass_requeue_runs_in_steps(kind: str, how: str) -> None:
     async with lab() as node:
         client = await filled(node, **{"x-queue-type": kind})
         consumer = await node.connect()

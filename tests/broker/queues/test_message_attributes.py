@@ -80,7 +80,7 @@ def test_a_delay_is_any_number(delay: Value, wanted: int | None) -> None:
     "delay",
     [True, "soon", "\u0665", "", DURATION_MAX_MS + 1, float("nan"), float("inf"), [5], "9" * 5_000],
 )
-def test_what_is_no_delay_is_refused_and_an_old_message_with_it_does_not_wait(delay: Value) -> None:
+def test_invalid_delay_is_refused_and_ignored_in_stored_messages(delay: Value) -> None:
     with pytest.raises(ValueError, match=r"no_number|value_too_large"):
         read_delay(delayed(delay))
 

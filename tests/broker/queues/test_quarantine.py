@@ -49,7 +49,7 @@ def closings(events: list[Event]) -> list[tuple[int, str]]:
     ]
 
 
-async def test_who_uses_a_queue_that_cannot_go_on_hears_why_and_other_queues_go_on() -> None:
+async def test_quarantined_queue_reports_why_and_spares_other_queues() -> None:
     async with lab() as node:
         consumer = await node.connect()
         consumer.says(1, spec.QueueDeclare(queue="q", durable=True))

@@ -110,7 +110,7 @@ def test_delayed_messages_are_cancelled_and_no_others(clock: Clock) -> None:
     assert ["ready", "ready"] == places(cluster, 1)
 
 
-def test_what_is_due_is_not_cancelled(clock: Clock) -> None:
+def test_cancel_skips_a_delayed_message_that_is_due(clock: Clock) -> None:
     cluster = cluster_led_by(1)
     publish(cluster, 1, delay_ms=DELAY_MS)
     clock.now_ms = DELAY_MS
@@ -146,7 +146,7 @@ def test_a_second_action_waits_for_its_turn(clock: Clock) -> None:
     assert ["delayed"] == places(cluster, 1)
 
 
-def test_what_a_leader_cancels_when_it_is_deposed_stays(clock: Clock) -> None:
+def test_cancel_by_a_deposed_leader_removes_nothing(clock: Clock) -> None:
     cluster = cluster_led_by(1)
     publish(cluster, 1, delay_ms=DELAY_MS)
     action = begin(cluster, 1, CancelDelayed(None))

@@ -54,7 +54,7 @@ def test_a_consumer_that_attached_between_two_news_of_one_leadership_is_kept() -
     assert bodies(client) == [1, 2, 3]
 
 
-def test_what_a_leader_says_about_an_earlier_attachment_is_void() -> None:
+def test_deliveries_for_an_earlier_attachment_are_ignored() -> None:
     cluster = cluster_led_by(1)
     client, two = cluster.new_client(2, prefetch=0), cluster.nodes[2]
     other = cluster.new_client(3, prefetch=0)
@@ -131,7 +131,7 @@ def test_a_deleted_queue_answers_everybody() -> None:
     assert not cluster.open_runs
 
 
-def test_who_is_refused_by_a_new_leader_hears_of_it() -> None:
+def test_consumer_refused_by_a_new_leader_is_cancelled() -> None:
     cluster = cluster_led_by(1)
     exclusive = cluster.new_client(2, prefetch=0)
     exclusive.consumer.exclusive = True

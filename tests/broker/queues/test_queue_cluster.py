@@ -61,7 +61,7 @@ def far_ahead(put: Callable[[object, str, object], None]) -> None:
 
 
 @pytest.mark.usefixtures("_far_ahead")
-def test_what_is_read_ahead_comes_back_as_if_it_had_never_left() -> None:
+def test_recalled_read_ahead_messages_return_unchanged() -> None:
     recalls = marked = seen = 0
     for seed in range(60):
         chaos = FewConsumers(seed, is_calm=True)
@@ -78,7 +78,7 @@ def test_what_is_read_ahead_comes_back_as_if_it_had_never_left() -> None:
 @pytest.mark.usefixtures("_far_ahead")
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.sample(cases=8)
-def test_what_is_read_ahead_is_neither_lost_nor_doubled_whatever_fails(seed: int) -> None:
+def test_read_ahead_neither_loses_nor_duplicates_under_faults(seed: int) -> None:
     check(FewConsumers(seed, is_calm=False))
 
 

@@ -84,7 +84,7 @@ async def test_a_node_that_keeps_nothing_gets_no_more(autojump_clock: MockClock)
         assert PREFETCH == len(reader.held)
 
 
-async def test_what_is_ahead_counts_as_ready(autojump_clock: MockClock) -> None:
+async def test_read_ahead_messages_count_as_ready(autojump_clock: MockClock) -> None:
     async with reading() as (_, client, reader):
         settled = reader.held[0] - 1
         client.says(1, spec.QueueDeclare(queue="q", passive=True))
@@ -136,7 +136,7 @@ async def test_a_get_takes_the_first_message_that_nobody_was_shown(
         assert (False, 500 - kept[0]) == (event.method.redelivered, event.method.message_count)
 
 
-async def test_what_a_leaving_consumer_was_not_shown_is_not_marked(
+async def test_unseen_messages_of_a_leaving_consumer_are_not_flagged_redelivered(
     autojump_clock: MockClock,
 ) -> None:
     async with reading() as (_, client, reader):
@@ -150,7 +150,7 @@ async def test_what_a_leaving_consumer_was_not_shown_is_not_marked(
         assert all(event.method.redelivered for event in got[:3])
 
 
-async def test_what_a_consumer_requeues_just_before_it_leaves_is_marked(
+async def test_requeue_just_before_detach_sets_redelivered(
     autojump_clock: MockClock,
 ) -> None:
     async with reading() as (_, client, reader):
@@ -164,7 +164,7 @@ async def test_what_a_consumer_requeues_just_before_it_leaves_is_marked(
 
 
 @pytest.mark.parametrize("absence", ["none", "reattach", "lost link"])
-async def test_what_comes_back_unseen_is_marked_for_a_consumer_that_has_passed_it(
+async def test_unseen_message_returned_out_of_order_sets_redelivered(
     absence: str, autojump_clock: MockClock
 ) -> None:
     async with lab() as node:

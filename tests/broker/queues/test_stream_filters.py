@@ -71,7 +71,7 @@ async def test_a_filter_holds_when_the_leader_is_another_one(leveret_cluster, au
 
 
 @pytest.mark.parametrize("value", [7, [], [1], "x" * 256])
-async def test_what_is_no_filter_is_refused(leveret_broker, value):
+async def test_invalid_stream_filter_is_refused(leveret_broker, value):
     async with connect(leveret_broker.url) as connection, connection.channel() as channel:
         await channel.declare_queue("log", arguments=STREAM)
 

@@ -51,7 +51,7 @@ def test_entries_without_live_messages_are_swept() -> None:
     assert bytes(log.read(location.entry)).endswith(b"kept")
 
 
-def test_what_is_dead_is_swept_before_it_is_more_than_what_lives() -> None:
+def test_settled_bytes_are_swept_before_they_exceed_live_bytes() -> None:
     log = LocalTransientLog(7, 1, on_applied=lambda effects: None, now_ms=int)
     body = bytes(1 << 20)
     live = 6
@@ -66,7 +66,7 @@ def test_what_is_dead_is_swept_before_it_is_more_than_what_lives() -> None:
     assert log.entry_bytes == sum(map(len, log._entries.values()))
 
 
-def test_what_is_consumed_is_swept_though_nothing_comes_any_more() -> None:
+def test_settled_entries_are_swept_without_further_publishes() -> None:
     log = LocalTransientLog(7, 1, on_applied=lambda effects: None, now_ms=int)
     count, body = 60, bytes(1 << 20)
     for _ in range(count):
@@ -140,7 +140,7 @@ def test_away_commands_are_answered_by_the_home() -> None:
     assert replies == ["ok"]
 
 
-def test_what_is_submitted_while_the_home_has_no_link_waits_for_it() -> None:
+def test_commands_wait_for_the_link_to_the_home_node() -> None:
     home, replies = Home(is_up=False), list[object]()
     assert home.log.leader is None
     home.log.submit(b"one", replies.append)
@@ -156,9 +156,7 @@ def test_what_is_submitted_while_the_home_has_no_link_waits_for_it() -> None:
 
 
 @pytest.mark.parametrize(("reply", "heard"), [("ok", UNREACHABLE), (machine.GONE, machine.GONE)])
-def test_what_went_over_a_link_that_broke_is_in_doubt_until_it_is_known_whether_the_queue_lives(
-    reply: str, heard: str
-) -> None:
+def test_commands_on_a_broken_link_wait_until_the_queue_is_checked(reply: str, heard: str) -> None:
     home, replies = Home(), list[object]()
     home.log.submit(b"publish", replies.append)
     home.log.submit(b"settle", lambda _: None, Durability.SYNCED_DEFERRED)

@@ -142,7 +142,7 @@ def test_without_a_binding_there_is_no_way(matcher: Matcher) -> None:
         ("-1", "The binding key must be greater than 0"),
     ],
 )
-def test_what_is_no_weight_is_refused(key: str, text: str) -> None:
+def test_invalid_binding_weight_is_refused(key: str, text: str) -> None:
     with pytest.raises(ValueError) as caught:  # noqa: PT011 - the text is compared below
         check_binding_weight(key)
 

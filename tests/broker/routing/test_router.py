@@ -234,7 +234,7 @@ def test_a_router_that_is_ahead_of_the_news_finds_no_deleted_queue(world: World)
     assert world.router("amq.direct").route("k", dict) == ()
 
 
-def test_what_a_router_remembers_is_bounded(world: World) -> None:
+def test_route_cache_is_bounded(world: World) -> None:
     world.bind("amq.topic", "q1", "#")
     router = world.router("amq.topic")
 

@@ -121,7 +121,7 @@ async def test_a_node_that_is_silent_is_given_up(autojump_clock: trio.testing.Mo
             await nodes.one.call(TWO, Question("hang", str), timeout_s=3)
 
 
-async def test_what_is_no_message_of_ours_is_dropped(
+async def test_malformed_rpc_messages_are_dropped(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with pair() as nodes:

@@ -18,7 +18,7 @@ def test_each_voter_leads_the_groups_whose_turn_it_is() -> None:
     )
 
 
-def test_what_a_node_that_is_down_should_lead_is_shared_out_evenly() -> None:
+def test_groups_of_a_down_node_get_leaders_evenly() -> None:
     targets = assign_leaders(dict.fromkeys(range(9), (1, 2, 3)), [2, 3])
 
     assert Counter({2: 5, 3: 4}) == Counter(targets.values())

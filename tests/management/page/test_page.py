@@ -26,7 +26,7 @@ from tests.support.management.results import FOX, store
 pytestmark = needs_browser
 
 
-async def test_who_logs_in_reads_first_how_the_cluster_is(driver) -> None:
+async def test_login_shows_the_cluster_summary(driver) -> None:
     def steps(visitor: Visitor) -> None:
         visitor.log_in(password="wrong")
         visitor.see("Login failed", "//*[@role='alert']")
@@ -58,7 +58,7 @@ async def test_no_form_in_the_page_can_send_what_is_typed(driver) -> None:
         await here.does(steps)
 
 
-async def test_what_clients_send_is_text_in_every_list(driver) -> None:
+async def test_client_supplied_names_are_shown_as_text_in_every_list(driver) -> None:
     """Names that are elements to Preact, HTML, turn the line around, or are very long."""
     script = "document.title='run'"
     html = {"dangerouslySetInnerHTML": {"__html": f'<img src=x onerror="{script}">'}}
@@ -451,7 +451,7 @@ async def test_messages_that_wait_for_their_time_are_delivered_now_or_cancelled(
     assert [b"tea", None] == [message and bytes(message.body) for message in got]
 
 
-async def test_what_is_written_stays_while_the_node_cannot_answer(driver, monkeypatch) -> None:
+async def test_form_input_is_kept_while_the_node_cannot_answer(driver, monkeypatch) -> None:
     is_failing = False
     refused: list[str] = []
     real = ApiCall.invoke

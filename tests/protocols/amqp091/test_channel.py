@@ -90,7 +90,7 @@ async def test_deliveries_of_a_cancelled_consumer_do_not_reach_the_next_of_its_t
         assert [(2, False)] == await tags(client)
 
 
-async def test_what_follows_an_operation_waits_for_it() -> None:
+async def test_methods_wait_for_an_earlier_operation() -> None:
     async with lab() as node:
         client = await node.connect()
         node.catalog_group.hold()

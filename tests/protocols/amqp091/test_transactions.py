@@ -105,7 +105,7 @@ async def test_a_refused_publish_before_tx_select_does_not_fail_the_commit() -> 
         assert [spec.TxCommitOk] == await kinds(client)
 
 
-async def test_what_follows_a_commit_is_the_next_transaction() -> None:
+async def test_publishes_after_a_commit_belong_to_the_next_transaction() -> None:
     async with lab() as node:
         client = await transactional(node)
         node.shard_group.hold()
@@ -158,7 +158,7 @@ async def test_a_new_leader_does_not_hand_out_what_a_transaction_settles() -> No
         assert stored(node) == 0
 
 
-async def test_what_a_transaction_settles_keeps_its_place_in_the_channels_prefetch() -> None:
+async def test_uncommitted_acks_still_count_in_the_channels_prefetch() -> None:
     async with lab() as node:
         client = await transactional(node)
         client.says(1, spec.BasicQos(prefetch_count=2, is_global=True))
@@ -174,7 +174,7 @@ async def test_what_a_transaction_settles_keeps_its_place_in_the_channels_prefet
         assert [(3, False), (4, False)] == sorted(await tags(client))
 
 
-async def test_what_a_cancelled_consumer_held_is_settled_by_the_commit() -> None:
+async def test_commit_settles_the_acks_of_a_cancelled_consumer() -> None:
     async with lab() as node:
         client = await transactional(node)
         await consuming(node, client, 2)

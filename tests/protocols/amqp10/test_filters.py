@@ -74,7 +74,7 @@ def test_a_true_condition_wants_the_message(condition: str) -> None:
         "text LIKE '%a%a'",
     ],
 )
-def test_what_is_unknown_or_of_another_type_is_not_true(condition: str) -> None:
+def test_unknown_or_mistyped_field_does_not_match(condition: str) -> None:
     assert not compile_sql(condition, lambda: 0)(FIELDS)
 
 
@@ -95,7 +95,7 @@ def test_what_is_unknown_or_of_another_type_is_not_true(condition: str) -> None:
         "(" * 90 + "a" + ")" * 90,
     ],
 )
-def test_what_is_no_condition_is_refused(text: str) -> None:
+def test_invalid_sql_condition_is_refused(text: str) -> None:
     with pytest.raises(SqlError):
         compile_sql(text, lambda: 0)
 

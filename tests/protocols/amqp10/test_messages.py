@@ -61,7 +61,7 @@ properties = st.tuples(
 
 @settings(max_examples=150)
 @given(properties, st.dictionaries(texts, scalars, max_size=4), st.binary(max_size=300))
-def test_what_one_sends_the_other_gets(
+def test_message_survives_a_round_trip(
     given: list[object], application: dict[str, object], body: bytes
 ) -> None:
     found = back(message(body, properties=given, application=application))

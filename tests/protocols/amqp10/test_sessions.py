@@ -132,7 +132,7 @@ async def test_a_wrong_password_is_refused_without_a_reason(
     assert await client.hear() is None
 
 
-async def test_who_speaks_amqp_without_sasl_hears_what_is_spoken(
+async def test_client_without_sasl_gets_the_sasl_header(
     autojump_clock: MockClock, one: Cluster
 ) -> None:
     client = await dial(one)
@@ -255,7 +255,7 @@ async def test_a_link_to_nowhere_is_refused_and_its_session_goes_on(
     assert QUEUE == (await client.attach(QUEUE)).target.address
 
 
-async def test_who_publishes_more_than_it_has_credit_for_loses_its_link(client: Client) -> None:
+async def test_publishing_beyond_the_credit_detaches_the_link(client: Client) -> None:
     await client.attach(QUEUE)
     await client.expect(Flow)
 
@@ -330,7 +330,7 @@ async def test_a_client_gets_as_many_messages_as_it_gives_credit_for(
     assert [b"1", b"2", b"3", b"4"] == await left_in(one)
 
 
-async def test_what_a_client_has_no_credit_for_goes_to_others_unmarked(
+async def test_messages_without_credit_go_to_other_links_as_first_deliveries(
     client: Client, one: Cluster
 ) -> None:
     await client.receive_from(QUEUE)
@@ -408,7 +408,9 @@ async def test_an_outcome_decides_what_becomes_of_a_message(
     assert [b"m"] * is_dead == await left_in(one)
 
 
-async def test_what_a_link_or_its_connection_held_comes_again(client: Client, one: Cluster) -> None:
+async def test_unsettled_messages_are_requeued_when_link_or_connection_ends(
+    client: Client, one: Cluster
+) -> None:
     await fill(one, b"1")
     for _ in range(2):
         await client.receive_from(QUEUE)

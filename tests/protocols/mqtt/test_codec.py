@@ -104,7 +104,7 @@ def reason(found: list[Packet | DecodeFailed]) -> ReasonCode:
 
 @settings(max_examples=150, deadline=None)
 @given(connects, st.lists(packets, max_size=6), st.data())
-def test_what_a_client_writes_is_read_however_it_is_cut(
+def test_decoder_reads_packets_split_at_any_point(
     connect: Connect, said: list[Packet], data: st.DataObject
 ) -> None:
     octets = b"".join(encode(packet, 5) for packet in [connect, *said])
@@ -160,7 +160,7 @@ def test_a_spoilt_packet_is_an_error_or_another_packet(packet: Packet, data: st.
         (encode(Connect(5, "c", clean=True), 5), ReasonCode.PROTOCOL_ERROR),  # 3.1: twice
     ],
 )
-def test_what_is_malformed_has_the_reason_of_the_standard(
+def test_malformed_packet_gets_the_standard_reason_code(
     octets: bytes, expected: ReasonCode
 ) -> None:
     assert expected == reason(logged_in().receive(octets))
@@ -191,7 +191,7 @@ def test_a_stranger_has_little_room() -> None:
     assert ReasonCode.PACKET_TOO_LARGE == reason(Decoder(1 << 27).receive(head))
 
 
-def test_what_is_here_of_an_unfinished_packet_is_told() -> None:
+def test_decoder_reports_buffered_bytes() -> None:
     octets = encode(Publish("t", bytes(500)), 4)
     decoder = logged_in(4)
 

@@ -184,7 +184,7 @@ async def test_a_session_is_deleted_when_its_time_is_over(
     assert not was_there
 
 
-async def test_who_comes_again_ends_the_earlier_connection_on_whatever_node(
+async def test_reconnect_closes_the_earlier_connection_on_any_node(
     autojump_clock: MockClock, three: Cluster
 ) -> None:
     for clean in (True, False):
@@ -274,7 +274,9 @@ async def test_the_wills_of_a_node_that_is_soon_back_are_published(
     assert Publish("will/lost", b"gone", 1, packet_id=1) == await listener.hear()
 
 
-async def test_what_is_unsubscribed_does_not_come(autojump_clock: MockClock, one: Cluster) -> None:
+async def test_unsubscribed_topics_are_not_delivered(
+    autojump_clock: MockClock, one: Cluster
+) -> None:
     client, _ = await join(one, 1, "c")
     await client.subscribe(
         SubscriptionRequest("a", 0), SubscriptionRequest("b", 1), SubscriptionRequest("c", 0)
@@ -322,7 +324,7 @@ async def test_amqp_clients_and_mqtt_clients_hear_each_other(
         assert ("from/amqp/1", b"hello") == (heard.topic, heard.payload)
 
 
-async def test_who_vanishes_at_any_moment_leaves_no_trace(
+async def test_reset_at_any_moment_logs_no_error_and_keeps_the_session(
     autojump_clock: MockClock, one: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.ERROR)
@@ -348,7 +350,7 @@ async def test_who_vanishes_at_any_moment_leaves_no_trace(
     assert was_there
 
 
-async def test_what_breaks_a_rule_ends_its_own_connection_alone(
+async def test_protocol_violation_closes_only_its_own_connection(
     autojump_clock: MockClock, one: Cluster
 ) -> None:
     other, _ = await join(one, 1, "other")

@@ -50,7 +50,7 @@ async def queues_of(here: Managed, beginning: str) -> list[dict[str, object]]:
     return [one for one in found if one["name"].startswith(beginning)]
 
 
-async def test_what_is_said_right_before_leaving_counts(
+async def test_publish_just_before_disconnect_takes_effect(
     autojump_clock: MockClock, here: Managed
 ) -> None:
     listener, _ = await join(here.cluster, 1, "listener")
@@ -79,7 +79,7 @@ async def test_what_is_said_right_before_leaving_counts(
         (Properties(headers={"long": "x" * 66_000, "x-request-id": "7"}), None),
     ],
 )
-async def test_what_mqtt_cannot_say_of_a_message_is_left_out(
+async def test_properties_without_an_mqtt_equivalent_are_omitted(
     autojump_clock: MockClock,
     here: Managed,
     properties: Properties,
@@ -94,7 +94,9 @@ async def test_what_mqtt_cannot_say_of_a_message_is_left_out(
     assert Publish("a", b"x", properties=found) == await client.hear()
 
 
-async def test_what_has_no_topic_is_not_delivered(autojump_clock: MockClock, here: Managed) -> None:
+async def test_routing_key_that_is_no_valid_topic_is_not_delivered(
+    autojump_clock: MockClock, here: Managed
+) -> None:
     client, _ = await join(here.cluster, 1, "c")
     await client.subscribe(SubscriptionRequest("#", 1))
     async with connect(here.cluster.url) as connection, connection.channel() as channel:
@@ -205,7 +207,7 @@ async def test_the_identifier_of_a_refused_message_is_free_again(
         assert b"taken" == message.body
 
 
-async def test_who_cannot_be_told_of_a_refusal_is_hung_up_on(
+async def test_refused_publish_disconnects_a_client_without_reason_codes(
     autojump_clock: MockClock, here: Managed
 ) -> None:
     await fill(here)

@@ -222,7 +222,7 @@ def test_an_answer_comes_to_the_temporary_queue_of_who_asked(
     assert ("/temp-queue/here", "answer") == (headers["subscription"], body)
 
 
-def test_what_a_transaction_says_counts_at_its_commit(join: Callable[..., User], name: str) -> None:
+def test_transaction_takes_effect_at_its_commit(join: Callable[..., User], name: str) -> None:
     user = join()
     user.client.subscribe(f"/queue/{name}", id="1", ack="client-individual")
     user.client.begin("dropped")
@@ -430,7 +430,7 @@ def test_after_a_mistake_the_connection_goes_on(broker: Broker) -> None:
         ),
     ],
 )
-def test_what_amqp_refuses_ends_the_connection(
+def test_amqp_error_closes_the_connection(
     broker: Broker, octets: bytes, message: str, body: str
 ) -> None:
     raw = Raw(broker[1], "1.2")
@@ -465,7 +465,7 @@ def test_what_amqp_refuses_ends_the_connection(
         ),
     ],
 )
-def test_who_is_not_let_in_hears_why(
+def test_refused_login_reports_the_reason(
     broker: Broker, octets: bytes, message: str, body: str, request: pytest.FixtureRequest
 ) -> None:
     if request.node.callspec.params["broker"] == "rabbitmq":

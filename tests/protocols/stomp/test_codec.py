@@ -51,7 +51,7 @@ def told(frames: list[Frame | DecodeFailed]) -> list[tuple[str, dict[str, str], 
 
 @settings(max_examples=80)
 @given(frames, st.sampled_from(["1.1", "1.2"]), st.data())
-def test_what_is_written_is_read_however_it_is_cut(
+def test_decoder_reads_frames_split_at_any_point(
     expected: list[tuple[str, dict[str, str], bytes]], version: str, data: st.DataObject
 ) -> None:
     octets = b"".join(encode(c, h.items(), b, version=version) for c, h, b in expected)
@@ -136,14 +136,14 @@ def test_a_malformed_frame_ends_it_with_its_cause(octets: bytes, expected: str, 
 @pytest.mark.parametrize(
     "octets", [b"GET / HTTP/1.1\r\n", b"\x16\x03\x01", b"SEND\n", b"CONNECTED\n", b"connect\n"]
 )
-def test_who_does_not_begin_with_connect_is_refused_at_once(octets: bytes) -> None:
+def test_first_frame_other_than_connect_is_refused_at_once(octets: bytes) -> None:
     (failed,) = Decoder(MESSAGE_MAX).receive(octets)
 
     assert isinstance(failed, DecodeFailed)
     assert "You must log in using CONNECT first" == failed.error.detail
 
 
-def test_what_is_kept_of_a_message_is_told() -> None:
+def test_decoder_reports_buffered_bytes() -> None:
     made = decoder()
 
     assert [] == made.receive(b"SEND\ncontent-length:500\n\nabc")
@@ -155,7 +155,7 @@ def test_what_is_kept_of_a_message_is_told() -> None:
     assert 109 == made.unfinished_bytes
 
 
-def test_what_the_server_writes_is_whole() -> None:
+def test_encoded_frame_keeps_special_characters() -> None:
     octets = encode("MESSAGE", [("a:b", "c\\\nd")], b"\0x", version="1.2")
 
     said, rest = read(octets)

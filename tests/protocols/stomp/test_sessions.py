@@ -42,7 +42,7 @@ async def left_in(nodes: Cluster, queue: str) -> list[bytes]:
     return bodies
 
 
-async def test_what_is_said_right_before_leaving_counts(client: Client, one: Cluster) -> None:
+async def test_send_just_before_a_reset_takes_effect(client: Client, one: Cluster) -> None:
     await client.say("SEND", b"first", destination="/queue/a")
     client.reset()
 
@@ -133,7 +133,7 @@ async def test_a_commit_is_answered_whatever_of_it_is_stored_first(client: Clien
         assert Said("RECEIPT", {"receipt-id": receipt}) == await client.hear()
 
 
-async def test_what_ends_the_connection_has_no_receipt(client: Client) -> None:
+async def test_fatal_frame_gets_no_receipt(client: Client) -> None:
     await client.done("SUBSCRIBE", destination="/queue/a", id=1, ack="client")
     await client.say("SEND", destination="/queue/a")
     known = (await client.message()).headers["ack"]
@@ -165,9 +165,7 @@ async def test_a_refused_message_has_an_error_in_the_place_of_its_receipt(
     await client.done("BEGIN", transaction="t")
 
 
-async def test_what_a_queue_is_declared_with_comes_from_headers(
-    client: Client, one: Cluster
-) -> None:
+async def test_queue_arguments_come_from_headers(client: Client, one: Cluster) -> None:
     limits = {"x_max_length": 1, "x_dead_letter_exchange": "amq.fanout", "x_message_ttl": 60_000}
     await client.done(
         "SUBSCRIBE", destination="/queue/a", id=1, ack="client", prefetch_count=99_999, **limits
@@ -318,7 +316,7 @@ async def test_transactions_hold_no_more_than_a_connection_may(
     assert "commit more often" in text
 
 
-async def test_who_does_not_read_holds_up_nobody(client: Client, one: Cluster) -> None:
+async def test_stalled_subscriber_does_not_block_others(client: Client, one: Cluster) -> None:
     await client.done("SUBSCRIBE", destination="/topic/a", id=1)
     reader, publisher = await join(one), await join(one)
     await reader.done("SUBSCRIBE", destination="/topic/a", id=1)
@@ -390,7 +388,7 @@ async def test_headers_that_no_text_can_say_are_left_out(client: Client, one: Cl
         frame("BEGIN", transaction="t") + frame("BEGIN", transaction="t"),
     ],
 )
-async def test_what_means_nothing_is_told_and_the_connection_goes_on(
+async def test_invalid_frame_is_reported_and_the_connection_stays_open(
     client: Client, one: Cluster, octets: bytes
 ) -> None:
     await client.done("SEND", destination="/queue/a")
@@ -404,7 +402,7 @@ async def test_what_means_nothing_is_told_and_the_connection_goes_on(
     assert [b"", b""] == await left_in(one, "a")
 
 
-async def test_who_vanishes_at_any_moment_leaves_no_trace(
+async def test_reset_at_any_moment_leaves_no_consumer_and_logs_no_error(
     autojump_clock: MockClock, one: Cluster, caplog: pytest.LogCaptureFixture
 ) -> None:
     conversation = b"".join(
