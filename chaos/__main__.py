@@ -47,7 +47,8 @@ def _simulate_clusters(seeds: range) -> None:
 
 def _run_engines(seeds: range) -> tuple[int, Counter[str]]:
     """Print each failure. Return their number, and the counts of the other seeds."""
-    failed, total = 0, Counter[str]()
+    failed = 0
+    total = Counter[str]()
     for seed in seeds:
         try:
             total += run_seed(seed)

@@ -136,10 +136,8 @@ class LeveretCluster(ProcessCluster):
         """Issue a node's certificate for clients, and return the flags that configure it."""
         if self._client_authority is None:
             return []
-        folder, issued = (
-            self._secrets_dir(node_number),
-            self._client_authority.issue_cert(host.address),
-        )
+        folder = self._secrets_dir(node_number)
+        issued = self._client_authority.issue_cert(host.address)
         issued.cert_chain_pems[0].write_to_path(folder / "server.pem")
         write_private(folder / "server.key", issued.private_key_pem.bytes())
         return [

@@ -125,14 +125,16 @@ def run(
     """  # noqa: D301 - click's mark for lines that are kept as they are
     preset = PROFILES[profile]
     fault_kinds = preset.kinds if kinds is None else kinds
-    limits, settings = STRICT_LIMITS if strict else preset.limits, dict(preset.settings)
+    limits = STRICT_LIMITS if strict else preset.limits
+    settings = dict(preset.settings)
     if "lost-host" in fault_kinds and int(nodes) > REPLICA_COUNT:
         settings |= FAST_REPLACE
     if broker == "rabbitmq":
         if tls:
             raise click.BadParameter("only Leveret is tested with TLS", param_hint="--tls")
         # RabbitMQ promises neither a time for a failover nor fresh deliveries after a freeze.
-        limits, settings = replace(limits, wait_s=math.inf, stale_s=math.inf), {}
+        limits = replace(limits, wait_s=math.inf, stale_s=math.inf)
+        settings = {}
         fault_kinds = tuple(kind for kind in fault_kinds if kind in rabbitmq.SUPPORTED_FAULTS)
         if not fault_kinds:
             raise click.BadParameter(

@@ -341,7 +341,8 @@ def make_body(run_id: str, id_: MessageId, queues: Iterable[str], size_bytes: in
 
 def parse_body(run_id: str, queue: str, body: bytes) -> MessageId | None:
     """Return the ID in a body, or None if it is damaged or from another run or queue."""
-    text, checksum = body[:-8], body[-8:]
+    text = body[:-8]
+    checksum = body[-8:]
     try:
         if int(checksum, 16) != zlib.crc32(text):
             return None

@@ -170,7 +170,8 @@ def mutations(
         record_seeds(names if only else mistakes_of_ci(), processes=min(jobs, len(names)))
         return
     first_seed = random.randrange(10**9) if first_seed is None else first_seed
-    missed, not_run = [], []
+    missed = []
+    not_run = []
     for name in names:
         if MUTATIONS[name].simulator != SCRIPTED:
             seed_jobs = list(itertools.islice(jobs_for(name, first_seed), runs))

@@ -95,7 +95,8 @@ class Verdict:
 
     def conclusion(self) -> list[str]:
         """Return the result in sentences, which keep lost messages apart from slowness."""
-        confirmed, lost = self.counts["confirmed"], self.violation_counts["lost"]
+        confirmed = self.counts["confirmed"]
+        lost = self.violation_counts["lost"]
         if not confirmed:
             sentences = ["No message was confirmed, so the run says nothing about loss."]
         elif not lost:
@@ -126,7 +127,8 @@ class Verdict:
     def summary_line(self, seed: int) -> str:
         """Return the one-line summary that starts with PASS or FAIL."""
         gap = max((gap.duration_s for gap in self.gaps), default=0.0)
-        counts, violation_counts = self.counts, self.violation_counts
+        counts = self.counts
+        violation_counts = self.violation_counts
         slowest_s = self.slowest_recovery_s
         waits_s = [wait.duration_s for wait in self.waits if wait.is_application]
         return (

@@ -240,7 +240,9 @@ class ChaosRun:
         await probes.record_depths(clients, "calm", within_s=DEPTH_TIMEOUT_S, until_empty=False)
 
     def _start_publishers(self, nursery: trio.Nursery) -> None:
-        clients, plan, start = self.clients, self.plan, nursery.start_soon
+        clients = self.clients
+        plan = self.plan
+        start = nursery.start_soon
         pace = PublishPace(plan.rate * plan.load_share)
         backlog_pace = PublishPace(
             min(pace.rate * BACKLOG_RATE_SHARE, BACKLOG_MESSAGES_MAX / plan.seconds)
@@ -301,7 +303,8 @@ class ChaosRun:
 
     async def _drain(self) -> None:
         """Consume all remaining messages, and check that the queues are empty on every node."""
-        clients, history = self.clients, self.clients.history
+        clients = self.clients
+        history = self.clients.history
         self.phase = "draining"
         self.report(f"{clients.now():8.1f} s  The faults are over. Consumers empty the queues.")
         clients.is_consuming = clients.is_draining = True
@@ -310,14 +313,16 @@ class ChaosRun:
                 consuming.start_soon(self._consume_forever, f"drain-{queue}", queue)
             if self.plan.is_soak:
                 consuming.start_soon(mqtt_sensors.consume_forever, clients, "drain-readings")
-            remaining, last_progress_s = len(history.undelivered), trio.current_time()
+            remaining = len(history.undelivered)
+            last_progress_s = trio.current_time()
             while (
                 history.undelivered
                 and trio.current_time() < last_progress_s + DRAIN_STALL_TIMEOUT_S
             ):
                 await trio.sleep(0.2)
                 if len(history.undelivered) != remaining:
-                    remaining, last_progress_s = len(history.undelivered), trio.current_time()
+                    remaining = len(history.undelivered)
+                    last_progress_s = trio.current_time()
             # Also wait for unconfirmed and redelivered messages.
             await trio.sleep(1.0)
             clients.is_consuming = False

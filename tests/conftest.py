@@ -22,7 +22,8 @@ from tests.support.nodes import LeveretProcess
 FOLDERS = tuple(
     f"tests/{one}/" for one in ("tasks", "protocols/mqtt", "protocols/stomp", "processors", "links")
 )
-SEED, ONE_IN = 1, 12
+SEED = 1
+ONE_IN = 12
 
 pytest.register_assert_rewrite("tests.support.broker")
 
@@ -78,8 +79,10 @@ def seeded_scheduling(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture(autouse=True)
 def logging_as_before() -> Iterator[None]:
     """Undo what a command set up for its process, when a test ran it in its own."""
-    root, client = logging.getLogger(), logging.getLogger("leveret.client")
-    handlers, levels = root.handlers[:], (root.level, client.level)
+    root = logging.getLogger()
+    client = logging.getLogger("leveret.client")
+    handlers = root.handlers[:]
+    levels = (root.level, client.level)
     yield
     root.handlers[:] = handlers
     root.setLevel(levels[0])

@@ -86,7 +86,8 @@ def test_the_service_starts_anew_on_reload_unless_the_settings_are_wrong(tmp_pat
 def test_the_image_is_built_from_all_that_the_package_needs(tmp_path: Path) -> None:
     lines = (DEPLOY / "Dockerfile.dockerignore").read_text(encoding="utf-8").splitlines()
     for name in [line[1:] for line in lines if line.startswith("!")]:
-        source, copy = ROOT / name, tmp_path / "source" / name
+        source = ROOT / name
+        copy = tmp_path / "source" / name
         copy.parent.mkdir(parents=True, exist_ok=True)
         if source.is_dir():
             shutil.copytree(source, copy, ignore=shutil.ignore_patterns("__pycache__"))
@@ -108,7 +109,8 @@ def test_the_images_user_has_a_fixed_uid() -> None:
 def test_the_image_runs_a_node_from_rabbitmqs_variables_and_answers_its_tools(
     tmp_path: Path,
 ) -> None:
-    image, port = in_image(), nodes.free_port()
+    image = in_image()
+    port = nodes.free_port()
     environment = environment_of_image(tmp_path, port)
     node = nodes.LeveretProcess([], [port], tmp_path / "log")
     entry_point = [*json.loads(image["ENTRYPOINT"]), *json.loads(image["CMD"])]
@@ -173,7 +175,8 @@ def test_every_list_takes_the_options_that_rabbitmqctl_adds() -> None:
 def test_an_empty_pod_0_founds_a_cluster_only_if_the_other_pods_are_empty(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    port, scale = nodes.free_ports(2), tmp_path / "scale.json"
+    port = nodes.free_ports(2)
+    scale = tmp_path / "scale.json"
     scale.write_text('{"spec": {"replicas": 2}}')  # a fake reply from Kubernetes
     (tmp_path / "token").write_text("of the service account")
     trustme.CA().cert_pem.write_to_path(tmp_path / "ca.crt")
@@ -264,7 +267,8 @@ def started_together(members: list[nodes.LeveretProcess], folder: Path) -> dict[
 def test_the_three_nodes_of_compose_are_a_cluster(tmp_path: Path) -> None:
     compose = yaml.safe_load((DEPLOY / "compose.yaml").read_text(encoding="utf-8"))
     services = compose["services"]
-    peers, ports = nodes.free_ports(3), nodes.free_ports(3)
+    peers = nodes.free_ports(3)
+    ports = nodes.free_ports(3)
     started = []
     exported = {
         "LEVERET_NODE_TOKEN": secrets.token_hex(32),

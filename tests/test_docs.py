@@ -437,7 +437,8 @@ def test_the_guide_to_tasks_has_programs_that_run(
     numbers = {r"\b5672\b": broker.ports[0], r"(?<=timeout=)\d+": 60}
     shown = blocks_of(ROOT / "docs/guides/tasks.md")
     programs = [block for block in shown if block.kind == "python"]
-    farm, others = [], []
+    farm = []
+    others = []
     for block in programs:
         named = re.match(r"# (\w+)\.py\n", block.text)
         if named is None:

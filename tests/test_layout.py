@@ -329,7 +329,8 @@ def test_the_broker_runs_on_trio_only() -> None:
 
 def test_operations_require_a_task_before_they_use_trio() -> None:
     """Follow the awaits of eager tasks by name, so that rare paths are checked too."""
-    functions, pending = defaultdict(list), []
+    functions = defaultdict(list)
+    pending = []
     for folder in (
         "*/leveret/broker",
         "*/leveret/protocols/amqp091",

@@ -106,7 +106,8 @@ def wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def client_wheel(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    folder, project = tmp_path_factory.mktemp("wheel"), ROOT / "nodes/leveret-client"
+    folder = tmp_path_factory.mktemp("wheel")
+    project = ROOT / "nodes/leveret-client"
     [built] = WheelBuilder(str(project)).build(directory=str(folder), versions=["standard"])
     return Path(built)
 
@@ -228,7 +229,8 @@ def test_both_packages_have_the_modules_of_tasks_at_the_same_paths(
 def test_both_packages_have_one_version_and_the_same_extras(
     wheel: Path, client_wheel: Path
 ) -> None:
-    full, client = metadata_of(wheel), metadata_of(client_wheel)
+    full = metadata_of(wheel)
+    client = metadata_of(client_wheel)
 
     def optional(metadata: importlib.metadata.PackageMetadata) -> set[str]:
         lines = metadata.get_all("Requires-Dist") or []

@@ -222,8 +222,10 @@ class Intervals:
         return sum(max(stop - start, 0.0) for start, stop in self._parts_outside(begin, end))
 
     def _parts_outside(self, begin: float, end: float) -> list[tuple[float, float]]:
-        parts, at = [(begin, begin)], bisect_right(self._ends, begin)
+        parts = [(begin, begin)]
+        at = bisect_right(self._ends, begin)
         while at < len(self._starts) and self._starts[at] < end:
             parts.append((begin, self._starts[at]))
-            begin, at = self._ends[at], at + 1
+            begin = self._ends[at]
+            at = at + 1
         return [*parts, (begin, end)]

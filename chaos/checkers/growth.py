@@ -36,7 +36,8 @@ def check_resource_growth(events: Iterable[Event]) -> Iterator[str]:
         if not early or not late:
             continue  # the node was replaced during the run
         for name, allowance in ALLOWED_GROWTH.items():
-            before, after = _median_usage(early, name), _median_usage(late, name)
+            before = _median_usage(early, name)
+            after = _median_usage(late, name)
             if after > before * 1.25 + allowance:
                 yield f"growth: {name} of node {node} went from {before:,.0f} to {after:,.0f}"
 

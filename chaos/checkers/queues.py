@@ -109,7 +109,8 @@ def check_single_active_consumers(
     for event in events:
         if not isinstance(event, Deliver) or event.queue not in watched:
             continue
-        queue, session = event.queue, event.session
+        queue = event.queue
+        session = event.session
         before = active.get(queue)
         if before == session:
             continue

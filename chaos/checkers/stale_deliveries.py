@@ -31,7 +31,8 @@ def check_stale_deliveries(
     )
     first: dict[tuple[str, MessageId], Deliver] = {}
     successors: dict[tuple[str, str], list[Deliver]] = {}
-    unmarked, out_of_order = [], []
+    unmarked = []
+    out_of_order = []
     for event in events:
         if not isinstance(event, Deliver) or event.id is None:
             continue

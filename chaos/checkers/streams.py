@@ -297,7 +297,8 @@ def _check_size_limit(stream: _StreamHistory) -> Iterator[str]:
     """Report a stream that exceeds its size limit at the end, or dropped more than necessary."""
     if stream.max_bytes is None:
         return
-    first_offset, end = stream.first_kept_offset, stream.last_offset
+    first_offset = stream.first_kept_offset
+    end = stream.last_offset
     body_bytes = sum(
         stream.first_reads[offset].size
         for offset in range(first_offset, end + 1)

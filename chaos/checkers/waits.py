@@ -56,7 +56,8 @@ def longest_waits(events: Sequence[Event], *, node_count: int) -> list[Wait]:
         for event in events
         if isinstance(event, Fault) and event.kind in SLOW_LINK_KINDS
     ]
-    for_receivers, for_senders = Intervals(excused), Intervals(excused + alarm_periods(events))
+    for_receivers = Intervals(excused)
+    for_senders = Intervals(excused + alarm_periods(events))
     longest: dict[str, Wait] = {}
     for client, is_sender, begin, end in _all_waits(events):
         before = longest.get(client)

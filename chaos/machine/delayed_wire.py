@@ -108,7 +108,8 @@ class DelayQueue:
         if self._queued_bytes + len(frame) > QUEUED_BYTES_MAX:
             self.counts.lost += 1
             return
-        delay, rng = self.delay, self._rng
+        delay = self.delay
+        rng = self._rng
         share = min((now_s - self.delayed_since_s) / delay.ramp_s, 1) if delay.ramp_s else 1
         due_s = now_s + share * delay.delay_s + delay.jitter_s * rng.random()
         due_s = max(due_s, self._last_in_order_due_s)
@@ -132,7 +133,8 @@ class DelayQueue:
         """Yield all frames in their original order, and stop delaying."""
         self.delay = DelaySpec()
         self._last_in_order_due_s = 0.0
-        held, self._frame_heap = self._frame_heap, []
+        held = self._frame_heap
+        self._frame_heap = []
         for _, number, frame in sorted(held, key=lambda entry: entry[1]):
             yield self._release(number, frame)
 
@@ -153,7 +155,8 @@ class DelayedWires:
         self._queues: dict[int, tuple[DelayQueue, int]] = {}
         """The queue and the output descriptor for each input descriptor."""
         for name in names:
-            near, far = open_tap(f"near-{name}"), open_tap(f"far-{name}")
+            near = open_tap(f"near-{name}")
+            far = open_tap(f"far-{name}")
             self._queues[near] = DelayQueue(rng, OUTGOING), far
             self._queues[far] = DelayQueue(rng, INCOMING), near
         for fd in (sys.stdin.fileno(), *self._queues):

@@ -64,8 +64,11 @@ class LossyDisk(pyfuse3.Operations):
             setattr(entry, name, getattr(stats, name))
         is_root = path == self._root
         entry.st_ino = ROOT_INODE if is_root else inode_of(path)
-        entry.st_blksize, entry.st_blocks = 4096, (stats.st_size + 511) // 512
-        entry.generation, entry.entry_timeout, entry.attr_timeout = 0, 0, 0
+        entry.st_blksize = 4096
+        entry.st_blocks = (stats.st_size + 511) // 512
+        entry.generation = 0
+        entry.entry_timeout = 0
+        entry.attr_timeout = 0
         self.changes.paths[entry.st_ino] = path
         return entry
 
@@ -144,7 +147,8 @@ class LossyDisk(pyfuse3.Operations):
         self, parent: int, name: bytes, to_parent: int, to_name: bytes, _flags: int,
         _: RequestContext,
     ) -> None:  # fmt: skip
-        path, to = self._backing_path(parent, name), self._backing_path(to_parent, to_name)
+        path = self._backing_path(parent, name)
+        to = self._backing_path(to_parent, to_name)
         backup_link = self.changes.make_backup_link(to)
         self.changes.directory_changes.append(
             DirectoryChange(self._backing_path(to_parent), "moved", path, to, backup_link)
@@ -216,7 +220,8 @@ class LossyDisk(pyfuse3.Operations):
         """Do nothing, because folders have no open handle."""
 
     async def statfs(self, _: RequestContext) -> pyfuse3.StatvfsData:
-        stats, answer = os.statvfs(self._root), pyfuse3.StatvfsData()
+        stats = os.statvfs(self._root)
+        answer = pyfuse3.StatvfsData()
         for name in _STATVFS_FIELDS:
             setattr(answer, name, getattr(stats, name))
         return answer

@@ -118,7 +118,8 @@ class UnsyncedChanges:
         lost = len(self.directory_changes) - kept_names
         for inode in {write.inode for write in self.writes}:
             lost += self._undo_writes([w for w in self.writes if w.inode == inode], rng)
-        self.writes, self.directory_changes = [], []
+        self.writes = []
+        self.directory_changes = []
         return lost
 
     def _undo_directory_change(self, change: DirectoryChange) -> None:

@@ -48,7 +48,12 @@ QUEUE: Final = f"mqtt-subscription-share-g-{TOPIC}"
 REQUEST_TIMEOUT_S: Final = 10.0
 MQTT_PREFETCH_MAX: Final = 100
 UNLIMITED: Final = 30_000
-_HEADER, _ANNOTATIONS, _PROPERTIES, _APPLICATION, _DATA, _VALUE = 0x70, 0x72, 0x73, 0x74, 0x75, 0x77
+_HEADER = 0x70
+_ANNOTATIONS = 0x72
+_PROPERTIES = 0x73
+_APPLICATION = 0x74
+_DATA = 0x75
+_VALUE = 0x77
 
 
 class Disconnected(Violation):
@@ -96,7 +101,9 @@ class Client(ABC):
     port: int
 
     def __init__(self, name: str, seen: Observations, group_header: str) -> None:
-        self.name, self._seen, self._group_header = name, seen, group_header
+        self.name = name
+        self._seen = seen
+        self._group_header = group_header
         self._socket = trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_STREAM)
         self._replies: deque[Any] = deque()
         self._has_input = trio.Event()
@@ -283,7 +290,8 @@ class AmqpClient(Client):
 
     async def publish_empty(self, methods: Iterable[spec.BasicPublish]) -> None:
         """Send messages that the model doesn't follow."""
-        send, header = self._protocol.send_content, Properties().encode(0)
+        send = self._protocol.send_content
+        header = Properties().encode(0)
         await self.write(b"".join(send(1, method, header, b"") for method in methods))
 
     def encode_publishes(self, queue: str, messages: Sequence[Message]) -> bytes:
@@ -317,7 +325,8 @@ class AmqpClient(Client):
         for event in self._protocol.receive_data(data):
             match event:
                 case (Ack() as answer) | MethodReceived(method=spec.BasicNack() as answer):
-                    tag, is_accepted = answer.delivery_tag, answer is event
+                    tag = answer.delivery_tag
+                    is_accepted = answer is event
                     self._confirm(0 if answer.multiple else tag, tag, is_accepted=is_accepted)
                 case ContentReceived(method=spec.BasicDeliver() | spec.BasicGetOk() as method):
                     answers += self._on_message(method, event)
@@ -393,7 +402,8 @@ class StompClient(Client):
             command, *lines = head.decode().split("\n")
             headers = dict(line.split(":", 1) for line in lines)
             if command == "MESSAGE":
-                tag, is_redelivered = headers.get("ack"), headers["redelivered"] == "true"
+                tag = headers.get("ack")
+                is_redelivered = headers["redelivered"] == "true"
                 headers.setdefault("x-delivery-count", "0")
                 answers += self._record(body or b"-1", headers, tag, is_redelivered)
             elif (receipt := headers.get("receipt-id", "")).isdigit():
@@ -463,12 +473,14 @@ class MqttClient(Client):
     def _receive(self, data: bytes) -> bytes:
         self._unread += data
         while parts := self._split_sized(self._unread[1:]):
-            kind, (packet, self._unread) = self._unread[0], parts
+            kind = self._unread[0]
+            (packet, self._unread) = parts
             if kind == 0x40:
                 number = int.from_bytes(packet[:2])
                 self._confirm(number, number, is_accepted=packet[2:3] in {b"", b"\0"})
             elif kind >> 4 == 3:
-                rest, tag_size = packet[2 + int.from_bytes(packet[:2]) :], kind & 2
+                rest = packet[2 + int.from_bytes(packet[:2]) :]
+                tag_size = kind & 2
                 _, body = self._split_sized(rest[tag_size:]) or (b"", b"")
                 self._record(body, {}, rest[:tag_size], bool(kind & 8) if tag_size else None)
             else:
@@ -533,7 +545,8 @@ class Amqp10Client(Client):
         return encode_frame(0, flow)
 
     async def subscribe(self, prefetch: int, arguments: Table, *, no_ack: bool = False) -> None:
-        source, properties = p.Source(f"/queues/{QUEUE}"), dict[str, object](mode=int(no_ack))
+        source = p.Source(f"/queues/{QUEUE}")
+        properties = dict[str, object](mode=int(no_ack))
         if "x-priority" in arguments:
             properties["rabbitmq:priority"] = Int(arguments["x-priority"])
         if (start := arguments.get("x-stream-offset")) is not None:
@@ -598,7 +611,8 @@ class Amqp10Client(Client):
             size = 8 if self._unread[:4] == b"AMQP" else int.from_bytes(self._unread[:4])
             if len(self._unread) < size:
                 break
-            frame, self._unread = self._unread[8:size], self._unread[size:]
+            frame = self._unread[8:size]
+            self._unread = self._unread[size:]
             if frame:
                 performative, end = p.decode_performative(frame, 0)
                 answers += self._on_frame(performative, frame[end:])
@@ -664,7 +678,8 @@ class StreamProtocolClient(Client):
     async def subscribe(self, prefetch: int, arguments: Table, *, no_ack: bool = False) -> None:
         assert not no_ack
         if isinstance(start := arguments["x-stream-offset"], int):
-            self._start, position = start, frames.OffsetSpec(frames.OffsetType.OFFSET, start)
+            self._start = start
+            position = frames.OffsetSpec(frames.OffsetType.OFFSET, start)
         else:
             position = stream_client.FIRST if start == "first" else stream_client.NEXT
         await self._call(frames.Subscribe, 0, QUEUE, position, prefetch, {})

@@ -33,7 +33,10 @@ def model(seeds: str, no_shrink: bool, jobs: int) -> None:  # noqa: FBT001 - cli
 
     Prints the shortest script that it can find for each failure, and at the end PASS or FAIL.
     """
-    chosen, failed, step_count, complete_count = parse_seeds(seeds), 0, 0, 0
+    chosen = parse_seeds(seeds)
+    failed = 0
+    step_count = 0
+    complete_count = 0
     outcomes = run_seeds(run_seed, chosen, processes=min(jobs, len(chosen)))
     for seed, outcome in zip(chosen, outcomes, strict=True):
         step_count += outcome.step_count

@@ -98,14 +98,16 @@ def generate_script(seed: int, *, with_outcomes: bool = True) -> Script:
     if seed % 7 == 3:
         return generate_order_script(seed)
     generator = _Generator(seed, uses_requests=with_outcomes and seed % 3 == 0)
-    is_stream, is_race = seed % 5 == 4, seed % 5 >= 2
+    is_stream = seed % 5 == 4
+    is_race = seed % 5 >= 2
     script = generator.stream_script() if is_stream else generator.queue_script(is_race=is_race)
     return replace(script, has_small_steps=seed % 3 == 0)
 
 
 class _Generator:
     def __init__(self, seed: int, *, uses_requests: bool) -> None:
-        self._seed, self._uses_requests = seed, uses_requests
+        self._seed = seed
+        self._uses_requests = uses_requests
         self._rng = rng = Random(f"script/{seed}")
         self._ids = itertools.count(1)
         self._nodes = rng.choice((1, 1, 1, 3))
@@ -202,19 +204,25 @@ class _Generator:
         colours = [""]
         if rng.random() < 0.15:
             # While a filter searches a backlog, consumers of a lower priority don't wait for it.
-            colours, priorities = ["", "red", "red", "blue"], [0]
+            colours = ["", "red", "red", "blue"]
+            priorities = [0]
             self._fields["colour"] = colours
         outcomes: Any = ["ack", *self._some(("reject", "requeue", "requeue"), 0.6)]
 
         def consume() -> Step:
-            prefetch, via = rng.choice((0, 0, 1, 3, 20)), rng.choice(self._protocols)
-            no_ack, via = rng.random() < no_ack_chance, via if via in CLIENTS else "amqp"
-            name, priority = rng.choice(names), rng.choice(priorities)
+            prefetch = rng.choice((0, 0, 1, 3, 20))
+            via = rng.choice(self._protocols)
+            no_ack = rng.random() < no_ack_chance
+            via = via if via in CLIENTS else "amqp"
+            name = rng.choice(names)
+            priority = rng.choice(priorities)
             answers = ("ack", *rng.choices(outcomes, k=rng.choice((0, 1, 4))))
             if colour := rng.choice(colours):
                 via = "amqp10"
             elif via == "mqtt":
-                prefetch, priority, answers = prefetch or MQTT_PREFETCH_MAX, 0, ("ack",)
+                prefetch = prefetch or MQTT_PREFETCH_MAX
+                priority = 0
+                answers = ("ack",)
                 no_ack &= is_race  # With QoS 0, the node frees the prefetch at an unknown time.
             elif via == "amqp" and self._uses_requests:
                 answers += ("failed", "retry")
@@ -225,7 +233,8 @@ class _Generator:
         def settle() -> Step:
             which = rng.choice((None, 0, rng.randrange(20)))
             in_transaction = rng.choice(self._protocols) == "transaction"
-            name, outcome = rng.choice([*names, "get"]), rng.choice(outcomes)
+            name = rng.choice([*names, "get"])
+            outcome = rng.choice(outcomes)
             if outcome == "requeue" and self._seed % 2:
                 outcome = rng.choice(("requeue", "release", "release", "marked_release"))
             if self._uses_requests and rng.random() < 0.7:
@@ -315,7 +324,10 @@ class _Generator:
             only_newest = (key, prefix) != (None, None) and rng.random() < 0.3
             via = rng.choice(self._protocols)
             if via in {"amqp10", "stream"}:
-                key, prefix, only_newest = None, None, False  # They have no way to ask for keys.
+                # They have no way to ask for keys.
+                key = None
+                prefix = None
+                only_newest = False
             elif via != "stomp":
                 via = "amqp"
             name = rng.choice(("r1", "r2", "r3"))

@@ -80,7 +80,9 @@ class QueueModel:
 
     def __init__(self, arguments: Settings, group_header: str, seen: Observations) -> None:
         """group_header: the header in which publishers name a message's group."""
-        self._arguments, self._group_header, self._seen = arguments, group_header, seen
+        self._arguments = arguments
+        self._group_header = group_header
+        self._seen = seen
         self.settings = arguments
         self.now_ms = self._last_delivery_ms = 0
         self.waiting: list[Entry] = []
@@ -91,7 +93,8 @@ class QueueModel:
         self.stuck: list[tuple[Message, str]] = []
         """The dead letters that wait for their target, each with its reason."""
         self.received_count = self._retry_count = 0
-        self.removed, self.forwarded = Counter[str](), Counter[str]()
+        self.removed = Counter[str]()
+        self.forwarded = Counter[str]()
         """By reason, how many messages have left, and how many of those another queue took."""
         self.is_paused = False
         self.paused_groups: set[str] = set()
@@ -130,7 +133,8 @@ class QueueModel:
         if may_reorder and len(messages) > 1:
             self._require_known_drops(messages)
         accepted: list[Message] = []
-        self._burst, self._stuck_before = set(messages), {one for one, _ in self.stuck}
+        self._burst = set(messages)
+        self._stuck_before = {one for one, _ in self.stuck}
         for position, message in enumerate(messages, 1):
             if self._admit(message, accepted if may_reorder else ()):
                 self._enqueue(message)
@@ -197,7 +201,8 @@ class QueueModel:
         ttls = (message.ttl_ms, self.settings.get("message-ttl"))
         ttl_ms = min((ttl for ttl in ttls if ttl is not None), default=math.inf)
         due_ms = self.now_ms + message.delay_ms
-        position, is_delayed = next(self._positions), message.delay_ms > 0
+        position = next(self._positions)
+        is_delayed = message.delay_ms > 0
         self.waiting.append(Entry(message, position, due_ms, due_ms + ttl_ms, is_delayed))
 
     # The rules that apply after each event
@@ -329,7 +334,8 @@ class QueueModel:
         ]
         if not self.has_groups:
             return {entry.message.id: entry for entry in ready[:1]}
-        limit, heads = self.group_limit, dict[str, Entry]()
+        limit = self.group_limit
+        heads = dict[str, Entry]()
         in_order = sorted(ready, key=lambda entry: entry.position)
         for entry in (
             *(one for one in in_order if self._is_retry(one.message)),
@@ -393,7 +399,8 @@ class QueueModel:
         """Accept the consumer's next delivery if it is an allowed one."""
         if (next_id := self._next_seen(consumer)) is None or next_id not in allowed:
             return False
-        entry, delivery = allowed[next_id], self._seen.deliveries[consumer.name].popleft()
+        entry = allowed[next_id]
+        delivery = self._seen.deliveries[consumer.name].popleft()
         self._check_delivery(entry, delivery)
         self.waiting.remove(entry)
         entry.was_seen_before = entry.message in self._delivered
@@ -459,7 +466,8 @@ class QueueModel:
         """Delay messages. From now on, neither a time to live nor a length limit removes them."""
         for entry in entries:
             del consumer.held[entry]
-            entry.due_ms, entry.is_delayed = self.now_ms + RETRY_DELAY_MS, True
+            entry.due_ms = self.now_ms + RETRY_DELAY_MS
+            entry.is_delayed = True
             entry.expires_ms = math.inf
             self.waiting.append(entry)
             self._retried.add(entry.message)
@@ -532,7 +540,8 @@ class QueueModel:
             if is_paced:
                 pause_ms = settings["delayed-retry-min"] * entry.return_count
                 pause_ms = min(pause_ms, settings.get("delayed-retry-max", pause_ms))
-                entry.due_ms, entry.is_delayed = self.now_ms + pause_ms, True
+                entry.due_ms = self.now_ms + pause_ms
+                entry.is_delayed = True
         self._expire()
         # A dead message occupies its group until its removal is stored, so the next one needs room
         # for a moment. There may be none if more return than their group's new limit lets go.
@@ -636,11 +645,14 @@ class QueueModel:
     def delete(self) -> None:
         """Delete the queue with all that it has."""
         self.removed["deleted"] = self.received_count - self.removed.total()
-        self.waiting, self.stuck, self.consumers = [], [], {}
+        self.waiting = []
+        self.stuck = []
+        self.consumers = {}
 
     def purge(self, reported: int) -> None:
         """Remove the ready messages and the waiting dead letters."""
-        stuck, self.stuck = self.stuck, []
+        stuck = self.stuck
+        self.stuck = []
         self.removed["purged"] += len(stuck)
         self._discard(list(self.ready()), reported - len(stuck), "purged")
 
@@ -684,14 +696,17 @@ class QueueModel:
 
     def set_target(self, state: str) -> None:
         """Change the dead-letter queue, and try the dead letters that wait for it again."""
-        self.target, stuck, self.stuck = state, self.stuck, []
+        self.target = state
+        stuck = self.stuck
+        self.stuck = []
         for message, reason in stuck:
             self._dead_letter(message, reason)
         self._serve()
 
     def set_policy(self, policy: Settings) -> None:
         """Apply a policy to the existing messages, too. Only their times to live stay."""
-        before, self.settings = self.settings, merge_settings(self._arguments, policy)
+        before = self.settings
+        self.settings = merge_settings(self._arguments, policy)
         if any(before.get(f"group-{x}") != self.settings.get(f"group-{x}") for x in _GROUP_KEYS):
             self._require_known_blockers()
             self._next_start_ms.clear()

@@ -172,7 +172,8 @@ class RaceModel:
         return has_left or self._is_near(self.crashes_ms, attempt.delivery.at_ms, attempt.ended_ms)
 
     def _check_deliveries(self, life: Life) -> None:
-        name, message = f"message {life.message.id}", life.message
+        name = f"message {life.message.id}"
+        message = life.message
         if not life.attempts:
             return
         first = life.attempts[0].delivery
@@ -243,7 +244,8 @@ class RaceModel:
 
     def _check_balance(self, balance: Mapping[str, Any], later_drops: Mapping[str, int]) -> None:
         """Check that the messages and the balance's counts can be paired off."""
-        removed, forwarded = Counter[str](balance["removed"]), Counter[str](balance["forwarded"])
+        removed = Counter[str](balance["removed"])
+        forwarded = Counter[str](balance["forwarded"])
         is_even = balance["received"] == removed.total() and not balance["present"]
         require(is_even and forwarded <= removed, f"the balance doesn't add up: {balance}")
         counts = removed - forwarded
@@ -316,7 +318,8 @@ class RaceModel:
                 )
         for row in rows.values():
             for earlier, later in pairwise(row):
-                first, second = earlier.attempts[0], later.attempts[0]
+                first = earlier.attempts[0]
+                second = later.attempts[0]
                 require(
                     first.delivery.at_ms <= second.delivery.at_ms
                     or self._is_disturbed(earlier.sent_ms, first.delivery.at_ms)

@@ -67,7 +67,8 @@ class Run(ABC):
     """The base class for runs of queues and of streams."""
 
     def __init__(self, script: Script, world: SimulatedCluster) -> None:
-        self._script, self._world = script, world
+        self._script = script
+        self._world = world
         self._seen = Observations()
         self._clients: dict[str, Client] = {}
         self._last_input_s = 0.0
@@ -88,7 +89,8 @@ class Run(ABC):
         """Check that all messages that the queue still has can be consumed."""
 
     async def run(self) -> Outcome:
-        world, count = self._world, 0
+        world = self._world
+        count = 0
         try:
             await self._set_up()
             for step in self._script.steps:
@@ -110,7 +112,8 @@ class Run(ABC):
         return Outcome(problems[0] if problems else "", count, is_complete=True)
 
     async def _set_up(self) -> None:
-        world, script = self._world, self._script
+        world = self._world
+        script = self._script
         if not script.has_two_logs:
             world.use_single_shard()
         world.has_stream_port = world.has_mqtt_and_stomp_ports = True
@@ -212,7 +215,8 @@ class Run(ABC):
 
     async def _set_target(self, state: str) -> None:
         """Change how the dead-letter queue answers. See `SetTarget`."""
-        client, is_full = await self._client(AmqpClient, "admin"), state == "full"
+        client = await self._client(AmqpClient, "admin")
+        is_full = state == "full"
         binding: dict[str, Any] = {
             "queue": DEAD_LETTER_QUEUE,
             "exchange": "amq.direct",
@@ -273,7 +277,9 @@ class Run(ABC):
 
     async def _publish(self, step: Publish) -> tuple[int, int | None]:
         """Publish a burst, and wait for its confirms. Return the time, and the length or None."""
-        via, messages, count = step.via, step.as_sent, None
+        via = step.via
+        messages = step.as_sent
+        count = None
         client = await self._publisher(via, step.node)
         sent_ms = now_ms()
         if not isinstance(client, AmqpClient):
@@ -323,7 +329,8 @@ class Run(ABC):
 
     def _victims(self, fault: Fault) -> list[NodeId]:
         """Return the nodes that a fault kills."""
-        world, leader = self._world, self._world.leader(SHARD)
+        world = self._world
+        leader = self._world.leader(SHARD)
         followers = [node for node in world.nodes if node != leader]
         return {
             "move-leader": [],
@@ -338,7 +345,8 @@ class Run(ABC):
 
     async def _inject(self, fault: Fault) -> None:
         """Cause a fault, and wait until the cluster has recovered."""
-        world, victims = self._world, self._victims(fault)
+        world = self._world
+        victims = self._victims(fault)
         for node in victims if fault.after_snapshot else ():
             if replicas := world.replicas(node):
                 await replicas.save_snapshots()

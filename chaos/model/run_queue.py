@@ -104,7 +104,8 @@ class QueueRun(Run):
 
     async def _pass_time(self, duration_ms: int, *, clear_ms: int = STEP_MS) -> None:
         """Wait for `duration_ms`, and then until no timer fires within `clear_ms`."""
-        model, end_ms = self._model, now_ms() + duration_ms
+        model = self._model
+        end_ms = now_ms() + duration_ms
         while (timers := model.timers()) and timers[0][0] < max(end_ms, now_ms()) + clear_ms:
             await trio.sleep_until(timers[0][0] / 1000)
             await self._wait_until_quiet()
@@ -152,7 +153,8 @@ class QueueRun(Run):
 
     async def _check_exchange_balance(self) -> None:
         """Have each node route, return and drop messages. The counts must outlive the exchange."""
-        admin, name = await self._client(AmqpClient, "admin"), "counted"
+        admin = await self._client(AmqpClient, "admin")
+        name = "counted"
         await admin.call(spec.ExchangeDeclare(exchange=name, type="direct"), spec.ExchangeDeclareOk)
         for queue in ("first-copy", "second-copy"):
             await admin.call(spec.QueueDeclare(queue=queue, durable=True), spec.QueueDeclareOk)
@@ -211,13 +213,16 @@ class QueueRun(Run):
         return "single-active-consumer" not in self._model.settings
 
     async def _settle(self, step: Settle, consumer: Consumer) -> None:
-        model, client, entries = self._model, self._clients[step.name], list(consumer.held)
+        model = self._model
+        client = self._clients[step.name]
+        entries = list(consumer.held)
         is_extension = step.outcome.endswith("release") or step.outcome in REQUESTS
         is_multiple = step.which is None and isinstance(client, AmqpClient) and not is_extension
         if not is_multiple:
             entries = [entries[(step.which or 0) % len(entries)]]
         tag = max(client.tags[entry.message.id] for entry in entries)
-        outcome, gets = "ack" if isinstance(client, MqttClient) else step.outcome, False
+        outcome = "ack" if isinstance(client, MqttClient) else step.outcome
+        gets = False
         if is_extension and not isinstance(client, AmqpClient | MqttClient):
             outcome = "requeue"
         if isinstance(client, AmqpClient):

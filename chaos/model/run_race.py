@@ -101,7 +101,8 @@ class RaceRun(Run):
     def _start(self, lane: str, work: Callable[[Any], Awaitable[None]], step: Step) -> None:
         async def run() -> None:
             async with self._turns[lane]:
-                began_ms, term = now_ms(), self._current_term()
+                began_ms = now_ms()
+                term = self._current_term()
                 try:
                     await work(step)
                 except (Disconnected, OperationError) as error:
@@ -170,7 +171,8 @@ class RaceRun(Run):
 
     async def _work(self, client: Client, step: Consume) -> None:
         """Write down a consumer's deliveries, and answer each in time."""
-        arrived, attempts = self._seen.deliveries[client.name], list[Attempt]()
+        arrived = self._seen.deliveries[client.name]
+        attempts = list[Attempt]()
         answers = itertools.cycle(step.answers)
 
         async def answer(some: list[Attempt]) -> None:
@@ -195,7 +197,8 @@ class RaceRun(Run):
                     if step.wanted_colour not in {"", life.message.colour}:
                         self._problems.append(Violation(f"{step} got {life.message}"))
                     if step.no_ack:
-                        one.answer, one.ended_ms = "none", one.delivery.at_ms
+                        one.answer = "none"
+                        one.ended_ms = one.delivery.at_ms
                 if not step.no_ack:
                     self._world.nursery.start_soon(answer, new)
         if client in self._consumers.values() and not self._may_fail(now_ms()):
@@ -245,7 +248,8 @@ class RaceRun(Run):
                     model.removed_count += count
 
     def _cause(self, fault: Fault) -> None:
-        world, leader = self._world, self._world.leader(SHARD)
+        world = self._world
+        leader = self._world.leader(SHARD)
         if fault.kind != "move-leader":
             self._model.crashes_ms.append(now_ms())
             for node in self._victims(fault):
@@ -265,7 +269,8 @@ class RaceRun(Run):
 
     async def _drain(self) -> None:
         """Undo what holds work up. The consumers that remain must then empty the queue."""
-        model, self._is_draining = self._model, True
+        model = self._model
+        self._is_draining = True
         is_idle = await wait_until(lambda: not self._busy_count, within_s=120)
         await self._check()
         require(is_idle, "a request doesn't end")
@@ -300,7 +305,9 @@ class RaceRun(Run):
         model.check(await self._balance(), later_drops)
 
     async def _wait_until_empty(self) -> None:
-        fewest, progress_ms, pause_s = (math.inf, math.inf), now_ms(), 0.2
+        fewest = (math.inf, math.inf)
+        progress_ms = now_ms()
+        pause_s = 0.2
         while True:
             await self._wait_until_quiet()
             left = await self._stored_counts()
@@ -308,7 +315,8 @@ class RaceRun(Run):
                 await self._wait_until_quiet()  # A delivery without an ack may be on its way.
                 return
             if left < fewest:
-                fewest, progress_ms = left, now_ms()
+                fewest = left
+                progress_ms = now_ms()
             require(now_ms() < progress_ms + STALL_MS, f"messages stay forever: {left}")
             pause_s = min(pause_s * 2, 5)
             await trio.sleep(pause_s)

@@ -73,10 +73,12 @@ class StreamRun(Run):
 
     async def _check(self) -> None:
         await self._wait_until_quiet()
-        before, count = -1, await self._count()
+        before = -1
+        count = await self._count()
         while before != count:  # Removals go in steps, and each waits for the log's next tick.
             await trio.sleep(0.25)
-            before, count = count, await self._count()
+            before = count
+            count = await self._count()
         self._model.now_ms = now_ms()
         self._model.settle()
         self._seen.require_nothing_left()
@@ -86,7 +88,8 @@ class StreamRun(Run):
         for step in (Pause(is_paused=False), Read("all"), Read("keys", prefix="")):
             await self._take_step(step)
             await self._check()
-        balance, count = await self._balance(), len(self._model.records)
+        balance = await self._balance()
+        count = len(self._model.records)
         reasons = ("retention", "compacted", "purged")
         explained = balance["present"] + sum(balance["removed"].get(one, 0) for one in reasons)
         require(balance["received"] == explained == count, f"{count} were written: {balance}")
@@ -112,12 +115,14 @@ class StreamRun(Run):
 
     async def _look_up_while_writing(self, step: LookUpWhileWriting) -> None:
         """Check that a look-up ends after the stored messages, and finds every key."""
-        model, keys = self._model, itertools.cycle(step.keys)
+        model = self._model
+        keys = itertools.cycle(step.keys)
         stored_count = sum(not record.is_gone for record in model.records)
         client = await self._client(AmqpClient, "slow")
         await client.subscribe(SLOW_PREFETCH, {"x-stream-key-prefix": ""})
         model.start_indexing()
-        expected, seen = model.lasting_keys(), self._seen.deliveries["slow"]
+        expected = model.lasting_keys()
+        seen = self._seen.deliveries["slow"]
         await self._wait_until_quiet()
         while None not in (ids := [delivery.id for delivery in seen]):
             require(len(ids) <= stored_count, "a look-up doesn't end while others write")

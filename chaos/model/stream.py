@@ -62,7 +62,8 @@ class StreamModel:
     """One stream, with its readers. The readers acknowledge everything at once."""
 
     def __init__(self, arguments: Settings, seen: Observations) -> None:
-        self._arguments, self._seen = arguments, seen
+        self._arguments = arguments
+        self._seen = seen
         self.settings = arguments
         self.now_ms = 0
         self.records: list[Record] = []
@@ -82,7 +83,8 @@ class StreamModel:
         end = len(self.records)
         start = reader.start
         reader.position = start if isinstance(start, int) else {"first": 0, "next": end}[start]
-        reader.awaits_end_marker, reader.resumes = reader.reads_by_key, reader.position > 0
+        reader.awaits_end_marker = reader.reads_by_key
+        reader.resumes = reader.position > 0
         self._is_indexed |= reader.reads_by_key
 
     def set_policy(self, policy: Settings) -> None:
@@ -115,15 +117,18 @@ class StreamModel:
 
     def _doom(self) -> list[Record]:
         """Mark the messages that the stream may remove now. Return those that it must remove."""
-        settings, certain = self.settings, []
+        settings = self.settings
+        certain = []
         max_age_ms = int(settings["max-age"][:-1]) * 1000 if "max-age" in settings else math.inf
         max_bytes = settings.get("max-length-bytes", math.inf)
         retention_ms = settings.get("stream-delete-retention", DELETE_RETENTION_MS)
-        newer_keys, deleted_keys = set[str](), set[str]()
+        newer_keys = set[str]()
+        deleted_keys = set[str]()
         fewest_bytes = most_bytes = 0
         sizes_by_key: dict[str, list[int]] = {}
         for record in reversed(self.records):
-            message, age_ms = record.message, self.now_ms - record.stored_ms
+            message = record.message
+            age_ms = self.now_ms - record.stored_ms
             age_max_ms = min(max_age_ms, retention_ms if message.is_tombstone else math.inf)
             is_obsolete = message.key in (
                 newer_keys if settings.get("stream-compact") else deleted_keys
@@ -162,7 +167,8 @@ class StreamModel:
 
     def _check_reader(self, reader: Reader) -> None:
         """Check that a reader got, in order and once, all that it wants and the stream has."""
-        seen, name = self._seen.deliveries[reader.name], reader.name
+        seen = self._seen.deliveries[reader.name]
+        name = reader.name
         if reader.awaits_end_marker:
             reader.arrived_at = len(self.records)
         for record in self.records[reader.position :]:
@@ -172,7 +178,8 @@ class StreamModel:
             reader.awaits_end_marker = False
 
     def _check_record(self, reader: Reader, record: Record) -> None:
-        seen, message = self._seen.deliveries[reader.name], record.message
+        seen = self._seen.deliveries[reader.name]
+        message = record.message
         reader.position = record.offset + 1
         if record.is_gone or not self._wants(reader, record):
             return

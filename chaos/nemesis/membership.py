@@ -60,7 +60,9 @@ async def lose_host(target: FaultTarget) -> AsyncIterator[None]:
     The lost nodes are removed from the cluster either at once or after the new nodes have joined.
     The cluster must be healthy first.
     """
-    cluster, lost, survivors = _as_leveret_cluster(target), target.nodes, target.other_nodes
+    cluster = _as_leveret_cluster(target)
+    lost = target.nodes
+    survivors = target.other_nodes
     is_removed_at_once = target.rng.random() < 0.5
     problem = await cluster.find_health_problem()
     if problem is not None:

@@ -68,7 +68,8 @@ class Nemesis:
     async def _inject_fault(self, planned: PlannedFault, hit: set[int]) -> None:
         """Inject and heal a fault, and add the indexes of its nodes to `hit`."""
         await trio.sleep(planned.delay_s)
-        clients, cluster = self._clients, self._cluster
+        clients = self._clients
+        cluster = self._cluster
         kind = FAULT_KINDS[planned.kind]
         try:
             indexes = await kind.find_nodes(cluster) if kind.find_nodes else planned.nodes

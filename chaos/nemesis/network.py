@@ -145,7 +145,8 @@ async def silence_host(target: FaultTarget) -> AsyncIterator[None]:
 
 def partition_one_way(target: FaultTarget) -> AbstractAsyncContextManager[None]:
     """Drop packets between a node and the others, in one random direction."""
-    one, other = target.nodes, target.other_nodes
+    one = target.nodes
+    other = target.other_nodes
     return _firewall_rules(
         _drop_incoming_rules(one, other)
         if target.rng.random() < 0.5
@@ -157,7 +158,8 @@ def partition_with_bridge(target: FaultTarget) -> AbstractAsyncContextManager[No
     """Split the cluster into two halves, with one node that still reaches both."""
     _, *rest = target.nodes
     half = len(rest) // 2
-    one, other = rest[:half], rest[half:]
+    one = rest[:half]
+    other = rest[half:]
     return _firewall_rules([*_drop_incoming_rules(one, other), *_drop_incoming_rules(other, one)])
 
 
@@ -165,7 +167,8 @@ def break_link(target: FaultTarget) -> AbstractAsyncContextManager[None]:
     """Drop the packets between two nodes, in one or both directions."""
     if not target.other_nodes:
         raise FaultNotApplicable(_NO_LINK)
-    one, other = target.nodes, [target.rng.choice(target.other_nodes)]
+    one = target.nodes
+    other = [target.rng.choice(target.other_nodes)]
     return _firewall_rules(
         [
             *_drop_incoming_rules(one, other),
@@ -246,7 +249,8 @@ def lag_one_way(target: FaultTarget) -> AbstractAsyncContextManager[None]:
     """Delay the packets between a node and the others by seconds, in one direction."""
 
     def make_delay(rng: Random) -> DelaySpec:
-        delay_s, direction = rng.uniform(*LAG_RANGE_S), rng.choice((INCOMING, INCOMING, OUTGOING))
+        delay_s = rng.uniform(*LAG_RANGE_S)
+        direction = rng.choice((INCOMING, INCOMING, OUTGOING))
         return DelaySpec(delay_s, ramp_s=delay_s * rng.choice((0, 1, 2)), direction=direction)
 
     return _delayed_traffic(target, make_delay)

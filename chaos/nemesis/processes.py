@@ -66,7 +66,8 @@ async def wipe(target: FaultTarget) -> AsyncIterator[None]:
 @asynccontextmanager
 async def starve_cpu(target: FaultTarget) -> AsyncIterator[None]:
     """Starve the nodes of CPU time, by pausing them repeatedly with SIGSTOP."""
-    nodes, rng = target.nodes, target.rng
+    nodes = target.nodes
+    rng = target.rng
 
     async def pause_repeatedly() -> None:
         while True:

@@ -58,7 +58,8 @@ def _format_gaps(gaps: Sequence[ConfirmGap]) -> str:
 def _format_recoveries(recoveries_s: Sequence[float]) -> str:
     if not recoveries_s:
         return "-"
-    median_s, slowest_s = median(recoveries_s), max(recoveries_s)
+    median_s = median(recoveries_s)
+    slowest_s = max(recoveries_s)
     return f"{slowest_s:.1f} s, slowest after a fault; {median_s:.1f} s at most after half of them"
 
 

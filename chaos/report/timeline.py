@@ -31,7 +31,8 @@ def render_timeline(events: Sequence[Event], *, title: str, nodes: int) -> str:
                 timeline.delivered[event.queue][int(event.t)] += 1
                 delivered.add((event.queue, id_))
             case Recovered(after_s=float() as after_s):
-                began, ends = round(event.t - after_s, 3), timeline.recovery_end_by_start
+                began = round(event.t - after_s, 3)
+                ends = timeline.recovery_end_by_start
                 ends[began] = max(ends.get(began, 0.0), event.t)
     for (queue, id_), t in confirmed_at.items():
         if (queue, id_) not in delivered:

@@ -22,7 +22,8 @@ async def change_addresses(world: SimulatedCluster, history: History) -> list[st
     """Give random nodes new addresses or each other's, and return the problems."""
     if not await wait_until(lambda: world.are_all_serving, within_s=SERVE_TIMEOUT_S):
         return ["not all nodes serve clients after the faults"]
-    rng, began_s = world.rng("addresses"), trio.current_time()
+    rng = world.rng("addresses")
+    began_s = trio.current_time()
     hosts = [world.hosts[node] for node in rng.sample(world.nodes, len(world.nodes))]
     moved = hosts[rng.choice((0, rng.randrange(len(hosts)))) :]
     free = [host.address for host in moved]

@@ -45,7 +45,9 @@ SESSION_WINDOW: Final = 16
 """The number of transfer frames that a node may send before the client renews the session
 window."""
 TRANSFER_BYTES: Final = 1_000
-_HEADER_SECTION, _APPLICATION_PROPERTIES_SECTION, _DATA_SECTION = 0x70, 0x74, 0x75
+_HEADER_SECTION = 0x70
+_APPLICATION_PROPERTIES_SECTION = 0x74
+_DATA_SECTION = 0x75
 _OUTCOMES: Final[dict[type, str]] = {p.Accepted: "ok", p.Released: "returned", p.Rejected: "nack"}
 _HTTP_METHODS: Final = {"declare": "PUT", "delete": "DELETE", "look": "GET"}
 
@@ -104,23 +106,20 @@ class Amqp10Client:
             self._transfers_received, SESSION_WINDOW, self._transfers_sent, SESSION_WINDOW
         )
         if handle is not None:
-            performative.handle, performative.delivery_count, performative.link_credit = (
-                handle,
-                delivery_count,
-                credit,
-            )
+            performative.handle = handle
+            performative.delivery_count = delivery_count
+            performative.link_credit = credit
         await self.send_frame(performative)
 
     async def send(self, payload: bytes, *, settled: bool = False) -> int:
         """Send a message on the link with handle 0, and return its delivery id."""
-        delivery_id, self._messages_sent = self._messages_sent, self._messages_sent + 1
+        delivery_id = self._messages_sent
+        self._messages_sent = self._messages_sent + 1
         for start in range(0, len(payload), TRANSFER_BYTES):
             more = start + TRANSFER_BYTES < len(payload)
             performative = p.Transfer(0, delivery_id, b"%d" % delivery_id, 0, settled, more)
-            self._transfers_sent, self._remote_window = (
-                self._transfers_sent + 1,
-                self._remote_window - 1,
-            )
+            self._transfers_sent = self._transfers_sent + 1
+            self._remote_window = self._remote_window - 1
             await self._write(
                 encode_frame(0, performative, payload[start : start + TRANSFER_BYTES])
             )
@@ -162,10 +161,8 @@ class Amqp10Client:
     def _parse_received_data(self, data: bytes) -> None:
         if not data:
             raise ConnectionLost("closed by the broker")
-        self._receive_buffer, self._last_received_s = (
-            self._receive_buffer + data,
-            trio.current_time(),
-        )
+        self._receive_buffer = self._receive_buffer + data
+        self._last_received_s = trio.current_time()
         while len(self._receive_buffer) >= len(EMPTY_FRAME):
             is_protocol_header = self._receive_buffer.startswith(b"AMQP")
             size = (
@@ -173,10 +170,8 @@ class Amqp10Client:
             )
             if len(self._receive_buffer) < size:
                 return
-            frame, self._receive_buffer = (
-                self._receive_buffer[len(EMPTY_FRAME) : size],
-                self._receive_buffer[size:],
-            )
+            frame = self._receive_buffer[len(EMPTY_FRAME) : size]
+            self._receive_buffer = self._receive_buffer[size:]
             if frame:
                 assert size <= FRAME_MIN, "a frame is larger than the client allows"
                 performative, end = p.decode_performative(frame, 0)
@@ -192,7 +187,8 @@ class Amqp10Client:
             self._partial_payload += payload
             if performative.more:
                 return
-            message, self._partial_payload = self._partial_payload, b""
+            message = self._partial_payload
+            self._partial_payload = b""
             sections = {
                 code: decode(message, start)[0] for code, _, start, _ in iter_sections(message)
             }
@@ -240,10 +236,13 @@ class Amqp10Clients(SimulatedClients):
         self, name: str, rate: float, routes: Sequence[Route] = ROUTES
     ) -> None:
         """Publish on a link without a target, so that each message names its destination."""
-        rng, epochs = self.world.rng(name), count(1)
+        rng = self.world.rng(name)
+        epochs = count(1)
 
         async def publish(client: Amqp10Client) -> None:
-            epoch, numbers, unsettled = next(epochs), count(1), dict[int, MessageId]()
+            epoch = next(epochs)
+            numbers = count(1)
+            unsettled = dict[int, MessageId]()
             await client.send_frame(_make_sender_attach(None))
             await client.expect(p.Flow)
             until_s = trio.current_time() + rng.uniform(0.5, 5.0)
@@ -288,11 +287,13 @@ class Amqp10Clients(SimulatedClients):
 
         Each new link resumes the unsettled deliveries of the previous link.
         """
-        rng, sessions = self.world.rng(name), count(1)
+        rng = self.world.rng(name)
+        sessions = count(1)
         unsettled: dict[object, object] = {}
 
         async def consume(client: Amqp10Client) -> None:
-            session, window = f"{name}.{next(sessions)}", rng.choice((1, 5, 20, 50))
+            session = f"{name}.{next(sessions)}"
+            window = rng.choice((1, 5, 20, 50))
             # A filter changes the delivery order, so don't use one on queues whose order is checked
             # across sessions.
             is_filtered = (
@@ -351,10 +352,8 @@ class Amqp10Clients(SimulatedClients):
                 delivery_failed=True, undeliverable_here=False, message_annotations=note
             )
             return rng.choice((p.Released(), modified))
-        id_, is_first = (
-            parse_body(self.run_id, queue, message[_DATA_SECTION]),
-            message[_HEADER_SECTION][3],
-        )
+        id_ = parse_body(self.run_id, queue, message[_DATA_SECTION])
+        is_first = message[_HEADER_SECTION][3]
         self.history.add(Deliver(trio.current_time(), queue, session, not is_first, id_, 0))
         return p.Accepted()
 
@@ -385,7 +384,9 @@ class Amqp10Clients(SimulatedClients):
     async def _send_management_request(
         self, client: Amqp10Client, client_name: str, kind: str, name: str
     ) -> None:
-        began, ended, result = trio.current_time(), float("inf"), "unknown"
+        began = trio.current_time()
+        ended = float("inf")
+        result = "unknown"
         request = encode_section(
             PROPERTIES_SECTION, [0, None, f"/queues/{name}", _HTTP_METHODS[kind]]
         )
@@ -393,7 +394,8 @@ class Amqp10Clients(SimulatedClients):
             await client.send(request + encode_section(VALUE_SECTION, {}), settled=True)
             status = (await client.expect(p.Transfer))[1][PROPERTIES_SECTION][3]
             if status in {"200", "201"} or (kind, status) == ("look", "404"):
-                ended, result = trio.current_time(), "missing" if status == "404" else "ok"
+                ended = trio.current_time()
+                result = "missing" if status == "404" else "ok"
         finally:
             self.history.add(Operation(began, ended, client_name, kind, name, result))
 

@@ -48,7 +48,8 @@ async def _run(world: SimulatedCluster) -> list[str]:
     world.use_single_shard()
     world.start()
     await wait_until(lambda: world.are_all_serving, within_s=30)
-    clients, rng = SimulatedClients(world, History()), world.rng("audit trail")
+    clients = SimulatedClients(world, History())
+    rng = world.rng("audit trail")
     async with clients.connected(world.nodes[0]) as client:
         await client.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
         for name in QUEUES:
@@ -58,7 +59,8 @@ async def _run(world: SimulatedCluster) -> list[str]:
     await trio.sleep(PAUSE_S)
 
     async def empty(name: str) -> None:
-        node, is_fatal = rng.choice(world.nodes), rng.random() < 0.5
+        node = rng.choice(world.nodes)
+        is_fatal = rng.random() < 0.5
         with suppress(ConnectionLost, ChannelClosed), trio.move_on_after(3 * PAUSE_S):
             async with clients.connected(node) as client:
                 await client.send(
@@ -90,7 +92,8 @@ def _is_emptied(context: NodeContext, name: str) -> bool:
 
 
 async def _check(context: NodeContext) -> list[str]:
-    entries, problems = await context.services.audit.entries(), []
+    entries = await context.services.audit.entries()
+    problems = []
     for name in QUEUES:
         actions = [one.action for one in entries if one.details == f"queue={name}"]
         if _is_emptied(context, name):

@@ -100,7 +100,8 @@ def sim(
             "some faults need three nodes. For a smaller cluster, choose the faults yourself, "
             "for example with --faults kill"
         )
-    kinds, simulator = _parse_fault_kinds(faults), "amqp10" if amqp10 else "nodes"
+    kinds = _parse_fault_kinds(faults)
+    simulator = "amqp10" if amqp10 else "nodes"
     if mutation and mutation not in MUTATIONS:
         raise click.BadParameter(f"{mutation!r} is none of {', '.join(MUTATIONS)}")
     if trace or history:

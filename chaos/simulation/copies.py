@@ -25,7 +25,8 @@ async def run_copy(world: SimulatedCluster, history: History, kind: str) -> list
     await trio.sleep(4)  # The links that the faults have broken come back.
     if not await wait_until(lambda: world.are_all_serving, within_s=SERVE_TIMEOUT_S):
         return ["not all nodes serve clients after the faults"]
-    rng, began_s = world.rng("copies"), trio.current_time()
+    rng = world.rng("copies")
+    began_s = trio.current_time()
     node, *others = rng.sample(world.nodes, len(world.nodes))
     if len(others) < 2:
         return []
@@ -42,8 +43,10 @@ async def start_clone(
 ) -> list[str]:
     """Run a clone at another address, and check that it is refused, and its original unharmed."""
     host = world.hosts[node]
-    clone, replicas = copy(host), world.replicas(node)
-    clone.name, clone.address = f"{host.name}-clone", "127.0.7.1"
+    clone = copy(host)
+    replicas = world.replicas(node)
+    clone.name = f"{host.name}-clone"
+    clone.address = "127.0.7.1"
     clone.disk = (disk or host.disk).copy()
     clone.seed_address = Address(clone.address, PEER_PORT)
     clone.is_retired = True  # so that its exit is no failure
@@ -67,8 +70,10 @@ async def _roll_back(
             world.block_start(one)
             world.kill(one)
 
-    host, half = world.hosts[node], len(others) // 2
-    lagging, current = others[:half], others[half:]
+    host = world.hosts[node]
+    half = len(others) // 2
+    lagging = others[:half]
+    current = others[half:]
     # The witnesses start first. They either lag, or are the only ones that know better.
     witnesses, rest = rng.choice(((lagging, current), (current, lagging)))
     if witnesses is current:
@@ -81,7 +86,8 @@ async def _roll_back(
         stop(*lagging)
         await trio.sleep(3)
     stop(node, *current)
-    host.disk, host.disk_count = disk, host.disk_count + 1
+    host.disk = disk
+    host.disk_count = host.disk_count + 1
     if rng.random() < 0.3:  # The copy first runs alone, and so passes the original's position.
         world.allow_start(node)
         await trio.sleep(1.5)

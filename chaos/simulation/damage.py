@@ -37,7 +37,8 @@ def damage_files(world: SimulatedCluster, node: NodeId, rng: Random) -> None:
         sizes = _damageable_sizes(disk)
         if not sizes:
             return
-        name, damage = rng.choice(sorted(sizes)), rng.choice(DAMAGE_KINDS)
+        name = rng.choice(sorted(sizes))
+        damage = rng.choice(DAMAGE_KINDS)
         offset = rng.randrange(sizes[name])
         world.trace(f"{host.name} is damaged: {damage} in {name} at {offset}")
         remaining_bytes = sizes[name] - offset
@@ -71,7 +72,8 @@ def corrupt_log_entries(world: SimulatedCluster, node: NodeId, rng: Random) -> N
 
     Each log index is assigned to one node, so no entry is damaged on two nodes.
     """
-    replicas, host = world.replicas(node), world.hosts[node]
+    replicas = world.replicas(node)
+    host = world.hosts[node]
     if replicas is None:
         return
     host.has_bad_disk = True

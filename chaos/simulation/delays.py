@@ -83,7 +83,9 @@ def generate_delay_scenario(
         kinds = DELAY_KINDS
     if not (choices := [kind for kind in (*DELAY_KINDS, "long-lag") if kind in kinds]):
         return None
-    kind, timings, faults = rng.choice(choices), generate_timings(rng), []
+    kind = rng.choice(choices)
+    timings = generate_timings(rng)
+    faults = []
     if kind != "thaw":
         longest_s = HEARTBEATS_PER_FAULT_MAX * timings.consensus.heartbeat_s
         duration_s = min(log_uniform(rng, *DURATION_RANGE_S), longest_s)
@@ -91,7 +93,8 @@ def generate_delay_scenario(
         faults.append(ScheduledFault(duration_s / 4, kind.removeprefix("long-"), node, duration_s))
         for _ in range(rng.choice((0, 0, 1, 2))):
             other = rng.choice(("lag", "half-open", "pause-leader", "kill-leader", "reset"))
-            at_s, short_s = rng.uniform(0, duration_s), rng.uniform(0.1, 4)
+            at_s = rng.uniform(0, duration_s)
+            short_s = rng.uniform(0.1, 4)
             faults.append(ScheduledFault(at_s, other, rng.randint(1, 3), short_s))
     faults.sort(key=lambda fault: fault.at_s)
     return DelayScenario(kind, tuple(faults), timings, skips_lease_waits=rng.random() < 0.4)
@@ -101,7 +104,9 @@ class DelayRun:
     """Runs the scenario. While routes change, a consumer on each node works through a backlog."""
 
     def __init__(self, world: SimulatedCluster, scenario: DelayScenario, history: History) -> None:
-        self._world, self._scenario, self._history = world, scenario, history
+        self._world = world
+        self._scenario = scenario
+        self._history = history
         self._clients = SimulatedClients(world, history)
         self._rng = world.rng("delays")
         self._patience_s = 10 + 5 * scenario.failover_s
@@ -115,12 +120,16 @@ class DelayRun:
             # A holder whose lease runs out would catch up, and so hide most mistakes.
             with with_constants({"LEASE_S": 2 * DURATION_RANGE_S[1]}):
                 return await self._run_phases()
-        problems, events = await self._run_phases(), self._history.events
+        problems = await self._run_phases()
+        events = self._history.events
         return [*problems, *check_stale_deliveries(events, ordered_queues=(), margin_s=STALE_S)]
 
     async def _run_phases(self) -> list[str]:
-        world, scenario, clients = self._world, self._scenario, self._clients
-        world.timings, world.client_heartbeat_s = scenario.timings, 0
+        world = self._world
+        scenario = self._scenario
+        clients = self._clients
+        world.timings = scenario.timings
+        world.client_heartbeat_s = 0
         if scenario.kind == "thaw" or self._rng.random() < 0.5:
             world.use_single_shard()
         world.start()
@@ -144,7 +153,8 @@ class DelayRun:
                     await self._freeze_until_redelivery()
                 world.trace("healed")
                 await trio.sleep(0.5)
-                clients.is_publishing, clients.is_draining = False, True
+                clients.is_publishing = False
+                clients.is_draining = True
             problems = await routes.find_problems()
             await wait_until(lambda: not any(check_lost(events)), within_s=self._patience_s)
             consuming.cancel_scope.cancel()
@@ -163,10 +173,12 @@ class DelayRun:
 
     async def _freeze_until_redelivery(self) -> None:
         """Thaw a node at the worst moment, whatever the lengths of the leases are."""
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         await trio.sleep(rng.uniform(0.5, 1.5))
         node = (world.leader(1) if rng.random() < 0.8 else None) or rng.choice(world.nodes)
-        began_s, self._redelivered = trio.current_time(), trio.Event()
+        began_s = trio.current_time()
+        self._redelivered = trio.Event()
         if process := world.pause(node):
             world.fault_waiters.unpark_all()
             with trio.move_on_after(2 * self._scenario.failover_s):
@@ -188,12 +200,14 @@ class DelayRun:
         await client.call(spec.BasicQos(prefetch_count=2), spec.BasicQosOk)
         await client.send(spec.BasicConsume(queue=BACKLOG_QUEUE))
         while True:
-            tag, until_s = 0, trio.current_time() + self._scenario.duration_s / 12
+            tag = 0
+            until_s = trio.current_time() + self._scenario.duration_s / 12
             while event := await client.next_event(within_s=until_s - trio.current_time()):
                 if isinstance(event, ContentReceived) and isinstance(
                     event.method, spec.BasicDeliver
                 ):
-                    tag, is_repeat = event.method.delivery_tag, event.method.redelivered
+                    tag = event.method.delivery_tag
+                    is_repeat = event.method.redelivered
                     id_ = parse_body(self._clients.run_id, BACKLOG_QUEUE, event.body)
                     self._history.add(
                         Deliver(trio.current_time(), BACKLOG_QUEUE, session, is_repeat, id_, tag)

@@ -211,7 +211,8 @@ class Nemesis:
 
     async def lag_one_way(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
         """Delay data in one direction: at once, or so gradually that the link is never silent."""
-        world, now_s = self._world, trio.current_time()
+        world = self._world
+        now_s = trio.current_time()
         rng = world.rng(f"lag {node} {duration_s}")
         peak_s = duration_s * rng.choice((0.25, 0.5, 1.0))
         lag = Lag(now_s, now_s + duration_s, peak_s, growth=rng.choice((0.5, 1.0, 2.0, 1e6)))
@@ -360,7 +361,8 @@ class Nemesis:
 
     async def damage_other_nodes(self, node: NodeId, duration_s: float) -> tuple[NodeId, ...]:
         """Kill all other nodes and damage their files, once `node` is fully up to date."""
-        world, others = self._world, self._other_nodes(node)
+        world = self._world
+        others = self._other_nodes(node)
         if not await wait_until(lambda: damage.is_fully_up_to_date(world, node), within_s=2.0):
             return ()
 

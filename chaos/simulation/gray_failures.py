@@ -65,7 +65,8 @@ async def limit_cpu(
 
     share: the part of the time between in which it works. For the rest, it waits for the CPU.
     """
-    rng, process = world.rng(f"cpu {node}"), world.hosts[node].process
+    rng = world.rng(f"cpu {node}")
+    process = world.hosts[node].process
     assert process is not None
     while True:
         period_s = rng.uniform(*pause_range_s)
@@ -111,7 +112,8 @@ class _GrayFailure:
 
     async def _slow_disk(self, node: NodeId, *, hangs: bool) -> None:
         world = self._world
-        faults, until_s = world.hosts[node].disk.faults, trio.current_time() + FAILURE_DURATION_S
+        faults = world.hosts[node].disk.faults
+        until_s = trio.current_time() + FAILURE_DURATION_S
         if hangs:
             faults.hangs_until_s = until_s
         else:
@@ -166,7 +168,8 @@ class _GrayFailure:
         return highest
 
     async def _break_link(self, node: NodeId) -> None:
-        world, network = self._world, self._world.network
+        world = self._world
+        network = self._world.network
         other = self._rng.choice([one for one in world.nodes if one != node])
         ends = world.hosts[node].address, world.hosts[other].address
         paths = self._rng.choice(([ends], [ends[::-1]], [ends, ends[::-1]]))
@@ -190,7 +193,8 @@ class _GrayFailure:
 
     async def _check_confirm(self, node: NodeId, queue: str) -> None:
         self._probe_count += 1
-        name, began = f"gray-{self._probe_count}", trio.current_time()
+        name = f"gray-{self._probe_count}"
+        began = trio.current_time()
         publisher = Publisher(self._clients, name, self._world.rng(name), epoch=1)
         with suppress(ConnectionLost, ChannelClosed):
             async with self._clients.connected(node) as client:

@@ -20,10 +20,13 @@ MESSAGES_PER_STEP: Final = 200
 @contextmanager
 def leader_invariants_checked(failures: list[str]) -> Iterator[None]:
     """Add the first broken invariant to `failures`, for the duration of the block."""
-    flush, dispatch, steps = QueueActor.flush, Dispatcher.dispatch, count()
+    flush = QueueActor.flush
+    dispatch = Dispatcher.dispatch
+    steps = count()
 
     def flush_and_check(actor: QueueActor) -> object:
-        rest, leader = flush(actor), actor._current_leader()  # noqa: SLF001
+        rest = flush(actor)
+        leader = actor._current_leader()  # noqa: SLF001
         if (
             isinstance(leader, QueueLeader)
             and not failures

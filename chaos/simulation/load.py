@@ -57,7 +57,8 @@ class RandomSlices(FairQueue):
 
     def __init__(self, load: Load, rng: Random) -> None:
         super().__init__()
-        self._load, self._rng = load, rng
+        self._load = load
+        self._rng = rng
 
     def ends_slice_early(self) -> bool:
         is_over = self._rng.random() < self._load.slice_end_rate

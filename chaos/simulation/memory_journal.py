@@ -104,7 +104,8 @@ class MemoryJournal:
 
     def finish_sync(self) -> None:
         assert self._sync_in_progress is not None
-        (taken, self.durable_count), self._sync_in_progress = self._sync_in_progress, None
+        (taken, self.durable_count) = self._sync_in_progress
+        self._sync_in_progress = None
         self.disk += taken
         for log in self._logs.values():
             log.on_synced()

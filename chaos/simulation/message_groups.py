@@ -38,7 +38,10 @@ class GroupedQueue:
     """One queue, and what its clients have seen. A message's body is its number."""
 
     def __init__(self, name: str, limit: int, arguments: Table, headers: Table) -> None:
-        self.name, self.limit, self.arguments, self.headers = name, limit, arguments, headers
+        self.name = name
+        self.limit = limit
+        self.arguments = arguments
+        self.headers = headers
         self.confirmed_count = 0
         self.acked: set[int] = set()
         self._delivered_unflagged: set[int] = set()

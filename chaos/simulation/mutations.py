@@ -58,8 +58,11 @@ class Mutation:
         kinds: tuple[str, ...] = FAULT_KINDS,
         needs: str = "",
     ) -> None:
-        self.description, self.edits = description, edits
-        self.simulator, self.kinds, self.needs = simulator, kinds, needs
+        self.description = description
+        self.edits = edits
+        self.simulator = simulator
+        self.kinds = kinds
+        self.needs = needs
 
 
 _SYNCOBJ_TARGET: Final = "pysyncobj.syncobj:SyncObj."

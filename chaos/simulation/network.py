@@ -84,7 +84,8 @@ class Pipe:
         self, network: SimulatedNetwork, source: str, target: str, connection_id: int
     ) -> None:
         self.network = network
-        self.source, self.target = source, target
+        self.source = source
+        self.target = target
         self.connection_id = connection_id
         self.unread_data = bytearray()
         self.is_eof = False
@@ -142,7 +143,8 @@ class Pipe:
         self.wake()
 
     def _schedule_arrival(self, size_bytes: int = 0) -> None:
-        network, sent_s = self.network, trio.current_time()
+        network = self.network
+        sent_s = trio.current_time()
         if lag := network.lags.get((self.source, self.target)):
             sent_s = lag.release_s(sent_s)
         self._last_arrival_s = max(self._last_arrival_s, sent_s + network.random_delay())
@@ -157,7 +159,8 @@ class Pipe:
 
     def retransmit_stalled(self) -> None:
         """Retransmit the segments that were held up by a partition."""
-        stalled, self._stalled_count = self._stalled_count, 0
+        stalled = self._stalled_count
+        self._stalled_count = 0
         self._last_arrival_s = max(
             self._last_arrival_s,
             trio.current_time() + self.network.rng.uniform(*RETRANSMIT_RANGE_S),
@@ -194,7 +197,9 @@ class Pipe:
 class SimulatedSocket(trio.socket.SocketType):
     """A simulated socket with the part of trio's interface that nodes and clients use."""
 
-    family, type, proto = std.AF_INET, std.SOCK_STREAM, 0
+    family = std.AF_INET
+    type = std.SOCK_STREAM
+    proto = 0
 
     def __init__(self, network: SimulatedNetwork, process: SimulatedProcess) -> None:
         self._network = network
@@ -245,7 +250,9 @@ class SimulatedSocket(trio.socket.SocketType):
         return server_end, server_end.getpeername()
 
     async def connect(self, address: tuple[str, int]) -> None:
-        network, source, target = self._network, self.process.address, address[0]
+        network = self._network
+        source = self.process.address
+        target = address[0]
         self._check_open()
         give_up_s = trio.current_time() + CONNECT_TIMEOUT_S
         await trio.sleep(network.random_delay())
@@ -261,7 +268,9 @@ class SimulatedSocket(trio.socket.SocketType):
         network.establish_connection(self, listener)
 
     def _attach_pipes(self, incoming: Pipe, outgoing: Pipe, peer: tuple[str, int]) -> None:
-        self._incoming, self._outgoing, self._peer_address = incoming, outgoing, peer
+        self._incoming = incoming
+        self._outgoing = outgoing
+        self._peer_address = peer
         self.descriptor = len(self._network.incoming_pipes) + 1
         self._network.incoming_pipes[self.descriptor] = incoming
 
@@ -442,11 +451,15 @@ class SimulatedNetwork(trio.abc.SocketFactory):
         """Connect the socket `client` to `listener`, and queue the server's socket for `accept`."""
         number = next(self._connection_ids)
         server_end = SimulatedSocket(self, listener.process)
-        source, target = client.process.address, listener.process.address
-        out, back = Pipe(self, source, target, number), Pipe(self, target, source, number)
-        out.reverse, back.reverse = back, out
+        source = client.process.address
+        target = listener.process.address
+        out = Pipe(self, source, target, number)
+        back = Pipe(self, target, source, number)
+        out.reverse = back
+        back.reverse = out
         name = (source, self.free_port())
-        client._local_address, server_end._local_address = name, listener._local_address  # noqa: SLF001 - ends of one connection
+        client._local_address = name  # noqa: SLF001 - ends of one connection
+        server_end._local_address = listener._local_address  # noqa: SLF001 - ends of one connection
         client._attach_pipes(back, out, listener._local_address)  # noqa: SLF001
         server_end._attach_pipes(out, back, name)  # noqa: SLF001
         self._connections.append((out, back))
@@ -496,7 +509,8 @@ class SimulatedNetwork(trio.abc.SocketFactory):
 
     def resume_stalled(self) -> None:
         """Deliver the stalled segments of all paths that are no longer blocked."""
-        stalled, self.stalled_pipes = self.stalled_pipes, []
+        stalled = self.stalled_pipes
+        self.stalled_pipes = []
         for pipe in stalled:
             if self.is_blocked(pipe.source, pipe.target):
                 self.stalled_pipes.append(pipe)
@@ -539,7 +553,8 @@ class SimulatedNetwork(trio.abc.SocketFactory):
         """Reset the connections between two hosts, but only at `address`, as a firewall may."""
         for pair in self.connections_between(address, unaware):
             for pipe in pair:
-                pipe.is_blackholed, pipe.is_reader_reset = True, pipe.target == address
+                pipe.is_blackholed = True
+                pipe.is_reader_reset = pipe.target == address
                 pipe.wake()
 
     def blackhole(self, connections: list[tuple[Pipe, Pipe]]) -> None:

@@ -78,7 +78,9 @@ class OddRun:
     """Runs the scenario."""
 
     def __init__(self, world: SimulatedCluster, scenario: OddScenario, history: History) -> None:
-        self._world, self._scenario, self._history = world, scenario, history
+        self._world = world
+        self._scenario = scenario
+        self._history = history
         self._clients = SimulatedClients(world, history)
         self._rng = world.rng("odd node")
         self._odd, *self._healthy = self._rng.sample(world.nodes, len(world.nodes))
@@ -89,7 +91,8 @@ class OddRun:
 
     async def run(self) -> list[str]:
         """Return the problems that the checks of the history don't cover."""
-        world, kind = self._world, self._scenario.kind
+        world = self._world
+        kind = self._scenario.kind
         world.client_heartbeat_s = 0
         world.start()
         foreign_disk = await self._found_other_cluster() if kind == "odd-foreign" else None
@@ -138,14 +141,18 @@ class OddRun:
             self._world.failures.append("the cluster does not begin to serve clients")
 
     async def _make_odd(self, old_disk: SimulatedDisk) -> None:
-        world, host, rng = self._world, self._host, self._rng
+        world = self._world
+        host = self._host
+        rng = self._rng
         kind = self._scenario.kind
         match kind:
             case "odd-foreign" | "odd-old-copy":
                 world.kill(self._odd)
-                host.disk, host.disk_count = old_disk, host.disk_count + 1
+                host.disk = old_disk
+                host.disk_count = host.disk_count + 1
                 if kind == "odd-foreign":
-                    host.foreign_recorder, host.may_exit = ApplyRecorder(), True
+                    host.foreign_recorder = ApplyRecorder()
+                    host.may_exit = True
             case "odd-empty":
                 world.replace_disk(self._odd)
             case "odd-clone":
@@ -161,7 +168,8 @@ class OddRun:
                 self._delay_links()
 
     def _delay_links(self) -> None:
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         directions = {"odd-lag-in": ["in"], "odd-lag-out": ["out"]}.get(
             self._scenario.kind, ["in", "out"]
         )
@@ -251,7 +259,8 @@ class OddRun:
     async def _receive(self, client: SimulationClient, name: str, queue: str) -> None:
         while event := await client.next_event(within_s=PATIENCE_S):
             if isinstance(event, ContentReceived) and isinstance(event.method, spec.BasicDeliver):
-                source, tag = event.method.routing_key, event.method.delivery_tag
+                source = event.method.routing_key
+                tag = event.method.delivery_tag
                 id_ = parse_body(self._clients.run_id, source, event.body)
                 self._history.add(
                     Deliver(trio.current_time(), source, name, event.method.redelivered, id_, tag)

@@ -50,7 +50,8 @@ class SimulatedProcess:
         if self.is_paused:
             self.is_paused = False
             _run_queue().paused_count -= 1
-            held, self._paused_tasks = self._paused_tasks, []
+            held = self._paused_tasks
+            self._paused_tasks = []
             _run_queue().extend(held)
 
     def hold_task(self, task: Task) -> None:

@@ -74,7 +74,8 @@ class RaftSimulation(RaftRunState):
         has_placement: bool = False,
     ) -> None:
         super().__init__(seed, groups)
-        self.guard_class, self.fault_window_s = guard, fault_window_s
+        self.guard_class = guard
+        self.fault_window_s = fault_window_s
         self.placement: dict[int, frozenset[NodeId]] = {}
         """The nodes that should hold each group. A group that isn't listed is on all nodes."""
         self._placement_rng = random.Random(f"places/{seed}") if has_placement else None
@@ -461,7 +462,8 @@ class RaftSimulation(RaftRunState):
     def _inject_fault(self) -> None:
         if self.now_s >= self.fault_window_s:
             return
-        rng, leaders = self.rng, self._leader_nodes()
+        rng = self.rng
+        leaders = self._leader_nodes()
         alive = [node for node, member in self.members.items() if member.is_alive]
         are_alive = all(node in alive for node in self.desired_members)
         if leaders and rng.random() < self._divergence_rate:

@@ -73,7 +73,8 @@ class RaftInvariants:
 
     def on_send(self, disk: Disk, target: NodeId, log: GroupLog, message: Message) -> None:
         """Check that a vote is the only one of its term, and that a promise is on disk."""
-        node, group = disk[0], log.group_id
+        node = disk[0]
+        group = log.group_id
         if isinstance(message, VoteGranted | VoteRequest):
             term = message.term
             candidate = target if isinstance(message, VoteGranted) else node
@@ -94,7 +95,8 @@ class RaftInvariants:
         """Check that an entry follows the same entry in all logs."""
         index = log.last_index
         while index > max(log.first_index, log.commit_index):
-            term, previous = log.term_at(index), log.term_at(index - 1)
+            term = log.term_at(index)
+            previous = log.term_at(index - 1)
             if self._previous_terms.setdefault((log.group_id, index, term), previous) != previous:
                 raise SimulationFailed(f"{node} has entry {index} after another than its leader")
             index -= 1
@@ -103,7 +105,8 @@ class RaftInvariants:
         self, node: NodeId, log: GroupLog, index: int, voters: Mapping[NodeId, int]
     ) -> None:
         """Check that a leader commits an entry of its own term that a majority has on disk."""
-        group, term = log.group_id, log.term_at(index)
+        group = log.group_id
+        term = log.term_at(index)
         entry = f"entry {index} of group {group}"
         if term != log.term:
             raise SimulationFailed(f"{node} commits {entry} from term {term} in term {log.term}")

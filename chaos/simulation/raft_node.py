@@ -82,8 +82,10 @@ class _MemorySnapshotStore:
     def __init__(
         self, folder: DataFolder, journal: MemoryJournal, group_id: int, rng: random.Random
     ) -> None:
-        self._folder, self._journal = folder, journal
-        self._group_id, self._rng = group_id, rng
+        self._folder = folder
+        self._journal = journal
+        self._group_id = group_id
+        self._rng = rng
 
     def newest(self) -> Snapshot | None:
         snapshot = self._folder.snapshots.get(self._group_id)
@@ -135,7 +137,9 @@ class CheckingStateMachine:
     poison_reply = "put aside"
 
     def __init__(self, run: RaftRunState, node: NodeId, group_id: int) -> None:
-        self._run, self._node, self._group_id = run, node, group_id
+        self._run = run
+        self._node = node
+        self._group_id = group_id
         self.has_started = False
         self.applied_count = 0
         self.live_commands: dict[int, tuple[int, int, bytes]] = {}
@@ -212,11 +216,14 @@ class SimulatedNode:
         send_heartbeat: Callable[[SimulatedNode, NodeId, HeartbeatPayload], None],
         guard: type[SafetyGuard],
     ) -> None:
-        self.node, self.folder = node, folder
-        self._run, self._send_heartbeat = run, send_heartbeat
+        self.node = node
+        self.folder = folder
+        self._run = run
+        self._send_heartbeat = send_heartbeat
         self.is_alive = True
         self.is_slow = False
-        self.desired_members, self.placement = desired, placement
+        self.desired_members = desired
+        self.placement = placement
         self.disk = node, folder.incarnation
         self.journal = MemoryJournal(folder.changes)
         self.groups: list[Group] = []
@@ -290,7 +297,8 @@ class SimulatedNode:
         self, desired: dict[NodeId, int], placement: dict[int, frozenset[NodeId]]
     ) -> None:
         """Update this node's view of the cluster's members and the placement."""
-        self.desired_members, self.placement = desired, placement
+        self.desired_members = desired
+        self.placement = placement
         for group in self.groups:
             group.unquiesce()
 
@@ -350,7 +358,8 @@ class SimulatedNode:
             self._run.call_later(self._run.rng.choice(delays), self._on_synced)
 
     def _process_group(self, group_id: int) -> None:
-        group, queue = self.groups[group_id], self._mailboxes[group_id].queue
+        group = self.groups[group_id]
+        queue = self._mailboxes[group_id].queue
         while queue and group_id not in self._suspended_flushes:
             while queue:
                 group.receive(queue.popleft())
@@ -403,7 +412,8 @@ class SimulatedNode:
         taken = group.member.take_snapshot()
         if taken is None:
             return
-        position, state = taken[0], run_at_once(taken[1])
+        position = taken[0]
+        state = run_at_once(taken[1])
 
         def finish_saving() -> None:
             if self.is_alive and position.index in self.journal.log(group_id):

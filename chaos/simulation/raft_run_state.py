@@ -24,7 +24,8 @@ class RaftRunState:
     """
 
     def __init__(self, seed: int, groups: int) -> None:
-        self.seed, self.group_count = seed, groups
+        self.seed = seed
+        self.group_count = groups
         self.rng = random.Random(seed)
         self.now_s = 0.0
         self.counts: Counter[str] = Counter()

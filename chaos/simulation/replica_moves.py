@@ -141,16 +141,15 @@ class PlacementChecker:
                 yield replicas.groups[number]
 
     def _check_group(self, group: Group) -> None:
-        number, members = group.group_id, group.configuration
+        number = group.group_id
+        members = group.configuration
         committed = group.status().commit_index
         for node in self._world.hosts:
             if node not in members.nodes:
                 self._required_indexes[number, node] = committed
         for node in members.voters:
-            durable, needed = (
-                self._durable_indexes.get((number, node), 0),
-                self._required_indexes.get((number, node), 0),
-            )
+            durable = self._durable_indexes.get((number, node), 0)
+            needed = self._required_indexes.get((number, node), 0)
             if durable < needed:
                 text = f"node {node} votes in group {number} with {durable} of {needed} entries"
                 self.problems.setdefault(text)

@@ -40,8 +40,12 @@ class _Publisher(ConfirmTracker):
     """One connection, which publishes with confirms or in transactions, and never waits."""
 
     def __init__(self, client: SimulationClient, history: History, name: str, epoch: int) -> None:
-        self._client, self._history, self._name, self._epoch = client, history, name, epoch
-        self._numbers, self._commits = count(1), count(1)
+        self._client = client
+        self._history = history
+        self._name = name
+        self._epoch = epoch
+        self._numbers = count(1)
+        self._commits = count(1)
         self._unconfirmed: dict[int, MessageId] = {}
         self._returned: set[MessageId] = set()
         self._is_transactional = False
@@ -111,8 +115,10 @@ class RouteClients:
     ) -> None:
         self._delays_catalog = delays_catalog
         self.history = History()
-        self._clients, self._world = clients, clients.world
-        self._pause_s, self._patience_s = pause_s, patience_s
+        self._clients = clients
+        self._world = clients.world
+        self._pause_s = pause_s
+        self._patience_s = patience_s
         self._rng = clients.world.rng("route changes")
         self._publishers: dict[NodeId, _Publisher] = {}
         self._queues: list[str] = []
@@ -171,7 +177,8 @@ class RouteClients:
 
     def _delay_catalog(self) -> None:
         """Let one node hear of the next change from another follower, before it can apply it."""
-        world, now_s = self._world, trio.current_time()
+        world = self._world
+        now_s = trio.current_time()
         if not self._delays_catalog or (leader := world.leader(0)) is None:
             return
         path = world.hosts[leader].address, world.hosts[self._rng.choice(world.nodes)].address
@@ -230,13 +237,16 @@ class RouteClients:
         await self._add_to_route(f"fanout-{number}", "amq.fanout", "", self._fanout_queues)
 
     async def _add_second_queue(self, number: int) -> None:
-        exchange, bound = self._rng.choice(("amq.direct", "amq.topic")), list[str]()
+        exchange = self._rng.choice(("amq.direct", "amq.topic"))
+        bound = list[str]()
         for queue in f"first-{number}", f"second-{number}":
             await self._add_to_route(queue, exchange, str(number), bound)
 
     async def _bind_through_exchange(self, number: int) -> None:
         """Change a route at its last exchange, with a pattern, so that no name gives it away."""
-        queue, first, key = f"indirect-{number}", f"entry-{number}", f"indirect.{number}"
+        queue = f"indirect-{number}"
+        first = f"entry-{number}"
+        key = f"indirect.{number}"
         is_alternate = self._rng.random() < 0.5
         arguments: Table = {"alternate-exchange": "amq.topic"} if is_alternate else {}
         async with self._declared(queue) as client:
@@ -256,7 +266,8 @@ class RouteClients:
             await self._publish("amq.direct", key, queue)
 
     async def _bind_dead_letters(self, number: int) -> None:
-        source, target = f"expiring-{number}", f"{DEAD_LETTER_PREFIX}{number}"
+        source = f"expiring-{number}"
+        target = f"{DEAD_LETTER_PREFIX}{number}"
         by_policy = self._rng.random() < 0.3
         exchange: Table = {} if by_policy else {"x-dead-letter-exchange": "amq.direct"}
         async with self._declared(source, {"x-message-ttl": 0, **exchange}):
@@ -269,13 +280,16 @@ class RouteClients:
             await self._publish("", source, target)
 
     async def _set_policy(self, queue: str, rule: Table) -> None:
-        node, text = self._rng.choice(self._world.nodes), json.dumps(rule)
+        node = self._rng.choice(self._world.nodes)
+        text = json.dumps(rule)
         await self._world.operate(
             node, policies.set_policy, name=queue, pattern=f"^{queue}$", definition=text
         )
 
     async def _remove_policy(self, number: int) -> None:
-        world, rng, queue = self._world, self._rng, f"limited-{number}"
+        world = self._world
+        rng = self._rng
+        queue = f"limited-{number}"
         async with self._declared(queue):
             rule = rng.choice(DROPPING_POLICIES)
             if "message-ttl" in rule and number % 2:
@@ -296,7 +310,8 @@ class RouteClients:
         events = self.history.events
         owed = {one.id for one in events if isinstance(one, Publish) and queue in one.queues}
         owed &= {one.id for one in events if isinstance(one, Outcome) and one.type == "ok"}
-        may_repeat, is_read = queue.startswith(DEAD_LETTER_PREFIX), False
+        may_repeat = queue.startswith(DEAD_LETTER_PREFIX)
+        is_read = False
         while True:
             try:
                 async with self._clients.connected(self._rng.choice(self._world.nodes)) as client:
@@ -316,7 +331,8 @@ class RouteClients:
         self, client: SimulationClient, queue: str, owed: set[MessageId]
     ) -> list[MessageId]:
         """Return a queue's messages, without acknowledging them."""
-        consume, found = spec.BasicConsume(queue=queue), list[MessageId]()
+        consume = spec.BasicConsume(queue=queue)
+        found = list[MessageId]()
         await client.call(consume, spec.BasicConsumeOk, within_s=self._patience_s)
         while event := await client.next_event(
             within_s=0.3 if owed.issubset(found) else self._patience_s

@@ -257,10 +257,8 @@ def generate_plan(
             seed, horizon_s=fault_window_s, force=kinds != FAULT_KINDS
         )
     if removal is not None:
-        node_count, others = (
-            removal.node_count,
-            tuple(kind for kind in others if kind in node_removal.CONCURRENT_FAULT_KINDS),
-        )
+        node_count = removal.node_count
+        others = tuple(kind for kind in others if kind in node_removal.CONCURRENT_FAULT_KINDS)
     base_plan = SimulationPlan(
         seed=seed,
         nodes=node_count,

@@ -100,7 +100,9 @@ def run_job(job: SeedJob, run_model: Callable[[int], str] | None = None) -> Seed
     planned = job.plan
     started_s = time.process_time()
     problems: tuple[str, ...]
-    trace, simulated_s, counts = "", 0.0, Counter[str]()
+    trace = ""
+    simulated_s = 0.0
+    counts = Counter[str]()
     try:
         with _cpu_time_limit(), mutated(job.mutation):
             if job.simulator == "engines":
@@ -112,7 +114,9 @@ def run_job(job: SeedJob, run_model: Callable[[int], str] | None = None) -> Seed
             else:
                 result = simulate(planned)
                 problems = tuple(result.problems)
-                trace, simulated_s, counts = result.trace_hash, result.simulated_s, result.counts
+                trace = result.trace_hash
+                simulated_s = result.simulated_s
+                counts = result.counts
     except SimulationFailed as error:
         problems = (str(error),)
     except Exception as error:  # noqa: BLE001 - the runner reports whatever a seed ends with

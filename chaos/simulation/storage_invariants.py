@@ -68,7 +68,8 @@ class StorageInvariants:
         host = next((one for one in self._world.hosts.values() if one.process is process), None)
         if host is None or (replicas := self._world.replicas(host.node_id)) is None:
             return
-        journal, table = replicas.journal, log.table
+        journal = replicas.journal
+        table = log.table
         # A node that repairs its folder has opened the journal again.
         if log not in journal.logs or journal.durable_count < journal.appended_count:
             return

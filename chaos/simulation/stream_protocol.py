@@ -213,7 +213,8 @@ class StreamProtocolClients:
                 client, frames.Subscribe, 0, STREAM, OffsetSpec(OffsetType.FIRST), 10_000, {}
             )
             stats = await _request_ok(client, frames.StreamStats, STREAM)
-            last, bodies = int.from_bytes(stats[-8:], signed=True), list[bytes]()
+            last = int.from_bytes(stats[-8:], signed=True)
+            bodies = list[bytes]()
             while len(bodies) <= last:
                 chunk = await client.hear(Delivered)
                 self._check_chunk(chunk, len(bodies))

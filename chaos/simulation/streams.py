@@ -169,7 +169,8 @@ class StreamClients:
         """
         clients = self._clients
         rng = clients.world.rng(name)
-        session, position = 0, 0
+        session = 0
+        position = 0
         while clients.is_consuming and not clients.is_draining:
             session += 1
             reader = StreamReader(
@@ -265,7 +266,8 @@ class IdempotentPublisher(ConfirmTracker):
         The channel must have been opened with `channel_out_of_band`. Raises `ConnectionLost` or
         `ChannelClosed` if the connection or channel closes early.
         """
-        clients, rng = self._clients, self._rng
+        clients = self._clients
+        rng = self._rng
         self._channel_first_sequence = min(self._resend_buffer, default=self._last_sequence + 1)
         await client.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
         for body in list(self._resend_buffer.values()):
@@ -331,7 +333,8 @@ class StreamReader:
         Keep this session's next offset up to date in `positions`. Raises `ConnectionLost` or
         `ChannelClosed` if the session ends early.
         """
-        rng, clients = self._rng, self._clients
+        rng = self._rng
+        clients = self._clients
         prefetch = rng.choice((1, 3, 10, 50))
         ack_batch_size = min(rng.choice((1, 1, 3, prefetch)), prefetch)
         ack_delay_s = rng.choice((0.0, 0.0, 1.0, 3.0))
@@ -416,7 +419,8 @@ class StreamReader:
                 raise AssertionError(f"a reader got {event}")
 
     async def _acknowledge(self, client: SimulationClient) -> None:
-        tags, self._unacked = self._unacked, []
+        tags = self._unacked
+        self._unacked = []
         if len(tags) > 1 and self._rng.random() < 0.2:
             # Acknowledge one message out of order, and the others later.
             tag = self._rng.choice(tags)

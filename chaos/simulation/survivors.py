@@ -98,7 +98,9 @@ class SurvivorClients:
             if (replicas := self._world.replicas(node)) is None:
                 yield f"node {node} isn't running"
                 continue
-            machine, read, bodies = replicas.machines[1], replicas.groups[1].read_entry, set()
+            machine = replicas.machines[1]
+            read = replicas.groups[1].read_entry
+            bodies = set()
             assert isinstance(machine, ShardMachine)
             for queue in machine.queues.values():
                 for sequence, (index, offset, size) in queue.live_from(1):
@@ -144,7 +146,8 @@ def simulate_survivors(seed: int) -> list[str]:
 
 
 async def _run(world: SimulatedCluster) -> list[str]:
-    clients, rng = SurvivorClients(world), world.rng("survivors")
+    clients = SurvivorClients(world)
+    rng = world.rng("survivors")
     await clients.start_cluster()
     faults = generate_faults(rng, nodes=3, horizon_s=LOAD_S + 10, kinds=FAULT_KINDS)
     async with trio.open_nursery() as nursery:

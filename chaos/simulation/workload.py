@@ -235,7 +235,8 @@ class SimulatedClients:
         self, node: NodeId, queue: str, *, since_s: float, within_s: float
     ) -> None:
         """Record how long after `since_s` a new client first got a confirm from `queue`."""
-        epoch, recovery_s = 0, None
+        epoch = 0
+        recovery_s = None
         name = f"probe-{node}-{queue}"
         while recovery_s is None and trio.current_time() < since_s + within_s:
             epoch += 1
@@ -329,18 +330,22 @@ class SimulatedClients:
         self, client: SimulationClient, client_name: str, rng: Random, name: str
     ) -> None:
         kind = rng.choice(("declare", "delete", "look", "look"))
-        began, result, is_known = trio.current_time(), "unknown", False
+        began = trio.current_time()
+        result = "unknown"
+        is_known = False
         try:
             if kind == "delete":
                 await client.call(spec.QueueDelete(queue=name), spec.QueueDeleteOk)
             else:
                 method = spec.QueueDeclare(queue=name, passive=kind == "look", durable=True)
                 await client.call(method, spec.QueueDeclareOk)
-            result, is_known = "ok", True
+            result = "ok"
+            is_known = True
         except ChannelClosed as refused:
             if refused.code != spec.NOT_FOUND:
                 raise
-            result, is_known = "missing", True
+            result = "missing"
+            is_known = True
         finally:
             ended = trio.current_time() if is_known else float("inf")
             self.history.add(Operation(began, ended, client_name, kind, name, result))
@@ -433,7 +438,8 @@ class Consumer:
 
         Raises `ConnectionLost` or `ChannelClosed` if the session ends early.
         """
-        rng, clients = self._rng, self._clients
+        rng = self._rng
+        clients = self._clients
         prefetch = rng.choice((1, 5, 20, 50))
         ack_batch_size = rng.choice((1, 1, 3, prefetch))
         until_s = trio.current_time() + rng.uniform(0.5, 6.0)
@@ -481,7 +487,8 @@ class Consumer:
 
     async def _settle_deliveries(self, client: SimulationClient) -> None:
         is_requeue = not self._clients.is_draining and self._rng.random() < 0.03
-        tags, self._unacked = self._unacked, []
+        tags = self._unacked
+        self._unacked = []
         if self._rng.random() < 0.1:
             # Settle one message out of order, and the others later.
             tag = self._rng.choice(tags)

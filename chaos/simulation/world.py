@@ -606,7 +606,8 @@ def run_simulated_cluster(
     print_trace: Callable[[str], None] | None = None,
 ) -> tuple[T, Tracer]:
     """Run `main` with a new simulated cluster. Return its result and the trace of all events."""
-    trace, crashes = Tracer(print_trace), list[str]()
+    trace = Tracer(print_trace)
+    crashes = list[str]()
     time = VirtualTime()
 
     async def start(folder: Path) -> T:
@@ -654,14 +655,17 @@ def _capture_logs(
     print_trace: Callable[[str], None] | None, exceptions: list[str]
 ) -> Iterator[None]:
     """Collect logged exceptions, and pass the nodes' log lines to `print_trace`, if any."""
-    root, handler = logging.getLogger(), _CallbackLogHandler(print_trace, exceptions)
+    root = logging.getLogger()
+    handler = _CallbackLogHandler(print_trace, exceptions)
     handler.addFilter(_LogContextFilter())
     handler.setFormatter(
         logging.Formatter(
             "{now_s:.6f} {process_name} {levelname} {message} {extra_text}", style="{"
         )
     )
-    level, disabled, handlers = root.level, root.manager.disable, root.handlers
+    level = root.level
+    disabled = root.manager.disable
+    handlers = root.handlers
     root.handlers = [handler]
     root.setLevel(logging.INFO)
     logging.disable(logging.WARNING if print_trace is None else logging.NOTSET)  # for speed
@@ -678,7 +682,8 @@ class _CallbackLogHandler(logging.Handler):
 
     def __init__(self, print_trace: Callable[[str], None] | None, exceptions: list[str]) -> None:
         super().__init__()
-        self._print_trace, self._exceptions = print_trace, exceptions
+        self._print_trace = print_trace
+        self._exceptions = exceptions
 
     def emit(self, record: logging.LogRecord) -> None:
         process = CURRENT_PROCESS.get(None)
@@ -691,7 +696,8 @@ class _CallbackLogHandler(logging.Handler):
 @contextmanager
 def _deterministic(seed: int) -> Iterator[None]:
     """Seed trio's scheduler and disable the garbage collector, to make the run repeatable."""
-    is_deterministic, is_collecting = trio_run._ALLOW_DETERMINISTIC_SCHEDULING, gc.isenabled()  # noqa: SLF001
+    is_deterministic = trio_run._ALLOW_DETERMINISTIC_SCHEDULING  # noqa: SLF001
+    is_collecting = gc.isenabled()
     trio_run._ALLOW_DETERMINISTIC_SCHEDULING = True  # type: ignore[misc]  # noqa: SLF001
     trio_run._r.seed(seed)  # noqa: SLF001
     gc.disable()

@@ -109,7 +109,8 @@ class Applications:
         """Run sessions that overlap, so that going back to its node makes nobody wait."""
         clients = self._clients
         sessions: list[Session] = []
-        started_after, numbers = None, count(1)
+        started_after = None
+        numbers = count(1)
         async with trio.open_nursery() as nursery:
             while is_wanted():
                 if sessions and sessions[-1].is_ready.is_set():
@@ -117,7 +118,8 @@ class Applications:
                         sessions.pop(0).stop()
                 history = clients.recoveries_by_node[index], clients.cluster.urls
                 if history != started_after or sessions[-1].has_ended:
-                    started_after, urls = history, history[1]
+                    started_after = history
+                    urls = history[1]
                     sessions.append(Session(name, next(numbers), urls[index:] + urls[:index]))
                     nursery.start_soon(self._run_session, sessions[-1], run)
                 await trio.sleep(POLL_INTERVAL_S)
@@ -141,7 +143,8 @@ class Applications:
         session.has_ended = True
 
     async def _produce(self, session: Session) -> None:
-        clients, rng = self._clients, self._clients.rng(f"{session.name}.{session.number}")
+        clients = self._clients
+        rng = self._clients.rng(f"{session.name}.{session.number}")
         queues = clients.application_queues
 
         def on_settled(body: bytes, error: Exception | None) -> None:
@@ -167,7 +170,8 @@ class Applications:
                 await publisher.send(body, "", headers={ORDER_HEADER: order_key(id_)})
 
     async def _consume(self, session: Session) -> None:
-        clients, queue = self._clients, session.name
+        clients = self._clients
+        queue = session.name
         async with (
             connect(session.urls, name=session.name) as connection,
             connection.channel() as channel,
@@ -181,7 +185,8 @@ class Applications:
                     message = await anext(deliveries)
                 if message is not None:
                     name = f"{queue}.{session.number}+{connection.statistics().recoveries}"
-                    id_, tag = parse_body(clients.run_id, queue, message.body), next(tags)
+                    id_ = parse_body(clients.run_id, queue, message.body)
+                    tag = next(tags)
                     now = clients.now()
                     clients.history.add(Deliver(now, queue, name, message.redelivered, id_, tag))
                     clients.history.add(Settle(now, queue, name, tag, "ack"))
@@ -207,12 +212,14 @@ class Applications:
             worker.stop()
 
     async def _call(self, session: Session) -> None:
-        clients, app = self._clients, self._make_app(session)
+        clients = self._clients
+        app = self._make_app(session)
         rng = clients.rng(f"{session.name}.{session.number}")
         async with app.open(), trio.open_nursery() as nursery:
             session.is_ready.set()
             while not session.is_over.is_set():
-                number, began = next(self._call_numbers), clients.now()
+                number = next(self._call_numbers)
+                began = clients.now()
                 worker = f"worker-{rng.randrange(clients.node_count) + 1}"
                 call = app.tasks["double"].s(number).set(queue=worker, countdown=COUNTDOWN_S)
                 try:
@@ -223,11 +230,13 @@ class Applications:
                 await trio.sleep(rng.expovariate(CALLS_PER_S * self._share))
 
     async def _await_result(self, result: Awaitable[int], number: int, worker: str) -> None:
-        clients, value = self._clients, None
+        clients = self._clients
+        value = None
         accepted = clients.now()
         with trio.move_on_after(RESULT_TIMEOUT_S) as limit:
             value = await result
         until = float("inf") if limit.cancelled_caught else clients.now()
         clients.history.add(Called(accepted, until, is_right=value == 2 * number))
-        due, started = accepted + COUNTDOWN_S, self._start_times.pop(number, clients.now())
+        due = accepted + COUNTDOWN_S
+        started = self._start_times.pop(number, clients.now())
         clients.history.add(Waited(due, max(started, due), worker))

@@ -84,7 +84,8 @@ class _PublisherSession:
         self._last_sequence = 0
 
     async def run(self, channel: Channel, routes: tuple[Route, ...]) -> None:
-        clients, rng = self._clients, self._rng
+        clients = self._clients
+        rng = self._rng
         exchanges = {route.exchange for route in routes}
         publishers = {
             exchange: channel.publisher(
@@ -218,9 +219,11 @@ class _ConsumerSession:
         )
 
     async def _settle_deliveries(self) -> None:
-        clients, rng = self._clients, self._rng
+        clients = self._clients
+        rng = self._rng
         is_requeue = not clients.is_draining and rng.random() < REQUEUE_PROBABILITY
-        taken, self._unsettled = self._unsettled, []
+        taken = self._unsettled
+        self._unsettled = []
         if rng.random() < 0.1:
             # Settle one message out of order, and the others later.
             rng.shuffle(taken)

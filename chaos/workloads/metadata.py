@@ -69,15 +69,19 @@ async def _run_random_operation(
 ) -> bool:
     """Run and record one random operation. Return False if the queue was missing."""
     kind = rng.choice(("declare", "delete", "look", "look"))
-    began, result, is_known = clients.now(), "unknown", False
+    began = clients.now()
+    result = "unknown"
+    is_known = False
     try:
         if kind == "delete":
             await channel.delete_queue(target)
         else:
             await channel.declare_queue(target, passive=kind == "look")
-        result, is_known = "ok", True
+        result = "ok"
+        is_known = True
     except NotFound:
-        result, is_known = "missing", True
+        result = "missing"
+        is_known = True
     finally:
         ended = clients.now() if is_known else float("inf")
         clients.history.add(Operation(began, ended, client_name, kind, target, result))

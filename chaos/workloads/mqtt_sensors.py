@@ -165,7 +165,8 @@ class _Sensor(_MqttConnection):
         self._client.on_publish = self._on_publish
 
     def _run_session(self) -> None:
-        clients, rng = self._clients, self._rng
+        clients = self._clients
+        rng = self._rng
         number = 0
         while self._pause_and_check(
             lambda: clients.is_publishing, lambda: rng.expovariate(MESSAGES_PER_S)

@@ -124,7 +124,9 @@ class _Publisher(_TimedConnection):
         Close the connection once its lifetime is over and all messages are confirmed, or if
         confirms time out.
         """
-        channel, clients, rng = self._channel, self._clients, self._rng
+        channel = self._channel
+        clients = self._clients
+        rng = self._rng
         if channel is None or not channel.is_open:
             return
         now = clients.now()
@@ -203,7 +205,8 @@ class _Consumer(_TimedConnection):
         self._ack_batch_size = 1 if clients.is_draining else rng.choice((1, 3, self._prefetch))
         self._unsettled: list[int] = []
         if is_staying:
-            self._until_s, self._ack_batch_size = clients.now() + STAYING_SESSION_S, 1
+            self._until_s = clients.now() + STAYING_SESSION_S
+            self._ack_batch_size = 1
 
     def _start_work(self, channel: Channel) -> None:
         channel.basic_qos(prefetch_count=self._prefetch)
@@ -216,7 +219,8 @@ class _Consumer(_TimedConnection):
 
         Close the connection once its lifetime is over.
         """
-        clients, channel = self._clients, self._channel
+        clients = self._clients
+        channel = self._channel
         if channel is None or not channel.is_open:
             return
         if self._unsettled:
@@ -260,9 +264,11 @@ class _Consumer(_TimedConnection):
             self._settle_deliveries(channel)
 
     def _settle_deliveries(self, channel: Channel) -> None:
-        clients, rng = self._clients, self._rng
+        clients = self._clients
+        rng = self._rng
         is_requeue = not clients.is_draining and rng.random() < REQUEUE_PROBABILITY
-        tags, self._unsettled = self._unsettled, []
+        tags = self._unsettled
+        self._unsettled = []
         for tag in tags:
             kind = "requeue" if is_requeue else "ack"
             clients.history.add(Settle(clients.now(), self._queue, self._session, tag, kind))

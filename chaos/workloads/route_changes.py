@@ -33,7 +33,9 @@ async def change_routes_forever(clients: ClientContext) -> None:
 
 class _Round:
     def __init__(self, clients: ClientContext, key: str) -> None:
-        self._clients, self._key, self._rng = clients, key, clients.rng(key)
+        self._clients = clients
+        self._key = key
+        self._rng = clients.rng(key)
         self._queues = f"{key}-first", f"{key}-second"
         self._events: list[Event] = []
 
@@ -65,7 +67,8 @@ class _Round:
                         )
 
     async def _publish(self, channel: Channel, id_: MessageId) -> None:
-        now, body = self._clients.now, json.dumps(id_).encode()
+        now = self._clients.now
+        body = json.dumps(id_).encode()
         self._events.append(Publish(now(), id_, self._queues[: id_.number]))
         with suppress(ClientError):
             try:
@@ -90,7 +93,8 @@ class _Round:
                         while message := await channel.get(queue):
                             id_ = MessageId(*json.loads(message.body))
                             owed.discard(id_)
-                            now, session = self._clients.now(), f"{queue}.{attempt}"
+                            now = self._clients.now()
+                            session = f"{queue}.{attempt}"
                             self._events.append(
                                 Deliver(now, queue, session, message.redelivered, id_, 0)
                             )

@@ -11,8 +11,10 @@ from leveret.actors import EagerTask, Latch, TimerWheel, current_turn, require_t
 
 class Owner:
     def __init__(self, nursery: trio.Nursery) -> None:
-        self.nursery, self.timers = nursery, TimerWheel()
-        self.task_count, self.seen = 0, []
+        self.nursery = nursery
+        self.timers = TimerWheel()
+        self.task_count = 0
+        self.seen = []
         nursery.start_soon(self.timers.run)
 
     def start(self, coroutine) -> EagerTask:

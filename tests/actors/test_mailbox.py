@@ -93,7 +93,8 @@ async def enter(ref: Ref[int], entered: list[int], number: int) -> None:
 
 
 async def test_edges_wait_above_the_high_mark_and_go_on_at_half_of_it() -> None:
-    gate, entered = trio.Semaphore(0), list[int]()
+    gate = trio.Semaphore(0)
+    entered = list[int]()
     ledger = Ledger(gate)
     async with supervise() as supervisor, trio.open_nursery() as edges:
         ref = supervisor.spawn(lambda: ledger, "ledger", high_watermark=400)
@@ -115,7 +116,8 @@ async def test_edges_wait_above_the_high_mark_and_go_on_at_half_of_it() -> None:
 
 
 async def test_room_is_made_only_when_the_batch_is_flushed() -> None:
-    gate, entered = trio.Semaphore(0), list[int]()
+    gate = trio.Semaphore(0)
+    entered = list[int]()
     async with supervise() as supervisor, trio.open_nursery() as edges:
         ref = supervisor.spawn(lambda: Ledger(gate), "ledger", high_watermark=2)
         for message in range(3):
@@ -130,7 +132,8 @@ async def test_room_is_made_only_when_the_batch_is_flushed() -> None:
 
 
 async def test_closing_lets_waiting_edges_go() -> None:
-    gate, entered = trio.Semaphore(0), list[int]()
+    gate = trio.Semaphore(0)
+    entered = list[int]()
     async with supervise() as supervisor, trio.open_nursery() as edges:
         ref = supervisor.spawn(lambda: Ledger(gate), "ledger", high_watermark=1)
         for message in range(2):

@@ -150,7 +150,8 @@ async def test_an_idle_wheel_never_wakes(autojump_clock: MockClock) -> None:
 
 
 async def test_timers_set_before_the_wheel_runs_are_told(autojump_clock: MockClock) -> None:
-    timers, clocked = TimerWheel(), Clocked()
+    timers = TimerWheel()
+    clocked = Clocked()
     async with supervise() as supervisor, trio.open_nursery() as nursery:
         timers.send_after(1, supervisor.spawn(lambda: clocked, "clocked"), "a")
         await trio.sleep(5)

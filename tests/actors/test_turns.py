@@ -18,7 +18,9 @@ class Hop(Actor[int]):
     """Notes what it receives, and passes it on when it flushes."""
 
     def __init__(self, name: str, lines: list[str], after: Ref[int] | None = None) -> None:
-        self.name, self.lines, self.after = name, lines, after
+        self.name = name
+        self.lines = lines
+        self.after = after
         self.passing: list[int] = []
 
     def receive(self, message: int) -> None:
@@ -26,7 +28,8 @@ class Hop(Actor[int]):
         self.passing.append(message)
 
     def flush(self) -> Coroutine[None, None, None] | None:
-        passing, self.passing = self.passing, []
+        passing = self.passing
+        self.passing = []
         for message in passing:
             if self.after is not None:
                 self.after.tell(message)
@@ -148,7 +151,8 @@ async def test_actors_that_tell_each_other_for_ever_do_not_hold_the_loop() -> No
     async with supervise() as supervisor:
         first = supervisor.spawn(lambda: one, "a")
         second = supervisor.spawn(lambda: two, "b")
-        one, two = Hop("a", lines, second), Hop("b", lines, first)
+        one = Hop("a", lines, second)
+        two = Hop("b", lines, first)
         await wait_all_tasks_blocked()
         with current_turn():
             first.tell(1)

@@ -221,7 +221,8 @@ def test_an_empty_property_is_not_an_absent_one() -> None:
 
 def test_headers_can_be_read_first_and_last() -> None:
     header = Properties(type="t", headers={"a": 1}, priority=3).encode(0)
-    first, last = Properties.decode(header), Properties.decode(header)
+    first = Properties.decode(header)
+    last = Properties.decode(header)
 
     assert ({"a": 1}, "t") == (first.headers, first.type)
     assert ("t", {"a": 1}) == (last.type, last.headers)
@@ -369,7 +370,8 @@ def test_pamqp_reads_and_writes_the_same_octets(name: str) -> None:
 
 
 def test_arguments_default_to_an_empty_table_of_their_own() -> None:
-    one, other = spec.QueueDeclare(), spec.QueueDeclare()
+    one = spec.QueueDeclare()
+    other = spec.QueueDeclare()
 
     one.arguments["x"] = 1
 

@@ -224,7 +224,8 @@ def test_more_routes_than_are_remembered_are_still_read() -> None:
 
 
 def test_the_two_roles_shake_hands() -> None:
-    server, client = ServerConnection(), ClientConnection()
+    server = ServerConnection()
+    client = ClientConnection()
     assert [] == server.receive_data(client.begin())
 
     start = spec.ConnectionStart(server_properties=SERVER_PROPERTIES)
@@ -343,8 +344,10 @@ def test_after_the_peers_close_nothing_else_is_heard() -> None:
 
 
 def test_closes_of_a_connection_may_cross() -> None:
-    server, client = server_with_channel(), client_with_channel()
-    ours, theirs = server.send_method(0, _CLOSE_ALL), client.send_method(0, _CLOSE_ALL)
+    server = server_with_channel()
+    client = client_with_channel()
+    ours = server.send_method(0, _CLOSE_ALL)
+    theirs = client.send_method(0, _CLOSE_ALL)
 
     client.receive_data(ours)
     server.receive_data(theirs)
@@ -477,7 +480,8 @@ def test_a_large_body_is_copied_once_on_its_way_in_and_never_on_its_way_out() ->
     body = bytes(range(256)) * 16384
     octets = client_with_channel().send_content(1, spec.BasicPublish(), header(len(body)), body)
     reads = [octets[at : at + 65536] for at in range(0, len(octets), 65536)]
-    server, out = server_with_channel(), []
+    server = server_with_channel()
+    out = []
 
     tracemalloc.start()
     try:
@@ -507,12 +511,14 @@ def test_a_small_part_of_a_body_does_not_keep_a_large_read_in_memory() -> None:
 def test_a_body_in_several_frames_gives_the_same_events_however_it_is_cut(
     cuts: list[int], damaged_at: int | None
 ) -> None:
-    client, body = client_with_channel(frame_max=4096), bytes(range(250)) * 25
+    client = client_with_channel(frame_max=4096)
+    body = bytes(range(250)) * 25
     octets = bytearray(client.send_content(1, spec.BasicPublish(), header(len(body)), body) * 2)
     if damaged_at is not None:
         ends = [at for at in range(len(octets) - 1) if octets[at : at + 2] == b"\xce\3"]
         octets[ends[damaged_at % len(ends)] + damaged_at % 8] ^= 1
-    whole, cut = server_with_channel(frame_max=4096), server_with_channel(frame_max=4096)
+    whole = server_with_channel(frame_max=4096)
+    cut = server_with_channel(frame_max=4096)
 
     pieces = [bytes(octets[start:stop]) for start, stop in pairwise([0, *sorted(cuts), None])]
     events = [event for piece in pieces for event in cut.receive_data(piece)]

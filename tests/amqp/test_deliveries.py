@@ -63,7 +63,8 @@ def test_deliveries_cut_anywhere_say_what_they_say_frame_by_frame(
         delivered(tag, body, key=key, frame_max=frame_max)
         for tag, (body, key) in enumerate(messages, 1)
     )
-    fast, slow = client_with_channel(delivery_type=Parcel), client_with_channel()
+    fast = client_with_channel(delivery_type=Parcel)
+    slow = client_with_channel()
     events: list[object] = []
     at = 0
     for cut in [*cuts, len(stream)]:

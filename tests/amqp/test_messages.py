@@ -152,7 +152,8 @@ def test_both_summarize_records_alike(parts, markers) -> None:
 
 
 def test_every_reference_is_counted() -> None:
-    route, head = b"\0\1k", Properties().encode(1)
+    route = b"\0\1k"
+    head = Properties().encode(1)
     record = encode_record(route, head, b"x")
     data = b"".join([_message(_publish(route, 3), Properties(), b"x"), frame(1, 1, _ack(1, 1))])
     delivery = _message(_deliver(b"\1c", 1, 1, route), Properties(), b"x")

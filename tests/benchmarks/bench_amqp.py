@@ -86,7 +86,8 @@ def bench_publish(size: int, label: str, *, distinct: bool = False) -> None:
         )
         for i in range(count)
     ]
-    server, stream = running_server(), b"".join(messages)
+    server = running_server()
+    stream = b"".join(messages)
     chunks = [stream[at : at + CHUNK] for at in range(0, len(stream), CHUNK)]
 
     def receive() -> None:

@@ -87,7 +87,8 @@ SETTLE_S = 12.0
 def declare_many(urls: list[str], count: int, pids: list[int]) -> str:
     """Declare `count` replicated queues, and say how fast that was and what it cost."""
     clients = [Client(urls[number % len(urls)]) for number in range(DECLARERS)]
-    before, began = cpu_seconds(pids), time.monotonic()
+    before = cpu_seconds(pids)
+    began = time.monotonic()
     names = iter(range(count))
 
     def declare_next(client: Client) -> bool:
@@ -106,10 +107,12 @@ def declare_many(urls: list[str], count: int, pids: list[int]) -> str:
             waiting[one].expect(spec.QueueDeclareOk)
             if not declare_next(waiting[one]):
                 del waiting[one]
-    took, cpu = time.monotonic() - began, cpu_seconds(pids) - before
+    took = time.monotonic() - began
+    cpu = cpu_seconds(pids) - before
     for client in clients:
         client.socket.close()
-    rate, cpu_ms = count / took, cpu / count * 1e3
+    rate = count / took
+    cpu_ms = cpu / count * 1e3
     return f"{count} queues in {took:.1f} s: {rate:.0f} a second, {cpu_ms:.1f} ms of CPU each"
 
 
@@ -195,7 +198,8 @@ def compare(loads: Sequence[Load], options: argparse.Namespace) -> list[Row]:
 
     A round has all loads, so that a slow minute of the machine spoils only one round of a load.
     """
-    began, done = time.monotonic(), 0
+    began = time.monotonic()
+    done = 0
     rows = [Row(load, {}) for load in loads]
     for count in sorted({load.nodes for load in loads}):
         with running(count, options) as clusters:

@@ -17,7 +17,9 @@ from tests.support.image import DEPLOY, LEVERET, environment_of_image
 
 
 def test_pods_join_and_leave_with_the_number_of_replicas(tmp_path: Path) -> None:
-    peers, ports, token = nodes.free_ports(2), nodes.free_ports(2), secrets.token_hex(32)
+    peers = nodes.free_ports(2)
+    ports = nodes.free_ports(2)
+    token = secrets.token_hex(32)
     (tmp_path / "token").write_text("of the service account")
     shutil.copy(certifi.where(), tmp_path / "ca.crt")
     scale = tmp_path / "scale.json"  # a fake reply from Kubernetes

@@ -45,7 +45,8 @@ class Clock:
     """Wall and CPU time of the part that is measured."""
 
     def __init__(self) -> None:
-        self.wall, self.cpu = time.perf_counter(), time.process_time()
+        self.wall = time.perf_counter()
+        self.cpu = time.process_time()
 
     def stop(self) -> tuple[float, float]:
         return time.perf_counter() - self.wall, time.process_time() - self.cpu
@@ -106,7 +107,8 @@ def leveret_consume_in_tasks(url: str, count: int) -> Result:
     """On asyncio, with `Consumer`, which starts a task for each message."""
 
     async def main() -> Result:
-        left, done = count, asyncio.Event()
+        left = count
+        done = asyncio.Event()
 
         async def handle(*_: object) -> None:
             nonlocal left

@@ -102,12 +102,14 @@ async def measure(targets: list[Group], window: int, seconds: float) -> str:
 
         group.submit(COMMAND, done)
 
-    cpu, began = time.process_time(), time.perf_counter()
+    cpu = time.process_time()
+    began = time.perf_counter()
     for number in range(window):
         submit(targets[number % len(targets)])
     await trio.sleep(seconds)
     is_live = False
-    took, cpu = time.perf_counter() - began, time.process_time() - cpu
+    took = time.perf_counter() - began
+    cpu = time.process_time() - cpu
     count = len(latencies)
     await trio.sleep(0.5)
     median = statistics.median(latencies) * 1e3

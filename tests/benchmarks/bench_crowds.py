@@ -49,10 +49,13 @@ class Bench:
     """A node, and a bystander who measures what the node does to others."""
 
     def __init__(self, folder: Path, section: str, *, is_tls: bool) -> None:
-        self.port, self.pauses = nodes.free_port(), folder / "pauses"
-        settings, self.tls = ["limits.connections=20000"], None
+        self.port = nodes.free_port()
+        self.pauses = folder / "pauses"
+        settings = ["limits.connections=20000"]
+        self.tls = None
         if is_tls:
-            authority, self.tls = trustme.CA(), ssl.create_default_context()
+            authority = trustme.CA()
+            self.tls = ssl.create_default_context()
             authority.configure_trust(self.tls)
             pem = folder / "node.pem"
             authority.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(pem)
@@ -106,7 +109,8 @@ class Bench:
 
     @contextmanager
     def watching(self, title: str) -> Iterator[None]:
-        waits_s, is_done = [0.0], threading.Event()
+        waits_s = [0.0]
+        is_done = threading.Event()
 
         def publish() -> None:
             while not is_done.wait(0.05):
@@ -114,7 +118,8 @@ class Bench:
                 self.channel.basic_publish("", "bystander", b"x")
                 waits_s.append(self.cpu_s() - before_s)
 
-        known, before_s = len(self.pauses.read_text().split()), self.cpu_s()
+        known = len(self.pauses.read_text().split())
+        before_s = self.cpu_s()
         (bystander := threading.Thread(target=publish, daemon=True)).start()
         yield
         self.wait_until_calm()
@@ -128,12 +133,14 @@ class Bench:
         )
 
     def run(self, kind: str, count: int) -> None:
-        before_kib, clients = self.memory_kib(), []
+        before_kib = self.memory_kib()
+        clients = []
         with self.watching("arrive"):
             size = GROUP_SIZE if self.tls is None else TLS_GROUP_SIZE
             for first in range(0, count, size):
                 clients += self.connect(kind, range(first, min(first + size, count)))
-        memory_kib, before_s = (self.memory_kib() - before_kib) / count, self.cpu_s()
+        memory_kib = (self.memory_kib() - before_kib) / count
+        before_s = self.cpu_s()
         time.sleep(IDLE_S)
         share = (self.cpu_s() - before_s) / IDLE_S
         print(f"  idle: {memory_kib:.1f} KiB each, {share:.1%} of a core in all", flush=True)

@@ -112,7 +112,8 @@ class Attacker:
                     self._active_s = trio.current_time()
 
         answer = b""
-        port, data = self._ports.get(step.port, self._ports["http"]), step.data
+        port = self._ports.get(step.port, self._ports["http"])
+        data = step.data
         async with await trio.open_tcp_stream("127.0.0.1", port) as stream:
             if step.port not in self._ports:
                 await send(
@@ -137,7 +138,8 @@ class Attacker:
 
 async def attack_for(given: argparse.Namespace, ports: dict[str, int]) -> list[tuple[float, str]]:
     """Return when each attack began, with its name."""
-    attacker, began = Attacker(ports, given.copies), []
+    attacker = Attacker(ports, given.copies)
+    began = []
     end_s = time.monotonic() + given.seconds
     for seed in itertools.count(given.seed):
         attacks = [*protocol_attacks(seed), *route_attacks(seed)]

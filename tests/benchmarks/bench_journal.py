@@ -78,7 +78,8 @@ async def syncs(folder: Path, syncer: Syncer, *, busy: bool) -> tuple[float, flo
     async with trio.open_nursery() as nursery:
         if busy:
             nursery.start_soon(spin)
-        start, start_cpu = time.perf_counter(), cpu_s()
+        start = time.perf_counter()
+        start_cpu = cpu_s()
         while time.perf_counter() - start < SYNCS_FOR_S:
             before = time.perf_counter()
             if file.size + APPEND_BYTES > SEGMENT_BYTES:
@@ -86,7 +87,8 @@ async def syncs(folder: Path, syncer: Syncer, *, busy: bool) -> tuple[float, flo
             file.write([bytes(APPEND_BYTES)])
             await file.sync()
             taken.append(time.perf_counter() - before)
-        wall, cpu = time.perf_counter() - start, cpu_s() - start_cpu
+        wall = time.perf_counter() - start
+        cpu = cpu_s() - start_cpu
         nursery.cancel_scope.cancel()
     file.close()
     disk.remove("segments/bench")
@@ -109,14 +111,16 @@ async def appends(disk: RealDisk, *, size: int, count: int, gather: int) -> tupl
     command = bytes(size)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(journal.run)
-        start, start_cpu = time.perf_counter(), cpu_s()
+        start = time.perf_counter()
+        start_cpu = cpu_s()
         first = log.last_index + 1
         for index in range(first, first + count):
             log.append(command, index, 1)
             if index % gather == 0:
                 await journal.wait_durable(journal.appended_count - gather)
         await journal.wait_durable(journal.appended_count)
-        wall, cpu = time.perf_counter() - start, cpu_s() - start_cpu
+        wall = time.perf_counter() - start
+        cpu = cpu_s() - start_cpu
         nursery.cancel_scope.cancel()
     journal.close()
     return count * size / wall / 1e6, turns / wall, cpu / count * 1e6

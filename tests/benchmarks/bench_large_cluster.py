@@ -40,10 +40,18 @@ from tests.protocols.mqtt import talk as mqtt
 from tests.support import crowds, nodes
 from tests.support.wire import BODY, HEADER, METHOD, frame
 
-QUEUES, CONNECTIONS, MESSAGES = 50_000, 10_000, 5_000_000
-RESULTS, RUNS, SESSIONS = 20_000, 4_000, 4_000
-SHARDS, BODY_BYTES, WINDOW = 8, 100, 1_000
-CONFIRM_MAX_S, WATCH_S, WEEK_MS = 3.0, 10, 7 * 86_400_000
+QUEUES = 50_000
+CONNECTIONS = 10_000
+MESSAGES = 5_000_000
+RESULTS = 20_000
+RUNS = 4_000
+SESSIONS = 4_000
+SHARDS = 8
+BODY_BYTES = 100
+WINDOW = 1_000
+CONFIRM_MAX_S = 3.0
+WATCH_S = 10
+WEEK_MS = 7 * 86_400_000
 BACKLOGS = {
     "plain": (0.4, {}, lambda _: {}),
     "stream": (0.2, {"x-queue-type": "stream"}, lambda _: {}),
@@ -81,7 +89,8 @@ class Client:
     def __init__(self, port: int) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), 120)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._file, self._sent_count = self.socket.makefile("rb", 1024), 0
+        self._file = self.socket.makefile("rb", 1024)
+        self._sent_count = 0
 
     def read_method(self) -> bytes:
         """Return the next method, except for deliveries."""
@@ -125,8 +134,10 @@ def portions(numbers: range, size: int = 100) -> Iterator[range]:
 class Bystander(threading.Thread):
     def __init__(self, port: int, queue: str) -> None:
         super().__init__(daemon=True)
-        (self._client,), self._message = log_in([port]), message(queue)
-        self._slowest_s, self._sent_s = 0.0, float("inf")
+        (self._client,) = log_in([port])
+        self._message = message(queue)
+        self._slowest_s = 0.0
+        self._sent_s = float("inf")
         self.is_done = threading.Event()
         self.start()
 
@@ -139,7 +150,8 @@ class Bystander(threading.Thread):
 
     def take_slowest_s(self) -> float:
         """Return the longest wait since the last call, including one that hasn't ended."""
-        slowest_s, self._slowest_s = self._slowest_s, 0.0
+        slowest_s = self._slowest_s
+        self._slowest_s = 0.0
         return max(slowest_s, time.monotonic() - self._sent_s)
 
 
@@ -177,7 +189,8 @@ class Bench:
 
     @contextmanager
     def adding(self, kind: str, count: int) -> Iterator[range]:
-        before, started_s = [node.rss_bytes() for node in self.nodes], time.monotonic()
+        before = [node.rss_bytes() for node in self.nodes]
+        started_s = time.monotonic()
         yield range(count)
         self.wait_until_calm()
         each = [(n.rss_bytes() - was) // count for n, was in zip(self.nodes, before, strict=True)]
@@ -221,7 +234,9 @@ class Bench:
     @contextmanager
     def watching(self, title: str, verdicts: list[bool], *, lost_node: int = 0) -> Iterator[None]:
         stall = r"duration_ms=(\d+) (.*)"
-        terms, stalls, started_s = self.terms(), self.logged(stall), time.monotonic()
+        terms = self.terms()
+        stalls = self.logged(stall)
+        started_s = time.monotonic()
         leaders = {group: leader for group, _, leader in terms}
         needed = [group for group, leader in leaders.items() if leader == lost_node]
         yield
@@ -293,7 +308,8 @@ class Bench:
     def run(self) -> bool:
         self.start()
         self.fill()
-        queues, verdicts = [f"bystander{shard}" for shard in range(SHARDS)], []
+        queues = [f"bystander{shard}" for shard in range(SHARDS)]
+        verdicts = []
         self.bystanders = [Bystander(port, queue) for port in self.ports[:2] for queue in queues]
         with self.watching("node 3 is lost, and its clients have moved", verdicts, lost_node=3):
             self.nodes[2].kill()

@@ -99,7 +99,8 @@ def measure(name: str, queues: int, port: int, session: int) -> None:
             caller.call("GET", path)
             times_ms.append((time.perf_counter() - began_s) * 1e3)
         times_ms.sort()
-        p50, p99 = times_ms[calls // 2], times_ms[calls * 99 // 100]
+        p50 = times_ms[calls // 2]
+        p99 = times_ms[calls * 99 // 100]
         cost_ms = (cpu_s(session) - before_s) / calls * 1e3
         print(f"| {name} | {queues:,} | `{path}` | {p50:.0f} / {p99:.0f} | {cost_ms:.1f} |")
 

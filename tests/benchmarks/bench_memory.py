@@ -133,9 +133,11 @@ def main() -> int:
                 wire.socket.close()
             node.restart()
 
-            began_s, before = time.monotonic(), node.rss_bytes()
+            began_s = time.monotonic()
+            before = node.rss_bytes()
             publish_all(node, count)
-            took_s, after = time.monotonic() - began_s, node.rss_bytes()
+            took_s = time.monotonic() - began_s
+            after = node.rss_bytes()
             # The cache of bodies is bounded, and part of the node, not of the messages.
             report(f"{count} messages of 1 KiB", f"{after / MIB:.1f} MiB")
             report("  published and confirmed", f"{count / took_s:.0f} /s")

@@ -53,7 +53,8 @@ async def work(url: str, queue: str, waits: list[float]) -> None:
 
 def told(waits: list[float]) -> str:
     ordered = sorted(waits)
-    middle, last = ordered[len(ordered) // 2], ordered[-1]
+    middle = ordered[len(ordered) // 2]
+    last = ordered[-1]
     return f"{len(waits):,} confirms, median {middle * 1000:.0f} ms, longest {last:.2f} s"
 
 
@@ -76,7 +77,8 @@ async def measure(cluster: list[LeveretProcess], newcomer: LeveretProcess, messa
         print("before:", told(waits), flush=True)
         waits.clear()
 
-        began, before = time.monotonic(), [cpu_s(member.pid) for member in cluster]
+        began = time.monotonic()
+        before = [cpu_s(member.pid) for member in cluster]
         newcomer.launch()
         await trio.to_thread.run_sync(newcomer.wait_ready)
         print(f"the new node serves after {time.monotonic() - began:.1f} s", flush=True)
@@ -108,7 +110,8 @@ def main() -> None:
         cluster = members(folder)
         arguments = cluster[0].arguments
         peer = arguments[arguments.index("--cluster") + 1].split(",")[0].partition("@")[2]
-        port, data = free_port(), folder / "node-4"
+        port = free_port()
+        data = folder / "node-4"
         newcomer = LeveretProcess(
             [
                 *("node", "--join", peer, "--token-file", str(folder / "token")),

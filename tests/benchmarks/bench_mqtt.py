@@ -30,10 +30,15 @@ from tests.protocols.mqtt.talk import encode
 from tests.support import nodes
 
 TICKS = os.sysconf("SC_CLK_TCK")
-BODY, TOPIC, WINDOW, TOGETHER = bytes(200), "bench/t", 1000, 50
+BODY = bytes(200)
+TOPIC = "bench/t"
+WINDOW = 1000
+TOGETHER = 50
 IDLE = 1000
 SIZE = {qos: len(encode(Publish(TOPIC, BODY, qos, packet_id=qos))) for qos in (0, 1)}
-CONNACK, ACK, ID_AT = 4, 4, 3 + 2 + len(TOPIC)
+CONNACK = 4
+ACK = 4
+ID_AT = 3 + 2 + len(TOPIC)
 
 
 class Client:
@@ -60,7 +65,8 @@ class Client:
 
     def take(self, count: int, qos: int) -> None:
         """Read so many messages, and acknowledge them."""
-        size, rest = SIZE[qos], b""
+        size = SIZE[qos]
+        rest = b""
         while count:
             octets = rest + self.socket.recv(1 << 18)
             whole = len(octets) // size
@@ -92,14 +98,16 @@ def memory_kib(pid: int) -> int:
 
 
 def measure(name: str, port: int, pid: int, qos: int, count: int) -> None:
-    subscriber, publisher = Client(port, "subscriber"), Client(port, "publisher")
+    subscriber = Client(port, "subscriber")
+    publisher = Client(port, "publisher")
     subscriber.subscribe(TOPIC, qos)
     window = threading.Semaphore(WINDOW)
     taking = threading.Thread(target=subscriber.take, args=(count, qos))
     taking.start()
     if qos:
         threading.Thread(target=publisher.free, args=(window, count)).start()
-    began_s, used_s = time.monotonic(), cpu_s(pid)
+    began_s = time.monotonic()
+    used_s = cpu_s(pid)
     for first in range(0, count, TOGETHER):
         packets = []
         for number in range(first, first + TOGETHER):
@@ -108,7 +116,8 @@ def measure(name: str, port: int, pid: int, qos: int, count: int) -> None:
             packets.append(encode(Publish(TOPIC, BODY, qos, packet_id=number % 65_535 + 1)))
         publisher.socket.sendall(b"".join(packets))
     taking.join()
-    took_s, used_s = time.monotonic() - began_s, cpu_s(pid) - used_s
+    took_s = time.monotonic() - began_s
+    used_s = cpu_s(pid) - used_s
     print(f"{name}, QoS {qos}: {count / took_s:,.0f} a second, {used_s / count * 1e6:.0f} µs CPU")
 
 
@@ -121,7 +130,8 @@ def measure_idle(name: str, port: int, pid: int) -> None:
         client.subscribe(f"idle/{number}", 0)
     time.sleep(2)
     subscribed = memory_kib(pid)
-    each, more = (connected - before) / IDLE, (subscribed - before) / IDLE
+    each = (connected - before) / IDLE
+    more = (subscribed - before) / IDLE
     print(f"{name}, idle: {each:.0f} KiB a client, {more:.0f} KiB with a subscription")
     for client in clients:
         client.socket.close()

@@ -45,7 +45,8 @@ ARGUMENTS = {
 }
 Contender = tuple[str, str]
 """A broker, and a key of `ARGUMENTS`."""
-OURS, THEIRS = (LEVERET, "classic"), (RABBITMQ, "classic")
+OURS = (LEVERET, "classic")
+THEIRS = (RABBITMQ, "classic")
 RATIOS = {
     "÷ classic": (OURS, THEIRS),
     "With `written`, ÷ classic": ((LEVERET, "written"), THEIRS),
@@ -114,7 +115,8 @@ def parse_options() -> argparse.Namespace:
 
 
 def main() -> None:
-    options, cluster_options = parse_options(), bench_brokers.parse_options([])
+    options = parse_options()
+    cluster_options = bench_brokers.parse_options([])
     cluster_options.brokers = [LEVERET, RABBITMQ]
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # to stop the brokers, and unmount
     rates: Rates = {}

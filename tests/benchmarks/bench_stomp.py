@@ -24,7 +24,9 @@ from tests.client.brokers import RabbitMq, is_rabbitmq_installed
 from tests.protocols.stomp.talk import frame
 from tests.support import nodes
 
-BODY, WINDOW, TOGETHER = b"x" * 200, 1000, 50
+BODY = b"x" * 200
+WINDOW = 1000
+TOGETHER = 50
 END = b"\0\n"
 
 
@@ -68,7 +70,8 @@ class Client:
 
 
 def measure(name: str, port: int, pid: int, count: int, *, is_safe: bool) -> None:
-    subscriber, publisher = Client(port), Client(port)
+    subscriber = Client(port)
+    publisher = Client(port)
     destination = "/queue/bench" if is_safe else "/topic/bench"
     ack = "client-individual" if is_safe else "auto"
     subscriber.say(frame("SUBSCRIBE", destination=destination, id=1, ack=ack, receipt=1))
@@ -79,7 +82,8 @@ def measure(name: str, port: int, pid: int, count: int, *, is_safe: bool) -> Non
     if is_safe:
         threading.Thread(target=publisher.free, args=(window, count)).start()
     headers = {"destination": destination, "content_type": "text/plain", "hare": "brown"}
-    began_s, used_s = time.monotonic(), cpu_s(pid)
+    began_s = time.monotonic()
+    used_s = cpu_s(pid)
     for first in range(0, count, TOGETHER):
         frames = []
         for number in range(first, first + TOGETHER):
@@ -89,7 +93,8 @@ def measure(name: str, port: int, pid: int, count: int, *, is_safe: bool) -> Non
             frames.append(frame("SEND", BODY, **headers, content_length=len(BODY)))
         publisher.say(b"".join(frames))
     taking.join()
-    took_s, used_s = time.monotonic() - began_s, cpu_s(pid) - used_s
+    took_s = time.monotonic() - began_s
+    used_s = cpu_s(pid) - used_s
     kind = "receipts and ACKs" if is_safe else "neither"
     print(f"{name}, {kind}: {count / took_s:,.0f} a second, {used_s / count * 1e6:.0f} µs CPU")
 

@@ -94,7 +94,9 @@ class Client:
             self._start = self._end = 0
         elif self._start + size > 2 << 20 and self._end - self._start < size:
             rest = bytes(self._buffer[self._start : self._end])
-            self._buffer[: len(rest)], self._start, self._end = rest, 0, len(rest)
+            self._buffer[: len(rest)] = rest
+            self._start = 0
+            self._end = len(rest)
         while self._end - self._start < size:
             count = self.socket.recv_into(self._buffer[self._end :])
             assert count, "the broker has hung up"
@@ -117,10 +119,16 @@ class Client:
 
     def ports_of(self, stream: str) -> list[int]:
         """Return the ports of the leader and of the other replicas."""
-        fields, ports = self.ask(frames.Metadata(1, [stream])), {}
+        fields = self.ask(frames.Metadata(1, [stream]))
+        ports = {}
         for _ in fields.items():
-            reference, _, ports[reference] = fields.number(2), fields.text(), fields.number(4)
-        _, _, code, leader = fields.items(), fields.text(), fields.number(2), fields.number(2)
+            reference = fields.number(2)
+            _ = fields.text()
+            ports[reference] = fields.number(4)
+        _ = fields.items()
+        _ = fields.text()
+        code = fields.number(2)
+        leader = fields.number(2)
         others = [fields.number(2) for _ in fields.items()]
         return [ports[one] for one in (leader, *others)] if code == 1 else []
 

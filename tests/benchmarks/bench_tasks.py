@@ -140,7 +140,9 @@ for line in sys.stdin:
     print(json.dumps([time.perf_counter() - begun, sorted(times)]), flush=True)
 """
 
-LEVERET, AS_CELERY, CELERY = "leveret", "as_celery", "celery"
+LEVERET = "leveret"
+AS_CELERY = "as_celery"
+CELERY = "celery"
 WORKERS = {
     LEVERET: ["leveret.cli.main", "worker", "-A", "bench_app", "-l", "warning", "-c", "2"],
     AS_CELERY: ["leveret.cli.main", "worker", "-A", "bench_app", "-l", "warning", "-c", "2"],
@@ -297,10 +299,12 @@ def compare_mixed(
     names: list[str], brokers: dict[str, Broker | None], folder: Path, long_s: float, rounds: int
 ) -> None:
     """Print how long each contender's three workers take for short and long tasks."""
-    long_ms, ideal_s = round(long_s * 1000), 18 * long_s / 6
+    long_ms = round(long_s * 1000)
+    ideal_s = 18 * long_s / 6
     for name in names:
         side, kind, backend = CONTENDERS[name]
-        broker, store = brokers[kind], brokers.get(backend, Broker(backend, 0))
+        broker = brokers[kind]
+        store = brokers.get(backend, Broker(backend, 0))
         if broker is None or store is None:
             continue
         with running(side, folder, broker.url, store.url, 3) as (caller, worker, _):
@@ -325,7 +329,8 @@ def main() -> None:
     parser.add_argument("--only", choices=CONTENDERS, action="append")
     parser.add_argument("--mixed", type=float, nargs="?", const=4.0, metavar="SECONDS")
     options = parser.parse_args()
-    many, one = ("many", options.count), ("one", options.count // 10)
+    many = ("many", options.count)
+    one = ("one", options.count // 10)
     runs = [many, ("without", options.count), *[one] * TURNS, ("chords", options.count // 20)]
     if options.turns:
         runs = [many, one] * options.turns
@@ -348,7 +353,8 @@ def main() -> None:
                 measures = {}
                 for name in names:
                     side, kind, backend = CONTENDERS[name]
-                    broker, store = brokers[kind], brokers.get(backend, Broker(backend, 0))
+                    broker = brokers[kind]
+                    store = brokers.get(backend, Broker(backend, 0))
                     if broker is not None and store is not None:
                         caller, worker, start_s = started.enter_context(
                             running(side, folder, broker.url, store.url)

@@ -50,7 +50,8 @@ def main() -> None:
 
 
 def _timed(work: Callable[[], object]) -> tuple[float, float]:
-    elapsed_s, cpu_s = time.perf_counter(), time.process_time()
+    elapsed_s = time.perf_counter()
+    cpu_s = time.process_time()
     work()
     return time.perf_counter() - elapsed_s, time.process_time() - cpu_s
 

@@ -69,7 +69,8 @@ async def move(url: str, queue: str, messages: list[Properties], window: int) ->
 
 
 async def costs(cluster: list[LeveretProcess], count: int, rounds: int) -> None:
-    url, folder = cluster[0].urls[0], cluster[0].data
+    url = cluster[0].urls[0]
+    folder = cluster[0].data
     async with connect(url) as connection, connection.channel() as channel:
         for number, percent in enumerate(CASES.values()):
             await channel.declare_queue(f"q{number}", durable=True)
@@ -84,7 +85,8 @@ async def costs(cluster: list[LeveretProcess], count: int, rounds: int) -> None:
         for _ in range(rounds):
             for number, case in enumerate(CASES):
                 messages = [properties_of(case) for _ in range(count)]
-                began, before = time.monotonic(), sum(cpu_s(one.pid) for one in cluster)
+                began = time.monotonic()
+                before = sum(cpu_s(one.pid) for one in cluster)
                 await move(url, f"q{number}", messages, window)
                 used_s = sum(cpu_s(one.pid) for one in cluster) - before
                 taken[case].append((count / (time.monotonic() - began), used_s / count * 1e6))
@@ -112,13 +114,18 @@ async def search(broker: LeveretProcess, count: int) -> None:
                 properties = Properties(headers={"tenant": f"t{n}"}, delivery_mode=2)
                 await publisher.send(body % (n, n, b"x" * 120), properties=properties)
         for criteria in SEARCHES:
-            began, waits, matched, where, is_done = time.monotonic(), [], 0, {}, False
+            began = time.monotonic()
+            waits = []
+            matched = 0
+            where = {}
+            is_done = False
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(probe, channel, waits)
                 while not is_done:
                     asked = {"vhost": "/", "queue": "full", **criteria, **where}
                     found = await call_node(broker.data, "search_messages", SearchResult, **asked)
-                    where, is_done = {"after": found.after, "until": found.until}, found.is_done
+                    where = {"after": found.after, "until": found.until}
+                    is_done = found.is_done
                     matched += found.matched
                 nursery.cancel_scope.cancel()
             print(

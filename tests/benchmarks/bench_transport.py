@@ -54,7 +54,8 @@ def make(node: int, members: dict[NodeId, Address], tls: TlsFiles | None) -> Pee
 
 
 async def measure(tls: tuple[TlsFiles | None, TlsFiles | None]) -> None:
-    one, two = NodeId(1), NodeId(2)
+    one = NodeId(1)
+    two = NodeId(2)
     got = 0
     arrived = trio.Event()
 
@@ -73,14 +74,18 @@ async def measure(tls: tuple[TlsFiles | None, TlsFiles | None]) -> None:
         await nursery.start(second.run)
         await up.wait()
         for name, payload, count, burst in CASES:
-            got, wanted = 0, 0
-            wall, cpu = time.perf_counter(), time.process_time()
+            got = 0
+            wanted = 0
+            wall = time.perf_counter()
+            cpu = time.process_time()
             for _ in range(count // burst):
-                arrived, wanted = trio.Event(), wanted + burst
+                arrived = trio.Event()
+                wanted = wanted + burst
                 for _ in range(burst):
                     second.send(one, "raft.1", payload)
                 await arrived.wait()
-            wall, cpu = time.perf_counter() - wall, time.process_time() - cpu
+            wall = time.perf_counter() - wall
+            cpu = time.process_time() - cpu
             size = 65536 if payload is LARGE else 30
             print(
                 f"{'TLS' if tls[0] else 'plain':6}{name:11} bursts of {burst:4}: "
@@ -93,7 +98,8 @@ async def measure(tls: tuple[TlsFiles | None, TlsFiles | None]) -> None:
 def main() -> None:
     trio.run(measure, (None, None))
     with tempfile.TemporaryDirectory() as name:
-        now, folder = datetime.now(UTC), Path(name)
+        now = datetime.now(UTC)
+        folder = Path(name)
         authority = CertificateAuthority.create("bench", now=now)
         files = [authority.issue(NodeId(n), folder / str(n), now=now) for n in (1, 2)]
         trio.run(measure, (files[0], files[1]))

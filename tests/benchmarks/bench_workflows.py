@@ -187,7 +187,9 @@ def start_dbos(stack: ExitStack, folder: Path, packages: str) -> Engine | None:
     if not initdb or subprocess.run(probe, env=environment, capture_output=True).returncode:  # noqa: PLW1510
         print("DBOS or PostgreSQL is not installed, so only Leveret is measured.")
         return None
-    data, port, user = folder / "postgres", nodes.free_port(), None
+    data = folder / "postgres"
+    port = nodes.free_port()
+    user = None
     data.mkdir()
     if os.geteuid() == 0:  # PostgreSQL refuses to run as root
         user = "nobody"
@@ -245,7 +247,8 @@ def table_of(found: dict[tuple[int, int], dict[str, list[tuple[float, float]]]])
     titles = product(next(iter(found.values())), ("steps per second", "CPU per step (ms)"))
     lines = [table_head("Runs at a time", "Steps per run", *map(": ".join, titles), "Rate ÷ DBOS")]
     for (runs, steps), engines in found.items():
-        cells, rates = [runs, f"{steps:,}"], {}
+        cells = [runs, f"{steps:,}"]
+        rates = {}
         for name, rounds in engines.items():
             rates[name], cpu_ms = zip(*rounds, strict=True)
             cells += rate_with_spread(rates[name]), f"{statistics.median(cpu_ms):.1f}"
@@ -259,7 +262,8 @@ def replay(folder: Path, options: argparse.Namespace) -> None:
         run = count.delay(options.steps, waits=True)
         while fill(run._history_queue)[1] or fill(run._history_queue)[0] < options.steps:
             time.sleep(0.5)
-        times, before_s = [], cpu_s(worker)
+        times = []
+        before_s = cpu_s(worker)
         for _ in range(options.rounds):
             began = time.perf_counter()
             assert run.status() == "RUNNING"
@@ -308,14 +312,17 @@ def sleeping(folder: Path, options: argparse.Namespace) -> None:
     port = nodes.free_port()
     with leveret(folder, f"management.listen=127.0.0.1:{port}") as (node, worker):
         show("without runs")
-        began, node_s, worker_s = time.perf_counter(), cpu_s(node.pid), cpu_s(worker)
+        began = time.perf_counter()
+        node_s = cpu_s(node.pid)
+        worker_s = cpu_s(worker)
         with ThreadPoolExecutor(8) as pool:
             for _ in pool.map(lambda number: sleeper.start(number, number).id, range(options.runs)):
                 pass
         while fill(wakeup_queue_name(sleeper.name))[0]:
             time.sleep(0.5)
         print(f"start {options.runs:,} runs until all sleep: {time.perf_counter() - began:.0f} s")
-        node_s, worker_s = cpu_s(node.pid) - node_s, cpu_s(worker) - worker_s
+        node_s = cpu_s(node.pid) - node_s
+        worker_s = cpu_s(worker) - worker_s
         print(
             f"CPU per run: node {1000 * node_s / options.runs:.1f} ms, "
             f"worker {1000 * worker_s / options.runs:.1f} ms"

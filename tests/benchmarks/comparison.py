@@ -14,7 +14,9 @@ from typing import NamedTuple, TypeVar
 T = TypeVar("T")
 
 ROOT = Path(__file__).parents[2]
-LEVERET, RABBITMQ, NATS = "Leveret", "RabbitMQ", "NATS"
+LEVERET = "Leveret"
+RABBITMQ = "RabbitMQ"
+NATS = "NATS"
 HEADING = "## Messages a second"
 LEGEND = """\
 | Load | What the clients do |
@@ -148,7 +150,8 @@ def table_of(rows: Sequence[Row]) -> str:
     head += ["Confirm ms: p50 / p99", "Delivery ms: p50 / p99", "Spread"]
     lines = [table_head(*head)]
     for row in rows:
-        load, figures = row.load, row.figures
+        load = row.load
+        figures = row.figures
         name = f" {load.name}"
         for broker, one in figures.items():
             rates = [measured.consumed for measured in row.rounds[broker]]
@@ -165,7 +168,8 @@ def table_of(rows: Sequence[Row]) -> str:
             name = ""
             if broker == LEVERET or LEVERET not in figures:
                 continue
-            ours, theirs = figures[LEVERET], one
+            ours = figures[LEVERET]
+            theirs = one
             cells = [
                 _part(ours.rate, theirs.rate) if load.window else "",
                 _part(ours.consumed, theirs.consumed),

@@ -23,7 +23,8 @@ class NatsClient:
     """A blocking connection that subscribes to one subject."""
 
     def __init__(self, url: str, subject: str, timeout_s: float = SILENCE_S) -> None:
-        parts, self._subject = urlsplit(url), subject
+        parts = urlsplit(url)
+        self._subject = subject
         self.socket = socket.create_connection((parts.hostname, parts.port), timeout_s)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.version = json.loads(self._read_line(b"INFO ")[5:])["version"]

@@ -27,7 +27,9 @@ class Client:
     """A connection with one channel, and a new queue."""
 
     def __init__(self, url: str, arguments: dict[str, str]) -> None:
-        self.url, self.arguments, self.queue = url, arguments, uuid.uuid4().hex
+        self.url = url
+        self.arguments = arguments
+        self.queue = uuid.uuid4().hex
         self.channel = pika.BlockingConnection(pika.URLParameters(url)).channel()
         self.declare()
 
@@ -66,7 +68,9 @@ def _publish_steadily(url: str, arguments: dict[str, str], started: Event, stop:
 
 
 def _drain_beside_a_publisher(client: Client) -> Steps:
-    tags, started, stop = client.consume_backlog(), multiprocessing.Event(), multiprocessing.Event()
+    tags = client.consume_backlog()
+    started = multiprocessing.Event()
+    stop = multiprocessing.Event()
     neighbour = multiprocessing.Process(
         target=_publish_steadily, args=(client.url, client.arguments, started, stop), daemon=True
     )
@@ -90,7 +94,8 @@ def _consume_and_publish(client: Client) -> Steps:
 
 
 def _request_and_reply(client: Client) -> Steps:
-    channel, replies = client.channel, []
+    channel = client.channel
+    replies = []
     reply_queue = channel.queue_declare("", exclusive=True).method.queue
 
     def answer(_: object, method, properties: pika.BasicProperties, body: bytes) -> None:
@@ -131,7 +136,8 @@ def measure_program(
         for _ in range(WARM_UP_STEPS):
             step()
         cpu_before_s = cpu_seconds(pids)
-        began_s, count = time.monotonic(), 0
+        began_s = time.monotonic()
+        count = 0
         while time.monotonic() < began_s + seconds and count < BACKLOG - WARM_UP_STEPS:
             step()
             count += 1

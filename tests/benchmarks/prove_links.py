@@ -38,7 +38,9 @@ class Broker:
     """A cluster or RabbitMQ, and the proxies in front of its AMQP ports."""
 
     def __init__(self, urls: list[str], apis: list[int], nodes: list[LeveretProcess]) -> None:
-        self.urls, self.apis, self.nodes = urls, apis, nodes
+        self.urls = urls
+        self.apis = apis
+        self.nodes = nodes
         self.rabbitmq: RabbitMq | None = None
         self.proxy_uris: list[str] = []
         self.connections: set[trio.CancelScope] = set()
@@ -112,7 +114,8 @@ def define_link(kind: str, name: str, source: Broker, destination: Broker) -> tu
 async def prove(case: str, brokers: dict[str, Broker], count: int) -> bool:
     kind, _, ends = case.partition(":")
     source, destination = (brokers[one] for one in ends.split("-"))
-    name, random = case.replace(":", "-"), Random(case)
+    name = case.replace(":", "-")
+    random = Random(case)
     async with connect(source.urls) as sender, connect(destination.urls) as receiver:
         for connection in (sender, receiver):
             async with connection.channel() as channel:
@@ -178,7 +181,8 @@ async def prove(case: str, brokers: dict[str, Broker], count: int) -> bool:
             if len(distinct) < count:
                 nursery.cancel_scope.cancel()
     await trio.to_thread.run_sync(owner.call, "DELETE", path)
-    lost, twice = count - len(distinct), Counter(arrived.values()).total() - len(distinct)
+    lost = count - len(distinct)
+    twice = Counter(arrived.values()).total() - len(distinct)
     print(
         f"{case:14} lost {lost}, duplicates {twice}, {took_s if arrived else 0:.0f} s", flush=True
     )
@@ -187,7 +191,8 @@ async def prove(case: str, brokers: dict[str, Broker], count: int) -> bool:
 
 def start_cluster(folder: Path, stack: ExitStack) -> Broker:
     folder.mkdir()
-    nodes, apis = members(folder), [free_port() for _ in range(3)]
+    nodes = members(folder)
+    apis = [free_port() for _ in range(3)]
     for node, api in zip(nodes, apis, strict=True):
         node.arguments += ["--set", f"management.listen=127.0.0.1:{api}"]
         node.launch()

@@ -18,7 +18,8 @@ REPLY_QUEUE = "amq.rabbitmq.reply-to"
 
 
 def _declare_and_publish(channel: BlockingChannel, load: Load) -> Callable[[], object]:
-    body, properties = bytes(load.size), pika.BasicProperties(delivery_mode=2)
+    body = bytes(load.size)
+    properties = pika.BasicProperties(delivery_mode=2)
     channel.confirm_delivery()
 
     def request() -> None:
@@ -35,7 +36,9 @@ def _get(channel: BlockingChannel, load: Load) -> Callable[[], object]:
 
 
 def _request_and_reply(channel: BlockingChannel, load: Load) -> Callable[[], object]:
-    body, properties, replies = bytes(load.size), pika.BasicProperties(reply_to=REPLY_QUEUE), []
+    body = bytes(load.size)
+    properties = pika.BasicProperties(reply_to=REPLY_QUEUE)
+    replies = []
     channel.queue_declare(QUEUE, exclusive=True)
     channel.basic_consume(
         QUEUE, lambda _, __, asked, body: channel.basic_publish("", asked.reply_to, body), True
@@ -72,14 +75,17 @@ def measure_requests(
                 request = _REQUESTS[load.request](channel, load)
                 request()
                 time.sleep(PAUSE_S)
-                broker_s, client_s = broker_s - cpu_seconds(pids), client_s - time.process_time()
+                broker_s = broker_s - cpu_seconds(pids)
+                client_s = client_s - time.process_time()
                 end_s = time.monotonic() + seconds / len(urls)
                 while (started_s := time.monotonic()) < end_s:
                     request()
                     durations_ms.append((time.monotonic() - started_s) * 1e3)
-                broker_s, client_s = broker_s + cpu_seconds(pids), client_s + time.process_time()
+                broker_s = broker_s + cpu_seconds(pids)
+                client_s = client_s + time.process_time()
                 channel.queue_delete(QUEUE)
-    count, latency_ms = len(durations_ms), quantiles(durations_ms)
+    count = len(durations_ms)
+    latency_ms = quantiles(durations_ms)
     return Measured(
         rate=count / seconds,
         consumed=count / seconds,

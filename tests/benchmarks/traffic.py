@@ -113,7 +113,8 @@ class Client:
         self.expect(answer)
 
     def receive(self) -> list[Event]:
-        events, self.events = self.events, []
+        events = self.events
+        self.events = []
         while not events:
             data = self.socket.recv(1 << 18)
             if not data:
@@ -173,7 +174,8 @@ def _declare(admins: Sequence[Client], load: Load, *, quorum: bool) -> list[str]
     )
     numbers = range(TOPIC_BINDINGS if load.exchange == "topic" else len(queues))
     for number in numbers:
-        queue, pattern = queues[number % len(queues)], f"orders.{number}.*"
+        queue = queues[number % len(queues)]
+        pattern = f"orders.{number}.*"
         admin.call(
             spec.QueueBind(queue=queue, exchange=EXCHANGE, routing_key=pattern), spec.QueueBindOk
         )
@@ -196,7 +198,8 @@ def _open_publisher(urls: Sequence[str], load: Load, number: int) -> Client:
 def _open_consumer(urls: Sequence[str], load: Load, number: int) -> Client:
     """Start a consumer. If its queue has only one publisher, they use different nodes."""
     others = max(len(urls) - 1, 1)
-    publisher, turn = number % load.publishers, number // load.publishers
+    publisher = number % load.publishers
+    turn = number // load.publishers
     client = Client(urls[(publisher - 1 - turn % others) % len(urls)])
     client.call(spec.BasicQos(prefetch_count=load.prefetch), spec.BasicQosOk)
     queue = _queue_names(load)[number % load.queues]
@@ -287,9 +290,11 @@ def run_traffic(
     )
     time.sleep(PAUSE_S)
     with observer:
-        broker_s, client_s = -cpu_seconds(pids), -time.process_time()
+        broker_s = -cpu_seconds(pids)
+        client_s = -time.process_time()
         problem = traffic.run(ctypes.byref(plan))
-        broker_s, client_s = broker_s + cpu_seconds(pids), client_s + time.process_time()
+        broker_s = broker_s + cpu_seconds(pids)
+        client_s = client_s + time.process_time()
     for one in sockets:
         one.close()
     if problem:

@@ -37,7 +37,8 @@ class Alone:
     lapses = LapseCounter()
     sync_barrier = SyncBarrier()
     lapse_barrier = None
-    clock_corrections, dates = ClockCorrections(), LogDates()
+    clock_corrections = ClockCorrections()
+    dates = LogDates()
 
     def __init__(self, clock_ms: int) -> None:
         self.machine = ShardMachine()

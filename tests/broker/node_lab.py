@@ -124,11 +124,15 @@ class Group:
         self._role.append(listener)
 
     def lose_leader(self) -> None:
-        self.leader, self.is_leader, self.is_held = None, False, True
+        self.leader = None
+        self.is_leader = False
+        self.is_held = True
         self._tell_role()
 
     def find_leader(self, node: int = 1) -> None:
-        self.leader, self.is_leader, self.is_held = node, node == 1, False
+        self.leader = node
+        self.is_leader = node == 1
+        self.is_held = False
         self.term += 1
         self._tell_role()
         self._work.set()
@@ -151,7 +155,8 @@ class Group:
             self._work = trio.Event()
             if self.is_held:
                 continue
-            pending, self._pending = self._pending, []
+            pending = self._pending
+            self._pending = []
             done: list[tuple[Callable[[object], None], object]] = []
             for command, then in pending:
                 self.entries.append(command)
@@ -222,7 +227,8 @@ class Client:
     async def hears(self) -> list[Event]:
         """Return what came since the last time, when nothing moves any more."""
         await wait_all_tasks_blocked()
-        octets, self.frames = bytes(self.frames), bytearray()
+        octets = bytes(self.frames)
+        self.frames = bytearray()
         return self.own.receive_data(octets)
 
     async def hears_methods(self) -> list[Method]:
@@ -257,10 +263,12 @@ class Lab:
     def __init__(self, nursery: trio.Nursery, supervisor: Supervisor) -> None:
         self.nursery = nursery
         self.supervisor = supervisor
-        machine, shard_machine = CatalogMachine(), ShardMachine()
+        machine = CatalogMachine()
+        shard_machine = ShardMachine()
         self.catalog_machine = machine
         self.shard_machine = shard_machine
-        self.catalog_group, self.shard_group = Group(machine), Group(shard_machine)
+        self.catalog_group = Group(machine)
+        self.shard_group = Group(shard_machine)
         self.links = Links()
         self.catalog = Catalog(self.catalog_group, machine, self.links)
         self.spawner = Spawner(supervisor)
@@ -320,7 +328,8 @@ class Lab:
     async def connect(self, *, heartbeat_s: int = 0, flow: FlowControl | None = None) -> Client:
         """Return a client with channel 1 open."""
         self._number += 1
-        protocol, flow = ServerConnection(), flow or FlowControl()
+        protocol = ServerConnection()
+        flow = flow or FlowControl()
         session = Session(
             number=self._number,
             name=f"client {self._number}",

@@ -138,7 +138,8 @@ class Node:
     lapses = LapseCounter()
     sync_barrier = SyncBarrier()
     lapse_barrier = None
-    clock_corrections, dates = ClockCorrections(), LogDates()
+    clock_corrections = ClockCorrections()
+    dates = LogDates()
 
     outdated_features: frozenset[int] = frozenset()
 
@@ -551,7 +552,8 @@ class Cluster:
         assert result is not None
         if type(result).__name__ == "Error":
             return
-        got, client.consumer.pending_get = result.unwrap(), None
+        got = result.unwrap()
+        client.consumer.pending_get = None
         if got is not None and not client.is_gone:
             self.saw(client, got.sequence, bytes(got.record), redelivered=got.redelivered)
 

@@ -32,7 +32,8 @@ class Node:
     """A node of three."""
 
     def __init__(self) -> None:
-        self.progress, self.links = Progress(), Links()
+        self.progress = Progress()
+        self.links = Links()
         self.links.up_nodes = {2, 3}
         self.everywhere = ApplyTracker(self.progress, self.links)
         self.was_heard = 0
@@ -42,7 +43,8 @@ class Node:
         self.was_heard += 1
 
     def asked(self) -> list[tuple[int, object]]:
-        sent, self.links.sent = self.links.sent, []
+        sent = self.links.sent
+        self.links.sent = []
         return sorted(sent)
 
 
@@ -89,7 +91,8 @@ async def test_a_node_answers_when_it_has_applied_as_much_and_once() -> None:
 
 
 async def test_a_node_whose_link_breaks_is_waited_for_until_its_lease_ends() -> None:
-    node, revocations = Node(), []
+    node = Node()
+    revocations = []
     node.links.routing_leases.revoke = lambda *call: revocations.append(call)
     node.progress.apply(7)
     async with trio.open_nursery() as nursery:

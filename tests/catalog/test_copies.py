@@ -97,7 +97,9 @@ def test_a_copy_stays_with_a_node_that_is_away_until_somebody_can_take_it() -> N
 
 @pytest.mark.parametrize("count", [3, 4, 5, 7])
 def test_a_replacement_takes_the_replicas_of_the_lost_node_and_no_others(count: int) -> None:
-    nodes, lost, new = set(range(1, count + 1)), 2, count + 1
+    nodes = set(range(1, count + 1))
+    lost = 2
+    new = count + 1
     before = place_replicas(dict.fromkeys(range(1, 17), (1, 2, 3)), nodes, 3)
 
     joined = place_replicas(before, {*nodes, new}, 3, down_nodes={lost}, full_nodes={lost})

@@ -326,7 +326,8 @@ def run(machine: CatalogMachine, history: Sequence[c.AnyCommand]) -> None:
 @given(HISTORIES)
 @settings(max_examples=300)
 def test_the_machine_holds_what_a_naive_model_holds(history: list[c.AnyCommand]) -> None:
-    machine, naive = CatalogMachine(), Naive()
+    machine = CatalogMachine()
+    naive = Naive()
     run(machine, FOUND)
 
     for command in history:
@@ -354,7 +355,8 @@ def test_the_machine_holds_what_a_naive_model_holds(history: list[c.AnyCommand])
 def test_every_index_of_the_model_agrees_with_its_tables(history: list[c.AnyCommand]) -> None:
     machine = CatalogMachine()
     run(machine, [*FOUND, *history])
-    model, state = machine.model, machine.model.dump()
+    model = machine.model
+    state = machine.model.dump()
 
     for queue in state.queues:
         assert model.queue(queue.vhost, queue.name) is queue
@@ -419,7 +421,9 @@ def test_a_sorted_list_that_nobody_reads_is_dropped() -> None:
 def test_a_restored_machine_goes_on_as_the_original_would(
     before: list[c.AnyCommand], after: list[c.AnyCommand]
 ) -> None:
-    original, replica, restored = CatalogMachine(), CatalogMachine(), CatalogMachine()
+    original = CatalogMachine()
+    replica = CatalogMachine()
+    restored = CatalogMachine()
     run(original, [*FOUND, *before])
     run(replica, [*FOUND, *before])
     restored.restore(original.snapshot())

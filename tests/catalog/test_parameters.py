@@ -23,7 +23,8 @@ def machine() -> CatalogMachine:
 
 
 def test_a_parameter_is_set_changed_and_cleared_and_each_is_told(machine: CatalogMachine) -> None:
-    first, second = Parameter("/", "k", "p", b"1"), Parameter("/", "k", "p", b"2")
+    first = Parameter("/", "k", "p", b"1")
+    second = Parameter("/", "k", "p", b"2")
 
     assert c.CommandResult("created", first) == apply(machine, c.SetParameter("/", "k", "p", b"1"))
     assert c.CommandResult("exists", first) == apply(machine, c.SetParameter("/", "k", "p", b"1"))

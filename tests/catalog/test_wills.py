@@ -6,8 +6,10 @@ from leveret.catalog import commands as c
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.wills import ConnectionId
 
-A, B = ("v", "a"), ("v", "b")
-OLD, NEW = ConnectionId(1, 1, 1), ConnectionId(1, 1, 2)
+A = ("v", "a")
+B = ("v", "b")
+OLD = ConnectionId(1, 1, 1)
+NEW = ConnectionId(1, 1, 2)
 
 
 def outcomes(machine: CatalogMachine, *commands: c.AnyCommand) -> list[str]:
@@ -43,7 +45,8 @@ def test_a_due_will_stays_until_it_is_published() -> None:
 
 
 def test_a_snapshot_keeps_the_wills_and_the_order_of_their_numbers() -> None:
-    machine, restored = with_one_will(), CatalogMachine()
+    machine = with_one_will()
+    restored = CatalogMachine()
     outcomes(machine, c.PutWill(B, NEW, 5, b"x", None), c.TriggerWill(B, NEW))
     outcomes(machine, c.TriggerWill(A, OLD))
 

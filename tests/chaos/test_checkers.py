@@ -97,7 +97,8 @@ def test_a_planted_mistake_is_found(word: str, events: list[Event]) -> None:
 
 
 def test_order_is_not_promised_between_two_consumers_of_a_queue() -> None:
-    one, other = delivered(SECOND, 0.5), delivered(FIRST, 0.6)
+    one = delivered(SECOND, 0.5)
+    other = delivered(FIRST, 0.6)
     events: list[Event] = [
         *(Publish(0.1, id_, ("q1",)) for id_ in (FIRST, SECOND)),
         replace(one, queue="q1", session="c.1"),
@@ -108,7 +109,8 @@ def test_order_is_not_promised_between_two_consumers_of_a_queue() -> None:
 
 
 def test_an_unmarked_delivery_may_be_late_on_its_way_to_another_client() -> None:
-    marked, late = delivered(FIRST, 0.5, redelivered=True), delivered(FIRST, 0.6)
+    marked = delivered(FIRST, 0.5, redelivered=True)
+    late = delivered(FIRST, 0.6)
     events: list[Event] = [Publish(0.1, FIRST, ("q0",)), marked, replace(late, session="d.1")]
 
     assert [] == list(check_history(events))
@@ -144,9 +146,11 @@ def histories(rng: Random) -> tuple[list[Operation], list[Operation]]:
         if kind == "look":
             result = "ok" if is_there else "missing"
         else:
-            is_there, result = kind == "declare", "ok"
+            is_there = kind == "declare"
+            result = "ok"
         if rng.random() < 0.1:
-            result, ended = "unknown", ENDLESS
+            result = "unknown"
+            ended = ENDLESS
         operations.append(Operation(began, ended, str(client), kind, "m", result))
     operations.sort(key=lambda operation: operation.began)
     looks = [

@@ -28,7 +28,9 @@ from leveret.node.members.membership import read_membership, set_incarnation
 from leveret.transport import NodeId, PeerMessage, Peers
 from tests.support.links import carried
 
-ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
+ONE = NodeId(1)
+TWO = NodeId(2)
+THREE = NodeId(3)
 
 
 async def serving(world: SimulatedCluster, *nodes: NodeId) -> bool:

@@ -86,7 +86,8 @@ def test_frames_beyond_the_queue_limit_are_dropped_and_counted(size: int) -> Non
 
 
 def test_a_lag_builds_up_and_spares_clients_and_the_other_direction() -> None:
-    of_node, of_client = bytes(12) + IPV4_TYPE, bytes(6) + CLIENT_MAC_ADDRESS + IPV4_TYPE
+    of_node = bytes(12) + IPV4_TYPE
+    of_client = bytes(6) + CLIENT_MAC_ADDRESS + IPV4_TYPE
     slow, fast = (way(DelaySpec(4.0, ramp_s=8.0, direction=one)) for one in (INCOMING, OUTGOING))
     for wire in slow, fast:
         wire.put(of_node, 2.0)

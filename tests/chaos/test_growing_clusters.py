@@ -133,7 +133,8 @@ def test_until_others_have_the_copies_of_a_dead_node_it_is_said_that_they_are_mi
         world.start()
         assert await wait_until(lambda: world.are_all_serving, within_s=20)
         await settled(world, world.nodes[0])
-        one, gone = world.nodes[0], world.nodes[-1]
+        one = world.nodes[0]
+        gone = world.nodes[-1]
         shards = copies(world, gone)
         world.retire(gone)
         process = world.hosts[one].process

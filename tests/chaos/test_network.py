@@ -19,7 +19,8 @@ from chaos.simulation.network import (
 )
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess, install_pausable_run_queue
 
-HERE_AT, THERE_AT = f"{CLIENT_ADDRESS_PREFIX}0.1", "127.0.0.2"
+HERE_AT = f"{CLIENT_ADDRESS_PREFIX}0.1"
+THERE_AT = "127.0.0.2"
 DELAY_S = 0.01
 
 
@@ -30,7 +31,8 @@ class Pair:
         self, network: SimulatedNetwork, near: SimulatedSocket, far: SimulatedSocket
     ) -> None:
         self.network = network
-        self.near, self.far = near, far
+        self.near = near
+        self.far = far
 
 
 @asynccontextmanager
@@ -191,7 +193,8 @@ async def test_a_stopped_process_does_nothing_while_time_and_others_go_on(
     autojump_clock: MockClock,
 ) -> None:
     install_pausable_run_queue()
-    process, ticks = SimulatedProcess("stopped", THERE_AT), []
+    process = SimulatedProcess("stopped", THERE_AT)
+    ticks = []
 
     async def tick(name: str) -> None:
         while True:

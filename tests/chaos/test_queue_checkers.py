@@ -93,7 +93,8 @@ def test_a_returned_message_is_not_in_the_queue() -> None:
 
 
 def test_an_exclusive_queue_of_two_at_once_is_found_away_from_faults_only() -> None:
-    one, other = Held(1.0, 3.0, "x", "e"), Held(2.0, 4.0, "y", "e")
+    one = Held(1.0, 3.0, "x", "e")
+    other = Held(2.0, 4.0, "y", "e")
     fault = Fault(0.5, 1.5, "partition", (1,))
 
     assert [] == list(check_exclusive_queues([one, Held(3.0, 4.0, "y", "e")], grace_s=1.0))
@@ -212,7 +213,8 @@ def test_a_publish_that_was_never_answered_makes_no_silence() -> None:
 
 
 def test_two_faults_of_one_node_each_are_a_majority_together_until_all_serve_again() -> None:
-    one, other = Fault(0.3, 0.6, "kill", (1,)), Fault(0.5, 0.9, "stop", (2,))
+    one = Fault(0.3, 0.6, "kill", (1,))
+    other = Fault(0.5, 0.9, "stop", (2,))
     late = silent(of_s=5.0)
 
     assert 1 == len(list(check_confirm_gaps([one, other, *late], node_count=3, within_s=3.0)))

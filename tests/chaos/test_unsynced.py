@@ -48,7 +48,8 @@ class Disk:
         (self.root / name).unlink()
 
     def rename(self, name: str, to: str) -> None:
-        path, target = str(self.root / name), str(self.root / to)
+        path = str(self.root / name)
+        target = str(self.root / to)
         kept = self.changes.make_backup_link(target)
         self.changes.directory_changes.append(
             DirectoryChange(str(self.root), "moved", path, target, kept)

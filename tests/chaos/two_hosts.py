@@ -100,7 +100,8 @@ class Echo:
 def delayed(one: Host, other: Host) -> dict[str, object]:
     """Hold what `one` sends and gets for a time, on a connection that lives on."""
     with serving(one), serving(other):
-        echo, beside = Echo(one), Echo(other)
+        echo = Echo(one)
+        beside = Echo(other)
         before = links()
         echo.round_trip_s()
         detour = DelayRoute([one], seed=1)

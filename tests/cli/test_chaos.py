@@ -43,7 +43,8 @@ def shop(library, *mistakes, receiver="--run"):
 
 def mixes(library):
     """Divide the six mistakes between two shops, so that they don't hide each other."""
-    lasting, dying = ["no-confirms", "no-heartbeat", "repeats"], ["transient-queue", "no-reconnect"]
+    lasting = ["no-confirms", "no-heartbeat", "repeats"]
+    dying = ["transient-queue", "no-reconnect"]
     if library == "Celery":  # It has no automatic acknowledgements.
         return ["early-ack", *lasting], dying
     return lasting, ["auto-ack", *dying]
@@ -74,10 +75,8 @@ def kinds(report, word=""):
 
 
 def test_each_finding_goes_to_the_command_that_makes_the_mistake(tmp_path):
-    careless, right = (
-        shop("pika", "no-confirms", "auto-ack", "no-heartbeat"),
-        shop("pika", receiver="--kill"),
-    )
+    careless = shop("pika", "no-confirms", "auto-ack", "no-heartbeat")
+    right = shop("pika", receiver="--kill")
 
     report = run(tmp_path, *careless, *right, *CHECK, *PATIENT, "--faults", "Reset, kill-program")
 

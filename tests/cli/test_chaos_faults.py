@@ -30,8 +30,10 @@ class Consumer:
         )
         observer.on_broker_data(encode_method(1, GET_OK.encode()))
         self.connection = ProxiedConnection(None, observer, proxy.on_ack)
-        self.process, self.is_connected = True, True
-        self.acked_at_s, self.kill_delays_s = -1000, []
+        self.process = True
+        self.is_connected = True
+        self.acked_at_s = -1000
+        self.kill_delays_s = []
         stream, proxied = memory_stream_pair()
         nursery.start_soon(self.forward, proxied)
         nursery.start_soon(self.acknowledge, stream, interval_s)

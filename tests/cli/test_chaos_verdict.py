@@ -16,10 +16,13 @@ from leveret.cli.chaos.plan import Fault
 from leveret.cli.chaos.verdict import judge
 
 FAULTS = [Fault(1.0, 2.0, "reset", (1, 2, 3))]
-CONFIRMS, CONFIRM = spec.ConfirmSelect(), spec.BasicAck(delivery_tag=1)
-FAULT, LOST = "a fault begins", "the connection ends, and the client may open another"
+CONFIRMS = spec.ConfirmSelect()
+CONFIRM = spec.BasicAck(delivery_tag=1)
+FAULT = "a fault begins"
+LOST = "the connection ends, and the client may open another"
 EOF = "the client closes a working socket"
-OPEN, GET = spec.ConnectionOpenOk(), spec.BasicGet(queue="q")
+OPEN = spec.ConnectionOpenOk()
+GET = spec.BasicGet(queue="q")
 SHUTDOWN = spec.ConnectionClose(reply_code=320, reply_text="", class_id=0, method_id=0)
 REPLIES = (spec.BasicAck, spec.BasicConsumeOk, spec.BasicDeliver, type(OPEN), type(SHUTDOWN))
 
@@ -38,7 +41,8 @@ def consume(queue="q", **options):
 
 
 def observe(script, chunk_bytes=1000):
-    activity, observer = Activity("shop"), None
+    activity = Activity("shop")
+    observer = None
     for step in script:
         if observer is None:
             observer = ConnectionObserver(activity, set(), lambda: 5.0)
@@ -201,7 +205,8 @@ def test_a_killed_worker_is_judged_by_its_events(event, ends_after_ack_s, expect
     ("headers", "library"), [({}, "kombu"), ({"id": "1", "task": "ship"}, "Celery")]
 )
 def test_only_senders_of_tasks_get_the_advice_for_celery(headers, library):
-    method, header = spec.BasicPublish(routing_key="q"), Properties(headers=headers).encode(0)
+    method = spec.BasicPublish(routing_key="q")
+    header = Properties(headers=headers).encode(0)
     activity = observe([encode_content(1, method.encode(), header, b"", 4096)])
     activity.library = "py-amqp"
 

@@ -147,7 +147,8 @@ def test_a_killed_nodes_socket_counts_as_no_node(tmp_path: Path) -> None:
 
 def test_of_several_nodes_one_must_be_chosen_by_name_number_or_folder(tmp_path: Path) -> None:
     cluster = tmp_path / ".leveret/cluster"
-    one, two = node_status(), node_status(node=2, name="node-2")
+    one = node_status()
+    two = node_status(node=2, name="node-2")
     with (
         canned_node(cluster / "node-1", {"status": one}),
         canned_node(cluster / "node-2", {"status": two}),

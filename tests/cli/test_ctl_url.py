@@ -28,7 +28,9 @@ def run(line: str, **variables: str) -> Result:
 
 
 async def test_commands_run_as_the_user_over_verified_tls(tmp_path) -> None:
-    authority, pem, ca = trustme.CA(), str(tmp_path / "node.pem"), str(tmp_path / "ca.pem")
+    authority = trustme.CA()
+    pem = str(tmp_path / "node.pem")
+    ca = str(tmp_path / "ca.pem")
     authority.cert_pem.write_to_path(ca)
     authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(pem)
     settings = {

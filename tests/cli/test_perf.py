@@ -88,7 +88,8 @@ def test_invalid_arguments_are_refused_with_a_remedy(arguments: str, text: str) 
 
 
 def test_a_broker_that_is_not_there_is_code_5_with_a_reason_for_each_host() -> None:
-    first, second = free_port(), free_port()
+    first = free_port()
+    second = free_port()
     result = run(f"amqp://127.0.0.1:{first},127.0.0.1:{second}", "-z", "1s")
 
     assert 5 == result.exit_code

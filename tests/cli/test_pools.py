@@ -218,7 +218,8 @@ def mill(leveret_blocking_broker, tmp_path, monkeypatch):
 
 def test_children_are_forked_after_the_initialisation_and_keep_no_connection(mill):
     with mill.worker("-c", "1", "--max-tasks-per-child", "1"):
-        first, second = mill.run("look"), mill.run("look")
+        first = mill.run("look")
+        second = mill.run("look")
         wait_until(lambda: "process_exit" in notes())
 
     assert ["worker_init", "step", "process_init"] == first["made"] == second["made"]

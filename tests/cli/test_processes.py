@@ -92,7 +92,8 @@ async def test_a_process_that_dies_is_started_again_and_rests_longer_each_time(
     tmp_path: Path,
 ) -> None:
     parent = node(tmp_path)
-    second, rests = parent.children[1], []
+    second = parent.children[1]
+    rests = []
     async with running(parent):
         for deaths in range(1, 4):
             assert second.process is not None

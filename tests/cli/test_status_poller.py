@@ -50,7 +50,9 @@ async def until(is_so: Callable[[], bool]) -> None:
 async def test_poller_combines_the_statuses_of_all_nodes(
     tmp_path: Path, process: subprocess.Popen[bytes]
 ) -> None:
-    one, two, gone = local(1, process), local(2, process), local(3)
+    one = local(1, process)
+    two = local(2, process)
+    gone = local(3)
     leads = [group_here("leader", group=0, lags={2: 4, 3: 50}), group_here("follower")]
     follows = [group_here("follower", group=0), group_here("leader", lags={1: 0, 3: 7})]
     watch = StatusPoller(tmp_path, [one, two, gone])
@@ -71,7 +73,8 @@ async def test_poller_combines_the_statuses_of_all_nodes(
 async def test_a_leader_of_an_older_term_counts_for_nothing(
     tmp_path: Path, process: subprocess.Popen[bytes]
 ) -> None:
-    one, two = local(1, process), local(2, process)
+    one = local(1, process)
+    two = local(2, process)
     old = node_status(pid=process.pid, groups=[group_here("leader", term=3, lags={2: 99})])
     new = node_status(pid=process.pid, groups=[group_here("leader", term=4, lags={1: 2})])
     watch = StatusPoller(tmp_path, [one, two])
@@ -105,7 +108,8 @@ async def test_a_node_that_ends_is_forgotten_and_asked_again_when_it_is_back(
 async def test_status_from_an_earlier_process_is_ignored(
     tmp_path: Path, process: subprocess.Popen[bytes]
 ) -> None:
-    one, other = local(1, process), local(2, process)
+    one = local(1, process)
+    other = local(2, process)
     watch = StatusPoller(tmp_path, [one, other])
     with (
         canned_node(tmp_path / "node-1", {"status": node_status(pid=process.pid + 1)}),

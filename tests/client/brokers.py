@@ -97,7 +97,8 @@ class RabbitMq:
 
     def start(self) -> None:
         folder = self._folder
-        plugins, settings = [*self._plugins], []
+        plugins = [*self._plugins]
+        settings = []
         for plugin, listener, port in (
             ("rabbitmq_mqtt", "mqtt.listeners.tcp.1 = 127.0.0.1:{}", self._mqtt_port),
             ("rabbitmq_stomp", "stomp.listeners.tcp.1 = 127.0.0.1:{}", self._stomp_port),

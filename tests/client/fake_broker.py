@@ -524,7 +524,8 @@ class FakeConnection:
             )
             name = f"reply.{id(channel)}"
         elif method.queue in self.cluster.queues:
-            name, queue = method.queue, self.cluster.queues[method.queue]
+            name = method.queue
+            queue = self.cluster.queues[method.queue]
         else:
             detail = f"no queue '{method.queue}' in vhost '/'"
             self.fail(channel.number, errors.not_found(detail, 60, 20))
@@ -589,7 +590,8 @@ class FakeConnection:
             detail = f"no exchange '{event.exchange}' in vhost '/'"
             self.fail(channel.number, errors.not_found(detail, 60, 40))
             return
-        header, body = event.header, event.body
+        header = event.header
+        body = event.body
         properties = Properties.decode(header)
         if properties.reply_to == "amq.rabbitmq.reply-to":
             properties.reply_to = f"reply.{id(channel)}"

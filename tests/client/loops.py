@@ -75,7 +75,8 @@ def as_plain_test(test, loop_name, fixtures):
     """Return a function that runs `test` on asyncio or uvloop, inside its async fixtures."""
 
     async def main(arguments):
-        entered, unhandled = {}, []
+        entered = {}
+        unhandled = []
         loop = asyncio.get_running_loop()
         loop.set_exception_handler(lambda _, context: unhandled.append(context))
 

@@ -51,7 +51,8 @@ async def cancel_after(turns, task, *, repeatedly):
 
 @pytest.mark.parametrize("repeatedly", [False, True])
 async def test_a_cancellation_in_any_turn_leaves_nothing_behind(autojump_clock, repeatedly):
-    turns, was_running = 0, True
+    turns = 0
+    was_running = True
     while was_running:
         turns += 1
         cluster = FakeCluster()
@@ -79,7 +80,8 @@ async def test_a_cancelled_request_leaves_a_shared_connection_intact(
         async with connection.channel(transactional=True) as own, own.transaction():
             await own.publish(b"whole", "q")
 
-    turns, was_running = 0, True
+    turns = 0
+    was_running = True
     while was_running:
         turns += 1
         was_running = await cancel_after(

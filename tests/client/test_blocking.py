@@ -541,7 +541,8 @@ def test_messages_are_handed_to_a_function_until_the_end(
 def test_a_new_password_in_the_file_reaches_the_broker(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    updates, update_secret = SimpleQueue(), ConnectionCore.update_secret
+    updates = SimpleQueue()
+    update_secret = ConnectionCore.update_secret
 
     def record_update(core, secret, reason):
         call = update_secret(core, secret, reason)

@@ -289,7 +289,8 @@ def test_a_stop_lets_the_running_end_and_returns_the_rest(
     connection: Connection, channel: Channel
 ) -> None:
     ended: list[object] = []
-    begun, may_end = threading.Barrier(3), threading.Event()
+    begun = threading.Barrier(3)
+    may_end = threading.Event()
 
     def handle(value: object, message: Message) -> None:
         begun.wait(WITHIN_S)
@@ -314,7 +315,8 @@ def test_a_stop_lets_the_running_end_and_returns_the_rest(
 def test_handler_outlasting_the_drain_continues_but_its_message_is_requeued(
     connection: Connection, channel: Channel
 ) -> None:
-    has_ended, may_end = threading.Event(), threading.Event()
+    has_ended = threading.Event()
+    may_end = threading.Event()
 
     def handle(value: object, message: Message) -> None:
         ours.stop()

@@ -18,7 +18,8 @@ pytestmark = pytest.mark.usefixtures("autojump_clock")
 @contextmanager
 def stalled(cluster):
     """Have the broker read nothing until the end of the block."""
-    (connection,), unread = cluster.connections, []
+    (connection,) = cluster.connections
+    unread = []
     connection.receive = unread.append
     try:
         yield

@@ -184,7 +184,8 @@ async def test_a_purge_removes_waiting_retries_but_no_delayed_message(
 async def test_a_purge_removes_the_retry_of_a_task_unless_it_holds_a_key(
     here, channel, leveret_drops, unique, expected
 ):
-    app, runs = App("shop", set_as_current=False), []
+    app = App("shop", set_as_current=False)
+    runs = []
     if not unique:
         leveret_drops.expect("purged", "celery")
 

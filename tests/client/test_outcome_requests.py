@@ -112,7 +112,8 @@ async def test_a_restricted_consumer_reaches_its_dead_letter_queue(
     await channel.declare_queue("dead")
     await channel.declare_queue("q", arguments=DEAD_LETTERS)
     await channel.publish(b"", "q")
-    url, keep_failed = await restricted_url(here, write), CAPABILITIES["dead_letter_query"]
+    url = await restricted_url(here, write)
+    keep_failed = CAPABILITIES["dead_letter_query"]
     async with consuming(url, handle, retry=Retry(2), keep_failed=keep_failed) as consumer:
         await trio.sleep(10)
 
@@ -249,7 +250,8 @@ async def test_a_retry_waits_in_its_queue_and_needs_no_permission(here, channel)
         seen.append((message.headers.get("x-leveret-attempts", 0), message.properties.user_id))
         raise ConnectionError
 
-    seen, url = [], await restricted_url(here)
+    seen = []
+    url = await restricted_url(here)
     await channel.declare_queue("q")
     for _ in range(3):
         await channel.publish(b"", "q", properties=Properties(user_id="guest"))
@@ -264,7 +266,8 @@ async def test_a_restricted_worker_repeats_no_failed_task_on_rabbitmq(here, chan
     for capability in "outcomes", "dead_letter_query":
         monkeypatch.delitem(CAPABILITIES, capability)
     url = await restricted_url(here, write=".*", configure="^(?!celery.failed)")
-    app, runs = App("shop", set_as_current=False), []
+    app = App("shop", set_as_current=False)
+    runs = []
 
     @app.task(shared=False, ignore_result=True)
     async def fail():

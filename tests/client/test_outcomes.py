@@ -56,9 +56,14 @@ class Service:
     """Handles the letters in one queue. `failures` says how often "a" fails."""
 
     def __init__(self, url, channel, queue):
-        self.url, self.channel, self.queue = url, channel, queue
-        self.started, self.done, self.failures = [], [], 0
-        self.may_finish, self.must_stop = threading.Event(), threading.Event()
+        self.url = url
+        self.channel = channel
+        self.queue = queue
+        self.started = []
+        self.done = []
+        self.failures = 0
+        self.may_finish = threading.Event()
+        self.must_stop = threading.Event()
         self.may_finish.set()
         self.task = None
 
@@ -71,7 +76,8 @@ class Service:
 
     @contextmanager
     def running(self, runner, kind="plain", **options):
-        self.kind, self.options = kind, {"concurrency": 1, "retry": RETRY, **options}
+        self.kind = kind
+        self.options = {"concurrency": 1, "retry": RETRY, **options}
         if kind is not None:
             self.channel.declare_queue(self.queue, arguments=QUEUES[kind])
         run = {
@@ -294,7 +300,8 @@ def test_each_attempt_gets_the_whole_consumer_timeout(fallback_service, argument
         tags.append(message.delivery_tag)
         raise ConnectionError
 
-    tags, service.work = [], fail
+    tags = []
+    service.work = fail
     service.channel.declare_queue(service.queue, arguments=arguments)
     with service.running("threads", None):
         service.send("a", **{"x-leveret-attempts": -9})
@@ -345,7 +352,8 @@ def reader_url(node):
 
 @pytest.mark.parametrize("runner", CONSUMERS)
 def test_a_user_who_may_only_read_loses_nothing(service, reader_url, runner):
-    service.url, service.failures = reader_url, 3
+    service.url = reader_url
+    service.failures = 3
     with service.running(runner, "limited"):
         service.send("abc")
         wait_until(lambda: len(service.done) == 3)
@@ -463,7 +471,8 @@ def test_a_dead_letter_exchange_gets_the_retry_headers(any_service):
 
 
 def test_a_queue_with_the_longest_name_keeps_its_failures(node, service):
-    service.queue, service.failures = "x" + "é" * 127, 3
+    service.queue = "x" + "é" * 127
+    service.failures = 3
     with service.running("threads"):
         service.send("a")
         wait_until(lambda: service.consumer.statistics().dead)
@@ -495,9 +504,11 @@ def fallback_service(name, monkeypatch):
 
 
 def test_a_consumer_timeout_adds_no_attempts(fallback_service, monkeypatch):
-    service, find_overdue = fallback_service, ConsumerTimeouts.find_overdue
+    service = fallback_service
+    find_overdue = ConsumerTimeouts.find_overdue
     # The test decides when a delivery times out, and when a retry is due.
-    timeouts, now_s = threading.Semaphore(0), 0.0
+    timeouts = threading.Semaphore(0)
+    now_s = 0.0
 
     def find_if_allowed(*arguments):
         return [one for one in find_overdue(*arguments) if timeouts.acquire(blocking=False)]

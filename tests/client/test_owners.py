@@ -28,7 +28,9 @@ GRACE_S = 3
 
 class Client:
     def __init__(self, name, connection, channel):
-        self.name, self.connection, self.channel = name, connection, channel
+        self.name = name
+        self.connection = connection
+        self.channel = channel
 
     async def take(self):
         self.lock = await self.connection.channel().__aenter__()
@@ -53,7 +55,8 @@ class Client:
 
     @asynccontextmanager
     async def away(self):
-        is_back, dial = trio.Event(), self.connection._dial
+        is_back = trio.Event()
+        dial = self.connection._dial
 
         async def dial_later(*place):
             await is_back.wait()
@@ -209,7 +212,8 @@ async def test_a_key_is_taken_over_only_after_the_grace_period():
 async def test_resent_messages_are_checked_and_keep_their_order():
     async with two_clients() as (a, b, _):
         await a.channel.publish(b"work", "q")
-        delivery, core = await a.channel.get("q"), a.channel._core
+        delivery = await a.channel.get("q")
+        core = a.channel._core
         sent = [
             core.publish("", "other", Properties().encode(1), body, mandatory=True, owner=owner)
             for body, owner in (

@@ -21,7 +21,8 @@ async def test_threads_publish_between_the_messages_of_the_loop(leveret_blocking
         connection.channel(confirms=False) as quick,
     ):
         queue = await channel.declare_queue(exclusive=True)
-        count, is_over = len(short), False
+        count = len(short)
+        is_over = False
 
         def publish():
             for body in short:

@@ -40,7 +40,8 @@ def test_acknowledgements_settle_each_delivery_once_and_no_other(
     batches: list[list[int]], collapses: bool
 ) -> None:
     life = DeliveryEpoch(7, merges_acks=collapses)
-    open_, wanted = set(range(1, 31)), set[int]()
+    open_ = set(range(1, 31))
+    wanted = set[int]()
     for batch in batches:
         new = [tag for tag in dict.fromkeys(batch) if tag not in wanted]
         wanted |= set(new)
@@ -55,7 +56,9 @@ def test_acknowledgements_settle_each_delivery_once_and_no_other(
 @pytest.mark.parametrize("seed", range(10))
 def test_an_epoch_forgets_what_is_settled_after_a_held_delivery(seed, monkeypatch) -> None:
     monkeypatch.setattr("leveret.client.core.settlements.OUT_OF_ORDER_MAX", 3)
-    random, life, held = Random(seed), DeliveryEpoch(7), list[int]()
+    random = Random(seed)
+    life = DeliveryEpoch(7)
+    held = list[int]()
     for newest in range(1, 300):
         held.append(newest)
         if len(held) < random.randrange(3, 8):
@@ -151,7 +154,8 @@ def test_the_parameters_of_rabbitmq_and_of_other_clients_are_taken() -> None:
         "&frame_max=8192&connection_timeout=1500&fail_if_no_peer_cert=true&name=hare"
         "&server_name_indication=disable&connection_attempts=3&retry_delay=5"
     )
-    login, tls = target.login, target.tls
+    login = target.login
+    tls = target.tls
 
     assert login.mechanisms == ("EXTERNAL", "AMQPLAIN")
     assert (login.heartbeat_s, login.channel_max, login.frame_max) == (65_535, 7, 8192)

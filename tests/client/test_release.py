@@ -43,7 +43,8 @@ async def release_at_each_node(urls: list[str], name: str) -> None:
             connection.channel() as channel,
             channel.consume(name, prefetch=2) as deliveries,
         ):
-            first, second = await anext(deliveries), await anext(deliveries)
+            first = await anext(deliveries)
+            second = await anext(deliveries)
             for _ in range(3):
                 await first.release()
                 first = await anext(deliveries)

@@ -286,7 +286,8 @@ async def test_a_consumer_starts_no_handler_while_it_is_disconnected(autojump_cl
 
 
 def test_a_blocking_consumer_handles_each_message_once_through_a_restart():
-    started, may_end = [], threading.Event()
+    started = []
+    may_end = threading.Event()
 
     def handle(body, _):
         started.append(body)

@@ -232,7 +232,8 @@ async def test_a_binding_whose_exchange_went_is_there_again(autojump_clock: Mock
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_exchange("x", "direct")
         await channel.bind_queue(await channel.declare_queue("q"), "x", "key")
-        bindings, cluster.bindings = cluster.bindings, []
+        bindings = cluster.bindings
+        cluster.bindings = []
         cluster.answers["queue.bind"] = errors.not_found("no exchange 'x' in vhost '/'", 50, 20)
         cluster.cut()
         await channel.publish(b"after", "key", exchange="x")
@@ -540,7 +541,8 @@ async def test_blocked_publishers_wait(autojump_clock: MockClock) -> None:
 
 @pytest.mark.parametrize("ways", ["publish", "send", "unconfirmed", "send publish unconfirmed"])
 async def test_blocked_publishers_keep_their_order(autojump_clock: MockClock, ways: str) -> None:
-    cluster, bodies = FakeCluster(), [b"%d" % number for number in range(40)]
+    cluster = FakeCluster()
+    bodies = [b"%d" % number for number in range(40)]
     async with (
         fake_connect(cluster) as connection,
         connection.channel() as channel,
@@ -616,7 +618,8 @@ async def test_all_waiting_senders_fail_with_their_connection(
 async def test_blocked_senders_time_out_whatever_the_window(autojump_clock: MockClock) -> None:
     cluster = FakeCluster()
     async with fake_connect(cluster) as connection, connection.channel() as channel:
-        connection.timeout_s, publisher = 5, channel.publisher("q", window=1)
+        connection.timeout_s = 5
+        publisher = channel.publisher("q", window=1)
         cluster.block("low on disk")
 
         async def send() -> None:
@@ -637,7 +640,8 @@ async def test_an_alarm_and_the_confirm_share_the_timeout(
     cluster = FakeCluster()
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
-        connection.timeout_s, cluster.holds_confirms = 5, True
+        connection.timeout_s = 5
+        cluster.holds_confirms = True
         cluster.block("low on disk")
         await loops.wait_all_tasks_blocked()
         begin = loops.current_time()
@@ -661,7 +665,8 @@ async def test_an_alarm_and_a_full_window_share_the_timeout(
     cluster = FakeCluster()
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
-        connection.timeout_s, cluster.holds_confirms = 5, True
+        connection.timeout_s = 5
+        cluster.holds_confirms = True
         publisher = channel.publisher("q", window=1)
         await publisher.send(b"first")
         cluster.block("low on disk")
@@ -881,7 +886,8 @@ async def test_calls_that_time_out_in_an_outage_leave_nothing_behind(
 async def test_the_reply_to_a_brokers_close_waits_for_the_write_in_progress(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    cluster, writes = FakeCluster("one", "two"), []
+    cluster = FakeCluster("one", "two")
+    writes = []
     async with fake_connect(cluster) as connection, connection.channel() as channel:
         await channel.declare_queue("q")
         [broker] = cluster.connections

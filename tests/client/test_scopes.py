@@ -68,7 +68,8 @@ async def _cancel_at(step: int) -> bool:
     trio.lowlevel.add_instrument(instrument)
     before = trio.lowlevel.current_statistics().tasks_living
     with trio.CancelScope() as scope:
-        instrument.task, instrument.scope = trio.lowlevel.current_task(), scope
+        instrument.task = trio.lowlevel.current_task()
+        instrument.scope = scope
         await use_everything(cluster)
     instrument.scope = None
     trio.lowlevel.remove_instrument(instrument)

@@ -179,7 +179,8 @@ async def worker_with_a_caller_elsewhere(here: Scene) -> None:
 
 
 async def beat(here: Scene) -> None:
-    app, ticks = App("silent"), itertools.count()
+    app = App("silent")
+    ticks = itertools.count()
 
     @app.task(name="tick")
     async def tick() -> None:
@@ -282,7 +283,8 @@ async def test_another_worker_starts_a_held_task_in_time_if_the_node_fails_durin
 ) -> None:
     """The task is held twice, and waits between the two holds until the node's links fail."""
     async with scene(monkeypatch, node) as here:
-        (first, echo), (second, _) = _app(here), _app(here)
+        (first, echo) = _app(here)
+        (second, _) = _app(here)
         caller = App("silent", broker=here.healthy_url, backend="rpc://", set_as_current=False)
         async with caller.open():
             result = await caller.call_async(echo.s(7))
@@ -342,7 +344,8 @@ async def test_a_redelivered_task_takes_three_round_trips_for_checks_and_one_for
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They add to each failover, when nodes are busy and round trips are slow."""
-    round_trip_s, started = 0.2, trio.Event()
+    round_trip_s = 0.2
+    started = trio.Event()
     async with scene(monkeypatch, 1) as here:
         app = App("silent", broker=here.healthy_url, backend="rpc://")
 
@@ -414,7 +417,8 @@ def test_a_blocking_client_leaves_a_silent_node_within_three_seconds(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its thread has its own timers. Their clock advances only while it waits for that node."""
-    began_s, waits_s = round(time.monotonic()), []
+    began_s = round(time.monotonic())
+    waits_s = []
     clock = SimpleNamespace(monotonic=lambda: began_s + sum(waits_s))
     monkeypatch.setattr(blocking.connection, "time", clock)
     # A client leaves early only if it has a second address.
@@ -496,7 +500,8 @@ async def test_a_client_connects_over_a_very_slow_network(
 async def test_a_busy_program_reconnects_at_the_first_attempt(
     autojump_clock: MockClock, iteration_s: float
 ) -> None:
-    streams, addresses = [], []
+    streams = []
+    addresses = []
 
     async def dial_in_as_many_steps_as_tls(address, *options):
         addresses.append(address)

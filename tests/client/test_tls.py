@@ -104,7 +104,8 @@ async def test_a_certificate_for_another_name_is_not_trusted(secured: Secured) -
 
 def old_versions() -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     context.set_ciphers("ALL:@SECLEVEL=0")
     with warnings.catch_warnings(action="ignore"):
         context.minimum_version = ssl.TLSVersion.TLSv1
@@ -145,7 +146,8 @@ def test_a_handshake_that_fails_is_explained_on_both_sides(
     broker: Secured = request.getfixturevalue(which)
     tls = None
     if url == "old versions":
-        tls, url = old_versions(), "amqps://localhost:{0.port}"
+        tls = old_versions()
+        url = "amqps://localhost:{0.port}"
     url = url.format(broker)
     told = len(broker.node.log_text())
 

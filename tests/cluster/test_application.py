@@ -19,7 +19,8 @@ def connected(url: str) -> pika.BlockingConnection:
 def test_durable_queue_survives_stop_app_and_start_app(make_node: NodeMaker) -> None:
     node = make_node()
     node.start()
-    data, process = str(data_of(node)), node.pid
+    data = str(data_of(node))
+    process = node.pid
     client = connected(node.urls[0])
     channel = client.channel()
     channel.confirm_delivery()

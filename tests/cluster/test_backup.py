@@ -80,7 +80,8 @@ def test_restore_queue_restores_a_deleted_queue_on_a_running_node(tmp_path: Path
     def run(*words: str) -> int:
         return CliRunner().invoke(ctl, [*words, "--data-dir", str(data_of(node))]).exit_code
 
-    node, backup = nodes.node(tmp_path), str(tmp_path / "monday")
+    node = nodes.node(tmp_path)
+    backup = str(tmp_path / "monday")
     bodies = [b"first", bytes(2 << 20), b"last"]
     node.start()
     try:

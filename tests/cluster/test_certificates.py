@@ -116,7 +116,8 @@ def test_the_certificate_for_other_nodes_is_announced_and_reloaded(tmp_path: Pat
     def problems() -> list[str]:
         return [one["kind"] for one in call_node_blocking(data_of(node), "list_problems", list)]
 
-    now, port = datetime.now(UTC), nodes.free_port()
+    now = datetime.now(UTC)
+    port = nodes.free_port()
     authority = CertificateAuthority.create("leveret", now=now - timedelta(days=823))
     files = authority.issue(NodeId(1), tmp_path / "tls", now=now - timedelta(days=823))
     settings = [f"peers.listen=127.0.0.1:{port}", f"peers.tls_ca={files.authority}"]

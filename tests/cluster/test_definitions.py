@@ -211,7 +211,8 @@ def test_vhost_export_can_be_imported_into_another_vhost(
 ) -> None:
     node = make_node()
     node.start()
-    data, file = str(data_of(node)), tmp_path / "shop.json"
+    data = str(data_of(node))
+    file = tmp_path / "shop.json"
     assert 0 == ctl("import_definitions", str(EXPORT), "--data-dir", data).returncode
     before = export(node)
 

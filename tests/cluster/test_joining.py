@@ -37,7 +37,8 @@ class Growing(Cluster):
         return self.members[-1]
 
     def _add(self, *arguments: str) -> LeveretProcess:
-        number, port = len(self.members) + 1, free_port()
+        number = len(self.members) + 1
+        port = free_port()
         data = self._folder / f"node-{number}"
         member = LeveretProcess(
             [

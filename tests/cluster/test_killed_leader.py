@@ -50,7 +50,9 @@ def test_a_consumer_elsewhere_gets_all_in_order_while_each_node_dies_the_leader_
     consume: Callable[..., Consumer],
 ) -> None:
     leader = leader_with_backlog(cluster, name, publish)
-    published, confirmed, deliveries = BACKLOG, list(range(BACKLOG)), []
+    published = BACKLOG
+    confirmed = list(range(BACKLOG))
+    deliveries = []
     for victim in (leader, leader + 1, leader + 2):
         consumer = consume(cluster.url(victim + 1), name)
         publisher = publish(cluster.url(victim + 2), name, first=published)

@@ -18,7 +18,8 @@ def test_new_binding_routes_on_another_node_at_once(cluster: Cluster, name: str)
         channel.confirm_delivery()
 
     for number in range(ROUNDS):
-        here, there = channels[number % 3], channels[(number + 1) % 3]
+        here = channels[number % 3]
+        there = channels[(number + 1) % 3]
         queue = f"{name}-{number}"
         here.queue_declare(queue, durable=True)
         there.basic_publish("", queue, b"by the default exchange", mandatory=True)

@@ -63,7 +63,9 @@ def test_each_disk_may_be_lost_in_turn(
     consume: ConsumerMaker,
 ) -> None:
     kept = publish_some(fragile, 0, "kept", 50)
-    published, confirmed, deliveries = 0, [], []
+    published = 0
+    confirmed = []
+    deliveries = []
     publish_some(fragile, 0, "flow", 0)
     for victim in range(3):
         consumer = consume(fragile.url(victim + 2), "flow")

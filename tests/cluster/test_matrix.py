@@ -523,7 +523,8 @@ BINDINGS: tuple[tuple[str, str, dict[str, Value], list[bytes]], ...] = (
 @feature
 async def routing(b: Bench) -> AsyncIterator[None]:
     for kind, key, arguments, _ in BINDINGS:
-        queue, exchange = await b.queue(kind), await b.exchange(kind, kind)
+        queue = await b.queue(kind)
+        exchange = await b.exchange(kind, kind)
         await b.channel.bind_queue(queue, exchange, key, arguments=arguments)
     yield
     for kind, _, _, wanted in BINDINGS:
@@ -558,7 +559,8 @@ async def cc_and_bcc(b: Bench) -> AsyncIterator[None]:
 
 @feature
 async def bound_exchanges(b: Bench) -> AsyncIterator[None]:
-    inner, outer = await b.exchange("fanout", "inner"), await b.exchange("topic", "outer")
+    inner = await b.exchange("fanout", "inner")
+    outer = await b.exchange("topic", "outer")
     await b.channel.bind_exchange(inner, outer, "a.#")
     queue = await b.queue()
     await b.channel.bind_queue(queue, inner)

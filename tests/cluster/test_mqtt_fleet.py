@@ -46,10 +46,12 @@ class Fleet:
         self.chance = random.Random(0)
 
     async def run_device(self, number: int) -> None:
-        topic, attempt = f"state/{number}", 0
+        topic = f"state/{number}"
+        attempt = 0
         while number not in self.gone:
             await trio.sleep(self.chance.random())
-            node, attempt = self.chance.choice(self.reachable), attempt + 1
+            node = self.chance.choice(self.reachable)
+            attempt = attempt + 1
             will = Will(topic, b"off %d" % attempt, 1, retain=True)
             state = Publish(topic, b"on %d" % attempt, 1, retain=True, packet_id=1)
             details = {"level": 4 + number % 2, "clean": number % 3 > 0, "will": will}
@@ -57,7 +59,8 @@ class Fleet:
                 async with connected(node, f"device-{number}", **details) as client:
                     await client.say(state)
                     if await client.hear() == PubAck(1):
-                        self.online[number], self.truth[topic] = (node, scope), state.payload
+                        self.online[number] = (node, scope)
+                        self.truth[topic] = state.payload
                         await client._stream.recv(1)
             self.online.pop(number, None)
             self.truth[topic] = will.payload
@@ -89,7 +92,9 @@ async def test_each_device_ends_in_its_true_state(tmp_path: Path) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     cluster = LeveretCluster(tmp_path, LoopbackHosts(3), count=3, has_all_listeners=True)
     first, second, third = cluster.nodes
-    fleet, seen, states = Fleet(cluster.nodes), [], SubscriptionRequest("state/+", 1)
+    fleet = Fleet(cluster.nodes)
+    seen = []
+    states = SubscriptionRequest("state/+", 1)
 
     async def start_nodes() -> None:
         cluster.launch()

@@ -65,7 +65,8 @@ def test_a_policy_stays_in_force_when_the_leader_of_the_queue_dies(
         for queue in (name, dead):
             connection.channel().queue_declare(queue, durable=True)
     leader = leader_of(cluster, name)
-    teller, other = leader + 1, leader + 2
+    teller = leader + 1
+    other = leader + 2
 
     with pika.BlockingConnection(pika.URLParameters(cluster.url(other))) as connection:
         channel = connection.channel()

@@ -24,7 +24,8 @@ CLIENTS = 24
 @pytest.fixture
 def node(tmp_path: Path) -> Iterator[LeveretProcess]:
     """A node, not started, of as many processes as the last of its arguments says."""
-    port, data = free_port(), tmp_path / "data"
+    port = free_port()
+    data = tmp_path / "data"
     made = LeveretProcess(
         [
             *("node", "--data-dir", str(data), "--listen", f"127.0.0.1:{port}"),

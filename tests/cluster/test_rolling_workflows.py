@@ -47,7 +47,8 @@ def test_a_rolling_restart_of_nodes_and_workers_repeats_no_step(cluster, tmp_pat
         return worker
 
     def wait_for_more_steps():
-        count, deadline = len(steps.read_text().split()), time.monotonic() + WITHIN_S
+        count = len(steps.read_text().split())
+        deadline = time.monotonic() + WITHIN_S
         while len(steps.read_text().split()) < count + 40:
             assert time.monotonic() < deadline
             time.sleep(0.1)

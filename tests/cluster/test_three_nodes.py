@@ -46,7 +46,9 @@ def test_nothing_confirmed_is_lost_when_each_node_dies_in_turn(
     consume: ConsumerMaker,
 ) -> None:
     declare(cluster.url(0), name)
-    published, confirmed, deliveries = 0, [], []
+    published = 0
+    confirmed = []
+    deliveries = []
     for victim in range(len(cluster)):
         consumer = consume(cluster.url(victim + 2), name)
         publisher = publish(cluster.url(victim + 1), name, first=published)

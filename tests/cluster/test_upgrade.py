@@ -60,8 +60,12 @@ class Load:
     """A publisher and a consumer that work while nodes are replaced."""
 
     def __init__(self, members, publish, consume) -> None:
-        self._members, self._publish, self._consume = members, publish, consume
-        self._published, self._confirmed, self._deliveries = 0, [], []
+        self._members = members
+        self._publish = publish
+        self._consume = consume
+        self._published = 0
+        self._confirmed = []
+        self._deliveries = []
 
     def replace(self, place: int, program: dict[str, str] | None, *, kills: bool = False) -> None:
         """Stop a node, and start another program on its data, while clients of others work."""
@@ -299,7 +303,8 @@ def ctl(member: LeveretProcess, *arguments: str) -> str:
 
 def add_retained_message(port: int, stage: int) -> None:
     """Retain a message, and check that a new subscriber gets those of all stages so far."""
-    client, came = Client(CallbackAPIVersion.VERSION2), SimpleQueue()
+    client = Client(CallbackAPIVersion.VERSION2)
+    came = SimpleQueue()
     client.on_message = lambda _client, _data, message: came.put(message.payload)
     client.username_pw_set("guest", "guest")
     client.connect("127.0.0.1", port)
@@ -315,7 +320,8 @@ def add_retained_message(port: int, stage: int) -> None:
 
 def add_messages(connection: pika.BlockingConnection, stage: int) -> None:
     """Leave a delayed message and three dead letters, and remove others in various ways."""
-    channel, body = connection.channel(), b"%d" % stage
+    channel = connection.channel()
+    body = b"%d" % stage
     channel.confirm_delivery()
     channel.exchange_declare(
         "later", "x-delayed-message", durable=True, arguments={"x-delayed-type": "fanout"}
@@ -350,7 +356,8 @@ def test_a_held_format_allows_a_rollback_before_the_final_upgrade(
         if count > 1
         else [nodes.node(tmp_path, settings=settings)]
     )
-    first, mqtt_port = members[0], nodes.free_port()
+    first = members[0]
+    mqtt_port = nodes.free_port()
     first.arguments += ["--set", f"mqtt.listen=127.0.0.1:{mqtt_port}"]
     (tmp_path / "shop.py").write_text(SHOP)
     for member in members:

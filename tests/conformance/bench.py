@@ -11,7 +11,8 @@ import pytest
 
 from tests.support.waiting import WITHIN_S
 
-CHANNEL, CONNECTION = "channel", "connection"
+CHANNEL = "channel"
+CONNECTION = "connection"
 LOCKED = (
     "RESOURCE_LOCKED - cannot obtain exclusive access to locked queue '{queue}' in vhost "
     "'{vhost}'. It could be originally declared on another connection or the exclusive property "

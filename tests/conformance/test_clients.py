@@ -31,7 +31,8 @@ Names = Callable[[], str]
 
 def test_aio_pika_robust_connection_works_through_a_day(broker: Broker, name: Names) -> None:
     """aio-pika: declare, bind, confirmed publish, iterate, ack, requeue, get."""
-    queue_name, exchange_name = name(), name()
+    queue_name = name()
+    exchange_name = name()
 
     async def day() -> list[tuple[bytes, bool]]:
         seen = []

@@ -52,7 +52,8 @@ def test_consumer_timeout_requeues_and_cancels_the_consumer(
     connection: pika.BlockingConnection, name: Callable[[], str], kind: dict[str, object]
 ) -> None:
     """consuming: delivery timeout."""
-    queue, channel = name(), connection.channel()
+    queue = name()
+    channel = connection.channel()
     channel.queue_declare(queue, durable=True, arguments={**kind, "x-consumer-timeout": 500})
     channel.basic_publish("", queue, b"slow")
     late = Held(channel, queue)
@@ -77,7 +78,8 @@ def test_the_consumers_own_timeout_goes_before_that_of_its_queue(
     connection: pika.BlockingConnection, name: Callable[[], str], kind: dict[str, object]
 ) -> None:
     """consuming: delivery timeout."""
-    queue, channel = name(), connection.channel()
+    queue = name()
+    channel = connection.channel()
     channel.queue_declare(queue, durable=True, arguments={**kind, "x-consumer-timeout": 600_000})
     channel.basic_publish("", queue, b"slow")
 
@@ -90,7 +92,8 @@ def test_a_consumer_that_acknowledges_in_time_stays(
     connection: pika.BlockingConnection, name: Callable[[], str], kind: dict[str, object]
 ) -> None:
     """consuming: delivery timeout."""
-    queue, channel = name(), connection.channel()
+    queue = name()
+    channel = connection.channel()
     channel.queue_declare(queue, durable=True, arguments={**kind, "x-consumer-timeout": 20_000})
     consumer = Held(channel, queue)
     for number in range(5):

@@ -187,7 +187,8 @@ def test_tags_are_shared_by_the_consumers_and_gets_of_a_channel(
     connection: pika.BlockingConnection, channel: BlockingChannel, name: Names
 ) -> None:
     """consuming: ack / nack / reject."""
-    first, second = name(), name()
+    first = name()
+    second = name()
     for queue in (first, second):
         channel.queue_declare(queue)
         publish_all(connection, queue, numbered(1))

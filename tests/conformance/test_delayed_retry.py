@@ -41,7 +41,8 @@ def test_a_returned_message_waits_longer_each_time(
     connection: pika.BlockingConnection, name: Callable[[], str], kind: dict[str, object]
 ) -> None:
     """consuming: delayed retry."""
-    queue, channel = name(), connection.channel()
+    queue = name()
+    channel = connection.channel()
     channel.queue_declare(queue, durable=True, arguments=arguments(kind, "returned", min_ms=200))
     channel.basic_publish("", queue, b"x")
     assert wait_get(channel, queue) is False
@@ -58,7 +59,8 @@ def test_only_failures_wait_where_the_type_is_failed(
     connection: pika.BlockingConnection, name: Callable[[], str], kind: dict[str, object]
 ) -> None:
     """consuming: delayed retry."""
-    queue, channel = name(), connection.channel()
+    queue = name()
+    channel = connection.channel()
     channel.queue_declare(queue, durable=True, arguments=arguments(kind, "failed", min_ms=600_000))
     channel.basic_publish("", queue, b"x")
     failing = connection.channel()

@@ -51,7 +51,8 @@ def test_queues_exchanges_and_bindings_come_and_go(
     event: Next, channel: BlockingChannel, name: Names
 ) -> None:
     """exchanges: event exchange."""
-    queue, exchange = name(), name()
+    queue = name()
+    exchange = name()
     channel.queue_declare(queue, durable=True, arguments={"x-max-length": 5})
     channel.exchange_declare(exchange, "fanout")
     channel.queue_bind(queue, exchange, "k", {"a": 1})

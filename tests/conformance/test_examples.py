@@ -61,7 +61,8 @@ def run(request: pytest.FixtureRequest, broker: Broker) -> Iterator[Run]:
     """Runs an example by its name without suffix: `run("send", "text")`."""
     folder = EXAMPLES / str(request.param)
     if request.param in {"leveret", "pika"}:
-        command, suffix = [sys.executable], ".py"
+        command = [sys.executable]
+        suffix = ".py"
         server = fork_server(CLIENTS)
     else:
         node = shutil.which("node")
@@ -69,7 +70,8 @@ def run(request: pytest.FixtureRequest, broker: Broker) -> Iterator[Run]:
             pytest.skip("node is not installed")
         if not (folder / "node_modules" / "amqplib").is_dir():
             pytest.skip("amqplib is not installed: run npm install in docs/examples/amqplib")
-        command, suffix = [node], ".js"
+        command = [node]
+        suffix = ".js"
         server = None
     environment = dict(os.environ, AMQP_URL=broker.url)
     forget_examples(broker)

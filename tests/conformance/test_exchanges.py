@@ -60,7 +60,8 @@ def test_direct_compares_the_whole_key(
     channel: BlockingChannel, name: Names, exchange: str
 ) -> None:
     """exchanges: direct."""
-    first, second = name(), name()
+    first = name()
+    second = name()
     bound(channel, first, exchange, "a.b")
     bound(channel, second, exchange, "a.b")
     bound(channel, second, exchange, "#")
@@ -247,7 +248,9 @@ def test_exchange_to_exchange_gives_one_copy_through_paths_and_cycles(
     channel: BlockingChannel, name: Names, exchange: str
 ) -> None:
     """exchanges: exchange-to-exchange."""
-    left, right, queue = name(), name(), name()
+    left = name()
+    right = name()
+    queue = name()
     channel.exchange_declare(left, "topic")
     channel.exchange_declare(right, "direct")
     channel.exchange_bind(left, exchange)
@@ -266,7 +269,8 @@ def test_exchange_to_exchange_gives_one_copy_through_paths_and_cycles(
 @of_type("fanout")
 def test_exchange_unbind_ends_the_way(channel: BlockingChannel, name: Names, exchange: str) -> None:
     """exchanges: exchange-to-exchange."""
-    target, queue = name(), name()
+    target = name()
+    queue = name()
     channel.exchange_declare(target, "fanout")
     channel.exchange_bind(target, exchange, "k")
     bound(channel, queue, target)
@@ -279,7 +283,9 @@ def test_exchange_unbind_ends_the_way(channel: BlockingChannel, name: Names, exc
 
 def test_internal_exchange_gets_messages_from_others(channel: BlockingChannel, name: Names) -> None:
     """exchanges: durable / auto-delete / internal."""
-    outer, inner, queue = name(), name(), name()
+    outer = name()
+    inner = name()
+    queue = name()
     channel.exchange_declare(outer, "fanout")
     channel.exchange_declare(inner, "fanout", internal=True)
     channel.exchange_bind(inner, outer)
@@ -304,7 +310,9 @@ def test_auto_delete_exchange_goes_with_its_last_binding(
     connection: pika.BlockingConnection, channel: BlockingChannel, name: Names, how: str
 ) -> None:
     """exchanges: durable / auto-delete / internal."""
-    exchange, first, second = name(), name(), name()
+    exchange = name()
+    first = name()
+    second = name()
     channel.exchange_declare(exchange, "direct", auto_delete=True)
     assert exists(connection, exchange)
     bound(channel, first, exchange, "k")
@@ -324,7 +332,9 @@ def test_auto_delete_cascades_through_exchange_bindings(
     connection: pika.BlockingConnection, channel: BlockingChannel, name: Names
 ) -> None:
     """exchanges: auto-delete, exchange-to-exchange (pitfall 19)."""
-    first, second, queue = name(), name(), name()
+    first = name()
+    second = name()
+    queue = name()
     channel.exchange_declare(first, "fanout", auto_delete=True)
     channel.exchange_declare(second, "fanout", auto_delete=True)
     channel.exchange_bind(second, first)
@@ -338,7 +348,8 @@ def test_auto_delete_cascades_through_exchange_bindings(
 
 def test_deleting_an_exchange_ends_its_bindings(channel: BlockingChannel, name: Names) -> None:
     """exchanges: delete."""
-    exchange, queue = name(), name()
+    exchange = name()
+    queue = name()
     channel.exchange_declare(exchange, "direct")
     bound(channel, queue, exchange, "k")
     channel.exchange_delete(exchange)
@@ -352,7 +363,8 @@ def test_if_unused_deletes_an_exchange_without_bindings(
     connection: pika.BlockingConnection, channel: BlockingChannel, name: Names
 ) -> None:
     """exchanges: delete, if-unused."""
-    exchange, target = name(), name()
+    exchange = name()
+    target = name()
     channel.exchange_declare(exchange, "direct")
     channel.exchange_declare(target, "direct")
     channel.exchange_bind(target, exchange, "k")

@@ -24,7 +24,8 @@ def kombu_connection(broker: Broker) -> kombu.Connection:
 
 def test_kombu_producer_and_consumer(broker: Broker, name: Names) -> None:
     """kombu: Producer, Consumer, serializer, compression, headers, ack, requeue."""
-    exchange_name, queue_name = name(), name()
+    exchange_name = name()
+    queue_name = name()
     exchange = kombu.Exchange(exchange_name, type="direct", durable=True)
     queue = kombu.Queue(queue_name, exchange, routing_key="k", durable=True)
     seen: list[tuple[object, bool]] = []

@@ -125,7 +125,8 @@ def test_a_user_has_no_more_channels_than_it_may(broker: Broker, user: str, ente
     """security: limits."""
     broker.ctl("set_user_limits", user, '{"max-channels": 2}')
     broker.ctl("set_user_limits", user, '{"max-connections": 5}')
-    one, other = enter(), enter()
+    one = enter()
+    other = enter()
     first = one.channel()
     other.channel()
 

@@ -141,7 +141,8 @@ def test_a_message_in_a_clients_hand_does_not_expire(
 ) -> None:
     """message life: TTL counts for ready messages; what is given back too late is gone."""
     queue = declare(message_ttl=SHORT_MS)
-    method, deadline = None, time.monotonic() + WITHIN_S
+    method = None
+    deadline = time.monotonic() + WITHIN_S
     while method is None and time.monotonic() < deadline:  # It may expire before it is in hand.
         publish(channel, queue, b"held")
         method, _, body = channel.basic_get(queue)
@@ -175,10 +176,12 @@ def test_a_queue_with_a_consumer_does_not_expire(
     connection: pika.BlockingConnection, declare: Declare
 ) -> None:
     """queues: x-expires counts without consumers only."""
-    tag, deadline = None, time.monotonic() + WITHIN_S
+    tag = None
+    deadline = time.monotonic() + WITHIN_S
     while tag is None:
         assert time.monotonic() < deadline
-        channel, queue = connection.channel(), declare(expires=2 * SHORT_MS)
+        channel = connection.channel()
+        queue = declare(expires=2 * SHORT_MS)
         with suppress(pika.exceptions.ChannelClosedByBroker):  # It may expire before it has one.
             tag = channel.basic_consume(queue, lambda *_: None, consumer_tag="t")
 
@@ -529,7 +532,8 @@ def test_a_retry_loop_with_a_rejection_goes_on_and_counts(
     channel: BlockingChannel, declare: Declare, name: Names, durable: bool
 ) -> None:
     """message life: x-death counts, the most recent first."""
-    work, wait = name(), name()
+    work = name()
+    wait = name()
     channel.queue_declare(
         work,
         durable=durable,
@@ -583,7 +587,8 @@ def test_a_quorum_queue_counts_deliveries_and_gives_up_at_the_limit(
     channel: BlockingChannel, declare: Declare, name: Names
 ) -> None:
     """consuming: delivery limit, x-delivery-count."""
-    dead, queue = declare(), name()
+    dead = declare()
+    queue = name()
     channel.queue_declare(
         queue,
         durable=True,
@@ -652,7 +657,8 @@ def test_copies_are_looked_up_in_exchanges_behind_the_first(
     channel: BlockingChannel, declare: Declare, name: Names
 ) -> None:
     """exchanges: the binding of one key takes the others along."""
-    first, second = name(), name()
+    first = name()
+    second = name()
     for exchange in (first, second):
         channel.exchange_declare(exchange, "direct")
     channel.exchange_bind(second, first, "k")

@@ -194,7 +194,8 @@ def test_rejected_message_goes_to_the_policys_dead_letter_exchange(
 def test_of_numbers_the_smaller_counts_and_of_texts_the_argument(
     channel: BlockingChannel, name: Names, durable: bool, dead: str, set_policy: Setter
 ) -> None:
-    low, high = name(), name()
+    low = name()
+    high = name()
     for queue, own, by_policy in ((low, 2, 5), (high, 5, 2)):
         set_policy(
             queue,
@@ -303,7 +304,8 @@ def test_policys_delivery_limit_dead_letters_a_poison_message(
 def test_an_exchange_has_the_alternate_exchange_of_the_policy_from_then_on(
     channel: BlockingChannel, name: Names, set_policy: Setter
 ) -> None:
-    exchange, queue = name(), name()
+    exchange = name()
+    queue = name()
     channel.exchange_declare(exchange, "direct", durable=True)
     channel.queue_declare(queue, durable=True)
     channel.queue_bind(queue, "amq.fanout")

@@ -113,7 +113,8 @@ def test_channel_prefetch_is_shared_by_its_consumers(
     connection: pika.BlockingConnection, channel: BlockingChannel, name: Names
 ) -> None:
     """consuming: prefetch per channel (global=true)."""
-    first_queue, second_queue = name(), name()
+    first_queue = name()
+    second_queue = name()
     for queue in (first_queue, second_queue):
         channel.queue_declare(queue, durable=True)
         publish_all(connection, queue, numbered(5))
@@ -213,7 +214,8 @@ def test_a_consumer_without_acknowledgements_waits_while_the_channel_is_full(
     connection: pika.BlockingConnection, channel: BlockingChannel, name: Names
 ) -> None:
     """consuming: prefetch per channel."""
-    first, second = name(), name()
+    first = name()
+    second = name()
     for queue, count in ((first, 1), (second, 2)):
         channel.queue_declare(queue, durable=True)
         publish_all(connection, queue, numbered(count))

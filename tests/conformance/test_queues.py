@@ -105,7 +105,8 @@ def test_names_may_be_long_and_of_any_letters(
 
 def test_line_ends_are_no_part_of_a_name(bench: Bench) -> None:
     """queues: declare; exchanges: bind. Whoever publishes or consumes must leave them out."""
-    name, exchange = bench.queue, bench.exchange
+    name = bench.queue
+    exchange = bench.exchange
     bench.channel.exchange_declare(f"{exchange}\n", "direct", auto_delete=False)
     bench.channel.exchange_declare(exchange, "direct", passive=True)
     assert bench.channel.queue_declare(f"\r{name}\n", auto_delete=False).queue == name
@@ -233,7 +234,8 @@ def test_auto_delete_waits_for_its_first_consumer_and_goes_with_the_last(
     channel.basic_get(queue, auto_ack=True)
     assert exists(watcher, queue)
 
-    first, second = Inbox(channel, queue), Inbox(channel, queue)
+    first = Inbox(channel, queue)
+    second = Inbox(channel, queue)
     channel.basic_cancel(first.tag)
     assert exists(watcher, queue)
     channel.basic_cancel(second.tag)

@@ -71,7 +71,8 @@ def test_a_higher_priority_takes_over_when_the_active_consumer_holds_nothing(
     for number in range(6):
         channel.basic_publish("", queue, b"%d" % number)
     got: Got = []
-    low, high = connection.channel(), connection.channel()
+    low = connection.channel()
+    high = connection.channel()
     consume(low, queue, "low", got, priority=1)
     wait_for(connection, lambda: len(got) == 2)
     consume(high, queue, "high", got, priority=2)

@@ -39,7 +39,8 @@ def spread(channel: BlockingChannel, name: Names) -> Callable[..., tuple[str, li
     """Makes an exchange of a type, and queues that are bound to it with these keys."""
 
     def make(kind: str, *keys: str, **arguments: str) -> tuple[str, list[str]]:
-        exchange, queues = name(), [name() for _ in keys]
+        exchange = name()
+        queues = [name() for _ in keys]
         given = {key.replace("_", "-", 1): value for key, value in arguments.items()}
         channel.exchange_declare(exchange, kind, arguments=given)
         for queue, key in zip(queues, keys, strict=True):
@@ -228,7 +229,8 @@ def test_a_local_random_exchange_refuses_what_may_be_elsewhere(
 ) -> None:
     """exchanges: x-local-random."""
     offers("x-local-random")
-    exchange, queue = name(), name()
+    exchange = name()
+    queue = name()
     channel.exchange_declare(exchange, "x-local-random")
     if kind is not None:
         channel.queue_declare(queue, durable=True, arguments={"x-queue-type": kind})

@@ -44,7 +44,8 @@ def test_py_amqp_deletes_a_key_and_lists_by_header(keyed_url: str) -> None:
         channel = connection.channel()
         channel.basic_qos(0, 10, a_global=False)
         channel.queue_declare("py-amqp", durable=True, auto_delete=False, arguments=STREAM)
-        failed, deleted = {"state": "FAILURE"}, {"x-stream-delete": True}
+        failed = {"state": "FAILURE"}
+        deleted = {"x-stream-delete": True}
         for key, headers in [("a", failed), ("ü", failed), ("c", {}), ("a", deleted)]:
             message = amqp.Message(b"", correlation_id=key, application_headers=headers)
             channel.basic_publish(message, routing_key="py-amqp")

@@ -318,7 +318,8 @@ def brokers_time(channel: BlockingChannel, name: Names) -> datetime:
 
     Ours may be another one: a node comes back slowly to a clock that was set forward.
     """
-    dead, queue = name(), name()
+    dead = name()
+    queue = name()
     channel.queue_declare(dead)
     to_dead = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": dead}
     channel.queue_declare(queue, arguments={"x-message-ttl": 0, **to_dead})
@@ -363,7 +364,8 @@ def test_many_readers_each_get_all(connect: Connect, stream: str) -> None:
     channel = connection.channel()
     channel.basic_qos(prefetch_count=7)
 
-    whole, late = Reader(channel, stream, "first"), Reader(channel, stream, 30)
+    whole = Reader(channel, stream, "first")
+    late = Reader(channel, stream, 30)
     other = reading(connect(), stream, "first")
 
     assert whole.wait_for(50) == expected(range(50))

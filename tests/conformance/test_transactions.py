@@ -32,7 +32,9 @@ def get(channel: BlockingChannel, queue: str) -> tuple[int, bytes, bool]:
 
 def test_pika_publishes_count_from_commit_on(connect: Connect, name: Names, durable: bool) -> None:
     """transactions: publishes apply at commit, and are stored when it is answered."""
-    channel, other, queue = connect().channel(), connect().channel(), name()
+    channel = connect().channel()
+    other = connect().channel()
+    queue = name()
     other.queue_declare(queue, durable=durable)
     channel.tx_select()
     for number in range(100):
@@ -49,7 +51,8 @@ def test_pika_publishes_count_from_commit_on(connect: Connect, name: Names, dura
 
 def test_pika_rollback_forgets_publishes(connect: Connect, name: Names, durable: bool) -> None:
     """transactions: rollback."""
-    channel, queue = connect().channel(), name()
+    channel = connect().channel()
+    queue = name()
     channel.queue_declare(queue, durable=durable)
     channel.tx_select()
     channel.basic_publish("", queue, b"gone")
@@ -65,7 +68,9 @@ def test_pika_acknowledgements_count_from_commit_on(
     connect: Connect, name: Names, durable: bool
 ) -> None:
     """transactions: acks apply at commit; what was not committed comes again."""
-    queue, connection, other = name(), connect(), connect().channel()
+    queue = name()
+    connection = connect()
+    other = connect().channel()
     other.queue_declare(queue, durable=durable)
     other.confirm_delivery()
     for body in (b"1", b"2", b"3"):
@@ -84,12 +89,14 @@ def test_pika_acknowledgements_count_from_commit_on(
 
 def test_pika_requeues_count_from_commit_on(connect: Connect, name: Names, durable: bool) -> None:
     """transactions: nack and reject."""
-    channel, queue = connect().channel(), name()
+    channel = connect().channel()
+    queue = name()
     channel.queue_declare(queue, durable=durable)
     channel.basic_publish("", queue, b"again")
     channel.basic_publish("", queue, b"dropped")
     channel.tx_select()
-    first, second = get(channel, queue)[0], get(channel, queue)[0]
+    first = get(channel, queue)[0]
+    second = get(channel, queue)[0]
     channel.basic_nack(first, requeue=True)
     channel.basic_reject(second, requeue=False)
     assert depth(channel, queue) == 0
@@ -104,7 +111,8 @@ def test_pika_what_was_rolled_back_can_be_acknowledged_again(
     connect: Connect, name: Names, durable: bool
 ) -> None:
     """transactions: a rollback gives acknowledged messages back to the client, not the queue."""
-    channel, queue = connect().channel(), name()
+    channel = connect().channel()
+    queue = name()
     channel.queue_declare(queue, durable=durable)
     for body in (b"1", b"2", b"3"):
         channel.basic_publish("", queue, body)
@@ -127,7 +135,8 @@ def test_pika_an_acknowledged_tag_is_unknown_before_the_commit(
     connect: Connect, name: Names
 ) -> None:
     """transactions: acks are checked when they come."""
-    channel, queue = connect().channel(), name()
+    channel = connect().channel()
+    queue = name()
     channel.queue_declare(queue)
     channel.basic_publish("", queue, b"x")
     channel.tx_select()
@@ -162,7 +171,8 @@ def test_pika_returns_come_before_commit_ok(connect: Connect, name: Names) -> No
 
 def test_pika_an_unknown_exchange_is_found_at_the_publish(connect: Connect, name: Names) -> None:
     """transactions: a publish that cannot be routed at all."""
-    channel, exchange = connect().channel(), name()
+    channel = connect().channel()
+    exchange = name()
     channel.tx_select()
     channel.basic_publish(exchange, "key", b"x")
 
@@ -176,8 +186,10 @@ def test_pika_a_channel_that_closes_takes_its_transaction_with_it(
     connect: Connect, name: Names, durable: bool
 ) -> None:
     """transactions: channel.close rolls back."""
-    connection, queue = connect(), name()
-    channel, other = connection.channel(), connection.channel()
+    connection = connect()
+    queue = name()
+    channel = connection.channel()
+    other = connection.channel()
     other.queue_declare(queue, durable=durable)
     other.confirm_delivery()
     other.basic_publish("", queue, b"x")
@@ -212,7 +224,8 @@ def test_pika_what_does_not_go_together_closes_the_channel(
 
 def test_pika_selecting_again_keeps_the_transaction(connect: Connect, name: Names) -> None:
     """transactions: tx.select twice."""
-    channel, queue = connect().channel(), name()
+    channel = connect().channel()
+    queue = name()
     channel.queue_declare(queue)
     channel.tx_select()
     channel.basic_publish("", queue, b"x")
@@ -227,7 +240,8 @@ def test_pika_selecting_again_keeps_the_transaction(connect: Connect, name: Name
 
 def test_py_amqp_moves_messages_in_transactions(broker: Broker, name: Names) -> None:
     """py-amqp: tx_select, tx_commit, tx_rollback."""
-    source, target = name(), name()
+    source = name()
+    target = name()
     with amqp.Connection(
         f"{broker.host}:{broker.port}", broker.user, broker.password
     ) as connection:

@@ -30,7 +30,8 @@ class Mail:
     """One node's links, as `leveret.transport.Peers` has them."""
 
     def __init__(self, net: Net, node: NodeId) -> None:
-        self._net, self.node = net, node
+        self._net = net
+        self.node = node
         self.link_health = FastLinks()
         self.verdicts = Verdicts(trio.current_time, lambda _: True)
         self.up_nodes: frozenset[NodeId] = frozenset()

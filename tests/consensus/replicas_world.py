@@ -24,7 +24,9 @@ from leveret.storage import Journal, JournalConfig, SnapshotFiles
 from leveret.transport import NodeId
 from tests.consensus.mail import Net
 
-ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
+ONE = NodeId(1)
+TWO = NodeId(2)
+THREE = NodeId(3)
 ALL = (ONE, TWO, THREE)
 SEGMENT_BYTES = 1 << 20
 """Of a journal: a disk in memory takes as much as is reserved."""
@@ -55,7 +57,8 @@ class Book:
 
     def restore(self, state: bytes) -> None:
         lines, places = msgpack.unpackb(state)
-        self.lines, self.places = lines, [(index, offset) for index, offset in places]
+        self.lines = lines
+        self.places = [(index, offset) for index, offset in places]
 
     def live_entries(self) -> Iterable[int]:
         return sorted({index for index, _ in self.places})
@@ -63,7 +66,10 @@ class Book:
 
 class Node:
     def __init__(self, world: World, node: NodeId, disk: SimulatedDisk, boot: int) -> None:
-        self.world, self.node, self.disk, self.boot = world, node, disk, boot
+        self.world = world
+        self.node = node
+        self.disk = disk
+        self.boot = boot
         self.scope = trio.CancelScope()
         self.stopped = trio.Event()
         self.books = [Book() for _ in range(world.groups)]
@@ -132,7 +138,10 @@ class World:
         groups: int,
         config: ReplicasConfig,
     ) -> None:
-        self.nursery, self.members, self.groups, self.config = nursery, members, groups, config
+        self.nursery = nursery
+        self.members = members
+        self.groups = groups
+        self.config = config
         self.net = Net(nursery)
         self.nodes: dict[NodeId, Node] = {}
         self.desired = dict.fromkeys(members, 0)
@@ -197,7 +206,8 @@ async def world(
 ) -> AsyncIterator[World]:
     async with trio.open_nursery() as nursery:
         it = World(nursery, members, groups, config or ReplicasConfig(balance_interval_s=1e6))
-        it.placed, it.is_founded = dict(placed or {}), is_founded
+        it.placed = dict(placed or {})
+        it.is_founded = is_founded
         for node in members:
             await it.boot(node)
         it.net.connect(*members)

@@ -42,12 +42,14 @@ async def test_idle_groups_cost_a_message_a_link_and_tick_and_wake_no_actor(
 ) -> None:
     async with world(groups=GROUPS) as it:
         await quiet(it)
-        counts, before = count_messages(it), batches(it)
+        counts = count_messages(it)
+        before = batches(it)
 
         await trio.sleep(10)
 
         assert {"node beats"} == set(counts)
-        directed_links, ticks = 6, 10 / it.config.tick_s
+        directed_links = 6
+        ticks = 10 / it.config.tick_s
         assert counts["node beats"] <= directed_links * (ticks + 1)
         assert before == batches(it)
 
@@ -80,7 +82,8 @@ async def test_nodes_without_a_copy_of_an_idle_group_say_nothing_about_it(
             for node, group in groups
             if not group.is_remote and group.leader != node
         }
-        ways, ticks = {*led, *(pair[::-1] for pair in led)}, 10 / it.config.tick_s
+        ways = {*led, *(pair[::-1] for pair in led)}
+        ticks = 10 / it.config.tick_s
         assert counts["node beats"] <= len(ways) * (ticks + 1)
 
 
@@ -177,8 +180,10 @@ async def test_commands_that_arrive_during_the_leader_s_sync_share_one_entry(
     async with world() as it:
         leader = await it.leader()
         await quiet(it)
-        group, journal = leader.group, leader.group.member._sync_progress
-        first, replies = group.status().last_index, []
+        group = leader.group
+        journal = leader.group.member._sync_progress
+        first = group.status().last_index
+        replies = []
         group.submit(b"first", replies.append)
         await trio.testing.wait_all_tasks_blocked()
 

@@ -250,7 +250,9 @@ def test_timeout_now_starts_an_election_at_once() -> None:
 def test_one_configuration_at_a_time_also_while_it_waits_for_the_disk() -> None:
     cluster = founder(SafetyGuard, 3)
     engine = cluster[1].engine
-    one, two, three_ = NodeId(1), NodeId(2), NodeId(3)
+    one = NodeId(1)
+    two = NodeId(2)
+    three_ = NodeId(3)
     cluster.propose(1, b"a")
     assert engine.propose_configuration(Configuration({one: 0, two: 0}, {three_: 0}))
 

@@ -182,7 +182,8 @@ def a_deposed_leader_confirms_no_read(guard: type[SafetyGuard]) -> None:
     cluster.propose(2, b"news")
     cluster.settle(2, 3)
 
-    term, begun = cluster[1].engine.term, cluster[1].engine.start_read_round()
+    term = cluster[1].engine.term
+    begun = cluster[1].engine.start_read_round()
     cluster[1].pump()
 
     assert begun is not None

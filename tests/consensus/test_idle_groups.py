@@ -50,7 +50,8 @@ async def idle(groups: int) -> Counter[str]:
 async def test_a_thousand_idle_groups_cost_little_more_than_a_hundred(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    few, many = await idle(100), await idle(1000)
+    few = await idle(100)
+    many = await idle(1000)
 
     assert many["messages"] <= 1.1 * few["messages"]
     assert many["octets"] <= 1.1 * few["octets"]

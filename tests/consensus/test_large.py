@@ -13,7 +13,10 @@ from leveret.transport import NodeId
 from tests.consensus.replicas_world import ALL, ONE, Submitter, until, world
 
 MIB = 1 << 20
-APPEND, STATE_PART, ENTRIES_PART = 1, 15, 17  # kinds of `messages`
+# Kinds of `messages`.
+APPEND = 1
+STATE_PART = 15
+ENTRIES_PART = 17
 TRIMMED_SOON = ReplicasConfig(
     group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1, balance_interval_s=1e6
 )
@@ -24,7 +27,8 @@ async def test_an_append_that_takes_long_unseats_nobody(
 ) -> None:
     async with world() as it:
         leader = await it.leader()
-        term, work = leader.group.term, Submitter()
+        term = leader.group.term
+        work = Submitter()
         it.net.slow_s[f"{LOG_CHANNEL_PREFIX} 0"] = 20.0
 
         work.submit(leader, 1)
@@ -42,7 +46,9 @@ async def test_a_submission_that_takes_long_holds_up_no_answer(
     async with world() as it:
         leader = await it.leader()
         follower = next(it[node] for node in ALL if it[node] is not leader)
-        term, large, small = leader.group.term, Submitter(), Submitter()
+        term = leader.group.term
+        large = Submitter()
+        small = Submitter()
         it.net.slow_s[f"{SUBMIT_CHANNEL_PREFIX} 0"] = 20.0
 
         large.submit(follower, 1)
@@ -83,7 +89,8 @@ async def test_a_congested_node_gets_entries_again_when_it_is_not(
     async with world() as it:
         leader = await it.leader()
         behind = next(it[node] for node in ALL if it[node] is not leader)
-        term, work = leader.group.term, Submitter()
+        term = leader.group.term
+        work = Submitter()
         it.net.congested = {behind.node}
         work.submit(leader, 3)
         await until(work.is_done)

@@ -22,7 +22,8 @@ from leveret.consensus.state import sessions
 from leveret.transport import NodeId
 from tests.consensus.replicas_world import ALL, ONE, THREE, TWO, Submitter, World, until, world
 
-FOUR, FIVE = NodeId(4), NodeId(5)
+FOUR = NodeId(4)
+FIVE = NodeId(5)
 TRIMMED_SOON = ReplicasConfig(
     group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1, balance_interval_s=1e6
 )
@@ -65,7 +66,8 @@ def test_each_step_changes_one_voter_and_keeps_a_majority_in_reach(
 
     assert following != now
     assert following.voters
-    before, after = set(now.voters.items()), set(following.voters.items())
+    before = set(now.voters.items())
+    after = set(following.voters.items())
     assert len(before ^ after) <= 1
     assert len(linked & following.voters.keys()) * 2 > len(following.voters)
     for node, incarnation in after - before:
@@ -95,7 +97,8 @@ def test_the_steps_lead_to_what_is_desired(now: Configuration, desired: Configur
 
 
 def test_disconnected_voter_is_removed_if_the_leader_cannot_leave_first() -> None:
-    now, desired = Configuration(dict.fromkeys(ALL, 0), {FOUR: 0}), {ONE: 0, FOUR: 0}
+    now = Configuration(dict.fromkeys(ALL, 0), {FOUR: 0})
+    desired = {ONE: 0, FOUR: 0}
 
     following = next_configuration(
         now,
@@ -125,7 +128,8 @@ def test_voter_is_demoted_only_after_a_connected_learner_is_promoted() -> None:
 
 def test_a_cut_takes_back_what_it_cuts() -> None:
     known = ConfigurationHistory(0, Configuration())
-    first, second = Configuration({ONE: 1}), Configuration({ONE: 1}, {TWO: 1})
+    first = Configuration({ONE: 1})
+    second = Configuration({ONE: 1}, {TWO: 1})
     known.add(7, second)
     known.add(2, first)
 

@@ -68,14 +68,17 @@ async def test_leader_with_a_stale_catalog_is_announced_later(
         replicas = it[new].replicas
         group = replicas.groups[1]
         submissions = group.member.submissions
-        formats, submissions._formats = submissions._formats, FormatVersions(agreed=lambda: 1)
-        desired, replicas._cluster_members = replicas._cluster_members, dict
+        formats = submissions._formats
+        submissions._formats = FormatVersions(agreed=lambda: 1)
+        desired = replicas._cluster_members
+        replicas._cluster_members = dict
         for node in FEW:
             it[node].replicas.groups[1].transfer_leadership(new)
         await until(lambda: group.is_leader)
         await trio.sleep(1)
 
-        submissions._formats, replicas._cluster_members = formats, desired
+        submissions._formats = formats
+        replicas._cluster_members = desired
         await trio.sleep(1)
 
         assert (new, new) == (group.leader, visitor.leader)

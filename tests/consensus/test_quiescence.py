@@ -10,7 +10,8 @@ from leveret.consensus.errors import BadMessage
 from leveret.consensus.raft.quiescence import CLAIM_EXPIRY_FRACTION, NEVER_S, CoalescedHeartbeats
 from leveret.transport import NodeId
 
-ONE, TWO = NodeId(1), NodeId(2)
+ONE = NodeId(1)
+TWO = NodeId(2)
 CONFIG = EngineConfig()
 SILENT_S = CLAIM_EXPIRY_FRACTION * CONFIG.election_timeout_s[0]
 TICK_S = CONFIG.heartbeat_s
@@ -165,7 +166,8 @@ def test_a_word_that_crosses_one_taken_back_can_be_taken_back_too() -> None:
     """Else a follower would hear a leader for ever that is none any more."""
     pair = Pair()
     pair.tick(4)
-    one, two = pair.nodes[ONE], pair.nodes[TWO]
+    one = pair.nodes[ONE]
+    two = pair.nodes[TWO]
     for node in (one, two):  # ONE stood again, and leads in the next term
         node.withdraw_stale_claims(0, None)
     one.claim_group(TWO, 0, TERM + 1)

@@ -159,7 +159,8 @@ async def test_a_node_that_knows_only_beats_by_group_gets_and_gives_these(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     async with world(groups=3) as it:
-        transmit, channels = it.net.transmit, set()
+        transmit = it.net.transmit
+        channels = set()
 
         def old(source: NodeId, target: NodeId, channel: str, payload: object) -> bool:
             if THREE in (source, target):

@@ -23,7 +23,8 @@ def tell(readers: PendingReads, applied_index: int) -> None:
 
 
 def test_a_grant_counts_that_comes_after_its_request_was_made_anew() -> None:
-    readers, passed = PendingReads(boot=1), list[str]()
+    readers = PendingReads(boot=1)
+    passed = list[str]()
     first = asking(readers, "early", passed=passed)
     readers.retry()
     again = asking(readers, "later", passed=passed)
@@ -39,7 +40,8 @@ def test_a_grant_counts_that_comes_after_its_request_was_made_anew() -> None:
 
 
 def test_a_grant_to_a_request_that_was_made_anew_is_for_all_that_asked_before() -> None:
-    readers, passed = PendingReads(boot=1), list[str]()
+    readers = PendingReads(boot=1)
+    passed = list[str]()
     first = asking(readers, "one", passed=passed)
     readers.retry()
     again = readers.next_request_id(0.0)
@@ -55,7 +57,8 @@ def test_a_grant_to_a_request_that_was_made_anew_is_for_all_that_asked_before() 
 
 
 def test_a_reader_waits_until_all_is_applied_that_it_may_read() -> None:
-    readers, passed = PendingReads(boot=1), list[str]()
+    readers = PendingReads(boot=1)
+    passed = list[str]()
     readers.on_read_index_response(asking(readers, "one", passed=passed), 7)
     tell(readers, 6)
     assert [] == passed
@@ -65,7 +68,9 @@ def test_a_reader_waits_until_all_is_applied_that_it_may_read() -> None:
 
 
 def test_a_grant_to_a_former_life_of_the_node_is_for_nobody() -> None:
-    before, readers, passed = PendingReads(boot=1), PendingReads(boot=2), list[str]()
+    before = PendingReads(boot=1)
+    readers = PendingReads(boot=2)
+    passed = list[str]()
     for _ in range(1000):
         number = asking(before, "gone", passed=passed)
     asking(readers, "here", passed=passed)

@@ -286,7 +286,8 @@ async def trimmed_beyond_the_snapshot() -> int:
     """Return by how many entries `trim` goes too far, when two follow the newest snapshot."""
     config = ReplicasConfig(group=GroupConfig(snapshot_entries=10), snapshot_check_s=0.1)
     async with world((ONE,), config=config) as it:
-        group, work = it[ONE].group, Submitter()
+        group = it[ONE].group
+        work = Submitter()
         while group.status().snapshot_index < 10 or (
             group.status().applied_index < group.status().snapshot_index + 2
         ):
@@ -427,7 +428,9 @@ async def test_a_command_at_which_the_machine_raises_is_put_aside_by_all(
         group=GroupConfig(snapshot_entries=snapshot_entries), balance_interval_s=1e6
     )
     async with world(config=config) as it:
-        work, replies, roles = Submitter(), [], []
+        work = Submitter()
+        replies = []
+        roles = []
         for number in range(30):
             work.submit(it[TWO], 3)
             if number in (4, 20):

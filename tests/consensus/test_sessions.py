@@ -164,7 +164,8 @@ def test_the_table_survives_a_snapshot() -> None:
 
 
 def test_the_proposal_queue_distinguishes_gaps_from_duplicates() -> None:
-    intake, table = ProposalQueue(), SessionTable()
+    intake = ProposalQueue()
+    table = SessionTable()
 
     seen = [intake.offer(batch(sequence), table) for sequence in (2, 1, 1, 2)]
 
@@ -198,7 +199,8 @@ def test_commands_gather_while_batches_are_in_flight() -> None:
 
 
 def test_a_leader_proposes_larger_batches_while_entries_are_in_flight() -> None:
-    intake, table = ProposalQueue(), SessionTable()
+    intake = ProposalQueue()
+    table = SessionTable()
     intake.offer(batch(1), table)
 
     assert [True, False, False, False] == [intake.should_propose(count) for count in range(4)]

@@ -38,11 +38,13 @@ def test_the_group_clock_converges_to_the_node_clock_monotonically() -> None:
 
 
 def test_a_reset_to_the_log_discards_timestamps_that_were_never_logged() -> None:
-    clock, monotonic = Clock(9_000_000), Clock(0)
+    clock = Clock(9_000_000)
+    monotonic = Clock(0)
     stamps = GroupClock(clock, monotonic)
     stamps.advance_to(1_000)
     stamps.now_ms()
-    clock.now_ms, monotonic.now_ms = 2_000, 1
+    clock.now_ms = 2_000
+    monotonic.now_ms = 1
     assert stamps.now_ms() == 9_000_950
 
     stamps.reset_to_log()

@@ -23,7 +23,8 @@ from tests.consensus.replicas_world import World, until, world
 ONE, TWO, THREE, FOUR = ALL = tuple(map(NodeId, range(1, 5)))
 KIB = 1024
 LIMIT = 512 * KIB
-COMMANDS, SIZE = 40, 64 * KIB
+COMMANDS = 40
+SIZE = 64 * KIB
 
 
 def count_octets(it: World, to: NodeId) -> Counter[int]:

@@ -82,7 +82,8 @@ class Receiver:
 
 def matching(log: GroupLog, truth: Sequence[int]) -> int:
     """Up to which index a log is the leader's."""
-    index, stop = log.first_index, min(log.last_index, len(truth))
+    index = log.first_index
+    stop = min(log.last_index, len(truth))
     while index <= stop and log.term_at(index) == truth[index - 1]:
         index += 1
     return index - 1

@@ -178,7 +178,8 @@ def ticks(runs: Path) -> int:
 
 def judge(lines: list[str], known: dict[str, float]) -> list[str]:
     """Return what ran though it should not have."""
-    wrong, seen = [], set()
+    wrong = []
+    seen = set()
     for line in lines:
         task, id_, tries, is_again, at = line.split()
         if (id_, tries) in seen and is_again == "0":
@@ -191,7 +192,8 @@ def judge(lines: list[str], known: dict[str, float]) -> list[str]:
 
 def run(cluster: Cluster, folder: Path, seed: int, victim: str) -> list[str]:
     """Return what went wrong in one round."""
-    rng, runs = Random(f"{victim} {seed}"), folder / f"runs-{victim}-{seed}"
+    rng = Random(f"{victim} {seed}")
+    runs = folder / f"runs-{victim}-{seed}"
     (folder / "farm.py").write_text(FARM)
     app = App("farm", broker=cluster.urls, backend="rpc://", set_as_current=False)
     app.conf.task_publish_timeout = WITHIN_S

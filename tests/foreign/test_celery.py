@@ -73,7 +73,8 @@ def running(command: list[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
 
 @pytest.fixture
 def team(cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Team]:
-    runs, events = tmp_path / "runs", tmp_path / "events"
+    runs = tmp_path / "runs"
+    events = tmp_path / "events"
     urls = ";".join(url.replace("amqp://", "pyamqp://") for url in cluster.urls)
     monkeypatch.setenv("BROKER_URLS", urls)
     monkeypatch.setenv("RUNS", str(runs))

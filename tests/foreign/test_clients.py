@@ -32,7 +32,8 @@ from tests.support.programs import Program
 
 HERE = Path(__file__).parent
 AMQPLIB = HERE.parents[1] / "docs" / "examples" / "amqplib"
-BEFORE, AFTER = 30, 30
+BEFORE = 30
+AFTER = 30
 """Confirms that are waited for before and after the kill."""
 # pika and kombu forget to close the sockets of a node that died.
 pytestmark = pytest.mark.filterwarnings(

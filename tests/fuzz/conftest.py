@@ -32,7 +32,8 @@ def complaints() -> Iterator[list[str]]:
     """What the broker's log has that someone must act on, over all examples of a module."""
     handler = Complaints()
     logger = logging.getLogger("leveret")
-    level, propagates = logger.level, logger.propagate
+    level = logger.level
+    propagates = logger.propagate
     logger.addHandler(handler)
     logger.setLevel(logging.INFO)
     logger.propagate = False

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from hypothesis import HealthCheck, settings
 
-EXAMPLES, EXAMPLES_LONG = 40, 20_000
+EXAMPLES = 40
+EXAMPLES_LONG = 20_000
 
 _is_long = settings.get_current_profile_name() == "long"
 LASTING = settings(

@@ -40,8 +40,10 @@ QUIET_S = 2.0
 
 PASS_CALLS_MAX = 600_000
 """In one pass of the loop, for which every other client has to wait: about 0.1 s."""
-CALLS, CALLS_PER_BYTE = 400_000, 50
-PEAK_BYTES, PEAK_PER_BYTE = 20 << 20, 8
+CALLS = 400_000
+CALLS_PER_BYTE = 50
+PEAK_BYTES = 20 << 20
+PEAK_PER_BYTE = 8
 """The fixed part is twice a connection's share."""
 HTTP_PEAK_BYTES = 4 << 20
 KEPT_BYTES_MAX = 1 << 20
@@ -165,7 +167,8 @@ def kept_bytes() -> int:
 
 async def costs_of(attack: Attack, node: Managed, meter: Meter, peak_bytes: int) -> list[str]:
     """Carry out an attack, and return what is wrong."""
-    wrong, clients = [], []
+    wrong = []
+    clients = []
     size_bytes = sum(map(size_of, attack.steps)) + attack.unpacked_bytes
     with meter.measuring():
         async with trio.open_nursery() as nursery:
@@ -184,7 +187,8 @@ async def costs_of(attack: Attack, node: Managed, meter: Meter, peak_bytes: int)
                 if client.step.is_refused and not client.is_closed:
                     wrong.append("a stranger is still connected")
             nursery.cancel_scope.cancel()
-        calls, peak = meter.calls, tracemalloc.get_traced_memory()[1]
+        calls = meter.calls
+        peak = tracemalloc.get_traced_memory()[1]
         await trio.lowlevel.checkpoint()
         figures = {
             "calls in one pass": (meter.longest_pass, PASS_CALLS_MAX),
@@ -202,7 +206,8 @@ async def costs_of(attack: Attack, node: Managed, meter: Meter, peak_bytes: int)
 
 def run(attacks: list[Attack], peak_bytes: int) -> list[str]:
     clock = MockClock(autojump_threshold=0)
-    meter, wrong = Meter(clock), []
+    meter = Meter(clock)
+    wrong = []
 
     async def main() -> None:
         async with managed(**SETTINGS) as node:

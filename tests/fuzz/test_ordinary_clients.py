@@ -70,7 +70,8 @@ class Publish:
         return self._shown
 
     def frames(self, channel: int) -> bytes:
-        body, most = b"x" * self._size, FRAME_MAX - 8
+        body = b"x" * self._size
+        most = FRAME_MAX - 8
         parts = [body[at : at + most] for at in range(0, self._size, most)]
         return (
             frame(1, channel, self._publish.encode())
@@ -83,7 +84,9 @@ class Settle:
     """An answer to the oldest or newest delivery that is not settled."""
 
     def __init__(self, kind: type[Method], is_newest: bool, flags: dict[str, bool]) -> None:
-        self.kind, self.is_newest, self.flags = kind, is_newest, flags
+        self.kind = kind
+        self.is_newest = is_newest
+        self.flags = flags
 
     def __repr__(self) -> str:
         return f"Settle({self.kind.__name__}, is_newest={self.is_newest}, {self.flags})"

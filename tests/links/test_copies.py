@@ -45,7 +45,8 @@ async def set_up(kind: str, source: Site, destination: Site) -> None:
 
 async def find_lost(kind: str, seed: int, monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """Run generated steps. Return the messages that had the time to arrive, and didn't."""
-    random, calls = Random(seed), {}
+    random = Random(seed)
+    calls = {}
 
     async def call_service(_: WebCaller, message) -> list[object]:
         calls.setdefault(message.id, message.properties.message_id)  # it ignores a known key

@@ -21,7 +21,9 @@ class FlakyStream:
     """A slow connection that breaks at random."""
 
     def __init__(self, stream: sockets.Stream, random: Random, cuts: list[None]) -> None:
-        self._stream, self._random, self._cuts = stream, random, cuts
+        self._stream = stream
+        self._random = random
+        self._cuts = cuts
         self.close = stream.close
 
     async def _travel(self, data: bytes) -> None:
@@ -54,7 +56,9 @@ async def kill_nodes(here: Site, there: Site, random: Random) -> None:
 
 async def cross(kind: str, seed: int, monkeypatch: pytest.MonkeyPatch) -> Counter[bytes]:
     """Send the messages over a link of this kind, and count those that arrive."""
-    random, dial, cuts = Random(seed), sockets.dial, [None] * 6
+    random = Random(seed)
+    dial = sockets.dial
+    cuts = [None] * 6
 
     async def flaky_dial(*arguments: object) -> FlakyStream:
         return FlakyStream(await dial(*arguments), random, cuts)

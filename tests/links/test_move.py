@@ -36,7 +36,10 @@ class Brokers:
     """An old broker with a connection to it, and a new one."""
 
     def __init__(self, old, new, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.old, self.new, self.folder, self._monkeypatch = old, new, folder, monkeypatch
+        self.old = old
+        self.new = new
+        self.folder = folder
+        self._monkeypatch = monkeypatch
         self.client = blocking.connect(old.url, name="packer")
         self.channel = self.client.channel()
 
@@ -45,7 +48,8 @@ class Brokers:
     ) -> Result:
         """Run the command. After each poll, `script` goes on if what it has yielded is true."""
         steps = script or iter(())
-        awaited, polls = [next(steps, None)], iter(range(2_000))
+        awaited = [next(steps, None)]
+        polls = iter(range(2_000))
 
         def poll(mover: queues.QueueMover, **arguments: bool) -> list[queues.QueueProgress]:
             found = REAL_POLL(mover, **arguments)
@@ -93,7 +97,8 @@ def brokers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, leveret_drops) -> I
 
 
 def test_a_move_waits_for_consumers_to_switch_and_reports_what_is_left(brokers) -> None:
-    channel, signed = brokers.channel, Properties(user_id="guest", delivery_mode=2)
+    channel = brokers.channel
+    signed = Properties(user_id="guest", delivery_mode=2)
     kinds = {"log": {"x-queue-type": "stream"}, "link": {"x-internal-purpose": "federation"}}
     for name, arguments in {"orders": {}, "retry": RETRY, "audit": {}, **kinds}.items():
         channel.declare_queue(name, arguments=arguments)
@@ -173,7 +178,9 @@ def test_an_interrupted_move_resumes_without_undoing_changes_at_the_destination(
 
 def test_a_worker_that_polls_answers_callers_at_the_old_broker(brokers, leveret_drops) -> None:
     leveret_drops.expect("maxlen", "newest")
-    channel, direct, answers = brokers.channel, "amq.rabbitmq.reply-to", []
+    channel = brokers.channel
+    direct = "amq.rabbitmq.reply-to"
+    answers = []
     channel.declare_queue("jobs")
     channel.declare_queue("newest", arguments={"x-max-length": 1})
     channel.publish(b"old", "newest")

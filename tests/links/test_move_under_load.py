@@ -65,7 +65,10 @@ class Processes(ExitStack):
 
     def start_rabbitmq(self) -> tuple[str, str]:
         """Return its AMQP URL and the URL of its management API."""
-        folder, amqp, http, mapper = self.folder, free_port(), free_port(), free_port()
+        folder = self.folder
+        amqp = free_port()
+        http = free_port()
+        mapper = free_port()
         (folder / "plugins").write_text("[rabbitmq_management].")
         (folder / "rabbitmq.conf").write_text(
             f"listeners.tcp.1 = 127.0.0.1:{amqp}\ndistribution.listener.interface = 127.0.0.1\n"
@@ -103,7 +106,8 @@ class Applications:
     """Both applications. Their publishers and consumers can be stopped and started."""
 
     def __init__(self, processes: Processes, threads: ThreadPoolExecutor) -> None:
-        self._processes, self._threads = processes, threads
+        self._processes = processes
+        self._threads = threads
         self._notes = processes.folder / "notes"
         self._notes.touch()
         self.published = 0
@@ -158,7 +162,8 @@ class Applications:
                 while not is_stopped.is_set():
                     connection.process_data_events(0.1)
 
-        stop_service, before = self._in_thread(run), len(self.tasks)
+        stop_service = self._in_thread(run)
+        before = len(self.tasks)
         celery = [sys.executable, "-m", "celery", "-A", "tests.links.move_app", "-b", url]
         worker = self._processes.start(
             "worker.log", *celery, "worker", "-c", "2", MOVE_NOTES=self._notes, C_FORCE_ROOT=1
@@ -182,10 +187,12 @@ def processes(tmp_path: Path) -> Iterator[Processes]:
 def test_applications_move_with_restarts_and_interruptions_and_lose_nothing(
     processes: Processes, tmp_path: Path
 ) -> None:
-    leveret, folder = node(tmp_path), ["--data-dir", str(tmp_path / "data")]
+    leveret = node(tmp_path)
+    folder = ["--data-dir", str(tmp_path / "data")]
     processes.callback(leveret.kill)
     leveret.start()
-    (old, api), new = processes.start_rabbitmq(), leveret.urls[0]
+    (old, api) = processes.start_rabbitmq()
+    new = leveret.urls[0]
     applications = Applications(processes, processes.enter_context(ThreadPoolExecutor()))
     log = tmp_path / "move.log"
 
@@ -201,7 +208,8 @@ def test_applications_move_with_restarts_and_interruptions_and_lose_nothing(
         listed = subprocess.check_output([*CTL, "list_queues", "arrived", "--json", *folder])
         return sum(one["arrived"] for one in json.loads(listed))
 
-    stop_publishers, stop_consumers = applications.publish(old), applications.consume(old)
+    stop_publishers = applications.publish(old)
+    stop_consumers = applications.consume(old)
     move = start_move()
     stop_consumers()
     time.sleep(4)

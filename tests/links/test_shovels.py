@@ -316,7 +316,8 @@ async def test_a_stream_is_continued_after_a_crash_and_keeps_its_routing_keys() 
 async def test_a_shovel_says_why_it_does_not_run_and_never_shows_a_password(caplog) -> None:
     caplog.set_level(logging.DEBUG, "leveret")
     async with site(1, queues=("in",)) as here, site(2) as there:
-        api, path = here.here.api, "/api/parameters/shovel/%2F/s"
+        api = here.here.api
+        path = "/api/parameters/shovel/%2F/s"
         uri = there.uri.replace("guest:guest", "ann:hush-hush")
         await here.shovel(src_queue="in", dest_uri=uri, dest_exchange="later")
         await here.wait_for_link(lambda link: "destination" in link.reason)

@@ -36,7 +36,8 @@ class Wire:
     """A connection. It raises EOFError when the broker has closed it."""
 
     def __init__(self, stream: trio.abc.Stream) -> None:
-        self._stream, self._unread = stream, b""
+        self._stream = stream
+        self._unread = b""
 
     async def send(self, data: bytes) -> None:
         await self._stream.send_all(data)
@@ -46,7 +47,8 @@ class Wire:
             if not (data := await self._stream.receive_some()):
                 raise EOFError
             self._unread += data
-        data, self._unread = self._unread[:size], self._unread[size:]
+        data = self._unread[:size]
+        self._unread = self._unread[size:]
         return data
 
     async def read_number(self, size: int) -> int:

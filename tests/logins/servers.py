@@ -22,7 +22,8 @@ READERS = {"cn=barred,dc=shop": (), "cn=finance,dc=shop": ("cn=ann,dc=shop", "cn
 
 
 async def serve_directory(stream: trio.SocketStream) -> None:
-    server, bound = sansldap.LDAPServer(), ""
+    server = sansldap.LDAPServer()
+    bound = ""
     with suppress(trio.BrokenResourceError, sansldap.ProtocolError):
         async for data in stream:
             for request in server.receive(data):
@@ -39,7 +40,8 @@ async def serve_directory(stream: trio.SocketStream) -> None:
 
 def _search(server: sansldap.LDAPServer, request: sansldap.SearchRequest, bound: str) -> None:
     visible = {dn: one for dn, one in ENTRIES.items() if bound in READERS.get(dn, [bound])}
-    base, wanted = request.base_object, getattr(request.filter, "value", None)
+    base = request.base_object
+    wanted = getattr(request.filter, "value", None)
     for dn, entry in visible.items():
         is_inside = dn == base or (request.scope != sansldap.SearchScope.BASE and dn.endswith(base))
         attributes = entry | {"objectClass": ["top"]}
@@ -82,5 +84,6 @@ class Service(WebServer):
         if fields.get("password", "secret") != "secret":
             return ANSWERS["no"]
         if place in {"pair", "shop"}:
-            place, answer = "user", "admin"
+            place = "user"
+            answer = "admin"
         return ANSWERS[(answer if path == f"/{place}" else "yes") if answer else "no"]

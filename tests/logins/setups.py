@@ -87,8 +87,10 @@ def listener(prefix: str, port: str) -> str:
     return f"{prefix}.ip = 127.0.0.1\n{prefix}.port = @{port}@\n"
 
 
-HTTP_PORT, HTTPS_PORT = listener("management.tcp", "http"), listener("management.ssl", "https")
-WEB_MQTT, WEB_STOMP = listener("web_mqtt.tcp", "web_mqtt"), listener("web_stomp.tcp", "web_stomp")
+HTTP_PORT = listener("management.tcp", "http")
+HTTPS_PORT = listener("management.ssl", "https")
+WEB_MQTT = listener("web_mqtt.tcp", "web_mqtt")
+WEB_STOMP = listener("web_stomp.tcp", "web_stomp")
 CERTIFICATES = "ssl_cert_login_from = common_name\n"
 EXTERNAL = "auth_mechanisms.1 = PLAIN\nauth_mechanisms.2 = EXTERNAL\n"
 PROXIES = "proxy_protocol = true\nmqtt.proxy_protocol = true\nstomp.proxy_protocol = true\n"

@@ -40,7 +40,8 @@ class Credentials:
     """Authorities, certificates and tokens."""
 
     def __init__(self) -> None:
-        self._root, other = trustme.CA(), trustme.CA()
+        self._root = trustme.CA()
+        other = trustme.CA()
         issuers = dict.fromkeys(("guest", "shop", "ann"), self._root)
         self._certificates = {
             name: issuer.issue_cert("device", common_name=name if name in issuers else "guest")
@@ -79,7 +80,9 @@ class Site:
     """A set-up in a folder, with ports of its own."""
 
     def __init__(self, setup: Setup, folder: Path, credentials: Credentials) -> None:
-        self._setup, self._folder, self._credentials = setup, folder, credentials
+        self._setup = setup
+        self._folder = folder
+        self._credentials = credentials
         self._ports: dict[str, int] = defaultdict(free_port)
         for name, text in setup.files.items():
             (folder / name).parent.mkdir(exist_ok=True)
@@ -142,7 +145,8 @@ class Site:
                 nursery.cancel_scope.cancel()
 
     async def _try_everything(self) -> Admissions:
-        admissions, limiter = defaultdict(list), trio.Semaphore(CLIENTS_AT_ONCE)
+        admissions = defaultdict(list)
+        limiter = trio.Semaphore(CLIENTS_AT_ONCE)
 
         async def attempt(label: str, who: Identity, route: str) -> None:
             client, _, port = route.partition("@")

@@ -54,7 +54,8 @@ def recorded(number):
 
 
 def compare(setup, ours, theirs):
-    ours, theirs = as_lines(ours), as_lines(theirs)
+    ours = as_lines(ours)
+    theirs = as_lines(theirs)
     assert [] == sorted(ours - theirs), "only Leveret admits these"
     refused = [one for one in theirs - ours if not re.fullmatch("|".join(STRICTER), one)]
     for name in re.findall(r"(\w+)\.ssl_cert_login", setup.files["rabbitmq.conf"]):

@@ -234,7 +234,8 @@ async def test_only_the_failed_calls_that_were_not_discarded_run_again() -> None
 
 
 async def test_revoking_with_terminate_stops_a_running_task() -> None:
-    mailer, notes = Mailer(), []
+    mailer = Mailer()
+    notes = []
 
     @mailer.app.task(name="slow", shared=False)
     async def slow():

@@ -111,13 +111,18 @@ def check_with_promtool(summary: dict, folder: Path) -> None:
 @contextmanager
 def scraped_by_prometheus(recording: Recording, folder: Path):
     """Let Prometheus scrape a recording, and yield a function that queries it at a minute."""
-    jobs, seen, started_s, first_scrape_s = scrape_jobs(), set(), [], {}
+    jobs = scrape_jobs()
+    seen = set()
+    started_s = []
+    first_scrape_s = {}
 
     class Node(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             path = self.path.partition("?")[0]
             [job] = [job["job_name"] for job in jobs if job.get("metrics_path", "/metrics") == path]
-            target, now_s, minute = (job, self.server.node), time.time(), 0
+            target = (job, self.server.node)
+            now_s = time.time()
+            minute = 0
             seen.add(target)
             if not started_s and seen == recording.scrapes[0].keys():
                 started_s.append(now_s)
@@ -197,7 +202,9 @@ def test_prometheus_shows_what_happens(story: str, tmp_path: Path) -> None:
         (RECORDED / f"{story}.json").write_text(json.dumps(summary, indent=1) + "\n")
     check_with_promtool(summary, tmp_path)
 
-    alerts, panels, expected_panels = {}, {}, {}
+    alerts = {}
+    panels = {}
+    expected_panels = {}
     with scraped_by_prometheus(recording, tmp_path) as query:
         for minute in recording.alerts:
             alerts[minute] = sorted(one["metric"]["alert"].strip() for one in query(FIRING, minute))
@@ -218,7 +225,8 @@ def test_rules_fire_and_clear_for_recorded_series(story: str, tmp_path: Path) ->
 
 
 def test_each_rule_and_panel_is_in_a_story() -> None:
-    stories, fired = list(map(recorded, STORIES)), set()
+    stories = list(map(recorded, STORIES))
+    fired = set()
     for story in stories:
         *earlier, last = story["alerts"].values()
         fired |= {f"Leveret{alert.split()[0]}" for alerts in earlier for alert in alerts}

@@ -18,7 +18,8 @@ from tests.support.http_api import managed
 async def test_a_long_list_is_written_in_parts_and_says_the_same(
     autojump_clock, monkeypatch
 ) -> None:
-    written, real = [], paging.encode_json
+    written = []
+    real = paging.encode_json
 
     def encode(value):
         written.append(value)
@@ -38,7 +39,8 @@ async def test_a_long_list_is_written_in_parts_and_says_the_same(
 
 
 async def test_a_page_by_number_describes_its_own_queues_alone(autojump_clock, monkeypatch) -> None:
-    described, real = [], listing._queue_info
+    described = []
+    real = listing._queue_info
 
     def seen(*arguments):
         described.append(1)
@@ -61,7 +63,8 @@ async def test_a_page_by_number_describes_its_own_queues_alone(autojump_clock, m
 async def test_a_page_sorted_by_messages_counts_the_cluster_once(
     autojump_clock, monkeypatch
 ) -> None:
-    asked, real = Counter(), ClusterRpc.call
+    asked = Counter()
+    real = ClusterRpc.call
 
     async def ask(self, node, question, **options):
         asked[question.name] += 1

@@ -72,7 +72,8 @@ class Shop:
         async def ordered(flow, name, seconds=0, key=0):
             await order(flow, name, seconds)
 
-        self.label, self.limited = label, limited
+        self.label = label
+        self.limited = limited
         self.order = app.workflow(name="order")(order)
         self.ordered = app.workflow(name="ordered", ordered_by="key")(ordered)
 
@@ -155,7 +156,8 @@ async def test_a_cancelled_run_gets_the_result_of_a_step_that_had_begun(acks_lat
 
 
 async def test_a_cancelled_run_gets_the_result_if_only_the_worker_acknowledges_early() -> None:
-    shop, remote = Shop(), Shop(acks_late=False)
+    shop = Shop()
+    remote = Shop(acks_late=False)
     async with open_shop(shop) as here, printer(remote, here):
         run = await shop.order.start_async("1", "mine", 15)
         await trio.sleep(1)

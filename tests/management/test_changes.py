@@ -89,7 +89,8 @@ async def test_a_binding_with_octets_that_are_no_text_is_listed_and_deleted(auto
 
 
 async def test_messages_are_published_got_put_back_and_purged(autojump_clock) -> None:
-    publish, get = "/api/exchanges/%2F/amq.default/publish", "/api/queues/%2F/q/get"
+    publish = "/api/exchanges/%2F/amq.default/publish"
+    get = "/api/queues/%2F/q/get"
     message = {
         "routing_key": "q",
         "properties": {"delivery_mode": 2, "headers": {"n": 1}, "expiration": 60000},

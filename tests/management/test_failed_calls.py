@@ -47,7 +47,8 @@ async def test_calls_are_grouped_filtered_and_run_again(autojump_clock, options)
 
 
 async def test_a_chain_continues_with_new_results_and_a_chord_stays_failed(autojump_clock) -> None:
-    mailer, reader = Mailer(), Mailer().app
+    mailer = Mailer()
+    reader = Mailer().app
     async with managed() as here, worker(mailer.app, here.cluster.url):
         await (mailer.mail.s("ann").set(task_id="a") | mailer.mail.s().set(task_id="b")).send()
         await chord([mailer.mail.s("bob"), mailer.mail.s("eve")], mailer.mail.si("body")).send()
@@ -188,8 +189,10 @@ async def test_each_call_is_sent_once_although_the_leader_dies(autojump_clock, t
 
 
 async def test_an_unknown_call_waits_for_a_worker_and_is_kept_in_the_end(autojump_clock) -> None:
-    old, new = App("old", backend="rpc://", set_as_current=False), Mailer()
-    new.is_down, old.conf.task_unknown_timeout = False, 60
+    old = App("old", backend="rpc://", set_as_current=False)
+    new = Mailer()
+    new.is_down = False
+    old.conf.task_unknown_timeout = 60
     async with managed() as here, worker(old, here.cluster.url):
         with pytest.raises(NotRegistered):
             await (await old.call_async(old.signature("mail", ["ann"])))
@@ -234,8 +237,10 @@ async def test_runs_are_cancelled_and_resumed_in_bulk(autojump_clock) -> None:
 
 @pytest.mark.parametrize("count", [20, pytest.param(1_100, marks=pytest.mark.soak)])
 async def test_each_run_is_resumed_once_although_a_node_dies(autojump_clock, count) -> None:
-    path, app = "/api/workflow-batches/%2F", App("bank", backend="rpc://", set_as_current=False)
-    is_broken, paid = True, []
+    path = "/api/workflow-batches/%2F"
+    app = App("bank", backend="rpc://", set_as_current=False)
+    is_broken = True
+    paid = []
 
     async def pay(number):
         paid.append(number)
@@ -252,7 +257,8 @@ async def test_each_run_is_resumed_once_although_a_node_dies(autojump_clock, cou
                 await order.start_async(str(number), number)
             await trio.sleep(5)
         assert count == (await here.api.get(path, state="failure"))["matched"]
-        is_broken, half = False, {"state": "failure", "limit": count // 2}
+        is_broken = False
+        half = {"state": "failure", "limit": count // 2}
         await here.nodes[2].call("POST", f"{path}/resume", half)
         await here.cluster.kill(2)
         await change_all(here.api, f"{path}/resume", state="failure")  # from the start again

@@ -26,8 +26,10 @@ async def test_a_node_whose_disk_hangs_says_so_until_it_recovers(
     autojump_clock, monkeypatch, capsys, caplog
 ) -> None:
     async with managed(3) as here:
-        recovered, disk = trio.Event(), here.parts[1].disk
-        sync, begin_sync = disk.sync, _MemoryAppendFile.start_sync
+        recovered = trio.Event()
+        disk = here.parts[1].disk
+        sync = disk.sync
+        begin_sync = _MemoryAppendFile.start_sync
 
         async def hang() -> None:
             await recovered.wait()

@@ -44,7 +44,8 @@ async def test_a_time_of_which_some_nodes_have_not_told_yet_is_left_out() -> Non
             told, *self.told = self.told
             return [one for one in told if one.total.slot > after]
 
-    history, nodes = ClusterHistory(cast("OperationTable", None)), cast("ApiCall", Nodes())
+    history = ClusterHistory(cast("OperationTable", None))
+    nodes = cast("ApiCall", Nodes())
     shown = [(await history.to_json(nodes))["published"] for _ in range(3)]
 
     assert [(300,), (300, 300, 300), (300, 300, 300)] == shown

@@ -61,7 +61,8 @@ def studio(**settings: object) -> App:
             case _:
                 await flow.call(think)
 
-    app.album, app.job = album, job
+    app.album = album
+    app.job = job
     return app
 
 
@@ -84,7 +85,8 @@ async def waits_of(api: Api) -> dict[str, list[tuple[str, str]]]:
 
 
 def count_calls(monkeypatch, module: object, name: str) -> list[object]:
-    calls, original = [], getattr(module, name)
+    calls = []
+    original = getattr(module, name)
     monkeypatch.setattr(module, name, lambda *args: calls.append(args) or original(*args))
     return calls
 

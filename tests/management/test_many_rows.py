@@ -19,7 +19,8 @@ from tests.support.http_api import Api, managed
 async def test_a_look_at_a_queue_describes_its_own_consumers_alone(
     autojump_clock, monkeypatch
 ) -> None:
-    described, real = [], clients._client_info
+    described = []
+    real = clients._client_info
 
     def seen(*arguments):
         described.append(1)

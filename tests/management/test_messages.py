@@ -86,7 +86,8 @@ async def test_the_aliveness_test_fails_during_an_alarm(autojump_clock) -> None:
 async def test_messages_stay_held_when_the_leader_dies_during_a_call(
     autojump_clock, monkeypatch
 ) -> None:
-    real, asked = DirectChannel.get, []
+    real = DirectChannel.get
+    asked = []
 
     async def get(*arguments: Any, **more: Any) -> Any:
         asked.append(arguments)

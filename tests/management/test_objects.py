@@ -11,7 +11,10 @@ import trio
 from leveret.client import connect
 from tests.support.http_api import Api, managed
 
-S, I, F, B = str, int, (int, float), bool  # noqa: E741 - as the table below has it
+S = str
+I = int  # noqa: E741 - as the table below has it
+F = (int, float)
+B = bool
 ROW: dict[str, Any] = {}
 """An object whatever is in it."""
 

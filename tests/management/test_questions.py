@@ -97,7 +97,8 @@ async def test_access_check_gives_the_same_reason_as_a_client_gets(autojump_cloc
 
 
 async def test_a_policy_tells_what_it_would_hold_for_before_it_is_set(autojump_clock) -> None:
-    place, short = "/api/policy-matches/%2F", {"definition": '{"max-length": 1}'}
+    place = "/api/policy-matches/%2F"
+    short = {"definition": '{"max-length": 1}'}
     async with managed() as here:
         for queue in ("orders", "orders.old", "news"):
             await here.api.call("PUT", f"/api/queues/%2F/{queue}", {})

@@ -99,7 +99,8 @@ async def test_answers_are_rabbitmqs_or_listed_as_absent(autojump_clock):
         r"^\| ([\w-]+).*?\|(.*)", MANUAL.read_text().split("### Absent")[1], re.MULTILINE
     )
     listed = {(where, one) for where, text in rows for one in re.findall("`(.+?)`", text)}
-    wrong, used = [], set()
+    wrong = []
+    used = set()
     for path, fields in theirs.items():
         kind = path.removeprefix("vhosts/shop/").split("/")[0]
         for name, value in fields.items():
@@ -132,7 +133,8 @@ async def test_writing_back_what_was_read_changes_nothing(autojump_clock):
             queue = await channel.declare_queue("typed", arguments={"x-max-length": Long(9)})
             await channel.bind_queue(queue, "amq.headers", arguments=typed)
         await trio.sleep(5)
-        before, links = await api.get("/api/definitions"), await api.get("/api/links")
+        before = await api.get("/api/definitions")
+        links = await api.get("/api/links")
         for kind, path in paths.items():
             for row in await api.get(f"/api/{kind}"):
                 if "" in (row.get("name"), row.get("source")):  # the default exchange

@@ -22,7 +22,9 @@ class Outage:
     """Workflows that pay, and then need a database that is down."""
 
     def __init__(self, api) -> None:
-        self.api, self.is_down, self.done = api, True, []
+        self.api = api
+        self.is_down = True
+        self.done = []
         self.app = app = App("shop", backend="rpc://", set_as_current=False)
 
         async def note(what):

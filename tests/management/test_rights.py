@@ -46,7 +46,8 @@ CALLS: dict[tuple[str, str], tuple[object, tuple[int, ...]]] = {
 
 
 async def test_permissions_for_names_hold_for_users_of_each_tag(autojump_clock) -> None:
-    found, errors = {}, set()
+    found = {}
+    errors = set()
     async with peopled() as api:
         for (method, path), (body, _) in CALLS.items():
             answers = [
@@ -196,7 +197,8 @@ async def test_only_who_may_configure_a_queue_may_compare_its_arguments(autojump
             await channel.declare_queue("q", passive=True, arguments=arguments)
 
     async with managed() as here:
-        url, api = here.cluster.url, here.api
+        url = here.cluster.url
+        api = here.api
         with pytest.raises(NotFound):
             await compare(url, 5)
         await api.call("PUT", "/api/queues/%2F/q", {"arguments": {"x-max-length": 5}})

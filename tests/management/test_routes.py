@@ -88,7 +88,9 @@ async def test_only_the_listed_paths_are_served_beside_the_routes(autojump_clock
 
 async def test_each_route_runs_the_operation_that_describes_it(autojump_clock, monkeypatch) -> None:
     operations = {place: one.operation for one in app.all_routes() for place in one.endpoints}
-    real, ran, wrong = OperationTable.invoke, set(), []
+    real = OperationTable.invoke
+    ran = set()
+    wrong = []
 
     async def do(controls: OperationTable, asker: Any, name: str, arguments: Any) -> object:
         ran.add((asker.user, name))

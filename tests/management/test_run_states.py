@@ -29,7 +29,8 @@ def make_workflow():
 
 
 async def test_states_and_results_need_no_worker() -> None:
-    served, seen = make_workflow(), make_workflow()
+    served = make_workflow()
+    seen = make_workflow()
     seen.app.workflows.clear()  # its worker only provides a connection
     names = ["open", "done", "failed", "cancelled"]
     async with managed(3) as here:
@@ -54,7 +55,9 @@ async def test_states_and_results_need_no_worker() -> None:
 
 
 async def test_polls_read_only_the_ends_of_a_history_and_only_once(monkeypatch) -> None:
-    workflow, reads, read = make_workflow(), [], run_states.read_local_record
+    workflow = make_workflow()
+    reads = []
+    read = run_states.read_local_record
     monkeypatch.setattr(run_states, "read_local_record", lambda *at: reads.append(1) or read(*at))
     async with serving(workflow.app):
         run = await workflow.send(40)
@@ -75,7 +78,8 @@ async def test_answers_do_not_count_as_finished_tasks() -> None:
 
 @pytest.mark.parametrize("through", ["python", "http"])
 async def test_a_cancel_revokes_waiting_tasks_while_no_worker_has_the_run(through) -> None:
-    app, done = App("paper", backend="rpc://", set_as_current=False), []
+    app = App("paper", backend="rpc://", set_as_current=False)
+    done = []
 
     @app.task(shared=False)
     async def note(text):
@@ -108,7 +112,8 @@ async def test_a_cancel_revokes_waiting_tasks_while_no_worker_has_the_run(throug
 async def test_a_status_shows_the_effect_of_an_earlier_signal_or_cancel(
     monkeypatch, is_own
 ) -> None:
-    workflow, activate = make_workflow(), WorkflowActivation.run
+    workflow = make_workflow()
+    activate = WorkflowActivation.run
 
     async def activate_late(self):
         await trio.sleep(0.5)
@@ -138,7 +143,9 @@ async def test_polls_after_a_signal_ask_a_worker_only_once() -> None:
 
 
 async def test_polls_for_a_result_wake_the_run_only_once(monkeypatch) -> None:
-    workflow, activations, activate = make_workflow(), [], WorkflowActivation.run
+    workflow = make_workflow()
+    activations = []
+    activate = WorkflowActivation.run
     async with serving(workflow.app):
         run = await workflow.start_async("7", 0)
         await trio.sleep(3)

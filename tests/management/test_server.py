@@ -76,7 +76,8 @@ async def test_a_port_that_is_taken_is_named_and_costs_the_node_nothing_else(
 async def test_a_crash_costs_one_connection(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    real, crashes = visits.TCPServer.run, []
+    real = visits.TCPServer.run
+    crashes = []
 
     async def crash_once(server: visits.TCPServer) -> None:
         if not crashes:

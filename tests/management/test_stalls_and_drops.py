@@ -23,7 +23,10 @@ class Site:
     """A node with clients that keep running."""
 
     def __init__(self, here: Managed, connection: Connection, channel: Channel, nursery) -> None:
-        self.here, self.connection, self.channel, self.nursery = here, connection, channel, nursery
+        self.here = here
+        self.connection = connection
+        self.channel = channel
+        self.nursery = nursery
 
     async def queue(self, name: str, arguments=None, *, filled=0, every_s=0.0, **options) -> None:
         await self.channel.declare_queue(name, arguments=arguments)
@@ -205,7 +208,8 @@ async def test_drops_are_listed_for_a_while(autojump_clock) -> None:
 
 async def test_drops_that_no_publisher_hears_of_are_listed(autojump_clock) -> None:
     async with running() as site, site.connection.channel(confirms=False) as unconfirmed:
-        declare, publish = site.channel.declare_exchange, site.channel.publish
+        declare = site.channel.declare_exchange
+        publish = site.channel.publish
         for kind in "direct", "topic":
             await declare(kind, "x-delayed-message", arguments={"x-delayed-type": kind})
             await publish(b"", "key", exchange=kind, headers={"x-delay": 100})

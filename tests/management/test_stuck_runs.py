@@ -48,8 +48,12 @@ class Office:
         async def archiving(flow):
             await flow.call(archive)
 
-        self.approval, self.reminder, self.parent = approval, reminder, parent
-        self.report, self.reporting, self.archiving = report, reporting, archiving
+        self.approval = approval
+        self.reminder = reminder
+        self.parent = parent
+        self.report = report
+        self.reporting = reporting
+        self.archiving = archiving
 
 
 @asynccontextmanager
@@ -144,7 +148,8 @@ async def test_a_lost_timer_is_replaced(autojump_clock) -> None:
 async def test_a_lost_wakeup_is_replaced_once(autojump_clock, lost) -> None:
     office = Office()
     async with managed() as here:
-        api, url = here.api, here.cluster.url
+        api = here.api
+        url = here.cluster.url
         office.app.conf.broker_url = url
         async with worker(office.app, url) if lost == "signal" else office.app.open():
             await office.approval.start_async("1")
@@ -173,7 +178,8 @@ async def test_a_queue_without_a_start_is_listed_as_paused(autojump_clock) -> No
 
 
 async def test_healthy_runs_are_read_once_and_left_alone(autojump_clock, monkeypatch) -> None:
-    read, published = [], []
+    read = []
+    published = []
     waits_of = watchdog.waits_of
 
     def counted(history, *args, **kwargs):
@@ -253,7 +259,8 @@ async def test_only_an_ordered_run_whose_start_was_purged_is_paused(autojump_clo
 async def test_a_busy_run_stays_paused_while_its_task_is_lost(
     autojump_clock, busy_with, caplog
 ) -> None:
-    office, ticks = Office(), []
+    office = Office()
+    ticks = []
 
     @office.app.task(name="tick", acks_late=False, shared=False)
     async def tick(seconds=3):
@@ -318,7 +325,9 @@ async def test_a_run_that_gives_up_its_lost_task_is_paused_no_more(
 
 
 async def test_busy_runs_take_turns_within_a_budget(autojump_clock, monkeypatch) -> None:
-    office, read, load_history = Office(), [], watchdog.load_history
+    office = Office()
+    read = []
+    load_history = watchdog.load_history
 
     async def counted(context, queue):
         read.append(queue.name)

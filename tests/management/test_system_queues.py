@@ -102,7 +102,8 @@ async def test_lists_totals_and_exports_leave_system_queues_out(autojump_clock) 
         own = {name: None for name, kind in everything.items() if kind is None}
         for query in ({}, {"page": "1"}, {"page": "1", "sort": "messages"}):
             assert own == await kinds(api, system="false", **query)
-        overview, export = await api.get("/api/overview"), await api.get("/api/definitions")
+        overview = await api.get("/api/overview")
+        export = await api.get("/api/definitions")
         runs = await api.get(RUNS)
 
     assert "workflow.order/mine" in own

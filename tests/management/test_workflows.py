@@ -57,7 +57,9 @@ async def test_every_node_shows_a_run_and_sends_it_messages(autojump_clock) -> N
 
 async def test_a_failed_run_shows_its_stack_and_is_retried_from_that_step(autojump_clock) -> None:
     async with shop_on() as (shop, here):
-        api, place, shop.is_closed = here.api, f"{RUNS}/order/7", True
+        api = here.api
+        place = f"{RUNS}/order/7"
+        shop.is_closed = True
         await shop.start()
         early = await api.call("POST", f"{place}/retry")
         await api.call("POST", f"{place}/signal", {"name": "approved"})
@@ -84,12 +86,14 @@ async def test_a_cancelled_run_can_be_continued_from_the_step_where_it_waited(
     autojump_clock,
 ) -> None:
     async with shop_on() as (shop, here):
-        place, run = f"{RUNS}/order/7", await shop.start()
+        place = f"{RUNS}/order/7"
+        run = await shop.start()
         await here.api.call("POST", f"{place}/cancel")
         with pytest.raises(Cancelled):
             await run
         await trio.sleep(3)
-        seen, [listed] = await here.api.get(place), await here.api.get(RUNS)
+        seen = await here.api.get(place)
+        [listed] = await here.api.get(RUNS)
         assert {("wait for approved", "cancelled"), ("end", "cancelled")} <= set(outline(seen))
         assert ("CANCELLED", "") == (listed["state"], seen["reason"])
         assert seen["events"][0]["at_ms"] == listed["started_ms"] == seen["started_ms"]
@@ -113,7 +117,8 @@ async def test_a_paused_run_is_listed_and_counted_until_its_code_is_corrected(
         return [row["reason"] for row in rows], line.split()[-1]
 
     async with shop_on() as (shop, here):
-        run, _ = await shop.start(), await shop.start("8")
+        run = await shop.start()
+        _ = await shop.start("8")
         shop.is_changed = True
         for _ in range(10):  # the reason is no longer among the latest records
             await run.signal_async("other")
@@ -135,7 +140,8 @@ async def test_a_user_needs_permissions_for_the_queue_of_a_run(autojump_clock) -
         await here.api.call("PUT", "/api/users/ada", {"password": "ada", "tags": "management"})
         rights = {"configure": "", "write": "/own$", "read": "/(own|seen)$"}
         await here.api.call("PUT", "/api/permissions/%2F/ada", rights)
-        ada, body = here.api.as_user("ada"), {"name": "times", "args": [1]}
+        ada = here.api.as_user("ada")
+        body = {"name": "times", "args": [1]}
 
         assert ["own", "seen"] == [row["run"] for row in await ada.get(RUNS)]
         assert [] == await ada.get("/api/workflows/%2F")
@@ -196,7 +202,8 @@ async def test_the_actor_of_a_sleeping_run_is_freed_without_the_garbage_collecto
 
 
 async def test_a_run_that_failed_on_a_bug_is_resumed_and_listed_again(autojump_clock) -> None:
-    shop, code = Shop(), {}
+    shop = Shop()
+    code = {}
 
     @shop.app.workflow(name="buggy")
     async def buggy(flow):

@@ -15,7 +15,9 @@ from leveret.transport import Address, HandshakeRefused, JoinAdmission, JoinRequ
 from tests.support.catalog_groups import OneNodeGroup
 from tests.support.links import Links as CatalogLinks
 
-ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
+ONE = NodeId(1)
+TWO = NodeId(2)
+THREE = NodeId(3)
 
 
 def at(number: int) -> Address:
@@ -194,7 +196,8 @@ class Links:
 
 
 async def test_links_are_those_of_the_catalogs_nodes_and_of_fixed_members_to_come() -> None:
-    lab, links = Lab(), Links()
+    lab = Lab()
+    links = Links()
     await lab.admissions.admit(request(2))
     fixed = NodeId(9)
     links.add_peer(fixed, at(9))
@@ -208,7 +211,8 @@ async def test_links_are_those_of_the_catalogs_nodes_and_of_fixed_members_to_com
 
 
 async def test_an_address_that_is_not_understood_is_passed_over() -> None:
-    lab, links = Lab(), Links()
+    lab = Lab()
+    links = Links()
     lab.do(c.RegisterNode(2, "zwei", (), 1, "somewhere", 1))
 
     sync_links_with_catalog(links, lab.catalog.model)

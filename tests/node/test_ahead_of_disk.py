@@ -56,7 +56,8 @@ async def quietly(work: object) -> None:
 
 async def stored(world: SimulatedCluster) -> set[bytes]:
     """Return all messages of the queue."""
-    client, found = await connected(world), set()
+    client = await connected(world)
+    found = set()
     await client.send(spec.BasicConsume(queue="q"))
     while (event := await client.next_event(within_s=3)) is not None:
         if isinstance(event, ContentReceived):
@@ -74,12 +75,16 @@ def test_nobody_hears_of_what_a_power_cut_takes_back(seed: int) -> None:
     """Nor if others hear of messages when they are written."""
 
     async def main(world: SimulatedCluster) -> int:
-        rng, seen, confirmed, numbers = world.rng("cuts"), set(), set(), [0]
+        rng = world.rng("cuts")
+        seen = set()
+        confirmed = set()
+        numbers = [0]
         world.hosts[ONE].disk.faults.sync_duration_range_s = (0.001, 0.02)
         world.start()
         for _ in range(CUTS):
             await serving(world)
-            publisher, consumer = await connected(world), await connected(world)
+            publisher = await connected(world)
+            consumer = await connected(world)
             await publisher.call(spec.QueueDeclare(queue="q", durable=True), spec.QueueDeclareOk)
             await publisher.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
             await consumer.call(spec.BasicConsume(queue="q"), spec.BasicConsumeOk)
@@ -150,7 +155,8 @@ def test_confirm_and_delivery_precede_the_sync_only_on_request(
     async def main(world: SimulatedCluster) -> list[str]:
         world.start()
         await serving(world)
-        publisher, reader = await connected(world), await connected(world)
+        publisher = await connected(world)
+        reader = await connected(world)
         declare = spec.QueueDeclare(queue="q", durable=True, arguments=queue)
         await publisher.call(declare, spec.QueueDeclareOk)
         await publisher.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
@@ -173,7 +179,9 @@ def test_confirm_and_delivery_precede_the_sync_only_on_request(
 @pytest.mark.sample(cases=1)
 def test_a_dead_process_takes_nothing_that_was_written(seed: int) -> None:
     async def main(world: SimulatedCluster) -> int:
-        rng, confirmed, numbers = world.rng("kills"), set(), [0]
+        rng = world.rng("kills")
+        confirmed = set()
+        numbers = [0]
         world.hosts[ONE].disk.faults.sync_duration_range_s = (0.001, 0.02)
         world.start()
         for _ in range(CUTS):

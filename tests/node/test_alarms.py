@@ -105,7 +105,9 @@ class Lab:
     """The alarms of node 1, and what publishers were told."""
 
     def __init__(self) -> None:
-        self.disk, self.journal, self.peers = FakeDisk(), FakeJournal(), FakePeers()
+        self.disk = FakeDisk()
+        self.journal = FakeJournal()
+        self.peers = FakePeers()
         self.majority = FakeMajority()
         self.memory = FakeMemory()
         self.told: list[str | None] = []

@@ -18,7 +18,8 @@ from tests.support.http_api import managed
 from tests.support.management.requests import ctl
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
-DELAYED, PLAN = "amq.delayed.later", "processor.join.plan"
+DELAYED = "amq.delayed.later"
+PLAN = "processor.join.plan"
 QUEUES = "/api/queues/%2F"
 SETTINGS = {"mqtt.listen": "127.0.0.1:0", "node.park_dead_letters": True}
 
@@ -151,7 +152,8 @@ async def test_a_copy_does_not_reach_the_retained_stream(header) -> None:
 
 async def test_a_search_moves_nothing_into_or_out_of_a_built_in_queue() -> None:
     async with filled() as (here, _, channel):
-        ada, statuses = await add_user(here), []
+        ada = await add_user(here)
+        statuses = []
         await channel.publish(b"", "q")
         for source, target in (DELAYED, "parts"), ("q", DELAYED):
             search = {"smaller_than": 9, "destination": target}

@@ -20,7 +20,8 @@ from leveret.transport.security import create_cluster_credentials, new_token
 
 
 async def test_a_node_renews_its_own_certificate_once(autojump_clock, tmp_path) -> None:
-    now, loaded = datetime.now(UTC), []
+    now = datetime.now(UTC)
+    loaded = []
     files = create_cluster_credentials(
         "hares", 1, tmp_path, needs_tls=True, token=new_token(), now=now
     ).tls
@@ -47,7 +48,8 @@ async def test_a_back_end_gets_new_files_and_survives_broken_ones(tmp_path, nurs
         issuer.cert_pem.write_to_path(settings.tls_ca)
         issuer.issue_cert("node").private_key_and_cert_chain_pem.write_to_path(own)
 
-    own, authority = tmp_path / "own.pem", trustme.CA()
+    own = tmp_path / "own.pem"
+    authority = trustme.CA()
     settings = OAuth2Section(
         tls_ca=tmp_path / "ca.pem", tls_certificate=own, tls_key=own, timeout_s=60
     )
@@ -59,7 +61,8 @@ async def test_a_back_end_gets_new_files_and_survives_broken_ones(tmp_path, nurs
     [listener] = await nursery.start(serve, answer, 0, server)
     url = f"https://127.0.0.1:{listener.transport_listener.socket.getsockname()[1]}/"
     install(trustme.CA(organization_name="an earlier authority"))
-    client, no_peers = WebClient(settings), SimpleNamespace(tls_files=None)
+    client = WebClient(settings)
+    no_peers = SimpleNamespace(tls_files=None)
     [watched] = CertificateWatcher(NodeConfig(oauth2=settings), None, no_peers, None).files
 
     with pytest.raises(ProviderUnreachable):

@@ -170,7 +170,8 @@ async def test_one_wrong_clock_is_named_and_decides_nothing(
     caplog.set_level(logging.WARNING)
     machines.ahead_ms[1] = error_ms if when == "founding" else 0
     async with managed(3) as here:
-        nodes, name = here.cluster, here.parts[1].identity.name
+        nodes = here.cluster
+        name = here.parts[1].identity.name
         await fill_queues(nodes.urls[0])
         machines.ahead_ms[1] = error_ms
         if when == "restart beside one":

@@ -176,7 +176,8 @@ def test_an_export_of_rabbitmq_is_taken_over_but_for_what_is_named() -> None:
 
 
 async def test_export_and_import_give_an_equal_catalog() -> None:
-    machine, again = CatalogMachine(), CatalogMachine()
+    machine = CatalogMachine()
+    again = CatalogMachine()
     guest = PasswordHash("sha256", bytes(4), bytes(32))
     for one in (machine, again):
         one.apply(1, 0, encode(Bootstrap("lab", 3, "guest", guest)), 0)

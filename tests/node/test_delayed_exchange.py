@@ -224,7 +224,8 @@ async def test_the_delay_queue_does_not_count_for_the_queue_limit() -> None:
 
 def hold_back(patch, log, is_slow) -> list:
     """Keep some commands from a log, as a slow link would. Return the calls that submit them."""
-    held, submit = [], log.submit
+    held = []
+    submit = log.submit
 
     def submit_or_hold(command, *rest) -> None:
         call = partial(submit, command, *rest)
@@ -274,11 +275,10 @@ async def test_a_message_that_races_with_the_deletion_is_kept_or_refused(
 
 
 async def test_a_seal_survives_snapshots_and_any_delay() -> None:
-    shard, seal = machine.ShardMachine(), commands.SetIntake(1, Intake.SEALED).encode()
-    reopen, late = (
-        commands.SetIntake(1, Intake.OPEN).encode(),
-        commands.enqueue_deduplicated(1, [], []),
-    )
+    shard = machine.ShardMachine()
+    seal = commands.SetIntake(1, Intake.SEALED).encode()
+    reopen = commands.SetIntake(1, Intake.OPEN).encode()
+    late = commands.enqueue_deduplicated(1, [], [])
     drops = [commands.Drop(uid).encode() for uid in (1, 1, 2)]
     for day, command in enumerate([seal, reopen, *drops], 1):
         shard.apply(day, day * 86_400_000, command, 0)

@@ -73,7 +73,8 @@ async def test_ipv4_and_ipv6_listen_side_by_side():
 
 
 async def test_management_has_a_certificate_of_its_own(tmp_path):
-    authority, file = trustme.CA(), tmp_path / "https.pem"
+    authority = trustme.CA()
+    file = tmp_path / "https.pem"
     authority.issue_cert("localhost").private_key_and_cert_chain_pem.write_to_path(file)
     context = ssl.create_default_context()
     authority.configure_trust(context)

@@ -38,7 +38,8 @@ async def publish(client: SimulationClient, count: int, queue: str = QUEUE) -> l
 
 
 async def drain(world: SimulatedCluster, node: NodeId) -> int:
-    client, count = await connected(world, node), 0
+    client = await connected(world, node)
+    count = 0
     await client.send(spec.BasicConsume(queue=QUEUE, no_ack=True))
     while (event := await client.next_event(within_s=2)) is not None:
         count += isinstance(event, ContentReceived)

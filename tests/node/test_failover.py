@@ -48,7 +48,8 @@ def test_no_request_waits_to_be_sent_again(seed: int, group: int, how: str) -> N
         world.start()
         assert await wait_until(lambda: world.are_all_serving, within_s=30)
         await trio.sleep(15)
-        victim, calls = world.leader(group), []
+        victim = world.leader(group)
+        calls = []
         for node in sorted(set(world.nodes) - {victim}):
             for method, reply in REQUESTS:
                 client = SimulationClient(world.hosts[node].address, AMQP_PORT)

@@ -30,7 +30,8 @@ EVERYTHING = {"vhost": "/", "configure": ".*", "write": ".*", "read": ".*"}
 @pytest.fixture
 def outside(monkeypatch):
     """A dictionary of what the nodes' `Environment` gets in place of the test brokers' defaults."""
-    changes, run = {}, boot._open_and_run
+    changes = {}
+    run = boot._open_and_run
 
     def changed(stop, config, member, disk, on_ready, outside, stop_app):
         return run(stop, config, member, disk, on_ready, replace(outside, **changes), stop_app)
@@ -150,7 +151,8 @@ async def test_the_first_user_comes_from_the_settings_only_once(nodes, name):
         "node.loopback_users": name,
     }
     async with managed(nodes, **settings) as here:
-        catalog, access = here.parts[1].catalog, here.parts[1].access
+        catalog = here.parts[1].catalog
+        access = here.parts[1].access
         assert [name] == names(here)
         assert ("administrator",) == (await log_in(here, name)).tags
         assert catalog.model.permission(name, "shop") is not None
@@ -184,7 +186,8 @@ async def test_an_invalid_topic_permission_allows_nothing(tmp_path):
 async def test_no_node_serves_clients_before_it_has_the_restrictions_of_its_definitions(
     tmp_path, monkeypatch, count
 ):
-    counts_at_start, serve = [], ClientListeners.serve
+    counts_at_start = []
+    serve = ClientListeners.serve
 
     async def count_and_serve(listeners, nursery):
         counts_at_start.append(len(list(listeners._stack.catalog.model.parameters())))

@@ -38,7 +38,8 @@ class Heap:
         return self.things
 
     def freeze(self) -> None:
-        self.frozen, self.generations = self.getallocatedblocks(), [0, 0, 0]
+        self.frozen = self.getallocatedblocks()
+        self.generations = [0, 0, 0]
 
     def unfreeze(self) -> None:
         self.generations[2] += self.frozen - self.garbage

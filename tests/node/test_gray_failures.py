@@ -60,7 +60,8 @@ def test_a_leader_whose_disk_hangs_is_replaced_until_the_disk_recovers(place: in
 def test_a_disk_that_keeps_relapsing_gets_its_leaders_back_less_and_less() -> None:
     async def main(world: SimulatedCluster) -> None:
         sick, other, _ = await start(world)
-        client, before = await connected(world, other), term(world)
+        client = await connected(world, other)
+        before = term(world)
         for _ in range(5):
             hang(world, sick, 2)
             await publish_for(client, 12, within_s=2)
@@ -87,7 +88,8 @@ def test_an_idle_disk_that_still_crawls_does_not_count_as_recovered() -> None:
 def test_a_far_slower_disk_gives_up_its_leaders_once_and_until_it_recovers(sync_s: float) -> None:
     async def main(world: SimulatedCluster) -> None:
         slow, *_ = await start(world)
-        client, before = await connected(world, slow), term(world)
+        client = await connected(world, slow)
+        before = term(world)
         world.hosts[slow].disk.faults.sync_duration_range_s = (sync_s, sync_s)
         await publish_for(client, 5, within_s=1.5)
         await publish_for(client, 5, within_s=0.1)
@@ -104,7 +106,8 @@ def test_a_far_slower_disk_gives_up_its_leaders_once_and_until_it_recovers(sync_
 @pytest.mark.sample(cases=2)
 def test_equally_slow_disks_move_no_leader(sync_s: float) -> None:
     async def main(world: SimulatedCluster) -> None:
-        client, before = await connected(world, (await start(world))[1]), term(world)
+        client = await connected(world, (await start(world))[1])
+        before = term(world)
         set_syncs(world, sync_s)
         await publish_for(client, 20, within_s=1 + 3 * sync_s)
 
@@ -117,7 +120,8 @@ def test_equally_slow_disks_move_no_leader(sync_s: float) -> None:
 def test_a_new_segment_does_not_make_a_disk_look_slower_than_its_equals(sync_s: float) -> None:
     async def main(world: SimulatedCluster) -> None:
         leader, other, _ = await start(world)
-        client, before = await connected(world, other), term(world)
+        client = await connected(world, other)
+        before = term(world)
         set_syncs(world, 0.8 * sync_s)
         world.hosts[leader].disk.faults.sync_duration_range_s = (sync_s, sync_s)
         await publish_for(client, 5, within_s=10)
@@ -230,7 +234,8 @@ async def fan_out(client: SimulationClient, count: int) -> list[bytes]:
 
 
 async def received(world: SimulatedCluster, node: NodeId) -> list[bytes]:
-    client, found = await connected(world, node), []
+    client = await connected(world, node)
+    found = []
     await client.send(spec.BasicConsume(queue="temporary"))
     while (event := await client.next_event(within_s=2)) is not None:
         if isinstance(event, ContentReceived):
@@ -264,7 +269,8 @@ def test_a_frozen_subscriber_delays_no_confirm_and_misses_nothing_if_it_returns(
         process = world.pause(home)
         assert process is not None
         if are_lost:
-            network, hosts = world.network, world.hosts
+            network = world.network
+            hosts = world.hosts
             network.blackhole(
                 network.connections_between(hosts[home].address, hosts[other].address)
             )
@@ -308,7 +314,8 @@ def test_a_node_that_was_cut_off_takes_no_group_back_while_its_clients_fail_over
 def test_only_an_operators_change_waits_for_a_node_that_is_back_but_has_not_caught_up() -> None:
     async def main(world: SimulatedCluster) -> None:
         world.client_heartbeat_s = 0
-        nodes, leader = await start(world), world.leader(0)
+        nodes = await start(world)
+        leader = world.leader(0)
         away, other = (node for node in nodes if node != leader)
         client = await connected(world, other)
         cut(world, away, leader)

@@ -18,7 +18,8 @@ from leveret.management.operations.table import OperationError
 from leveret.storage import DamagedEntry, GroupLog
 from tests.support.node.restarts import A, ask, play, start, stop
 
-COUNT, SIZE = 60, 20_000
+COUNT = 60
+SIZE = 20_000
 
 
 async def restarted_with_a_backlog(
@@ -42,7 +43,9 @@ async def restarted_with_a_backlog(
 def test_a_new_leader_finds_the_groups_without_reading_bodies(
     monkeypatch, dropped_bytes: int, padding: int
 ) -> None:
-    sizes, read, scan = [], disk._SimulatedReadFile.read, groups.GroupScheduler.scan
+    sizes = []
+    read = disk._SimulatedReadFile.read
+    scan = groups.GroupScheduler.scan
 
     def counted_read(file, offset, size):
         sizes.append(size)
@@ -96,7 +99,9 @@ def test_a_purge_waits_for_the_scan_and_says_if_it_is_still_running(monkeypatch)
 def test_a_damaged_header_does_not_get_a_message_purged_with_another_group(
     monkeypatch, is_repaired_first: bool
 ) -> None:
-    read, repair, damaged = disk._SimulatedReadFile.read, GroupLog.repair, []
+    read = disk._SimulatedReadFile.read
+    repair = GroupLog.repair
+    damaged = []
 
     def damaged_read(file, offset, size):
         data = read(file, offset, size)
@@ -126,7 +131,8 @@ def test_a_damaged_header_does_not_get_a_message_purged_with_another_group(
         skimmed.append(partial(log.command_at, index))
         return skim(log, index, base)
 
-    skim, skimmed = GroupLog.skim, []
+    skim = GroupLog.skim
+    skimmed = []
     monkeypatch.setattr(disk._SimulatedReadFile, "read", damaged_read)
     monkeypatch.setattr(GroupLog, "repair", repaired)
     monkeypatch.setattr(GroupLog, "skim", noted_skim)

@@ -43,7 +43,8 @@ def isolate(world: SimulatedCluster, node: NodeId, *, closes: bool) -> None:
 
 def delay_leases(world: SimulatedCluster, node: NodeId, delay_s: Callable[[NodeId], float]) -> None:
     """Delay what a node hears from each sender about the leases for deliveries."""
-    handlers, due_s = peers(world, node)._handlers, dict.fromkeys(world.nodes, 0.0)
+    handlers = peers(world, node)._handlers
+    due_s = dict.fromkeys(world.nodes, 0.0)
     receive = handlers["delivery-lease"]
 
     def receive_later(sender: NodeId, payload: object) -> None:
@@ -74,7 +75,9 @@ def surviving_leases(seed: int) -> int:
     """Revoke leases on links with changing delays. Count the holders that notice nothing."""
 
     async def main(world: SimulatedCluster) -> int:
-        nodes, rng, survivors = await start(world), Random(seed), 0
+        nodes = await start(world)
+        rng = Random(seed)
+        survivors = 0
         delays_s: dict[NodeId, dict[NodeId, float]] = {node: {} for node in nodes}
         for node in nodes:
             delay_leases(world, node, lambda sender, own=delays_s[node]: own.get(sender, 0))
@@ -83,7 +86,8 @@ def surviving_leases(seed: int) -> int:
             for choices in (0, 0.3, 0.6), (0, 6, 6):
                 await trio.sleep(rng.uniform(3, 4))
                 delays_s[holder].update({node: rng.choice(choices) for node in nodes})
-            lapses, ended = peers(world, holder).delivery_leases.lapses, trio.Event()
+            lapses = peers(world, holder).delivery_leases.lapses
+            ended = trio.Event()
             before = lapses.held_count()
             peers(world, other).delivery_leases.revoke([holder], ended.set)
             await ended.wait()
@@ -149,7 +153,8 @@ def lost_messages(seed: int) -> int:
 
     async def main(world: SimulatedCluster) -> int:
         lost, other = Random(seed).sample(await start(world), 2)
-        publisher, operator = await client_of(world, lost), await client_of(world, other)
+        publisher = await client_of(world, lost)
+        operator = await client_of(world, other)
         await publisher.publish("", "synced", b"earlier")
         await trio.sleep(1)
         isolate(world, lost, closes=True)
@@ -175,7 +180,8 @@ def deleted_queues(seed: int) -> int:
 
     async def main(world: SimulatedCluster) -> int:
         frozen, other, _ = await start(world)
-        first, second = await client_of(world, frozen), await client_of(world, other)
+        first = await client_of(world, frozen)
+        second = await client_of(world, other)
         await first.call(declare, spec.QueueDeclareOk)
         if declare.auto_delete:
             await first.call(spec.BasicConsume(queue="brief"), spec.BasicConsumeOk)
@@ -293,7 +299,9 @@ def test_a_transient_queue_delivers_without_a_lease() -> None:
 def test_many_queues_that_wait_for_a_lease_resume_in_time_slices(cause: str, monkeypatch) -> None:
     async def main(world: SimulatedCluster) -> None:
         node, other, _ = await start(world)
-        leases, resumed, begun = peers(world, node).delivery_leases, [], trio.Event()
+        leases = peers(world, node).delivery_leases
+        resumed = []
+        begun = trio.Event()
         barrier = LapseBarrier(leases.lapses, world.replicas(node).groups[1].barrier)
 
         def resume(number: int) -> None:

@@ -105,7 +105,8 @@ async def test_a_node_without_a_link_is_lost_after_the_set_time(
 async def test_a_node_whose_process_has_ended_is_lost_at_once(
     lab: Lab, autojump_clock: trio.testing.MockClock
 ) -> None:
-    lab.links.up_nodes, lab.links.ended = {3}, {2}
+    lab.links.up_nodes = {3}
+    lab.links.ended = {2}
 
     await trio.sleep(2 * TICK_S)
 
@@ -158,7 +159,8 @@ async def test_a_node_that_started_again_meanwhile_keeps_its_new_queues(
     lab.links.up_nodes = {3}
     await trio.sleep(LOST_AFTER_S + 1)
     lab.links.up_nodes = {2, 3}
-    held, lab.group._held = lab.group._held, []
+    held = lab.group._held
+    lab.group._held = []
     lab.group.is_held = False
     lab.register(2, boot=2)
     lab.declare("new", node=2, boot=2)

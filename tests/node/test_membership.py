@@ -46,7 +46,9 @@ from leveret.transport import (
 )
 from tests.transport.virtual import Net
 
-ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
+ONE = NodeId(1)
+TWO = NodeId(2)
+THREE = NodeId(3)
 HERE = Address("127.0.0.1", 25672)
 TOKEN = b"a token of the tests, 32 bytes.."
 FIXED = "1@127.0.0.1:25672,2@127.0.0.1:25673"
@@ -98,7 +100,8 @@ def secrets_of(
 
 
 async def test_a_node_alone_is_its_own_cluster_and_takes_no_links(tmp_path: Path) -> None:
-    config, disk = configured(tmp_path), new_disk()
+    config = configured(tmp_path)
+    disk = new_disk()
 
     member = await start(config, disk)
 
@@ -120,7 +123,8 @@ async def test_a_node_alone_is_its_own_cluster_and_takes_no_links(tmp_path: Path
 
 
 async def test_the_incarnation_is_the_folders_for_life(tmp_path: Path) -> None:
-    config, disk = configured(tmp_path), new_disk()
+    config = configured(tmp_path)
+    disk = new_disk()
     first = await start(config, disk)
 
     again = await start(config, disk, seed=5)
@@ -131,7 +135,8 @@ async def test_the_incarnation_is_the_folders_for_life(tmp_path: Path) -> None:
 
 
 async def test_it_survives_a_loss_of_power(tmp_path: Path) -> None:
-    config, disk = configured(tmp_path), new_disk()
+    config = configured(tmp_path)
+    disk = new_disk()
     member = await start(config, disk)
 
     disk = disk.power_loss()
@@ -188,7 +193,8 @@ async def test_names_and_addresses_may_change(tmp_path: Path) -> None:
 async def test_members_that_came_and_went_are_remembered_but_fixed_addresses_are_followed(
     tmp_path: Path,
 ) -> None:
-    disk, token = new_disk(), TOKEN.hex()
+    disk = new_disk()
+    token = TOKEN.hex()
     cluster = FIXED + ",3@127.0.0.1:25674"
     member = await start(configured(tmp_path, node_cluster=cluster, node_token=token), disk)
     four = {NodeId(4): Address("10.0.0.4", 1)}
@@ -263,7 +269,8 @@ async def test_the_configuration_of_the_rest_is_that_of_the_folder(tmp_path: Pat
 
 
 async def test_a_founder_off_loopback_makes_its_secrets_once(tmp_path: Path) -> None:
-    config, disk = configured(tmp_path, peers_listen="192.0.2.1:25672"), new_disk()
+    config = configured(tmp_path, peers_listen="192.0.2.1:25672")
+    disk = new_disk()
     member = await start(config, disk)
 
     made = secrets_of(config, member)
@@ -462,7 +469,8 @@ async def test_a_member_that_is_not_up_yet_is_tried_for_a_minute(
 async def test_a_newcomer_goes_on_when_its_member_loses_power_while_it_is_admitted(
     autojump_clock: MockClock, tmp_path: Path
 ) -> None:
-    net, dark = Net(), trio.Event()
+    net = Net()
+    dark = trio.Event()
 
     async def lose_power() -> None:
         net.cut()

@@ -35,7 +35,8 @@ def terms(world: SimulatedCluster) -> list[int]:
 def test_a_burst_on_a_slow_link_causes_no_election(mbit_per_s: int, megabytes: int) -> None:
     async def main(world: SimulatedCluster) -> None:
         leader, *_ = await start(world)
-        client, before = await connected(world, leader), terms(world)
+        client = await connected(world, leader)
+        before = terms(world)
         world.network.conditions.peer_bytes_per_s = mbit_per_s * MBIT_PER_S
         for _ in range(megabytes * 10):
             await client.publish("", QUEUE, bytes(100_000))
@@ -80,7 +81,8 @@ async def pause(world: SimulatedCluster, node: NodeId, seconds: float) -> None:
 def test_a_short_announced_pause_causes_no_election(seconds: float, elections: int) -> None:
     async def main(world: SimulatedCluster) -> None:
         leader, *_ = await start(world)
-        replicas, before = world.replicas(leader), term(world)
+        replicas = world.replicas(leader)
+        before = term(world)
         assert replicas is not None
         async with replicas._peers.announced_pause():
             await pause(world, leader, seconds)

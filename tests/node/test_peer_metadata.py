@@ -10,14 +10,17 @@ from trio.testing import MockClock
 from leveret.node.members.peer_metadata import PeerMetadata, PeerMetadataExchange
 from leveret.transport import NodeId
 
-ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
+ONE = NodeId(1)
+TWO = NodeId(2)
+THREE = NodeId(3)
 
 
 class Links:
     """Links of one node, each to a node that is given what is sent at once."""
 
     def __init__(self, node: NodeId, known: dict[NodeId, Links]) -> None:
-        self.node, self._known = node, known
+        self.node = node
+        self._known = known
         self.up_nodes: list[NodeId] = []
         known[node] = self
 

@@ -51,7 +51,8 @@ async def test_messages_of_basic_get_stay_with_their_clients(autojump_clock, end
 
         async def hold(url, task_status):
             async with channel_at(url) as channel:
-                first, _ = await channel.get("q"), await channel.get("q")
+                first = await channel.get("q")
+                _ = await channel.get("q")
                 await first.ack()
                 task_status.started()
                 await trio.sleep_forever()
@@ -66,7 +67,8 @@ async def test_messages_of_basic_get_stay_with_their_clients(autojump_clock, end
 
 async def test_a_rolling_restart_repeats_neither_deliveries_nor_dead_letters(autojump_clock):
     burying = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
-    seen, total = Counter(), 600
+    seen = Counter()
+    total = 600
     async with led_by_node_1(messages=total, arguments=burying) as group:
 
         async def reject_all(url):
@@ -97,7 +99,8 @@ async def test_an_ack_is_confirmed_only_if_it_has_removed_the_message_for_good(a
         async with channel_at(group.urls[1]) as slow, channel_at(group.urls[2]) as quick:
             late = await anext(slow.consume("q", prefetch=1))
             await trio.sleep(5)
-            again, other = await quick.get("q"), await quick.get("q")
+            again = await quick.get("q")
+            other = await quick.get("q")
 
             assert late.body == again.body
             assert [False] == await slow.ack_confirmed([late])

@@ -93,7 +93,8 @@ def slow_down(world: SimulatedCluster, node: NodeId, round_trip_s: float) -> Non
 def test_confirms_resume_within_three_seconds(fault: str, gap_max_s: float) -> None:
     async def main(world: SimulatedCluster) -> None:
         leader, follower, other = await start(world)
-        client, disk = await connected(world, other), world.hosts[leader].disk.faults
+        client = await connected(world, other)
+        disk = world.hosts[leader].disk.faults
         await publish(client)
         match fault:
             case "stop":
@@ -246,7 +247,8 @@ def test_a_new_leader_waits_five_seconds_for_a_report_or_one_if_the_node_is_slow
 ) -> None:
     async def main(world: SimulatedCluster) -> None:
         leader, successor, late = await start(world)
-        client, publisher = await consumer(world, successor), await connected(world, leader)
+        client = await consumer(world, successor)
+        publisher = await connected(world, leader)
         await publish(publisher)
         await receive(client, spec.BasicDeliver)
         await consumer(world, late)
@@ -287,7 +289,8 @@ def test_a_get_waits_five_seconds_for_a_counted_message() -> None:
 def test_a_resent_message_is_recognized_for_24_hours(hours: float, copies: int) -> None:
     async def main(world: SimulatedCluster) -> None:
         async def publish_as(name: str) -> None:
-            address, numbers = world.hosts[node].address, f"publisher={name} after=0"
+            address = world.hosts[node].address
+            numbers = f"publisher={name} after=0"
             client = SimulationClient(address, AMQP_PORT, out_of_band=numbers)
             await client.open(within_s=1)
             await client.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)

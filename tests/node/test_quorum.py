@@ -72,7 +72,8 @@ async def test_links_that_close_count_as_lost_since_they_stalled(
 async def test_a_leader_that_steps_down_for_want_of_a_majority_has_lost_it(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    links, group = Links(2, 3), Group(1)
+    links = Links(2, 3)
+    group = Group(1)
     watched = majority(links, group, nodes=3)
     assert not await lasts(watched)
 
@@ -84,7 +85,8 @@ async def test_a_leader_that_steps_down_for_want_of_a_majority_has_lost_it(
 async def test_a_follower_whose_leader_has_no_link_has_lost_it_until_there_is_another(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    links, group = Links(2, 3), Group(2)
+    links = Links(2, 3)
+    group = Group(2)
     watched = majority(links, group, nodes=3)
 
     assert not watched.is_lost()
@@ -98,7 +100,8 @@ async def test_a_follower_whose_leader_has_no_link_has_lost_it_until_there_is_an
 async def test_a_link_to_the_leader_is_not_enough_when_the_two_are_a_minority(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
-    links, group = Links(2, 3, 4, 5), Group(2)
+    links = Links(2, 3, 4, 5)
+    group = Group(2)
     watched = majority(links, group, nodes=5)
 
     links.up_nodes = {2, 3}
@@ -108,7 +111,8 @@ async def test_a_link_to_the_leader_is_not_enough_when_the_two_are_a_minority(
 
 
 async def test_nodes_that_do_not_vote_do_not_count(autojump_clock: trio.testing.MockClock) -> None:
-    links, group = Links(2, 4, 5), Group(2)
+    links = Links(2, 4, 5)
+    group = Group(2)
     watched = majority(links, group, nodes=3)
     assert not await lasts(watched)
 
@@ -118,14 +122,17 @@ async def test_nodes_that_do_not_vote_do_not_count(autojump_clock: trio.testing.
 
 
 async def test_a_change_of_leader_is_no_loss(autojump_clock: trio.testing.MockClock) -> None:
-    links, group = Links(2, 3), Group(2)
+    links = Links(2, 3)
+    group = Group(2)
     watched = majority(links, group, nodes=3)
     for leader in (3, 1, 2):
-        links.up_nodes, group.leader = {3}, None
+        links.up_nodes = {3}
+        group.leader = None
         assert not watched.is_lost()
         await trio.sleep(TIMEOUT_S - 0.5)
         assert not watched.is_lost()
-        links.up_nodes, group.leader = {2, 3}, leader
+        links.up_nodes = {2, 3}
+        group.leader = leader
         assert not watched.is_lost()
 
 
@@ -134,11 +141,13 @@ async def test_a_node_alone_is_its_own_majority(autojump_clock: trio.testing.Moc
 
 
 async def test_a_node_that_starts_has_lost_nothing(autojump_clock: trio.testing.MockClock) -> None:
-    links, group = Links(), Group(None)
+    links = Links()
+    group = Group(None)
     watched = majority(links, group, nodes=3)
     assert not await lasts(watched)
 
-    links.up_nodes, group.leader = {2}, 2
+    links.up_nodes = {2}
+    group.leader = 2
     assert not watched.is_lost()
     links.up_nodes = set()
     assert await lasts(watched)

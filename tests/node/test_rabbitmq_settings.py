@@ -237,10 +237,8 @@ def test_a_mistake_names_its_line(container, line):
     ],
 )
 def test_a_restriction_that_is_not_enforced_stops_the_node_until_it_is_waived(container, line):
-    key, plugins = (
-        line.split()[0].replace("ciphers.1", "ciphers"),
-        {"RABBITMQ_ENABLED_PLUGINS": "rabbitmq_web_mqtt,rabbitmq_stomp"},
-    )
+    key = line.split()[0].replace("ciphers.1", "ciphers")
+    plugins = {"RABBITMQ_ENABLED_PLUGINS": "rabbitmq_web_mqtt,rabbitmq_stomp"}
     with pytest.raises(ConfigError, match=f"add {key} to LEVERET_NODE_WAIVE") as raised:
         container(
             f"ssl_options.verify = verify_peer\n{line}", LEVERET_NODE_WAIVE="other", **plugins

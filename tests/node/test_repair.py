@@ -550,7 +550,8 @@ def test_an_idle_group_gets_rid_of_a_damaged_entry_at_the_end_of_its_log() -> No
 def test_a_snapshot_without_room_is_saved_later_and_logs_no_traceback() -> None:
     async def main(world: SimulatedCluster) -> None:
         await filled(world)
-        disk, repairer = world.hosts[A].disk, world.replicas(A).repairer
+        disk = world.hosts[A].disk
+        repairer = world.replicas(A).repairer
         garble_snapshots(world, A, 0)
         await ask(world, scrub, start=True)
         disk.faults.capacity_bytes = 0  # Another program takes even the released reserve.

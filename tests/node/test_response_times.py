@@ -118,7 +118,8 @@ def test_half_open_sockets_delay_no_other_client() -> None:
 def test_a_consumer_that_never_reads_delays_no_other_client() -> None:
     async def main(world: SimulatedCluster) -> None:
         (node,) = await start(world)
-        stuck, publisher = await connected(world, node), await connected(world, node)
+        stuck = await connected(world, node)
+        publisher = await connected(world, node)
         declaration = spec.QueueDeclare(queue="unread")
         await stuck.call(declaration, spec.QueueDeclareOk)
         await stuck.call(spec.BasicConsume(queue="unread", no_ack=True), spec.BasicConsumeOk)
@@ -199,7 +200,8 @@ def test_an_idle_group_replaces_a_failed_leader_in_time(fault, within_s: float) 
 def test_a_thawed_leader_soon_confirms_and_delivers_again() -> None:
     async def main(world: SimulatedCluster) -> None:
         leader, *_ = await start(world)
-        publisher, consumer = await connected(world, leader), await connected(world, leader)
+        publisher = await connected(world, leader)
+        consumer = await connected(world, leader)
         await consumer.call(spec.BasicConsume(queue=QUEUE), spec.BasicConsumeOk)
         resume = freeze(world, leader)
         await publisher.publish("", QUEUE, b"x")
@@ -216,7 +218,8 @@ def test_a_thawed_leader_soon_confirms_and_delivers_again() -> None:
 def test_a_joining_node_delays_no_delivery() -> None:
     async def main(world: SimulatedCluster) -> None:
         (node,) = await start(world)
-        publisher, consumer = await connected(world, node), await connected(world, node)
+        publisher = await connected(world, node)
+        consumer = await connected(world, node)
         await consumer.call(spec.BasicConsume(queue=QUEUE, no_ack=True), spec.BasicConsumeOk)
         for _ in range(2):
             world.add_host(node)
@@ -236,7 +239,8 @@ def test_a_joining_node_delays_no_delivery() -> None:
 def test_a_lost_consumers_message_is_redelivered_in_time(lost, within_s, place) -> None:
     async def main(world: SimulatedCluster) -> None:
         nodes = await start(world)
-        holder, other = await connected(world, nodes[place]), await connected(world, nodes[2])
+        holder = await connected(world, nodes[place])
+        other = await connected(world, nodes[2])
         await holder.call(spec.BasicConsume(queue=QUEUE), spec.BasicConsumeOk)
         with takes(0, AT_ONCE_S):
             await other.publish("", QUEUE, b"x")

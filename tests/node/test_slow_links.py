@@ -165,7 +165,8 @@ def test_both_ends_of_one_slow_link_leave_the_leaders_to_the_third_node() -> Non
 @pytest.mark.parametrize("round_trip_s", [0.2, 2])
 def test_equally_slow_links_move_no_leader(round_trip_s: float) -> None:
     async def main(world: SimulatedCluster) -> None:
-        nodes, before = await start(world), term(world)
+        nodes = await start(world)
+        before = term(world)
         for one, other in combinations(nodes, 2):
             delay(world, one, [other], round_trip_s)
         await trio.sleep(20)
@@ -181,7 +182,8 @@ def test_equally_slow_links_move_no_leader(round_trip_s: float) -> None:
 @pytest.mark.parametrize("pause_s", [0.25, 0.4])
 def test_a_busy_node_keeps_its_leaders(pause_s: float) -> None:
     async def main(world: SimulatedCluster) -> None:
-        (busy, *_), before = await start(world), term(world)
+        (busy, *_) = await start(world)
+        before = term(world)
         for _ in range(80):
             process = world.pause(busy)
             process.cpu_time_s += pause_s
@@ -197,7 +199,8 @@ def test_a_busy_node_keeps_its_leaders(pause_s: float) -> None:
 def test_a_load_that_fills_the_links_moves_no_leader() -> None:
     async def main(world: SimulatedCluster) -> None:
         world.transport_config = TransportConfig()
-        client, before = await connected(world, (await start(world))[0]), term(world)
+        client = await connected(world, (await start(world))[0])
+        before = term(world)
         world.network.conditions.peer_bytes_per_s = 200_000
         for _ in range(20):
             await client.publish("", QUEUE, bytes(50_000))
@@ -218,7 +221,8 @@ def test_a_slow_node_serves_again_when_the_majority_needs_it(round_trip_s: float
         delay(world, slow, others, round_trip_s)
         await trio.sleep(15)
         follower, leader = sorted(others, key=lambda node: node == world.leader(SHARD))
-        client, before = await connected(world, follower), term(world)
+        client = await connected(world, follower)
+        before = term(world)
         world.retire(leader)
 
         await client.publish("", QUEUE, b"x")
@@ -236,7 +240,8 @@ def test_a_fan_out_does_not_wait_for_a_transient_queue_on_a_slow_node() -> None:
     async def main(world: SimulatedCluster) -> None:
         world.client_heartbeat_s = 0
         slow, *others = await start(world)
-        owner, publisher = await connected(world, slow), await connected(world, others[0])
+        owner = await connected(world, slow)
+        publisher = await connected(world, others[0])
         await owner.call(spec.QueueDeclare(queue="own", exclusive=True), spec.QueueDeclareOk)
         for queue in "own", QUEUE:
             await owner.call(spec.QueueBind(queue=queue, exchange="amq.fanout"), spec.QueueBindOk)

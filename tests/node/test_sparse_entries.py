@@ -79,7 +79,8 @@ def test_an_entry_in_the_log_is_repaired_although_the_others_have_only_sparse_co
     monkeypatch,
 ) -> None:
     async def main(world, clients) -> None:
-        untrimmed, trim_log = world.replicas(B).groups[1].member, RaftMember.trim_log
+        untrimmed = world.replicas(B).groups[1].member
+        trim_log = RaftMember.trim_log
         monkeypatch.setattr(RaftMember, "trim_log", lambda one: one is untrimmed or trim_log(one))
         await clients.publish(A, 20)
         await trio.sleep(25)
@@ -104,7 +105,8 @@ def test_no_entry_becomes_sparse_until_all_nodes_are_upgraded() -> None:
 def test_a_backup_takes_sparse_entries_but_never_into_its_log() -> None:
     async def main(world, _) -> None:
         await trio.sleep(25)
-        group, disk = world.replicas(A).groups[1], MemoryDisk()
+        group = world.replicas(A).groups[1]
+        disk = MemoryDisk()
 
         async def fetch(_, request):
             return FetchResult(group.read_transfer_chunk(request), group.applied_index, 0)
@@ -178,7 +180,8 @@ def test_a_sparse_entry_returns_the_original_bytes_or_refuses() -> None:
 
 
 def test_a_chunk_keeps_its_messages_and_filter_values() -> None:
-    shard, data = machine.ShardMachine(), b"\0\0\0\1a\0\0\0\1b"
+    shard = machine.ShardMachine()
+    data = b"\0\0\0\1a\0\0\0\1b"
     command = commands.append_chunk(
         7, [data], entries=2, messages=2, crc=zlib.crc32(data), values=["x", None]
     )

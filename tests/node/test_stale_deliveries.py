@@ -21,7 +21,8 @@ from tests.support.stream_client import Lost, StreamClient
 
 QUEUE = "events"
 ORDERED = {"x-group-by": "order", "x-group-limit": 1}
-LEADER, FOLLOWER = 0, 1
+LEADER = 0
+FOLLOWER = 1
 LARGE = bytes(40_000)
 """Twenty of these are far more than a socket buffers."""
 
@@ -72,7 +73,8 @@ def test_a_thawed_follower_drops_the_reply_to_a_get() -> None:
     async def main(world: SimulatedCluster) -> None:
         leader, frozen, _ = await start(world)
         await publish(world, leader, 1)
-        client, resume_leader = await client_of(world, frozen), freeze(world, leader)
+        client = await client_of(world, frozen)
+        resume_leader = freeze(world, leader)
         await client.send(spec.BasicGet(queue=QUEUE))
         await trio.sleep(0.1)
         thaw = freeze(world, frozen)
@@ -165,7 +167,8 @@ def test_a_thawed_node_drops_amqp_10_transfers_that_waited_for_the_session_windo
         await handle_elsewhere(world, leader, 5)
         thaw()
         client._last_received_s = trio.current_time()
-        transfers, until_s = 0, trio.current_time() + 15
+        transfers = 0
+        until_s = trio.current_time() + 15
         with suppress(ConnectionLost):
             while frame := await client.next_frame(until_s):
                 transfers += isinstance(frame[0], performatives.Transfer)
@@ -229,7 +232,8 @@ def test_fencing_tokens_rise_through_requeues_new_leaders_slow_clocks_and_a_new_
     async def main(world: SimulatedCluster) -> None:
         for node in world.nodes:
             world.hosts[node].clock_offset_ms = -60_000 * (node - 2)
-        nodes, tokens = await start(world), []
+        nodes = await start(world)
+        tokens = []
 
         async def receive_once(node: NodeId) -> None:
             client = await consumer(world, node, 1)
@@ -257,7 +261,8 @@ def test_a_get_without_an_ack_skips_no_message(fault: str) -> None:
     async def main(world: SimulatedCluster) -> None:
         leader, follower, _ = await start(world)
         await publish(world, leader, 12)
-        client, events = await client_of(world, follower), []
+        client = await client_of(world, follower)
+        events = []
         for attempt in range(12):
             await client.send(spec.BasicGet(queue=QUEUE, no_ack=True))
             await trio.sleep(attempt * 0.0005)  # The fault hits each stage of the request.
@@ -281,7 +286,8 @@ def test_a_get_on_a_thawed_node_sees_the_changes_of_an_idle_queue(role: int, cha
     async def main(world: SimulatedCluster) -> None:
         nodes = await start(world)
         await publish(world, nodes[LEADER], 0)
-        client, other = await client_of(world, nodes[role]), await client_of(world, nodes[2])
+        client = await client_of(world, nodes[role])
+        other = await client_of(world, nodes[2])
         thaw = freeze(world, nodes[role])
         await trio.sleep(5)
         if "delete" in changes:

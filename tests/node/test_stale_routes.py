@@ -28,7 +28,8 @@ FULL = {"x-max-length": 0, "x-overflow": "reject-publish"}
 def changes(name: str) -> dict[str, tuple[list, list, str, set[str]]]:
     """Return what exists, what changes, the exchange to publish to, and the right outcomes."""
     exchange = spec.ExchangeDeclare(exchange=name, type="fanout")
-    queue, delete = spec.QueueDeclare(queue=name, durable=True), spec.QueueDelete(queue=name)
+    queue = spec.QueueDeclare(queue=name, durable=True)
+    delete = spec.QueueDelete(queue=name)
     delete_exchange = spec.ExchangeDelete(exchange=name)
     bind = spec.QueueBind(queue=name, exchange=name)
     bind_other = spec.QueueBind(queue="synced", exchange=name)
@@ -54,7 +55,8 @@ def changes(name: str) -> dict[str, tuple[list, list, str, set[str]]]:
 def block(
     world: SimulatedCluster, node: NodeId, *, others=None, sends=False, resets=False
 ) -> Callable[[], None]:
-    network, own = world.network, world.hosts[node].address
+    network = world.network
+    own = world.hosts[node].address
     peers = [world.hosts[one].address for one in others or world.nodes if one != node]
     for peer in peers:
         network.block(peer, own)
@@ -72,8 +74,10 @@ def block(
 
 def delay(world: SimulatedCluster, node: NodeId, channel: str) -> Callable[[], None]:
     """Hold up one channel of a node's links, as a backlog would."""
-    handlers, held = world.replicas(node)._peers._handlers, []
-    receive, handlers[channel] = handlers[channel], lambda *message: held.append(message)
+    handlers = world.replicas(node)._peers._handlers
+    held = []
+    receive = handlers[channel]
+    handlers[channel] = lambda *message: held.append(message)
 
     def heal() -> None:
         handlers[channel] = receive
@@ -129,9 +133,11 @@ async def outcome(client: PatientClient) -> str:
 async def try_change(world: SimulatedCluster, rng: Random, name: str) -> str | None:
     """Change something while a node has a fault, and then publish through that node."""
     victim, healthy = rng.sample(world.nodes, 2)
-    fault, change = rng.choice(list(FAULTS)), rng.choice(list(changes(name)))
+    fault = rng.choice(list(FAULTS))
+    change = rng.choice(list(changes(name)))
     existing, changed, exchange, expected = changes(name)[change]
-    operator, publisher = await client_of(world, healthy), await client_of(world, victim)
+    operator = await client_of(world, healthy)
+    publisher = await client_of(world, victim)
     await call_all(publisher, [spec.ConfirmSelect(), *existing])
     await publisher.publish("", "synced", b"earlier")
     assert await outcome(publisher) == "ack"
@@ -185,7 +191,8 @@ def test_a_node_that_is_behind_routes_a_copy_by_a_new_binding(header: str) -> No
         await start(world)
         healthy = world.leader(0)
         victim = next(node for node in world.nodes if node != healthy)
-        operator, publisher = await client_of(world, healthy), await client_of(world, victim)
+        operator = await client_of(world, healthy)
+        publisher = await client_of(world, victim)
         declare = spec.QueueDeclare(queue="copies", durable=True)
         bind = partial(spec.QueueBind, exchange="amq.direct")
         await call_all(

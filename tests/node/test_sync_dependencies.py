@@ -25,7 +25,8 @@ SYNC_S = 1.0
 QUICK_S = 0.1
 """Enough for everything but a sync."""
 ROUNDS = 10
-TRANSIENT, PERSISTENT = Properties(), Properties(delivery_mode=2)
+TRANSIENT = Properties()
+PERSISTENT = Properties(delivery_mode=2)
 PLACES = pytest.mark.parametrize(
     ("nodes", "place"), [(1, 0), (3, 0), (3, 1)], ids=["alone", "leader", "follower"]
 )
@@ -73,7 +74,8 @@ async def subscribe(client, *, no_ack=False) -> None:
 def test_a_backlog_is_delivered_while_new_messages_wait_for_the_disk(nodes, place, load) -> None:
     async def main(world) -> None:
         node = (await start(world))[place]
-        client, neighbour = await without_confirms(world, node), await connected(world, node)
+        client = await without_confirms(world, node)
+        neighbour = await connected(world, node)
         await client.publish_together([("q", b"old", PERSISTENT)] * (ROUNDS + 1))
         await client.call(spec.BasicQos(prefetch_count=1), spec.BasicQosOk)
         await client.send((spec.BasicGet if load == "get" else spec.BasicConsume)(queue="q"))
@@ -191,7 +193,8 @@ def test_written_and_synced_queues_do_not_delay_each_others_confirms() -> None:
     async def main(world) -> float:
         (node,) = await start(world)
         await trio.sleep(13)  # A new node's first snapshots need syncs of their own.
-        client, neighbour = await connected(world, node), await connected(world, node)
+        client = await connected(world, node)
+        neighbour = await connected(world, node)
         set_syncs(world, SYNC_S)
         began_s = trio.current_time()
         async with trio.open_nursery() as nursery:
@@ -230,7 +233,8 @@ def after_a_delivered_message_was_lost() -> list[tuple[bytes, bool]]:
         world.power_on(forgetful)
         assert await wait_until(lambda: world.leader(SHARD) not in (leader, None), within_s=30)
         await trio.sleep(3)
-        client, found = await connected(world, absent), []
+        client = await connected(world, absent)
+        found = []
         assert await is_confirmed(client, "q", b"confirmed", 5)
         for other in (forgetful, absent):
             cut(world, leader, other, is_cut=False)
@@ -293,7 +297,8 @@ def problems_after_crashes(seed: int, nodes: int) -> list[str]:
 
     async def main(world) -> list[str]:
         world.apply_recorder.may_lose_entries = True
-        rng, clients = world.rng("crashes"), SimulatedClients(world, history)
+        rng = world.rng("crashes")
+        clients = SimulatedClients(world, history)
         await start(world)
         await clients.set_up()
         set_syncs(world, 0.05)

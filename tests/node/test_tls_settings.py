@@ -89,7 +89,8 @@ def pki(tmp_path):
 
 def shakes_hands(server, client, sessions=None):
     """Return whether a handshake in memory succeeds. It resumes the last of `sessions`."""
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    up = ssl.MemoryBIO()
+    down = ssl.MemoryBIO()
     session = sessions[-1][0].session if sessions else None
     ends = client.wrap_bio(down, up, False, "localhost", session), server.wrap_bio(up, down, True)
     if sessions is not None:
@@ -151,7 +152,8 @@ def test_the_certificates_of_a_revoked_authority_are_refused(pki):
 
 
 def test_the_depth_of_a_chain_is_limited_and_an_accepted_session_can_be_resumed(pki):
-    client, sessions = pki.client(pki.good), []
+    client = pki.client(pki.good)
+    sessions = []
     client.maximum_version = ssl.TLSVersion.TLSv1_2
     assert not shakes_hands(pki.node(tls_verify="required", tls_depth=0), client)
 

@@ -65,7 +65,8 @@ def test_requests_that_store_nothing_wait_for_no_sync(nodes, place) -> None:
 def test_a_queue_that_another_client_creates_is_reported_only_after_its_sync() -> None:
     async def main(world: SimulatedCluster) -> None:
         (node,) = await start(world)
-        creator, client = await connect(world, node), await connect(world, node)
+        creator = await connect(world, node)
+        client = await connect(world, node)
         set_syncs(world, 1)
         began_s = trio.current_time()
         await creator.send(spec.QueueDeclare(queue="new", durable=True))
@@ -80,7 +81,8 @@ def test_a_queue_that_another_client_creates_is_reported_only_after_its_sync() -
 def test_other_clients_find_the_messages_that_a_declaration_has_counted(nodes, place) -> None:
     async def main(world: SimulatedCluster) -> None:
         order = await start(world)
-        client, other = await connect(world, order[place]), await connect(world, order[-1])
+        client = await connect(world, order[place])
+        other = await connect(world, order[-1])
         set_syncs(world, 0.3)
         for _ in range(3):
             await publish(client)
@@ -114,7 +116,8 @@ def test_a_new_leader_counts_the_messages_that_were_on_their_way() -> None:
 def test_a_get_does_not_wait_forever_for_counted_messages() -> None:
     async def main(world: SimulatedCluster) -> None:
         order = await start(world)
-        client, other = await connect(world, order[1]), await connect(world, order[0])
+        client = await connect(world, order[1])
+        other = await connect(world, order[0])
         set_syncs(world, 8)
         await publish(client)
         assert await declare(client) == 1
@@ -178,7 +181,8 @@ def test_a_get_returns_the_highest_counted_priority_without_a_sync(priority) -> 
 def test_a_declaration_counts_no_message_that_will_not_be_ready() -> None:
     async def main(world: SimulatedCluster) -> None:
         _, node, _ = await start(world)
-        client, consumer = await connect(world, node), await connect(world, node)
+        client = await connect(world, node)
+        consumer = await connect(world, node)
         await declare(client, "short", **{"x-max-length": 2})
         set_syncs(world, 0.1)
         await publish(client, expiration="0")
@@ -226,7 +230,8 @@ def test_publishes_share_log_entries_for_10_ms_unless_a_consumer_waits(nodes) ->
 def test_publishes_share_log_entries_if_the_backlog_lasts_for_50_ms(backlog, is_deferred) -> None:
     async def main(world: SimulatedCluster) -> None:
         (node,) = await start(world)
-        client, consumer = await connect(world, node), await connect(world, node)
+        client = await connect(world, node)
+        consumer = await connect(world, node)
         set_syncs(world, 0.0001)
         await consumer.call(spec.BasicQos(prefetch_count=4), spec.BasicQosOk)
         await consumer.call(spec.BasicConsume(queue=QUEUE), spec.BasicConsumeOk)

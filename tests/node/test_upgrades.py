@@ -93,7 +93,8 @@ async def test_a_hold_that_the_leader_has_not_applied_yet_counts(lab: Lab, autoj
     async def catch_up(_: float) -> None:
         lab.do(make_set_parameter_command(lab.catalog.model, HOLD_FORMAT, value=True))
 
-    lab.catalog.barrier, lab.is_leader = catch_up, True
+    lab.catalog.barrier = catch_up
+    lab.is_leader = True
 
     assert 1 == await lab.format()
 
@@ -102,7 +103,8 @@ async def test_a_hold_that_the_leader_has_not_applied_yet_counts(lab: Lab, autoj
 async def test_a_new_cluster_serves_only_in_the_newest_format(
     nodes: int, autojump_clock, monkeypatch
 ) -> None:
-    formats, serve = [], ClientListeners.serve
+    formats = []
+    serve = ClientListeners.serve
 
     async def note_format(self: ClientListeners, nursery: trio.Nursery) -> None:
         formats.append(self._stack.catalog.model.format)
@@ -123,7 +125,8 @@ async def test_a_hold_is_shown_until_an_administrator_clears_it(
         problems = [one["kind"] for one in await here.api.get("/api/problems")]
         return status.format, status.is_format_held, problems
 
-    old, hold = NEWEST_FORMAT - 1, {"name": HOLD_FORMAT}
+    old = NEWEST_FORMAT - 1
+    hold = {"name": HOLD_FORMAT}
     monkeypatch.setattr(upgrades, "node_version_of", lambda one: NodeVersion(one.node, "old", old))
     async with managed() as here:
         invoke = here.controls[1].invoke

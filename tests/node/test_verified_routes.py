@@ -47,7 +47,9 @@ def policy(**settings):
     return SetPolicy("/", False, "p", "^a$", "queues", 0, json.dumps(definition).encode())
 
 
-A, B, CLEAR = [exchange("x"), queue("a"), bind("a")], queue("b"), ClearPolicy("/", False, "p")
+A = [exchange("x"), queue("a"), bind("a")]
+B = queue("b")
+CLEAR = ClearPolicy("/", False, "p")
 ODD = [
     exchange("h", "headers"),
     B,
@@ -98,7 +100,8 @@ MISTAKES = {
 @pytest.fixture
 def catalogs(monkeypatch):
     """The nodes' catalogs. No lease for routing ever expires."""
-    found, create = {}, BrokerServices.__init__
+    found = {}
+    create = BrokerServices.__init__
 
     def record(self, **arguments):
         found[arguments["node"]] = arguments["catalog"]
@@ -116,8 +119,11 @@ async def declare(client, *methods) -> None:
 
 def hold_catalog(world, node):
     """Keep the catalog's Raft messages from a node. Return the function that delivers them."""
-    handlers, name, held = world.replicas(node)._peers._handlers, f"{LOG_CHANNEL_PREFIX} 0", []
-    receive, handlers[name] = handlers[name], lambda *message: held.append(message)
+    handlers = world.replicas(node)._peers._handlers
+    name = f"{LOG_CHANNEL_PREFIX} 0"
+    held = []
+    receive = handlers[name]
+    handlers[name] = lambda *message: held.append(message)
 
     def deliver() -> None:
         handlers[name] = receive
@@ -129,13 +135,15 @@ def hold_catalog(world, node):
 
 def run(catalogs, change: str, *, leads_queues: bool = True, is_transaction: bool = False) -> dict:
     existing, changed, expected = CHANGES[change]
-    found, delay = {}, {"x-delay": 100} if "delayed" in change else {}
+    found = {}
+    delay = {"x-delay": 100} if "delayed" in change else {}
 
     async def main(world) -> None:
         leader, *others = await start(world)
         follower, healthy = sorted(others, key=lambda node: node == world.leader(0))
         victim = leader if leads_queues else follower
-        operator, publisher = await client_of(world, healthy), await client_of(world, victim)
+        operator = await client_of(world, healthy)
+        publisher = await client_of(world, victim)
 
         async def apply(client, steps) -> None:
             for step in steps:
@@ -170,7 +178,8 @@ def run(catalogs, change: str, *, leads_queues: bool = True, is_transaction: boo
             found["before the catalog"] = event
         # The catalog arrives first, and the proof for it only after some more messages.
         reads = catalogs[victim].quorum_reads
-        release, reads.on_confirmed = reads.on_confirmed, lambda: None
+        release = reads.on_confirmed
+        reads.on_confirmed = lambda: None
         deliver()
         await trio.sleep(0.2)
         for at in range(10, len(BODIES), 10):
@@ -229,7 +238,8 @@ def test_only_an_affected_route_waits_for_the_catalog(catalogs, monkeypatch, hel
         node = next(one for one in await start(world, held_format) if one != world.leader(0))
         catalog = catalogs[world.leader(0)]
         assert held_format == catalog.model.format
-        affected, other = await connected(world, node), await connected(world, node)
+        affected = await connected(world, node)
+        other = await connected(world, node)
         expiring = queue("expiring", message_ttl=0, dead_letter_exchange="dead")
         await declare(other, exchange("x", "topic"), queue("a"), bind("a"), queue("b"))
         await declare(other, exchange("dead"), expiring, bind("synced", "dead"))
@@ -266,7 +276,8 @@ def test_a_declaration_does_not_wait_for_a_slow_follower() -> None:
     async def main(world) -> None:
         await start(world)
         slow, healthy = (one for one in world.nodes if one != world.leader(0))
-        client, lag = await client_of(world, healthy), Lag(trio.current_time(), inf, 0.5, growth=1)
+        client = await client_of(world, healthy)
+        lag = Lag(trio.current_time(), inf, 0.5, growth=1)
         for other in world.nodes:
             path = world.hosts[slow].address, world.hosts[other].address
             world.network.lags[path] = world.network.lags[path[::-1]] = lag
@@ -285,7 +296,8 @@ TTL = policy(message_ttl=TTL_S * 1000)
 
 
 async def ready_count(world, node) -> int:
-    client, passive = await client_of(world, node), spec.QueueDeclare(queue="a", passive=True)
+    client = await client_of(world, node)
+    passive = spec.QueueDeclare(queue="a", passive=True)
     return (await client.call(passive, spec.QueueDeclareOk)).message_count
 
 
@@ -331,7 +343,8 @@ def counts_after_stale_ttl(catalogs, change, fault: str, **arguments) -> list[in
         leader, *others = await start_with_ttl(world, catalogs, **arguments)
         follower, healthy = sorted(others, key=lambda node: node == world.leader(0))
         victim = leader if "leader" in fault else follower
-        publisher, deliver = await connected(world, victim), hold_catalog(world, victim)
+        publisher = await connected(world, victim)
+        deliver = hold_catalog(world, victim)
         await catalogs[healthy].change(change, 10)
         assert await is_confirmed(publisher, "a", b"", 2)
         if "dies" in fault:
@@ -394,7 +407,8 @@ def test_ttl_changes_under_load_keep_each_message_once_and_in_order(catalogs) ->
 
     async def main(world) -> None:
         leader, follower, _ = await start_with_ttl(world, catalogs)
-        publisher, confirmed = await connected(world, follower), 0
+        publisher = await connected(world, follower)
+        confirmed = 0
         async with trio.open_nursery() as nursery:
             nursery.start_soon(change_policies, leader)
             for body in BODIES:
@@ -411,11 +425,13 @@ def test_ttl_changes_under_load_keep_each_message_once_and_in_order(catalogs) ->
 
 def reroute_with_second_change(catalogs, monkeypatch) -> list[list[bytes]]:
     """Bind `c` while half of the waiting messages are rerouted to `b`. Return what all have."""
-    found, steps = [], []
+    found = []
+    steps = []
 
     async def main(world) -> None:
         node = next(one for one in await start(world) if one != world.leader(0))
-        operator, publisher = await client_of(world, world.leader(0)), await connected(world, node)
+        operator = await client_of(world, world.leader(0))
+        publisher = await connected(world, node)
         await declare(operator, *A, B, queue("c"))
         reads = catalogs[node].quorum_reads
         guard = reads.on_confirmed.__self__

@@ -31,7 +31,8 @@ def what_comes_before_the_disk(queue: str, place: int, newest: int = NEWEST_FORM
     async def main(world: SimulatedCluster) -> list[str]:
         world.hosts[NodeId(3)].newest_format = newest
         nodes = await start(world)
-        publisher, reader = await connected(world, nodes[place]), await connected(world, nodes[2])
+        publisher = await connected(world, nodes[place])
+        reader = await connected(world, nodes[2])
         await reader.call(spec.BasicConsume(queue=queue), spec.BasicConsumeOk)
         assert await is_confirmed(publisher, queue, b"first", 1)
         assert isinstance(await reader.next_event(within_s=1), ContentReceived)

@@ -97,10 +97,8 @@ def test_an_empty_run_is_summarized_without_division_by_zero() -> None:
 
 
 def test_verdicts_of_slices_add_up() -> None:
-    clean, broken = (
-        VerificationResult(5, 5, 0, 0, 0, 0, 0, 1, 0),
-        VerificationResult(5, 4, 1, 0, 0, 0, 0, 0, 0),
-    )
+    clean = VerificationResult(5, 5, 0, 0, 0, 0, 0, 1, 0)
+    broken = VerificationResult(5, 4, 1, 0, 0, 0, 0, 0, 0)
     summary = summarize_runs(
         [result(5, seconds=1, verdict=clean), result(5, seconds=1, verdict=broken)]
     )

@@ -73,7 +73,10 @@ class Service:
     async def serve(self, stream: trio.StapledStream) -> None:
         server = h11.Connection(h11.SERVER)
         while True:
-            method, target, headers, body = "", "", {}, b""
+            method = ""
+            target = ""
+            headers = {}
+            body = b""
             while True:
                 event = server.next_event()
                 if event is h11.NEED_DATA:
@@ -82,7 +85,8 @@ class Service:
                     except trio.BrokenResourceError:
                         return
                 elif isinstance(event, h11.Request):
-                    method, target = event.method.decode(), event.target.decode()
+                    method = event.method.decode()
+                    target = event.target.decode()
                     headers = {name.decode(): text.decode() for name, text in event.headers}
                 elif isinstance(event, h11.Data):
                     body += event.data

@@ -77,7 +77,8 @@ async def test_planned_group_is_joined_after_the_prefetch_is_lowered(autojump_cl
 
 
 async def test_takeover_of_a_large_group_takes_linear_work(monkeypatch, autojump_clock) -> None:
-    parts, looked = 600, 0
+    parts = 600
+    looked = 0
     locate = QueueState.locate
 
     def counted(state: QueueState, sequence: int) -> object:

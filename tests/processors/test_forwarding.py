@@ -66,7 +66,8 @@ async def test_waiting_for_a_full_queue_writes_nothing(
         await publish(here, *bodies)
         await start(here, sender)
         await trio.sleep(30)
-        commands, apply = [], ShardMachine.apply
+        commands = []
+        apply = ShardMachine.apply
         monkeypatch.setattr(
             ShardMachine, "apply", lambda *one: commands.append(bytes(one[3])) or apply(*one)
         )
@@ -155,7 +156,8 @@ async def test_a_node_without_a_replica_waits_without_writing(
         await publish(here, b"1", b"2", b"3")
         await start(here, sender)
         await trio.sleep(10)
-        commands, apply = [], ShardMachine.apply
+        commands = []
+        apply = ShardMachine.apply
         monkeypatch.setattr(ShardMachine, "apply", lambda *one: commands.append(one) or apply(*one))
         await trio.sleep(15)
 

@@ -275,7 +275,8 @@ async def test_a_hook_tells_of_each_message_once_it_is_signed(monkeypatch, autoj
     told = json.loads(asked.requests[-1].body)
     assert ("vhost.created", "shop") == (told["type"], told["data"]["name"])
     for request in asked.requests:
-        name, stamp = request.headers["webhook-id"], request.headers["webhook-timestamp"]
+        name = request.headers["webhook-id"]
+        stamp = request.headers["webhook-timestamp"]
         signed = f"{name}.{stamp}.".encode() + request.body
         digest = base64.b64encode(hmac.digest(key, signed, hashlib.sha256)).decode()
         assert f"v1,{digest}" == request.headers["webhook-signature"]

@@ -214,7 +214,8 @@ async def wrong_after(seed: int, *, slow_s: float) -> list[str]:
             before = set(confirmed)
             with trio.fail_after(600):
                 disk = await backed_up(here.controls[1], slow_s=slow_s)
-            settled, after = set(taken), len(confirmed)
+            settled = set(taken)
+            after = len(confirmed)
             nursery.cancel_scope.cancel()
 
     async with restored(disk, **settings) as found, connect(found.url) as client:
@@ -290,7 +291,8 @@ async def lost_between_groups(
     monkeypatch: pytest.MonkeyPatch, step: str = "record_max_end_index", ahead_ms: int = 0
 ) -> set[bytes]:
     """Return which messages that change their queue while groups are marked a back-up lacks."""
-    names, settings = "abcdef", {"consensus.shards": 3}
+    names = "abcdef"
+    settings = {"consensus.shards": 3}
     mark = getattr(GroupBackup, step)
 
     async with managed(3, **settings) as here, connect(here.cluster.url) as client:

@@ -90,7 +90,8 @@ class Here:
 
 async def start(catalog: Applied, name: str) -> None:
     """Have node 2 register under a name, and be stopped a second later."""
-    node, address = NodeId(2), Address("h2", 7000)
+    node = NodeId(2)
+    address = Address("h2", 7000)
     member = Membership(
         cluster="lab",
         node=node,
@@ -106,7 +107,8 @@ async def start(catalog: Applied, name: str) -> None:
     stop = trio.Event()
 
     async def work() -> object:
-        facade, outside = cast("Catalog", catalog), cast("Environment", Here())
+        facade = cast("Catalog", catalog)
+        outside = cast("Environment", Here())
         return await register_node(
             NodeConfig(), member, facade, me, outside, trio.lowlevel.checkpoint
         )

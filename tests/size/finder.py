@@ -37,10 +37,12 @@ from tests.support.http_api import managed
 
 T = TypeVar("T")
 
-LEADER, FOLLOWER = 2, 3
+LEADER = 2
+FOLLOWER = 3
 TURN_LINES_MIN = 3 * SLICE_LINES
 """A function may always run this long in a turn, which is one slice on each node."""
-WAVES, WAVE_S = 6, 30 * 86_400
+WAVES = 6
+WAVE_S = 30 * 86_400
 SEGMENT_BYTES = 64 << 10
 SETTINGS = {
     "mqtt.listen": "127.0.0.1:0",
@@ -124,7 +126,8 @@ def _measure_work(name: str, scale: int, ends_s: dict[str, float]) -> dict[str, 
 
     Later runs keep to these times, so that a periodic job counts for the same event in each run.
     """
-    meter, work = LineMeter(), {}
+    meter = LineMeter()
+    work = {}
 
     async def main() -> None:
         async with _prepared(name, 3) as kind:
@@ -144,9 +147,11 @@ def _measure_work(name: str, scale: int, ends_s: dict[str, float]) -> dict[str, 
 def size_faults(name: str, scale: int = 1) -> Iterator[str]:
     """Yield the functions whose work grows too much, with ten times as many things of a kind."""
     ends_s: dict[str, float] = {}
-    many, few = _measure_work(name, 10 * scale, ends_s), _measure_work(name, scale, ends_s)
+    many = _measure_work(name, 10 * scale, ends_s)
+    few = _measure_work(name, scale, ends_s)
     for event in EVENTS:
-        small, large = few[event], many[event]
+        small = few[event]
+        large = many[event]
         for function, lines in large.in_all.most_common():
             before = small.in_all[function]
             if before > 100 and lines > max(40 * before, small.in_all.total() / 2):
@@ -165,7 +170,8 @@ def age_faults(name: str, scale: int = 1, node_count: int = 1) -> Iterator[str]:
     async def main() -> tuple[int, list[Counter[str]]]:
         sizes = []
         async with _prepared(name, node_count) as kind:
-            site, count = kind.site, 2 * kind.count * scale
+            site = kind.site
+            count = 2 * kind.count * scale
             for wave in range(WAVES):
                 for happen in kind.create, kind.use, kind.delete:
                     await happen(range((WAVES + wave) * count, (WAVES + wave + 1) * count))

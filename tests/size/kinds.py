@@ -215,7 +215,8 @@ class StreamMessages(Messages):
 class Entries(StreamMessages):
     """Messages of a stream that were published one at a time."""
 
-    count, portion = 10, 1
+    count = 10
+    portion = 1
 
 
 class Chunks(Entries):
@@ -274,7 +275,8 @@ class Backlogs(Kind):
     count = 3
 
     async def create(self, numbers: range) -> None:
-        channel, properties = self.site.channel, Properties(expiration=str(YEAR_MS))
+        channel = self.site.channel
+        properties = Properties(expiration=str(YEAR_MS))
         for number in numbers:
             await channel.declare_queue(f"backlog{number}", durable=True)
             await channel.publish_all([("", f"backlog{number}", properties, b"", False)] * 200)

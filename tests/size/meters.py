@@ -94,7 +94,8 @@ class LineMeter(trio.abc.Instrument):
         self._work = Work(Counter(), Counter())
         self._turn: dict[str, int] = defaultdict(int)
         self._lines = self._turn
-        self._untimed_count, self._loads_state = 0, False
+        self._untimed_count = 0
+        self._loads_state = False
         self._tracers: dict[int, Any] = {}
         self._traced_code: list[CodeType] = []  # keeps the IDs in use
         read_clock = self.clock.current_time
@@ -122,7 +123,9 @@ class LineMeter(trio.abc.Instrument):
     def counting(self, *, loads_state: bool) -> Iterator[Work]:
         """loads_state: whether a node starts with the things on its disk."""
         self._loads_state = loads_state
-        self._work, tracers, before = Work(Counter(), Counter()), self._tracers, sys.gettrace()
+        self._work = Work(Counter(), Counter())
+        tracers = self._tracers
+        before = sys.gettrace()
 
         def on_call(frame: FrameType, _event: str, _: object) -> Any:
             try:

@@ -11,7 +11,9 @@ from leveret.broker.queues.leader import consumer
 from leveret.transport import TransportConfig
 from tests.support.message_costs import open_at
 
-COUNT, WINDOW, ROUND_TRIP_S = 2_000, 24, 0.08
+COUNT = 2_000
+WINDOW = 24
+ROUND_TRIP_S = 0.08
 
 
 @pytest.mark.parametrize("arguments", [{}, {"x-queue-type": "stream"}])

@@ -299,7 +299,8 @@ async def test_an_expected_write_shares_the_sync_of_the_write_before_it(
     then: str, autojump_clock: MockClock
 ) -> None:
     async with running(new_disk(), JournalConfig()) as journal:
-        barrier, log = journal.sync_barrier, journal.log(1)
+        barrier = journal.sync_barrier
+        log = journal.log(1)
         barrier.applies_before_sync = True
         log.append(b"first", 1, 1)
         await settle(journal)
@@ -329,9 +330,11 @@ async def test_writes_and_waiters_may_meet_the_end_of_a_sync_in_any_order(
 ) -> None:
     rng = Random(seed)
     async with running(new_disk(), JournalConfig(segment_bytes=64 << 10)) as journal:
-        barrier, log = journal.sync_barrier, journal.log(1)
+        barrier = journal.sync_barrier
+        log = journal.log(1)
         barrier.applies_before_sync = True
-        waited, released = [], []
+        waited = []
+        released = []
         for turn in range(300):
             with current_turn():
                 barrier.expects_second_write = rng.random() < 0.2

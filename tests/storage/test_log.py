@@ -179,7 +179,10 @@ CHANGES = st.lists(
 def test_a_log_is_like_a_list(changes: list[tuple[str, int]], seed: int) -> None:
     async def main() -> None:
         disk = new_disk(seed)
-        first, entries, commit, term = 1, list[tuple[bytes, int, int]](), 0, 0
+        first = 1
+        entries = list[tuple[bytes, int, int]]()
+        commit = 0
+        term = 0
         todo = list(reversed(changes))
         while todo:
             async with running(disk) as journal:

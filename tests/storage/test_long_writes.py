@@ -24,7 +24,10 @@ LONG = 2_000
 async def test_entries_reported_durable_survive_a_power_loss(
     seed: int, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rng, disk, write, writing = Random(seed), new_disk(seed), AppendFile.write, []
+    rng = Random(seed)
+    disk = new_disk(seed)
+    write = AppendFile.write
+    writing = []
 
     def write_inline(file: AppendFile, buffers) -> None:
         assert not writing, "two writes overlap"
@@ -45,7 +48,9 @@ async def test_entries_reported_durable_survive_a_power_loss(
     monkeypatch.setattr(AppendFile, "write", write_inline)
     monkeypatch.setattr(AppendFile, "write_in_thread", write_slowly)
     async with running(disk, CONFIG) as journal:
-        log, barrier, commands = journal.log(1), journal.sync_barrier, []
+        log = journal.log(1)
+        barrier = journal.sync_barrier
+        commands = []
         barrier.applies_before_sync = seed % 4 > 0
 
         def check() -> None:
@@ -84,7 +89,8 @@ async def test_the_event_loop_neither_writes_nor_checksums_a_large_entry(
 
     monkeypatch.setattr(journal_module.ActiveSegment, "_encode_flush", encode_flush)
     commands = [command(index, size=size) for index, size in enumerate([9, 1 << 20, 9, 3 << 20])]
-    disk, config = RealDisk(tmp_path), JournalConfig(segment_bytes=2 << 20)
+    disk = RealDisk(tmp_path)
+    config = JournalConfig(segment_bytes=2 << 20)
     async with running(disk, config) as journal:
         for index, body in enumerate(commands, 1):
             with current_turn():

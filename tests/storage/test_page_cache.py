@@ -51,7 +51,8 @@ async def test_a_backlog_stays_in_the_cache_until_it_is_gone(
     cause: str, evictions: list[range]
 ) -> None:
     async with running(new_disk(), CONFIG) as journal:
-        log, lag = journal.log(1), 20 if cause == "lag" else 0
+        log = journal.log(1)
+        lag = 20 if cause == "lag" else 0
         if cause == "growth":
             journal.page_cache.count_stored_bytes = lambda: log.last_index * ENTRY_BYTES
         await write_segments(journal, 2, read_lag=lag)

@@ -100,7 +100,8 @@ class Driver:
                 await reclaim(self.journal, bytes_max=2000)
 
     def change(self, number: int) -> None:
-        log, model = self.journal.log(number), self.model[number]
+        log = self.journal.log(number)
+        model = self.model[number]
         draw = self.rng.random()
         if draw < 0.6:
             self.append(log, model)
@@ -125,7 +126,8 @@ class Driver:
         self.remember()
 
     def append(self, log: GroupLog, model: ModelGroup) -> None:
-        index, term = model.last_index + 1, model.term
+        index = model.last_index + 1
+        term = model.term
         body = command(index, term, size=self.rng.choice([20, 100, 700, 2000]))
         log.append(body, index, term)
         model.entries[index] = (body, term)
@@ -138,7 +140,8 @@ class Driver:
 
     async def install(self, number: int) -> None:
         """Jump ahead, as when a leader's snapshot replaces the log."""
-        log, model = self.journal.log(number), self.model[number]
+        log = self.journal.log(number)
+        model = self.model[number]
         base = model.last_index + self.rng.randint(2, 9)
         fetched = {}
         for index in range(model.last_index + 1, base):
@@ -155,7 +158,9 @@ class Driver:
         log.reset(entries)
         log.save_commit(base)
         model.entries = {index: (body, term) for body, index, term in entries}
-        model.first_index, model.last_index, model.commit_index = base, base + 1, base
+        model.first_index = base
+        model.last_index = base + 1
+        model.commit_index = base
         model.snapshot = base
         self.remember()
 
@@ -163,7 +168,8 @@ class Driver:
         self.history.append((self.journal.appended_count, copies(self.model)))
 
     async def snapshot(self, number: int) -> None:
-        log, model = self.journal.log(number), self.model[number]
+        log = self.journal.log(number)
+        model = self.model[number]
         index = model.commit_index
         if index <= max(model.snapshot, model.first_index):
             return
@@ -254,7 +260,8 @@ async def lives(seed: int, *, wrap: Callable[[Disk], Disk], count: int = 4) -> N
             if rng.random() < 0.2:
                 await trio.sleep(2)  # an idle journal writes a mark
             nursery.cancel_scope.cancel()
-        history, promised = driver.history, driver.promised
+        history = driver.history
+        promised = driver.promised
         disk = disk.power_loss() if rng.random() < 0.7 else disk.crash()
 
 
@@ -404,7 +411,8 @@ def test_files_removed_before_the_drop_is_durable_are_found(
 
 def test_a_vote_that_is_not_written_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     def forget(log: GroupLog, term: int, voted_for: int | None) -> None:
-        log.term, log.voted_for = term, voted_for
+        log.term = term
+        log.voted_for = voted_for
 
     monkeypatch.setattr(GroupLog, "save_vote", forget)
 

@@ -332,7 +332,8 @@ async def test_on_macos_a_sync_empties_the_cache_of_the_drive(
 
 async def test_a_signal_does_not_fail_a_kernel_sync(tmp_path: Path) -> None:
     syncer = kernel_syncer(tmp_path)
-    syscall, calls = syncer._syscall, []
+    syscall = syncer._syscall
+    calls = []
 
     def interrupt_every_other(*arguments: object) -> int:
         calls.append(arguments)

@@ -50,7 +50,8 @@ async def test_speculatively_settled_entries_stay_until_the_commit(
         log = journal.log(1)
         log.trim(300)
         log.append(command(301), 301, 1)
-        log.speculative_index, log.live_entries = 301, list
+        log.speculative_index = 301
+        log.live_entries = list
 
         assert () == (await reclaim(journal)).dropped_segments
 
@@ -102,7 +103,8 @@ async def test_half_of_the_files_go_when_half_of_the_groups_have_left(
 ) -> None:
     disk = new_disk()
     async with running(disk) as journal:
-        stays, leaves = journal.log(1), journal.log(2)
+        stays = journal.log(1)
+        leaves = journal.log(2)
         for index in range(1, 301):
             stays.append(command(index), index, 1)
             leaves.append(command(index), index, 1)

@@ -54,7 +54,8 @@ async def test_an_empty_disk_is_an_empty_journal(autojump_clock: MockClock) -> N
 
 def readable(journal: Journal) -> list[int]:
     """Return the entries that can be read, having checked that they are what was written."""
-    log, found = journal.log(1), []
+    log = journal.log(1)
+    found = []
     for index in range(1, log.last_index + 1):
         with suppress(DamagedEntry):
             assert command(index) == log.command_at(index)
@@ -132,7 +133,8 @@ async def test_entries_that_a_sealed_segment_has_lost_keep_their_places(
 ) -> None:
     disk = new_disk()
     await written(disk, 200)
-    disk, name = disk.crash(), segment_name(2)
+    disk = disk.crash()
+    name = segment_name(2)
     if harm == "missing":
         disk.remove(name)
     elif harm == "hole":
@@ -155,7 +157,8 @@ async def test_a_newest_segment_that_lost_its_end_makes_the_journal_incomplete(
 ) -> None:
     disk = new_disk()
     last = await written(disk, 60, idle_s=0 if harm == "in a flush" else 2)
-    disk, name = disk.crash(), segment_name(last)
+    disk = disk.crash()
+    name = segment_name(last)
     at = find(disk, last, b"58/1;")
     if harm == "missing":
         disk.remove(name)
@@ -210,7 +213,8 @@ async def test_an_entry_that_may_have_been_replaced_within_a_gap_is_not_trusted(
         await settle(journal)
         await trio.sleep(2)
     disk = disk.crash()
-    start, stop = find(disk, 1, b"2/1;") + 100, find(disk, 1, b"2/2;") + 100
+    start = find(disk, 1, b"2/1;") + 100
+    stop = find(disk, 1, b"2/2;") + 100
     disk.overwrite(segment_name(1), start, bytes(stop - start))
 
     log = (await Journal.open(disk, SMALL)).log(1)
@@ -285,7 +289,8 @@ async def test_the_scrub_finds_damage_that_nobody_has_read_at_a_bounded_rate(
         for index in range(1, 201):
             journal.log(1).append(command(index), index, 1)
         await settle(journal)
-        snapshots, bad = SnapshotFiles(disk), []
+        snapshots = SnapshotFiles(disk)
+        bad = []
         await snapshots.save(1, 7, 1, 1, b"state")
         disk.flip_bit(name="snapshots/")
         disk.flip_bit(name=segment_name(1), offset=find(disk, 1, b"9/1;"))
@@ -319,7 +324,8 @@ async def test_the_scrub_checks_many_entries_in_each_step(
         def before_task_step(self, task: trio.lowlevel.Task) -> None:
             self.count += task.name.endswith("Scrubber.run")
 
-    disk, steps = new_disk(), Steps()
+    disk = new_disk()
+    steps = Steps()
     config = JournalConfig(cache_bytes=SMALL.cache_bytes)
     async with running(disk, config) as journal, trio.open_nursery() as nursery:
         for index in range(1, 10_001):

@@ -97,7 +97,8 @@ async def repaired_state(disk) -> bytes | None:
 @pytest.mark.parametrize("size", [16 << 10, (16 << 10) + 1, 300_000, 3 << 20])
 async def test_a_bit_in_each_block_is_corrected(autojump_clock: MockClock, size: int) -> None:
     for seed in range(3):
-        disk, rng = new_disk(seed), Random(seed)
+        disk = new_disk(seed)
+        rng = Random(seed)
         state = rng.randbytes(size)
         await SnapshotFiles(disk).save(3, 40, 7, 6, state)
         end = len(disk.read_content(FILE))
@@ -113,7 +114,8 @@ async def test_a_bit_in_each_block_is_corrected(autojump_clock: MockClock, size:
 async def test_without_its_checksums_the_whole_file_is_searched(
     autojump_clock: MockClock, harm: str
 ) -> None:
-    disk, state = new_disk(), Random(1).randbytes(20_000)
+    disk = new_disk()
+    state = Random(1).randbytes(20_000)
     await SnapshotFiles(disk).save(3, 40, 7, 6, state)
     disk.flip_bit(name=FILE, offset=5000)
     if harm == "lost":
@@ -127,7 +129,8 @@ async def test_without_its_checksums_the_whole_file_is_searched(
 
 
 async def test_the_checksums_of_other_blocks_may_be_damaged(autojump_clock: MockClock) -> None:
-    disk, state = new_disk(), Random(1).randbytes(300_000)
+    disk = new_disk()
+    state = Random(1).randbytes(300_000)
     await SnapshotFiles(disk).save(3, 40, 7, 6, state)
     disk.overwrite(CHECKSUMS, 20, bytes(50))
     disk.flip_bit(name=FILE, offset=300_000)
@@ -140,7 +143,8 @@ async def test_the_checksums_of_other_blocks_may_be_damaged(autojump_clock: Mock
 async def test_a_scrub_replaces_the_checksums_only_of_an_intact_snapshot(
     autojump_clock: MockClock, harm: str
 ) -> None:
-    disk, state = new_disk(), Random(1).randbytes(300_000)
+    disk = new_disk()
+    state = Random(1).randbytes(300_000)
     snapshots = SnapshotFiles(disk)
     await snapshots.save(3, 40, 7, 6, state)
     checksums = disk.read_content(CHECKSUMS)

@@ -17,7 +17,8 @@ def calls_of(work: Callable[[], object]) -> int:
         nonlocal count
         count += event in {"call", "c_call"}
 
-    before, was_collecting = sys.getprofile(), gc.isenabled()
+    before = sys.getprofile()
+    was_collecting = gc.isenabled()
     gc.disable()  # A collection would add the calls of finalizers and of Hypothesis's callback.
     sys.setprofile(note)
     try:

@@ -42,7 +42,8 @@ class OneNodeGroup:
 
     def commit(self) -> None:
         if self.has_majority:
-            pending, self._pending = self._pending, []
+            pending = self._pending
+            self._pending = []
             for entry in pending:
                 entry()
             self._tell()
@@ -78,7 +79,8 @@ class Group:
 
     def release(self) -> None:
         self.is_held = False
-        held, self._held = self._held, []
+        held = self._held
+        self._held = []
         for command, done in held:
             self.applied_index += 1
             done(self._machine.apply(self.applied_index, 0, command, 0))

@@ -34,7 +34,8 @@ SMOKE_BUDGET_S = 100
 CI_BUDGET_S = 4075
 QUICK_SETUP_MAX_S = 2
 """Enough for a node, but not for a browser or RabbitMQ."""
-NOISE, NOISE_S = 0.15, 0.01
+NOISE = 0.15
+NOISE_S = 0.01
 """Smaller changes aren't recorded, so that a new measurement changes few lines."""
 
 

@@ -17,7 +17,8 @@ from tests.protocols.mqtt import talk as mqtt
 from tests.protocols.stomp import talk as stomp
 from tests.support import stream_client
 
-QUEUE, STREAM = "work", "log"
+QUEUE = "work"
+STREAM = "log"
 """The queue and the stream that must exist."""
 GUEST = b"\0guest\0guest"
 HEARTBEAT_S = 600

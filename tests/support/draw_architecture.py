@@ -18,9 +18,12 @@ from leveret.perf.svg import PALE_COLOR, SvgCanvas
 
 ROOT = Path(__file__).parents[2]
 PICTURE = ROOT / "docs/internals/images/architecture.svg"
-WIDTH, MARGIN, GAP = 900, 20, 8
+WIDTH = 900
+MARGIN = 20
+GAP = 8
 LINE = 14
-NODE, PROGRAM = "#dcebf7", "#fbead0"
+NODE = "#dcebf7"
+PROGRAM = "#fbead0"
 HELPERS = {"pytest_plugin"}
 """Packages of a few lines that would only take room."""
 UPWARD_IMPORTS = {"tasks": ["cli", "testing"]}

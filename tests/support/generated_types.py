@@ -84,7 +84,8 @@ def _union(members):
 
 @st.composite
 def _containers(draw, inner):
-    item, key = draw(inner), draw(st.sampled_from(_KEYS))
+    item = draw(inner)
+    key = draw(st.sampled_from(_KEYS))
     items = st.lists(item.values, max_size=3)
     annotation, values = draw(
         st.sampled_from(
@@ -136,7 +137,9 @@ def _classes(draw, inner):
     parts = inner | st.sampled_from(_FRAGILE + [_SECRET] * (library == "model"))
     fields = draw(st.dictionaries(st.sampled_from("ab"), inner | parts, max_size=2))
     is_fragile = any(one.is_fragile for one in fields.values())
-    options, optional, keys = {}, {}, {}
+    options = {}
+    optional = {}
+    keys = {}
     if library == "struct":
         options = draw(st.sampled_from(_STRUCT_OPTIONS))
     if library == "model":

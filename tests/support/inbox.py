@@ -47,7 +47,8 @@ class Inbox:
         properties: pika.BasicProperties,
         body: bytes,
     ) -> None:
-        key, exchange = method.routing_key, method.exchange
+        key = method.routing_key
+        exchange = method.exchange
         self.got.append(Delivery(method.delivery_tag, body, method.redelivered, exchange, key))
 
     def _on_cancel(self, frame: object) -> None:

@@ -32,7 +32,8 @@ def _small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The sequence numbers of the messages whose keys were read."""
-    sequences, read = [], KeyIndexer.read
+    sequences = []
+    read = KeyIndexer.read
     monkeypatch.setattr(KeyIndexer, "read", lambda self, n: sequences.append(n) or read(self, n))
     return sequences
 
@@ -40,7 +41,8 @@ def reads(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 @pytest.fixture
 def leaders(monkeypatch: pytest.MonkeyPatch) -> list[StreamLeader]:
     """The stream's leaders so far."""
-    started, start = [], StreamLeader.__init__
+    started = []
+    start = StreamLeader.__init__
     monkeypatch.setattr(
         StreamLeader, "__init__", lambda self, *a, **k: started.append(self) or start(self, *a, **k)
     )

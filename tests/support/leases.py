@@ -25,7 +25,8 @@ class LinksWithLeases:
     up_nodes: Collection[int]
 
     def __init__(self) -> None:
-        self.routing_leases, self.delivery_leases = InstantLeases(), InstantLeases()
+        self.routing_leases = InstantLeases()
+        self.delivery_leases = InstantLeases()
         self.verdicts = Verdicts(lambda: 0.0, lambda _: True)
 
     @property

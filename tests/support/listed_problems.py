@@ -9,7 +9,8 @@ from pathlib import Path
 from leveret.management.operations.problems.listing import local_problems
 from leveret.testing.node_set import NodeSet
 
-make_nodes, shut_down = NodeSet._make_nodes, NodeSet._shut_down
+make_nodes = NodeSet._make_nodes
+shut_down = NodeSet._shut_down
 
 
 def make_managed_nodes(nodes, nursery):
@@ -17,7 +18,8 @@ def make_managed_nodes(nodes, nursery):
         nodes.contexts[context.identity.node] = context
         task_status.started(())
 
-    nodes.contexts, nodes._management = {}, keep_context
+    nodes.contexts = {}
+    nodes._management = keep_context
     make_nodes(nodes, nursery)
 
 
@@ -33,4 +35,5 @@ async def list_and_shut_down(nodes, error):
     return await shut_down(nodes, error)
 
 
-NodeSet._make_nodes, NodeSet._shut_down = make_managed_nodes, list_and_shut_down
+NodeSet._make_nodes = make_managed_nodes
+NodeSet._shut_down = list_and_shut_down

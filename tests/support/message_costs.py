@@ -30,7 +30,9 @@ from chaos.simulation.world import (
 from leveret.amqp import Ack, ContentReceived, Properties, spec
 from leveret.transport import NodeId, TransportConfig
 
-ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
+ONE = NodeId(1)
+TWO = NodeId(2)
+THREE = NodeId(3)
 CHANCE = 11
 SETTLED = 30
 """Messages before the count begins."""
@@ -143,7 +145,8 @@ async def declare_at_leader(
 
 async def publish(client: SimulationClient, queue: str, load: Load, *, confirmed: int = 0) -> None:
     """Publish as `load` says, and return when all is confirmed, as what came before is."""
-    began_s, sent = trio.current_time(), 0
+    began_s = trio.current_time()
+    sent = 0
     waiting: set[int] = set()
     while sent < load.messages or waiting:
         within_s = 10.0
@@ -205,7 +208,8 @@ def costs_of_a_message(
         for rng in (world.network.rng, _run._r, *(h.disk._rng for h in world.hosts.values())):
             rng.seed(CHANCE)
         await publish(publishers[0], queue, Load(SETTLED))
-        costs, share = Costs(world), load._replace(messages=load.messages // load.publishers)
+        costs = Costs(world)
+        share = load._replace(messages=load.messages // load.publishers)
         with costs.counting(monkeypatch):
             async with trio.open_nursery() as nursery:
                 for publisher in publishers[1:]:

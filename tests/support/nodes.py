@@ -239,7 +239,8 @@ def node(folder: Path, *, settings: Sequence[str] = (), data: Path | None = None
 
 def members(folder: Path, *, count: int = 3, settings: Sequence[str] = ()) -> list[LeveretProcess]:
     """Return the nodes of a cluster as processes of their own, none started."""
-    peers, ports = free_ports(count), free_ports(count)
+    peers = free_ports(count)
+    ports = free_ports(count)
     token = folder / "token"
     token.write_text(secrets.token_hex(32))
     token.chmod(0o600)

@@ -54,7 +54,8 @@ def policies() -> Iterator[dict[str, object]]:
 
 async def monitor(api: Api, context: Any, errors: list[str]) -> None:
     """Read all routes again and again. The pauses grow, because some scenarios take days."""
-    rng, began_s = Random(context.identity.node), trio.current_time()
+    rng = Random(context.identity.node)
+    began_s = trio.current_time()
     while True:
         for template in rng.sample(paths := PATHS + 20 * ["/api/queues"], len(paths)):
             queue = rng.choice([one.name for one in context.catalog.model.queues("/")] or ["x"])

@@ -29,7 +29,9 @@ class Partitions:
         self._cuts: set[frozenset[int]] = set()
         self._healed = trio.Event()
         self._late_closes: list[MemorySocket] = []
-        recv, connect, close = MemorySocket.recv, MemorySocket.connect, MemorySocket.close
+        recv = MemorySocket.recv
+        connect = MemorySocket.connect
+        close = MemorySocket.close
         shutdown = MemorySocket.shutdown
 
         async def slow_recv(socket: MemorySocket, size: int, flags: int = 0) -> bytes:

@@ -34,7 +34,8 @@ def costs_with_queues(
 ) -> dict[str, float]:
     """Return the counts per message, in total and by layer. "entries" counts Raft log entries."""
     names = [f"q{number}" for number in range(traffic.queues)]
-    numbers, received = count(), []
+    numbers = count()
+    received = []
 
     async def consume(client: SimulationClient) -> None:
         while True:
@@ -76,7 +77,8 @@ def costs_with_queues(
         world.nursery.start_soon(consume, consumer)
         await publish(publisher, 1, len(names))
         groups = world.replicas(min(world.nodes)).groups
-        costs, entries = Costs(world), sum(group.applied_index for group in groups)
+        costs = Costs(world)
+        entries = sum(group.applied_index for group in groups)
         with costs.counting(monkeypatch):
             await publish(publisher, traffic.bursts, traffic.burst)
         costs.totals["entries"] = sum(group.applied_index for group in groups) - entries

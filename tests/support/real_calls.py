@@ -81,9 +81,11 @@ def _counter_of(process: LeveretProcess) -> Path:
 
 def _calls_of(request: Callable[[], object], nodes: list[LeveretProcess]) -> float:
     wait_spread(nodes)
-    quickest, deadline = [], time.monotonic() + WITHIN_S
+    quickest = []
+    deadline = time.monotonic() + WITHIN_S
     while len(quickest) < REQUESTS or (quickest[-1][0] > QUICK_S and time.monotonic() < deadline):
-        start_s, before = time.monotonic(), _counts(nodes)
+        start_s = time.monotonic()
+        before = _counts(nodes)
         request()
         # The nodes still work after their reply.
         time.sleep(0.002)

@@ -22,8 +22,11 @@ from pathlib import Path
 import pyte
 
 PICTURE = Path(__file__).parents[2] / "docs/guides/images/demo.svg"
-COLUMNS, ROWS = 80, 20
-CELL_WIDTH, CELL_HEIGHT, MARGIN = 8.4, 18, 14
+COLUMNS = 80
+ROWS = 20
+CELL_WIDTH = 8.4
+CELL_HEIGHT = 18
+MARGIN = 14
 FRAME_S = 0.5
 WAIT_S = 60.0
 COLORS = {"green": "#7ee787", "brown": "#e3b341", "red": "#ff7b72"}
@@ -103,7 +106,8 @@ def record() -> list[Frame]:
 
 def draw(frames: list[Frame]) -> str:
     """Return an SVG in which the frames lie one below the other, and move past a window."""
-    width, height = round(COLUMNS * CELL_WIDTH) + 2 * MARGIN, ROWS * CELL_HEIGHT + 2 * MARGIN
+    width = round(COLUMNS * CELL_WIDTH) + 2 * MARGIN
+    height = ROWS * CELL_HEIGHT + 2 * MARGIN
     # Most rows stay the same from frame to frame, so each is written once.
     rows = {row: f"r{n}" for n, row in enumerate(dict.fromkeys(itertools.chain(*frames)))}
     texts = [

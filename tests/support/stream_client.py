@@ -80,7 +80,8 @@ class Fields:
         self.rest = data
 
     def take(self, size: int) -> bytes:
-        taken, self.rest = self.rest[:size], self.rest[size:]
+        taken = self.rest[:size]
+        self.rest = self.rest[size:]
         assert len(taken) == size
         return taken
 
@@ -143,14 +144,17 @@ def publish_frame(
 
 def _bodies(data: bytes) -> list[tuple[int, list[bytes]]]:
     """Return how many messages each entry has, and those that can be read."""
-    found, at = [], 0
+    found = []
+    at = 0
     while at < len(data):
         if data[at] < 0x80:
-            start, at = at + 4, at + 4 + int.from_bytes(data[at : at + 4])
+            start = at + 4
+            at = at + 4 + int.from_bytes(data[at : at + 4])
             found.append((1, [data[start:at]]))
         else:
             kind, count, _, size = struct.unpack_from(">BHII", data, at)
-            inner, at = data[at + 11 : at + 11 + size], at + 11 + size
+            inner = data[at + 11 : at + 11 + size]
+            at = at + 11 + size
             inner = gzip.decompress(inner) if kind == 0x90 else inner if kind == 0x80 else b""
             found.append((count, [bodies[0] for _, bodies in _bodies(inner)]))
     return found
@@ -158,7 +162,8 @@ def _bodies(data: bytes) -> list[tuple[int, list[bytes]]]:
 
 def _event(key: int, version: int, fields: Fields) -> object:
     if key == frames.CONFIRM:
-        publisher, count = fields.number(1), fields.number(4)
+        publisher = fields.number(1)
+        count = fields.number(4)
         return Confirmed(publisher, list(struct.unpack(f">{count}Q", fields.rest)))
     if key == frames.PUBLISH_ERROR:
         publisher = fields.number(1)
@@ -196,8 +201,10 @@ def split_events(data: bytes) -> tuple[list[object], bytes]:
     """Return the events of the whole frames in `data`, and the rest. A heartbeat is None."""
     events = []
     while len(data) >= (end := 4 + int.from_bytes(data[:4])):
-        fields, data = Fields(data[4:end]), data[end:]
-        key, version = fields.number(2), fields.number(2)
+        fields = Fields(data[4:end])
+        data = data[end:]
+        key = fields.number(2)
+        version = fields.number(2)
         events.append(None if key == frames.Heartbeat.KEY else _event(key, version, fields))
     return events, data
 
@@ -310,7 +317,8 @@ class StreamClient:
         fields = await self.do(frames.Metadata, [stream])
         nodes = {fields.number(2): (fields.text(), fields.number(4)) for _ in fields.items()}
         assert (range(1), stream) == (fields.items(), fields.text())
-        code, leader = fields.number(2), fields.number(2)
+        code = fields.number(2)
+        leader = fields.number(2)
         references = [leader, *(fields.number(2) for _ in fields.items())]
         return code, [nodes[one] for one in references if one != 0xFFFF]
 

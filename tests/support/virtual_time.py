@@ -38,7 +38,8 @@ def play_with_defaults(
     """Run a scenario on simulated nodes that have the product's default times."""
 
     async def checked(world: SimulatedCluster) -> None:
-        world.timings, world.client_heartbeat_s = NodeConfig(), NodeConfig().amqp.heartbeat_s
+        world.timings = NodeConfig()
+        world.client_heartbeat_s = NodeConfig().amqp.heartbeat_s
         try:
             await main(world)
         finally:

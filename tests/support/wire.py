@@ -16,7 +16,10 @@ from typing import NamedTuple, Self
 from tests.support.waiting import WITHIN_S
 
 PROTOCOL_HEADER = b"AMQP\x00\x00\x09\x01"
-METHOD, HEADER, BODY, HEARTBEAT = 1, 2, 3, 8
+METHOD = 1
+HEADER = 2
+BODY = 3
+HEARTBEAT = 8
 FRAME_END = 0xCE
 
 CONNECTION_START = (10, 10)
@@ -187,7 +190,8 @@ class Wire:
 
     def read_exactly(self, size: int) -> bytes:
         self._need(size, time.monotonic() + self.timeout_s)
-        data, self._buffer = self._buffer[:size], self._buffer[size:]
+        data = self._buffer[:size]
+        self._buffer = self._buffer[size:]
         return data
 
     def read_frame(self) -> Frame:
@@ -200,7 +204,8 @@ class Wire:
         self._need(7, deadline)
         kind, channel, size = struct.unpack_from(">BHI", self._buffer)
         self._need(size + 8, deadline)
-        payload, end = self._buffer[7 : 7 + size], self._buffer[7 + size]
+        payload = self._buffer[7 : 7 + size]
+        end = self._buffer[7 + size]
         assert end == FRAME_END
         self._buffer = self._buffer[size + 8 :]
         return Frame(kind, channel, payload)

@@ -161,7 +161,8 @@ def pages() -> dict[Path, str]:
             title: call_table(firsts) for title, firsts in call_subjects().items()
         },
     }
-    amqp, policies = REFERENCE / "amqp.md", REFERENCE / "policies.md"
+    amqp = REFERENCE / "amqp.md"
+    policies = REFERENCE / "policies.md"
     written = {
         amqp: _with_settings(amqp, "Arguments of a queue", argument_rows()),
         policies: _with_settings(policies, "Settings", policy_rows()),

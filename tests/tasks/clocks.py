@@ -11,9 +11,12 @@ from trio.testing import MockClock
 @contextmanager
 def at_real_speed(clock: MockClock) -> Iterator[None]:
     """Have a clock not jump while a thread works, which it would not wait for."""
-    threshold, rate = clock.autojump_threshold, clock.rate
-    clock.autojump_threshold, clock.rate = float("inf"), 1.0
+    threshold = clock.autojump_threshold
+    rate = clock.rate
+    clock.autojump_threshold = float("inf")
+    clock.rate = 1.0
     try:
         yield
     finally:
-        clock.autojump_threshold, clock.rate = threshold, rate
+        clock.autojump_threshold = threshold
+        clock.rate = rate

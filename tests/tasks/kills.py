@@ -51,7 +51,8 @@ EPOCH = datetime(2030, 1, 1, tzinfo=UTC)
 @contextmanager
 def repeatable():
     """Fix what a seed doesn't: the order of an event's waiters, back-offs and the nodes' date."""
-    seeds, date = count(), SimpleNamespace(time_ns=lambda: 1_800_000_000 * 10**9)
+    seeds = count()
+    date = SimpleNamespace(time_ns=lambda: 1_800_000_000 * 10**9)
     with (
         patch("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", new=True),
         patch("leveret.client.connection.Random", lambda: Random(next(seeds))),
@@ -254,7 +255,8 @@ class Absence:
     WRONG_VALUE = 10**9
 
     def __init__(self, seed: int) -> None:
-        self.seed, self.rng = seed, Random(f"away {seed}")
+        self.seed = seed
+        self.rng = Random(f"away {seed}")
         self.kind = (*ABSENCES, "short cut")[seed % 3]
         self.shape = shapes.random_shape(self.rng, 2)
         self.leaves_at = self.rng.randint(1, 1 + str(self.shape).count(shapes.ADD))
@@ -353,7 +355,8 @@ class Absence:
 @repeatable()
 def run_absence(seed: int) -> Absence:
     _r.seed(seed)
-    absence, passes = Absence(seed), MockClock(autojump_threshold=0)
+    absence = Absence(seed)
+    passes = MockClock(autojump_threshold=0)
 
     def now() -> datetime:
         return EPOCH + timedelta(seconds=passes.current_time())
@@ -376,7 +379,8 @@ def run(seed: int, victim: str) -> list[str]:
 
 if __name__ == "__main__":
     logging.disable(logging.ERROR)
-    killed, seeds = sys.argv[1], [int(seed) for seed in sys.argv[3:]]
+    killed = sys.argv[1]
+    seeds = [int(seed) for seed in sys.argv[3:]]
     for seed in seeds or range(int(sys.argv[2])):
         begun = time.perf_counter()
         wrong = run(seed, killed)

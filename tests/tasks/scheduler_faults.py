@@ -82,7 +82,8 @@ class Scheduler:
 
 class Scenario:
     def __init__(self, seed: int) -> None:
-        self.seed, self.rng = seed, Random(seed)
+        self.seed = seed
+        self.rng = Random(seed)
         self.faults = self.rng.sample(FAULTS, self.rng.randint(1, 3))
         self.problems: set[str] = set()
         self.model = dict(CONFIGURED)
@@ -124,7 +125,9 @@ class Scenario:
                     self.tick_ids[message.properties.headers["id"]] += 1
 
     async def change_timetable(self) -> None:
-        app, rng, batches = self.new_app(), Random(self.seed), []
+        app = self.new_app()
+        rng = Random(self.seed)
+        batches = []
         app._send = batches.append  # the real method blocks
         timetable = DynamicSchedule(app)
         async with app.open(connect_to=partial(connect, rng=rng)) as transport:
@@ -222,7 +225,8 @@ async def _run_inline(function):
 def run(seed: int) -> list[str]:
     """Return what went wrong."""
     _r.seed(seed)  # the order in which trio runs its tasks
-    scenario, clock = Scenario(seed), MockClock(autojump_threshold=0)
+    scenario = Scenario(seed)
+    clock = MockClock(autojump_threshold=0)
     with (
         patch(
             "leveret.task_protocol.clock.now", lambda: EPOCH + timedelta(0, clock.current_time())

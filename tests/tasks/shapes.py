@@ -2,7 +2,11 @@
 
 from leveret.tasks import chain, chord, group
 
-SAME, ADD, CHAIN, GROUP, CHORD = "same", "add", "chain", "group", "chord"
+SAME = "same"
+ADD = "add"
+CHAIN = "chain"
+GROUP = "group"
+CHORD = "chord"
 
 
 def total(value):

@@ -31,7 +31,8 @@ class Network:
         return self
 
     def cut(self):
-        self.mended, self.cuts_at = trio.Event(), None
+        self.mended = trio.Event()
+        self.cuts_at = None
         self.close()
 
     async def send_all(self, data):
@@ -54,8 +55,12 @@ class Shop:
     """Workers whose runs of the task `ship` end when and how a test says."""
 
     def __init__(self, url):
-        self.url, self.runs, self.notes, self.endings = url, [], [], {}
-        self.networks, self._may_end = defaultdict(Network), defaultdict(trio.Event)
+        self.url = url
+        self.runs = []
+        self.notes = []
+        self.endings = {}
+        self.networks = defaultdict(Network)
+        self._may_end = defaultdict(trio.Event)
         self.keeps_failed = True
         self.settings = {}
         self.journals = {}

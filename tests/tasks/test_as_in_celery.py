@@ -201,7 +201,8 @@ def test_automatic_retries_use_a_retry_that_a_test_has_replaced(app):
 
 
 def test_apply_takes_any_object_but_an_eager_call_does_not(app):
-    same, hare = app.task(lambda value: value), object()
+    same = app.task(lambda value: value)
+    hare = object()
     app.conf.task_always_eager = True
 
     result = same.apply((hare,), {}, None, None, "7")

@@ -30,7 +30,8 @@ def fetch(app, release):
 async def test_async_tasks_run_up_to_their_limit(
     app, fetch, release, leveret_worker, autojump_clock, limit, at_most, expected
 ):
-    app.conf.worker_async_concurrency, fetch.at_most = limit, at_most
+    app.conf.worker_async_concurrency = limit
+    fetch.at_most = at_most
 
     async with leveret_worker(app, concurrency=2) as running:
         for _ in range(8):

@@ -106,7 +106,8 @@ def test_an_async_signal_handler_is_pointed_to_the_hooks(caplog):
     [("time_limit", TimeLimitExceeded), ("soft_time_limit", SoftTimeLimitExceeded)],
 )
 async def test_a_time_limit_cancels_the_task(app, leveret_worker, mock_clock, option, error):
-    started, cleaned_up = threading.Event(), threading.Event()
+    started = threading.Event()
+    cleaned_up = threading.Event()
 
     @app.task(**{option: 10})
     async def slow():
@@ -130,7 +131,9 @@ async def test_a_task_that_blocks_the_loop_is_revoked_while_others_run(
     app, leveret_worker, monkeypatch
 ):
     monkeypatch.setattr(shared_loop, "CLEANUP_TIMEOUT_S", 0.01)
-    started, release, cancelled = threading.Event(), threading.Event(), threading.Event()
+    started = threading.Event()
+    release = threading.Event()
+    cancelled = threading.Event()
 
     @app.task
     async def hog():
@@ -336,7 +339,8 @@ def test_open_blocks_may_overlap_and_end_in_any_order(url):
     async def main():
         requests = []
         for _ in range(2):
-            entered, leave = asyncio.Event(), asyncio.Event()
+            entered = asyncio.Event()
+            leave = asyncio.Event()
             requests.append((asyncio.create_task(request(entered, leave)), leave))
             await entered.wait()
         for task, leave in requests:

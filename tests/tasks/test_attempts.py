@@ -108,7 +108,8 @@ async def test_a_unique_task_may_raise_retry_itself(app, leveret_worker, autojum
 
 
 async def test_an_abandoned_task_stores_no_further_state(app, leveret_worker, autojump_clock):
-    reporters, stored = [], []
+    reporters = []
+    stored = []
 
     @app.task(bind=True, time_limit=1)
     async def export(self):

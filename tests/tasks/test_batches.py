@@ -31,7 +31,9 @@ class Table:
     """A task that doubles numbers, and the batches that it has got on any worker."""
 
     def __init__(self, url, *, is_async=True, seconds=0.0, **options):
-        self.url, self.is_async, self.seconds = url, is_async, seconds
+        self.url = url
+        self.is_async = is_async
+        self.seconds = seconds
         self.options = {"name": "insert", "batch_size": 10, "batch_wait": 1.0, **options}
         self.batches = []
 
@@ -118,7 +120,8 @@ async def test_calls_that_run_again_get_their_items_unchanged(app, url):
 
 async def test_a_batch_that_gets_no_slot_moves_to_an_idle_worker(url):
     table = Table(url, batch_wait=3)
-    app, busy = table.app(), table.app()
+    app = table.app()
+    busy = table.app()
 
     @busy.task(name="long", shared=False)
     async def long():
@@ -158,7 +161,8 @@ async def test_a_retry_or_a_snooze_in_a_batch_reaches_each_call(app, url, method
             raise self.retry() if method == "retry" else self.snooze(5)
         return numbers
 
-    trio_clock, ready_at = trio.lowlevel.current_clock(), trio.current_time() + 4
+    trio_clock = trio.lowlevel.current_clock()
+    ready_at = trio.current_time() + 4
     async with worker(app, url), app.open():
         assert [1, 2] == await ends(await send(app, [1, 2]))
 

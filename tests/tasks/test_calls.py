@@ -58,7 +58,9 @@ def test_a_signature_is_written_in_several_ways(add, make):
 def test_signature_attributes_can_be_set(add):
     task = add.s(1)
 
-    task.args, task.kwargs, task.id = [2], {"right": 3}, "one"
+    task.args = [2]
+    task.kwargs = {"right": 3}
+    task.id = "one"
     task.options["priority"] = 1
 
     assert ((2,), {"right": 3}) == (task.args, task.kwargs)

@@ -132,7 +132,8 @@ async def test_no_call_starts_after_its_cancel(app, autojump_clock, monkeypatch,
     )
     app.conf.result_expires = 60
     async with managed(nodes) as here:
-        office, cluster = Office(app, here, seed), here.cluster
+        office = Office(app, here, seed)
+        cluster = here.cluster
         rounds = {}
         for number in range(ROUNDS):
             async with (

@@ -49,7 +49,8 @@ async def test_any_nesting_gives_what_celerys_rules_say_from_workers_and_eagerly
     async with leveret_worker(app):
         for seed in (*range(30), 64, 147):
             shape = random_shape(Random(seed))
-            value, wanted = seed % 10, called(shape, seed % 10)
+            value = seed % 10
+            wanted = called(shape, seed % 10)
             with trio.fail_after(30):
                 assert wanted == await (await built(shape, add, same).send(value)), (seed, shape)
             with monkeypatch.context() as patch:
@@ -208,7 +209,8 @@ async def test_very_many_tasks_leave_by_lots(app, leveret_worker, monkeypatch):
 
 
 async def test_a_large_group_leaves_its_callers_loop_free(app, leveret_broker, autojump_clock):
-    turns, planned = 0, []
+    turns = 0
+    planned = []
 
     def router(*_args, **_options):
         planned.append(turns)

@@ -39,7 +39,8 @@ class Disk:
 
 @pytest.fixture
 def disk(monkeypatch):
-    disk, wait_synced = Disk(), _MemoryAppendFile.wait_synced
+    disk = Disk()
+    wait_synced = _MemoryAppendFile.wait_synced
     poll_synced = _MemoryAppendFile.poll_synced
 
     async def wait(file):
@@ -256,7 +257,8 @@ def test_a_node_that_stops_reading_gets_each_call_once(node, note):
     group(note.s(0)).apply_async()
     queued(node)
     calls = [f"{number:5000}" for number in range(60)]
-    stalls_s, poll = [2.5], _MemoryAppendFile.poll_synced
+    stalls_s = [2.5]
+    poll = _MemoryAppendFile.poll_synced
 
     def stall(file):
         time.sleep(stalls_s.pop() if stalls_s else 0)

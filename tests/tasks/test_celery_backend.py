@@ -320,7 +320,8 @@ def test_a_chord_waits_for_its_size_and_for_added_parts_and_counts_a_rerun_once(
 
 @pytest.mark.parametrize(("hinted_group", "look_ups"), [("group", 1), ("another", 3)])
 def test_only_the_last_part_looks_up_the_layout(backend, bodies, hinted_group, look_ups):
-    body, members = part(0).chord, [backend.app.AsyncResult(f"part-{n}") for n in range(3)]
+    body = part(0).chord
+    members = [backend.app.AsyncResult(f"part-{n}") for n in range(3)]
     backend.apply_chord((hinted_group, members), body)
     start_chord(backend, 3)
     read = ChordQueue._read_layout
@@ -481,7 +482,8 @@ def test_a_result_beyond_the_reserve_waits_for_the_end_of_the_alarm(
     backend, free_bytes, monkeypatch
 ):
     backend.mark_as_done("large", "x" * (RESERVE_BYTES + 1))
-    run, failures = backend._run, []
+    run = backend._run
+    failures = []
 
     def time_out_once(steps):
         if not failures:

@@ -73,7 +73,8 @@ async def test_a_task_runs_once_although_its_node_is_killed(autojump_clock, back
 @pytest.mark.sample(cases=2)
 async def test_a_task_that_has_just_begun_goes_on_when_its_node_stops(autojump_clock, after_s):
     runs = []
-    first, second = Process("first", runs), Process("second", runs)
+    first = Process("first", runs)
+    second = Process("second", runs)
     async with cluster(3) as group, worker(first.app, group.urls[0]):
         async with worker(second.app, group.urls[1], hostname="second@host") as other:
             other.drop_queue("celery")
@@ -97,7 +98,8 @@ async def test_after_a_shared_fault_only_the_tasks_that_nobody_runs_start(
 ):
     monkeypatch.setattr(leases, "NEWS_TIMEOUT_S", LONG_S)  # the recovery must end the wait
     runs = []
-    first, second = Process("first", runs), Process("second", runs)
+    first = Process("first", runs)
+    second = Process("second", runs)
     async with cluster(3) as group:
         url = group.urls[number - 1]
         async with worker(first.app, url, concurrency=1) as busy, connect(url) as connection:
@@ -141,11 +143,9 @@ async def test_a_task_restarts_elsewhere_when_its_worker_is_killed(autojump_cloc
 async def test_a_task_that_ends_while_leases_restart_is_reported_as_finished(
     leveret_broker, autojump_clock, monkeypatch
 ):
-    app, request, registry = (
-        App("farm", set_as_current=False),
-        Request("long", new_id()),
-        RequestTracker(),
-    )
+    app = App("farm", set_as_current=False)
+    request = Request("long", new_id())
+    registry = RequestTracker()
     app.conf.broker_url = leveret_broker.url
     attempt = Attempt(
         None,

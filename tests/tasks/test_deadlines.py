@@ -33,7 +33,8 @@ def test_each_call_ends_before_the_attempt_to_connect_does(monkeypatch):
         async def order(flow):
             pass
 
-        run, result = order.run("7"), app.AsyncResult(str(uuid4()))
+        run = order.run("7")
+        result = app.AsyncResult(str(uuid4()))
         calls = [
             result.get,
             lambda timeout: result.get(timeout, on_message=print),
@@ -78,7 +79,8 @@ def test_a_revoke_writes_its_rows_in_the_callers_thread_and_beyond_its_timeout(
 
 
 def test_a_block_that_opens_too_late_is_closed():
-    may_open, is_closed = threading.Event(), threading.Event()
+    may_open = threading.Event()
+    is_closed = threading.Event()
 
     @contextmanager
     def block():
@@ -108,7 +110,8 @@ def test_the_end_of_a_block_gets_only_the_rest_of_the_timeout():
 @contextmanager
 def stalled_app(monkeypatch):
     """Yield an app whose attempts to connect fail after the block, and their time limits."""
-    may_fail, limits = threading.Event(), SimpleQueue()
+    may_fail = threading.Event()
+    limits = SimpleQueue()
 
     def connect(*_, name, **__):
         if name.startswith("stalled"):  # not a request that an earlier test has left
@@ -153,7 +156,9 @@ def test_a_forked_child_does_not_wait_for_a_request_that_its_parent_has_left(mon
 
 
 def test_an_update_is_not_sent_after_its_caller_has_left(monkeypatch):
-    app, may_answer, sent = App(backend="rpc://", set_as_current=False), threading.Event(), []
+    app = App(backend="rpc://", set_as_current=False)
+    may_answer = threading.Event()
+    sent = []
     monkeypatch.setattr(app, "reply_to", lambda: "replies")
     monkeypatch.setattr(app, "_run_operation", lambda _: may_answer.wait(60))
     monkeypatch.setattr(app, "_send", sent.append)

@@ -257,7 +257,8 @@ IN_CI = {
 async def processes(monkeypatch):
     """By node, the process with which a test can freeze it."""
     install_pausable_run_queue()
-    found, serve = {}, NodeUnderTest._serve
+    found = {}
+    serve = NodeUnderTest._serve
 
     async def serve_in_process(node, run):
         found[node] = SimulatedProcess("node", "")

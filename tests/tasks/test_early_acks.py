@@ -43,7 +43,8 @@ async def test_a_prefork_task_s_caller_does_not_wait_for_the_acknowledgement(
     autojump_clock, monkeypatch
 ):
     act_as_prefork(monkeypatch)
-    may_confirm, confirm = Latch(), confirmed_acks.confirm_acks
+    may_confirm = Latch()
+    confirm = confirmed_acks.confirm_acks
 
     async def confirm_late(*arguments):
         await may_confirm.wait()
@@ -86,8 +87,10 @@ async def test_a_task_starts_once_even_if_its_node_fails_at_its_start(
 
 
 async def test_each_task_starts_once_in_a_rolling_restart(autojump_clock):
-    starts, total = Counter(), 400
-    first, second = farm(starts, seconds=0.2), farm(starts, seconds=0.2)
+    starts = Counter()
+    total = 400
+    first = farm(starts, seconds=0.2)
+    second = farm(starts, seconds=0.2)
     async with (
         cluster(3) as group,
         worker(first, group.url, concurrency=2),
@@ -106,7 +109,9 @@ async def test_each_task_starts_once_in_a_rolling_restart(autojump_clock):
 
 @pytest.mark.parametrize("is_leveret", [True, False])
 async def test_tasks_that_start_together_share_a_request(autojump_clock, monkeypatch, is_leveret):
-    starts, requests, tags_of = Counter(), [], confirmed_acks._parse_delivery_tags
+    starts = Counter()
+    requests = []
+    tags_of = confirmed_acks._parse_delivery_tags
     monkeypatch.setattr(
         confirmed_acks, "_parse_delivery_tags", lambda method: requests.append(1) or tags_of(method)
     )
@@ -138,7 +143,8 @@ class SlowChannel:
 async def test_short_tasks_share_a_request_only_if_nothing_waits_for_it(
     autojump_clock, is_urgent, waiting_count, request_counts
 ):
-    channel, began_s = SlowChannel(), trio.current_time()
+    channel = SlowChannel()
+    began_s = trio.current_time()
     async with trio.open_nursery() as nursery:
         batcher = EarlyAckBatcher(channel, nursery, lambda: waiting_count)
         for number in range(100):
@@ -154,7 +160,8 @@ async def test_short_tasks_share_a_request_only_if_nothing_waits_for_it(
 async def test_lone_tasks_share_a_request_only_in_quick_succession(
     autojump_clock, gap_s, batch_size
 ):
-    channel, began_s = SlowChannel(), []
+    channel = SlowChannel()
+    began_s = []
     async with trio.open_nursery() as nursery:
         batcher = EarlyAckBatcher(channel, nursery, lambda: 0)
         for number in range(31):

@@ -54,7 +54,9 @@ async def test_custom_task_events_do_not_harm_the_worker(app, leveret_worker, au
 
 
 def test_a_camera_takes_the_state_at_intervals():
-    state, pictures, has_two = State(), [], threading.Event()
+    state = State()
+    pictures = []
+    has_two = threading.Event()
 
     class Camera(Polaroid):
         clear_after = True
@@ -151,7 +153,8 @@ async def test_a_worker_tells_how_far_a_task_is(app, leveret_worker, leveret_bro
         await trio.sleep(0.01)
         return "all"
 
-    state, fed = State(), []
+    state = State()
+    fed = []
     async with (
         leveret_worker(app, events=True, hostname="w1@field"),
         connect(app.conf.broker_url) as connection,
@@ -255,7 +258,8 @@ def test_an_event_is_one_line_whatever_is_in_it():
 
 
 def test_a_program_receives_events_as_with_celery(leveret_blocking_broker):
-    seen, others = [], []
+    seen = []
+    others = []
     app = App("farm", broker=leveret_blocking_broker.url, set_as_current=False)
 
     def watch():

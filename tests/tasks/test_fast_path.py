@@ -36,7 +36,9 @@ def some(rng, options):
 
 def calls(seed, monkeypatch):
     """Call a task with random settings, and return the results, messages and unique keys."""
-    rng, numbers, sent = random.Random(seed), count(), []
+    rng = random.Random(seed)
+    numbers = count()
+    sent = []
     app = App("farm", set_as_current=False)
     app.conf.update(some(rng, SETTINGS))
 

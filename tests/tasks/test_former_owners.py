@@ -26,7 +26,8 @@ with_consumer_timeout = pytest.mark.parametrize(
 
 
 def choose_who_resumes(monkeypatch, resumes):
-    choices, consume = iter(resumes), Channel.consume
+    choices = iter(resumes)
+    consume = Channel.consume
 
     def consume_as_chosen(*args, resumable=False, **options):
         return consume(*args, resumable=resumable and next(choices), **options)

@@ -29,7 +29,8 @@ def mirror():
 @pytest.fixture
 def sent(monkeypatch):
     """All bytes that clients and the node send to each other."""
-    chunks, receive = [], Connection.receive_data
+    chunks = []
+    receive = Connection.receive_data
 
     def record(connection, data):
         chunks.append(bytes(data))

@@ -20,7 +20,8 @@ def test_a_former_owner_of_generated_tasks_has_no_effect(seeds):
 
 
 def take_over_twice(seed):
-    first, second = run_absence(seed), run_absence(seed)
+    first = run_absence(seed)
+    second = run_absence(seed)
     assert first.taken_over.is_set()
     return first.begun, second.begun
 

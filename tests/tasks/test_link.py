@@ -211,7 +211,8 @@ async def test_exception_inside_a_test_worker_block_propagates_unchanged(app, le
 
 
 def test_delay_of_a_late_chunk_is_shortened_to_keep_its_eta(app, monkeypatch):
-    batch, begun = OutgoingBatch(), clock.now()
+    batch = OutgoingBatch()
+    begun = clock.now()
     monkeypatch.setattr(clock, "now", lambda: begun)
     call = app.signature("add").clone(task_id="1", eta=begun + timedelta(seconds=100))
     batch.messages = [app.outgoing(call, chain=()) for _ in range(CHUNK_MESSAGES_MAX + 1)]

@@ -25,7 +25,8 @@ async def farm(app, leveret_worker):
         connect(app.conf.broker_url) as connection,
         connection.channel() as channel,
     ):
-        app.worker, app.channel = made, channel
+        app.worker = made
+        app.channel = channel
         with trio.fail_after(60):
             yield app
             assert 5 == await (await add.send(2, 3))

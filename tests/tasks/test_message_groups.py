@@ -43,7 +43,8 @@ async def test_a_limited_backlog_stays_in_the_broker(leveret_broker, autojump_cl
 async def test_calls_of_one_key_run_in_order_and_with_rising_tokens_through_retries(
     leveret_broker, autojump_clock
 ):
-    events, tokens = [], {1: [], 2: []}
+    events = []
+    tokens = {1: [], 2: []}
 
     def make_app():
         app = App("shop", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
@@ -59,7 +60,8 @@ async def test_calls_of_one_key_run_in_order_and_with_rising_tokens_through_retr
 
         return app
 
-    app, url = make_app(), leveret_broker.url
+    app = make_app()
+    url = leveret_broker.url
     async with worker(make_app(), url), worker(make_app(), url), app.open():
         await all_of(app.tasks["apply"].send(order, step) for step in range(3) for order in (1, 2))
 
@@ -202,7 +204,8 @@ async def test_a_replacement_goes_before_the_calls_that_wait(leveret_broker, aut
 
 @pytest.mark.parametrize("revoked_after_s", [1, 100, None])
 async def test_a_revoked_retry_frees_its_key(leveret_broker, autojump_clock, revoked_after_s):
-    app, began = App("shop", backend="rpc://", set_as_current=False), []
+    app = App("shop", backend="rpc://", set_as_current=False)
+    began = []
 
     @app.task(name="apply", bind=True, ordered_by="order")
     async def apply(self, order, step):
@@ -212,7 +215,8 @@ async def test_a_revoked_retry_frees_its_key(leveret_broker, autojump_clock, rev
 
     async with worker(app, leveret_broker.url) as running:
         zero_s = trio.current_time()
-        first, second = await apply.send(7, 0), await apply.send(7, 1)
+        first = await apply.send(7, 0)
+        second = await apply.send(7, 1)
         if revoked_after_s is not None:
             await trio.sleep(revoked_after_s)
             running.registry.revoke([first.id])

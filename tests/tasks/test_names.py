@@ -303,7 +303,8 @@ def test_an_app_tells_its_queues(app):
 
 def test_a_tool_may_wrap_each_run_of_a_task(app, monkeypatch):
     trace = importlib.import_module("leveret.tasks.app.trace")
-    seen, build = [], trace.build_tracer
+    seen = []
+    build = trace.build_tracer
 
     def wrapped(name, task, *args):
         run = build(name, task, *args)
@@ -348,7 +349,8 @@ def test_a_debugger_lets_somebody_look_into_a_task(monkeypatch):
 
 
 def test_results_know_which_came_of_which(app):
-    first, second = AsyncResult("1", app=app), AsyncResult("2", app=app)
+    first = AsyncResult("1", app=app)
+    second = AsyncResult("2", app=app)
     app.replies.record(TaskMeta("1", "SUCCESS", children=[second.as_tuple()]))
     app.replies.record(TaskMeta("2", "SUCCESS"))
 

@@ -43,7 +43,8 @@ async def test_an_end_is_known_to_other_workers_whatever_their_clocks_say(
     app, runs, leveret_broker, autojump_clock, monkeypatch, ahead
 ):
     monkeypatch.setattr("leveret.task_protocol.clock.now", lambda: datetime.now(UTC) + ahead)
-    note, id_ = app.tasks["note"], new_id()
+    note = app.tasks["note"]
+    id_ = new_id()
     async with worker(app, leveret_broker.url, queues=["celery"]):
         await (await app.call_async(note.s("hare"), task_id=id_))
         await app.call_async(note.s("hare"), task_id=id_, queue="aside")
@@ -57,7 +58,8 @@ async def test_an_end_is_known_to_other_workers_whatever_their_clocks_say(
 async def test_successor_of_a_repeated_task_runs_only_once(
     app, runs, leveret_worker, autojump_clock
 ):
-    note, id_ = app.tasks["note"], new_id()
+    note = app.tasks["note"]
+    id_ = new_id()
     async with leveret_worker(app, queues=["celery"]) as made:
         await (await app.call_async(note.s("second"), task_id=id_))
         # As if the first worker had died when it had sent the second step, which has run.
@@ -124,7 +126,8 @@ async def test_a_retry_comes_to_the_worker_that_asked_for_it(leveret_broker, aut
 
         return app
 
-    first, second = farm("first"), farm("second")
+    first = farm("first")
+    second = farm("second")
     async with worker(first, leveret_broker.url), worker(second, leveret_broker.url):
         await first.call_async(first.tasks["reload"].s(), queue="all")
         await trio.sleep(10)
@@ -199,7 +202,8 @@ async def test_a_failure_is_a_dead_letter_though_its_connection_was_lost(
 
 
 async def test_an_id_made_of_a_name_may_be_used_again(app, runs, leveret_worker, autojump_clock):
-    note, id_ = app.tasks["note"], str(uuid5(NAMESPACE_URL, "https://farm.test/orders/7"))
+    note = app.tasks["note"]
+    id_ = str(uuid5(NAMESPACE_URL, "https://farm.test/orders/7"))
     async with leveret_worker(app, queues=["celery"]) as made:
         await app.call_async(note.s("hare"), task_id=id_)
         await trio.sleep(1)

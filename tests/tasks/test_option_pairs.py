@@ -129,9 +129,13 @@ class Trial:
     """A task with the options of a pair, and what its runs have done in all workers."""
 
     def __init__(self, pair, url="amqp://"):
-        self.pair, self.url = pair, url
+        self.pair = pair
+        self.url = url
         self.options = GROUPS[pair[0]] | GROUPS[pair[1]]
-        self.running, self.started, self.finished, self.violations = [], [], [], []
+        self.running = []
+        self.started = []
+        self.finished = []
+        self.violations = []
         self._has_failed = set()
 
     def define(self):
@@ -248,7 +252,8 @@ async def test_a_pair_works_with_a_cancel_and_a_killed_worker(
         starts_before = len(trial.started)
         async with worker(trial.define().app, trial.url):
             await trial.wait_until_finished(len(expected))
-            later_starts, finished = trial.started[starts_before:], list(trial.finished)
+            later_starts = trial.started[starts_before:]
+            finished = list(trial.finished)
             await store.send(terminated)  # its keys and permits are free
             await trial.wait_until_finished(len(expected) + 1)
 

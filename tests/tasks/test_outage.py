@@ -38,7 +38,8 @@ async def lose_majority(group):
 
 
 async def test_workers_with_beat_survive_a_loss_of_the_majority(autojump_clock):
-    first, second = farm(), farm()
+    first = farm()
+    second = farm()
     async with (
         cluster(3) as group,
         worker(first, group.urls[0], beat=True),
@@ -64,7 +65,8 @@ async def test_a_worker_that_starts_during_an_outage_waits_for_the_majority(auto
 def test_a_call_retries_a_declaration_that_failed_without_a_majority(
     leveret_blocking_broker, monkeypatch, name
 ):
-    ask, asked = publish_planner.declare_queue, []
+    ask = publish_planner.declare_queue
+    asked = []
 
     def refuse_once(channel, queue, **options):
         asked.append(queue.name)
@@ -97,7 +99,8 @@ async def test_a_worker_stops_though_its_broker_is_gone(leveret_broker, autojump
 async def test_a_task_runs_once_if_its_node_dies_before_its_log_has_it(
     leveret_broker, autojump_clock, monkeypatch
 ):
-    app, runs = farm(), []
+    app = farm()
+    runs = []
 
     @app.task(name="note", ignore_result=True)
     async def note(what):

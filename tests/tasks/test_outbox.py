@@ -177,8 +177,11 @@ def check_cost_of_rows(app, shop):
             outbox.call(session, app.signature("pack", queue="idle"))
             end()
     assert outbox.send_one()  # it declares the queue
-    events, publishers = [], set()
-    publish, send_call, receive = ChannelCore.publish, ChannelCore._send_call, ChannelCore.receive
+    events = []
+    publishers = set()
+    publish = ChannelCore.publish
+    send_call = ChannelCore._send_call
+    receive = ChannelCore.receive
 
     def noting(function, letter):
         def note(channel, *args, **options):
@@ -388,7 +391,9 @@ def test_a_row_of_1_1_is_sent(app, shop, monkeypatch):
 def test_a_lock_is_taken_once_and_only_after_the_commit(app, shop, monkeypatch):
     engine, _, outbox = shop
     outbox._relay.wake = lambda: None
-    locks, sent, tenant = set(), [], "north"
+    locks = set()
+    sent = []
+    tenant = "north"
 
     class Locked(Task):
         def apply_async(self, args, kwargs, **options):
@@ -409,7 +414,8 @@ def test_a_lock_is_taken_once_and_only_after_the_commit(app, shop, monkeypatch):
         with Session(engine) as session:
             outbox.delay(session, pack, 1)
             session.rollback()
-            first, _ = outbox.delay(session, pack, 1), outbox.delay(session, pack, 1)
+            first = outbox.delay(session, pack, 1)
+            _ = outbox.delay(session, pack, 1)
             assert not locks
             session.commit()
         tenant = "public"
@@ -606,7 +612,8 @@ def test_each_call_keeps_a_tenant_that_is_changed_in_place(app, shop, sent, has_
 
 def test_publish_handlers_reach_the_broker_only_when_the_call_is_sent(app, shop, sent):
     engine, _, outbox = shop
-    announced, spans = [], []
+    announced = []
+    spans = []
 
     @signals.before_task_publish.connect(sender="pack")
     def before(headers, **_):
@@ -664,7 +671,8 @@ def test_a_chain_gets_the_senders_reply_queue_if_the_broker_has_no_result_stream
 
 
 def test_closing_the_relay_waits_for_the_send_in_progress() -> None:
-    has_begun, is_done = threading.Event(), threading.Event()
+    has_begun = threading.Event()
+    is_done = threading.Event()
 
     def send_one() -> bool:
         has_begun.set()

@@ -607,7 +607,8 @@ def test_the_commit_of_an_outer_transaction_sends_the_calls(shop, mode):
 @on_all
 def test_an_engine_with_autocommit_keeps_a_call_until_the_broker_has_it(app, shop):
     engine = shop.engine(shop.north.url, isolation_level="AUTOCOMMIT")
-    send, counts = app._send, []
+    send = app._send
+    counts = []
 
     def count_and_send(batch):
         with shop.north.connect() as connection:
@@ -624,7 +625,9 @@ def test_an_engine_with_autocommit_keeps_a_call_until_the_broker_has_it(app, sho
 @on_all
 def test_a_slow_broker_does_not_keep_the_last_connection_of_a_pool(app, shop):
     session = SESSIONS["small pool"](shop)
-    send, is_sending, may_confirm = app._send, threading.Event(), threading.Event()
+    send = app._send
+    is_sending = threading.Event()
+    may_confirm = threading.Event()
     app._send = lambda batch: (is_sending.set(), may_confirm.wait(WITHIN_S), send(batch))
     with session.begin():
         shop.call(session)
@@ -729,7 +732,8 @@ def test_a_call_that_no_broker_accepts_is_refused(shop, monkeypatch):
 @on_all
 def test_calls_are_found_and_sent_while_requests_hold_the_whole_pool(app, shop):
     engine = shop.engine(shop.north.url, pool_size=1, max_overflow=0, pool_timeout=0)
-    wake, shop.outbox._relay.wake = shop.outbox._relay.wake, lambda: None
+    wake = shop.outbox._relay.wake
+    shop.outbox._relay.wake = lambda: None
     with Session(engine) as session, session.begin():
         shop.call(session)
     with engine.connect():

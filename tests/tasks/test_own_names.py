@@ -8,7 +8,8 @@ from leveret.testing.tasks import worker
 
 
 class Quotas:
-    limits, unique_until = {"cpu": 2}, "midnight"
+    limits = {"cpu": 2}  # noqa: RUF012 - as programs write it
+    unique_until = "midnight"
 
     def snooze(self):
         return "zzz"

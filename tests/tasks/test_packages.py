@@ -219,7 +219,9 @@ def test_a_handler_of_the_start_may_take_only_keyword_arguments(app):
 def test_periodic_tasks_go_through_the_apply_async_of_their_class_and_a_wrapped_scheduler(
     farm, monkeypatch
 ):
-    ran, asked, apply_entry = SimpleQueue(), count(), Scheduler.apply_entry
+    ran = SimpleQueue()
+    asked = count()
+    apply_entry = Scheduler.apply_entry
 
     def monitored(scheduler, entry):
         entry.options["headers"] = {"monitor": entry.name}

@@ -59,7 +59,8 @@ async def test_a_worker_limits_its_prefetch_of_tasks_that_wait_for_permits(
 
 async def test_no_permit_is_taken_without_a_free_slot(leveret_broker, autojump_clock):
     farm = Farm(leveret_broker.url, at_most=1)
-    app, busy = farm.app(), farm.app()
+    app = farm.app()
+    busy = farm.app()
 
     @busy.task(name="long")
     async def long():

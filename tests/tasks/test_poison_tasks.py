@@ -70,7 +70,8 @@ async def test_unreadable_revocation_is_skipped(app, leveret_broker, autojump_cl
 
 def test_a_record_outlives_its_process():
     record = CrashJournal()
-    late, early = Request("late", "1"), Request("early", "2", args=("hare",))
+    late = Request("late", "1")
+    early = Request("early", "2", args=("hare",))
     record.task_started(late, in_worker_process=True, is_acknowledged=False)
     record.task_started(early, in_worker_process=False, is_acknowledged=True)
     record.task_started(
@@ -89,7 +90,8 @@ def test_a_record_outlives_its_process():
 
 
 def test_runs_are_counted_for_some_hours():
-    suspects, now = CrashCounts(), time.time()
+    suspects = CrashCounts()
+    now = time.time()
 
     def begins(at):
         suspects.apply_report({"runs": ["1.0"], "names": [], "until": at})

@@ -28,7 +28,8 @@ def known(app, ids):
 
 
 def test_a_result_stays_cached_while_a_handle_refers_to_it(app):
-    first, second = new_id(), new_id()
+    first = new_id()
+    second = new_id()
     handles = [app.AsyncResult(first), app.AsyncResult(first), app.AsyncResult(second)]
     app.replies.record(TaskMeta(first, states.SUCCESS, "hare"))
     ended(app, 10)

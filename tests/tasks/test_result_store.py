@@ -120,7 +120,8 @@ async def test_a_worker_outlasts_the_deletion_of_the_stream(leveret_broker, auto
 def test_a_large_result_is_cached_only_while_it_has_a_handle():
     page = "x" * 100_000
     with broker() as running, another_process(running.url) as app:
-        waiting, kept = app.send_task("slow"), app.send_task("render")
+        waiting = app.send_task("slow")
+        kept = app.send_task("render")
         dropped = app.send_task("render").id
         with app.link.channel() as channel:
             for id_ in (dropped, kept.id):
@@ -142,7 +143,8 @@ def test_a_large_result_is_cached_only_while_it_has_a_handle():
 async def test_many_results_of_other_processes_are_awaited_on_few_channels(
     app, leveret_broker, autojump_clock, count, pause_s
 ):
-    ids, got = [f"order-{number}" for number in range(count)], []
+    ids = [f"order-{number}" for number in range(count)]
+    got = []
 
     async def wait(id_):
         got.append(await app.AsyncResult(id_))
@@ -182,7 +184,9 @@ def test_many_results_are_awaited_without_an_open_block(url):
 
 
 def test_a_poll_reads_as_much_after_many_states_as_after_a_few(monkeypatch):
-    add, read, counts = result_store.StoredMessages.add, [], []
+    add = result_store.StoredMessages.add
+    read = []
+    counts = []
     monkeypatch.setattr(result_store.StoredMessages, "add", lambda *args: read.append(add(*args)))
     with (
         broker() as running,

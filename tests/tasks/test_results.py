@@ -50,7 +50,8 @@ async def test_get_passes_states_to_on_message(app, leveret_worker):
             await trio.lowlevel.checkpoint()
         return "all"
 
-    heard, late = [], []
+    heard = []
+    late = []
     async with leveret_worker(app):
         result = await count.send()
         await trio.to_thread.run_sync(lambda: result.get(100, on_message=heard.append))
@@ -139,7 +140,8 @@ def test_an_unknown_attribute_of_a_result_raises_attribute_error(app):
 
 
 async def test_a_result_message_says_which_task_ran_where_and_how_long(app, leveret_worker):
-    stored, told = trio.Event(), {}
+    stored = trio.Event()
+    told = {}
     take_reply = app.take_reply
 
     def take(reply):

@@ -100,7 +100,8 @@ def test_a_call_that_was_revoked_in_the_outbox_does_not_keep_its_key(app, erase,
 
 
 def test_a_prefetched_call_frees_its_key_and_a_running_one_keeps_it(app, other):
-    started, may_end = threading.Event(), threading.Event()
+    started = threading.Event()
+    may_end = threading.Event()
 
     @app.task(unique=True)
     def convert(document):
@@ -141,7 +142,8 @@ async def test_revoked_calls_take_no_room_and_still_reach_a_worker(
 ):
     limit = {"x-max-length": 4, "x-overflow": overflow}
     app.conf.task_queues = [Queue("celery", queue_arguments=limit)]
-    reported, url = [], leveret_broker.url
+    reported = []
+    url = leveret_broker.url
 
     @app.task(bind=True, **options)
     async def book(self, key):
@@ -182,7 +184,8 @@ async def test_revoked_calls_take_no_room_and_still_reach_a_worker(
 async def test_a_call_shows_revoked_only_when_its_workers_know(
     app, erase, autojump_clock, monkeypatch, nodes
 ):
-    may_read, ack = trio.Event(), Message.ack
+    may_read = trio.Event()
+    ack = Message.ack
 
     async def stall(message, **options):
         if message.body == b"stall":
@@ -221,7 +224,8 @@ async def test_a_starting_worker_skips_the_stored_announcements_and_no_others(
     app, leveret_broker, autojump_clock, monkeypatch
 ):
     monkeypatch.setattr(key_indexer, "BATCH_MESSAGES_MAX", 64)
-    tested, matches = [], FilterValueCache.matches
+    tested = []
+    matches = FilterValueCache.matches
 
     def spy(self, *arguments):
         tested.append(arguments)
@@ -316,7 +320,8 @@ async def test_own_ids_and_stamps_can_be_used_again_after_a_day(app, leveret_bro
 async def test_many_revocations_cost_a_starting_worker_and_other_calls_little(
     app, erase, leveret_broker, autojump_clock, monkeypatch
 ):
-    asked, includes = [], StoredRevocations.includes
+    asked = []
+    includes = StoredRevocations.includes
 
     async def spy(self, request, delivery):
         asked.append(request.id)

@@ -227,7 +227,9 @@ async def test_a_running_step_ends_with_its_result(app, leveret_broker, autojump
 @pytest.mark.parametrize("kind", ["def", "def that asks", "asyncio", "trio"])
 def test_only_a_terminate_stops_a_thread(app, leveret_blocking_broker, kind, terminate):
     app.conf.broker_url = leveret_blocking_broker.url
-    started, may_go_on, has_ended = threading.Event(), threading.Event(), threading.Event()
+    started = threading.Event()
+    may_go_on = threading.Event()
+    has_ended = threading.Event()
     rows = []
 
     def write(task):

@@ -15,7 +15,8 @@ from tests.tasks.clocks import at_real_speed
 from tests.tasks.kills import EPOCH
 from tests.tasks.scheduler_faults import run
 
-LOCK, SCHEDULE = "celery.beat.farm", "celery.periodic.farm"
+LOCK = "celery.beat.farm"
+SCHEDULE = "celery.periodic.farm"
 ON_MARKER = "leveret.tasks.beat.leader:Beat._on_marker"
 MISTAKES = {
     "an entry returns to an older version": SourceEdit(
@@ -109,7 +110,8 @@ async def test_ticks_go_on_after_an_operator_empties_a_queue(
 
 
 def test_a_custom_scheduler_saves_its_runs_before_it_sleeps():
-    app, steps = App("farm", set_as_current=False), []
+    app = App("farm", set_as_current=False)
+    steps = []
 
     class Own(Scheduler):
         def setup_schedule(self):
@@ -136,7 +138,9 @@ def test_a_custom_scheduler_saves_its_runs_before_it_sleeps():
 async def test_a_custom_scheduler_runs_only_with_the_lock_and_again_when_it_gets_it_back(
     leveret_broker, autojump_clock
 ):
-    app, ticks, closed = farm(leveret_broker.url), [], []
+    app = farm(leveret_broker.url)
+    ticks = []
+    closed = []
 
     class Own(Scheduler):
         def tick(self):
@@ -155,7 +159,8 @@ async def test_a_custom_scheduler_runs_only_with_the_lock_and_again_when_it_gets
         async with connect(leveret_broker.url) as rival, trio.open_nursery() as nursery:
             connection = await nursery.start(schedule, app)
             await wait_until(lambda: ticks)
-            dial, is_reachable = connection._dial, trio.Event()
+            dial = connection._dial
+            is_reachable = trio.Event()
 
             async def dial_later(*place):
                 await is_reachable.wait()

@@ -323,7 +323,9 @@ async def test_a_tick_that_was_missed_is_sent_at_the_next_start(leveret_broker, 
 
 
 async def test_a_custom_scheduler_sends_its_entries(leveret_broker, autojump_clock):
-    ran, kept, done = [], [], trio.Event()
+    ran = []
+    kept = []
+    done = trio.Event()
     app = App("farm", backend="rpc://", set_as_current=False)
 
     @app.task(name="note")
@@ -353,7 +355,8 @@ async def test_a_custom_scheduler_sends_its_entries(leveret_broker, autojump_clo
 
 async def runs_from(url, begin, timing, *, jump=timedelta()):
     """Count the runs that a new scheduler sends in 20 s. Halfway, the clock jumps."""
-    app, runs = App("farm", set_as_current=False), []
+    app = App("farm", set_as_current=False)
+    runs = []
 
     @app.task(name="note", shared=False)
     async def note():

@@ -97,7 +97,9 @@ class Declined(Exception):
 
     def __init__(self, *details, code=0):
         super().__init__(*details)
-        self.details, self.slot, self._code = details, details, code
+        self.details = details
+        self.slot = details
+        self._code = code
         self._key = self._token = PASSWORD
 
     def __str__(self):
@@ -127,8 +129,10 @@ def raised(function, *args, **kwargs):
 
 
 def library_errors(port, closed_port):
-    url, closed = f"http://127.0.0.1:{port}", f"127.0.0.1:{closed_port}"
-    headers, signed = {"Authorization": f"Bearer {PASSWORD}"}, f"?signature={PASSWORD}"
+    url = f"http://127.0.0.1:{port}"
+    closed = f"127.0.0.1:{closed_port}"
+    headers = {"Authorization": f"Bearer {PASSWORD}"}
+    signed = f"?signature={PASSWORD}"
     database = f"://shop:{PASSWORD}@{closed}/shop"
     yield "psycopg", raised(psycopg.connect, f"postgresql{database}")
     yield "sqlalchemy", raised(sqlalchemy.create_engine(f"postgresql+psycopg{database}").connect)
@@ -176,9 +180,13 @@ def own_errors(cause):
     yield "argument", ValueError(Client())
     yield "nested", ValueError(Declined(Client()))
     yield "group", ExceptionGroup("both", [cause, Declined(Client())])
-    talkative, wrapper, replaced = Talkative("no"), LookupError("no orders"), KeyError("order")
-    talkative.client, wrapper.__cause__ = Client(), cause
-    replaced.__context__, replaced.__suppress_context__ = ValueError(PASSWORD), True
+    talkative = Talkative("no")
+    wrapper = LookupError("no orders")
+    replaced = KeyError("order")
+    talkative.client = Client()
+    wrapper.__cause__ = cause
+    replaced.__context__ = ValueError(PASSWORD)
+    replaced.__suppress_context__ = True
     yield from {"repr": talkative, "cause": wrapper, "context": replaced}.items()
 
 
@@ -305,7 +313,8 @@ class Worded(Parsed):
 class Reduced(Exception):
     def __init__(self, code, reason):
         super().__init__(f"{code}: {reason.strip()}")
-        self.code, self._reason = code, reason
+        self.code = code
+        self._reason = reason
 
     def __reduce__(self):
         return Reduced, (self.code, self._reason)
@@ -327,7 +336,8 @@ def test_celerys_caller_unpickles_an_error_that_has_private_attributes(error):
 
 def test_pickle_stores_no_password_of_a_model_or_a_deep_object():
     app = celery.Celery(backend="leveret://", set_as_current=False)
-    profile, deep = Profile(), Client()
+    profile = Profile()
+    deep = Client()
     profile._password = PASSWORD
     for _ in range(20):
         deep = [deep]
@@ -348,7 +358,8 @@ def test_a_handler_gets_the_fields_that_it_uses(errors, to_dict):
             assert str(error) == str(got[name])
 
     for name in "requests", "httpx":
-        response, request = got[name].response, got[name].request
+        response = got[name].response
+        request = got[name].request
         assert (403, "3") == (response.status_code, response.headers["retry-after"])
         assert {"reason": "nö"} == response.json()
         assert ("GET", str(errors[name].request.url)) == (request.method, request.url)
@@ -377,11 +388,13 @@ def test_storing_an_error_runs_no_code_of_a_foreign_object():
             return b""
 
     response = requests.Response()
-    response.status_code, response.raw = 503, Body()
+    response.status_code = 503
+    response.raw = Body()
     error = raised(response.raise_for_status)
     arrived = pickle.loads(pickle.dumps(portable_error(error, "json")))
     assert isinstance(arrived, requests.HTTPError)
-    error.user, error.users = Lazy(), {"all": [Lazy()]}
+    error.user = Lazy()
+    error.users = {"all": [Lazy()]}
 
     for stored in exception_to_dict(error), step_error_to_dict(error), exception_to_dict(arrived):
         assert 503 == exception_from_dict(stored).response.status_code

@@ -33,7 +33,8 @@ CALLS = {
 @pytest.fixture
 def deletions(monkeypatch):
     """A list: for each of its items, the queue is deleted once, right after its declaration."""
-    pending, declare = [], publish_planner.declare_queue
+    pending = []
+    declare = publish_planner.declare_queue
 
     async def declare_and_delete(channel, queue, **options):
         declared = await declare(channel, queue, **options)

@@ -112,7 +112,8 @@ async def run_shop(seed):
                     for _ in range(16)
                 ]
                 await trio.sleep(rng.uniform(2, 6))
-                victim, killed_s = rng.randint(1, 3), trio.current_time()
+                victim = rng.randint(1, 3)
+                killed_s = trio.current_time()
                 await nodes.kill(victim)
                 await trio.sleep(rng.uniform(0, 5))
             with trio.fail_after(100):

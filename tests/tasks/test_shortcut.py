@@ -30,7 +30,8 @@ def told(monkeypatch):
         answers, "was_called_recently", lambda id_: direct_reply.was_called_recently(id_, RECENT_S)
     )
     told = []
-    publish, publish_all = Channel.publish, Channel.publish_all
+    publish = Channel.publish
+    publish_all = Channel.publish_all
     publish_now = Channel.publish_now
 
     def note_now(self, *arguments, **options):
@@ -194,7 +195,8 @@ def test_a_result_is_as_good_as_the_confirm_of_its_task():
     way = direct_reply.DirectReplyReceiver(lambda _: None)
     headers = {"x-answer-to": f"{DIRECT_REPLY_QUEUE}.1"}
     task = OutgoingMessage("", "celery", Properties(correlation_id="1", headers=headers), b"[]")
-    confirm, other = Future(), Future()
+    confirm = Future()
+    other = Future()
     way.track_confirm(task, confirm)
     way.track_confirm(task._replace(properties=Properties(correlation_id="2")), other)
 
@@ -211,7 +213,8 @@ def test_a_result_is_as_good_as_the_confirm_of_its_task():
 def test_a_result_may_arrive_just_when_its_confirm_is_settled(settle):
     way = direct_reply.DirectReplyReceiver(lambda _: None)
     properties = Properties(correlation_id="1", headers={"x-answer-to": f"{DIRECT_REPLY_QUEUE}.1"})
-    confirm, answered = Future(), []
+    confirm = Future()
+    answered = []
     reply = SimpleNamespace(body=b"{}", properties=properties)
     confirm.add_done_callback(
         lambda _: answered.extend(way.on_direct_reply(reply) for _ in range(2))

@@ -172,7 +172,8 @@ async def test_after_return_and_task_postrun_see_the_final_state(app, leveret_wo
 
 
 def test_a_handler_that_raises_is_logged_and_harms_nobody(caplog):
-    moved, reached = Signal("moved"), []
+    moved = Signal("moved")
+    reached = []
 
     def bad(**_):
         raise ValueError("no")
@@ -191,7 +192,8 @@ def test_a_handler_that_raises_is_logged_and_harms_nobody(caplog):
 
 
 def test_a_handler_is_weakly_referenced_unless_weak_is_false():
-    moved, reached = Signal("moved"), []
+    moved = Signal("moved")
+    reached = []
 
     def connect_some():
         moved.connect(lambda **_: reached.append("weak"))
@@ -205,13 +207,15 @@ def test_a_handler_is_weakly_referenced_unless_weak_is_false():
 
 
 def test_a_handler_is_filtered_by_sender_and_connected_only_once():
-    moved, reached = Signal("moved"), []
+    moved = Signal("moved")
+    reached = []
 
     class Field:
         def heard(self, sender, **_):
             reached.append(sender)
 
-    field, hare = Field(), object()
+    field = Field()
+    hare = object()
     for _ in range(2):
         moved.connect(field.heard, sender=hare)
     moved.send("fox")

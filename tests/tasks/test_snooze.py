@@ -65,7 +65,8 @@ async def test_a_snooze_uses_no_retry_and_lengthens_no_backoff(
 async def test_nothing_reports_a_snooze_as_a_retry(app, autojump_clock, caplog, options):
     caplog.set_level(logging.INFO)
     app.conf.task_send_sent_event = True
-    hooks, events = [], []
+    hooks = []
+    events = []
     poll, _ = add_poll(app, "z" * 9, delay=10, on_retry=lambda *_: hooks.append("hook"), **options)
 
     def on_retry(**_):
@@ -111,7 +112,8 @@ async def test_a_snoozed_call_keeps_its_keys_and_can_expire(app, leveret_worker,
     poll, runs = add_poll(app, "zz", delay=6, unique="key", ordered_by=lambda key: "all")
 
     async with leveret_worker(app):
-        first, second = await poll.send("a"), await poll.send("b")
+        first = await poll.send("a")
+        second = await poll.send("b")
         await trio.sleep(9)
         assert first == await poll.send("a")
         await second
@@ -135,7 +137,9 @@ async def test_chains_and_workflows_wait_for_a_snoozed_call(app, leveret_worker,
 @pytest.mark.sample(cases=1)
 @pytest.mark.parametrize("seed", range(12))
 async def test_debouncing_and_snoozing_survive_a_killed_node_and_worker(autojump_clock, seed):
-    rng, version, indexed = Random(seed), 0, []
+    rng = Random(seed)
+    version = 0
+    indexed = []
 
     def define(url):
         app = App("farm", broker=url, backend="rpc://", set_as_current=False)
@@ -166,7 +170,8 @@ async def test_debouncing_and_snoozing_survive_a_killed_node_and_worker(autojump
         nursery.start_soon(kill_worker)
         nursery.start_soon(kill_node)
         async with app.open():
-            polls, results = [await poll.send() for _ in range(3)], {}
+            polls = [await poll.send() for _ in range(3)]
+            results = {}
             for version in range(1, 41):
                 results[version] = await app.call_async(reindex.s(7), countdown=1)
                 await trio.sleep(0.14)

@@ -27,7 +27,8 @@ async def until(condition):
 
 @contextmanager
 def blocked_loop():
-    has_begun, release = threading.Event(), threading.Event()
+    has_begun = threading.Event()
+    release = threading.Event()
     shared_loop.get_loop().call_soon_threadsafe(lambda: (has_begun.set(), release.wait()))
     try:
         has_begun.wait()
@@ -38,7 +39,8 @@ def blocked_loop():
 
 def add_tasks(app, **options):
     """Return a task that waits for an event, the event, and the runs as (worker, number)."""
-    release, runs = trio.Event(), []
+    release = trio.Event()
+    runs = []
 
     @app.task(bind=True, name="long", **options)
     async def long(self, number):
@@ -92,7 +94,8 @@ async def test_released_tasks_do_not_count_against_the_delivery_limit(
     if not can_release:
         monkeypatch.delitem(handshake.CAPABILITIES, "release")
     arguments = {"x-queue-type": "quorum", "x-delivery-limit": 0}
-    app.conf.task_queues, runs = [Queue("celery", queue_arguments=arguments)], []
+    app.conf.task_queues = [Queue("celery", queue_arguments=arguments)]
+    runs = []
 
     @app.task(bind=True, name="long")
     async def long(self, number):

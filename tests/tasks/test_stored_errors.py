@@ -36,7 +36,9 @@ class NoOrder(LookupError):
 class Busy(Exception):
     def __init__(self, text, wait_s=1):
         super().__init__(text)
-        self.text, self.wait_s, self.lock = text, wait_s, threading.Lock()
+        self.text = text
+        self.wait_s = wait_s
+        self.lock = threading.Lock()
 
 
 class Login(pydantic.BaseModel, hide_input_in_errors=True):
@@ -240,7 +242,8 @@ async def test_follow_ups_that_are_too_large_after_a_failure_all_get_an_end(
         started.append(text)
 
     async with leveret_worker(app):
-        first, last = fail.s("long" * 2_000), note.si("last")
+        first = fail.s("long" * 2_000)
+        last = note.si("last")
         large = note.si("long" * 2_000) | note.si("after it").set(reply_to=app.reply_to())
         unsent = large.freeze()
         for errback in note.si("small"), large:

@@ -121,7 +121,9 @@ async def test_a_retry_is_sent_although_apply_async_refuses_it(app, leveret_work
 
 @pytest.mark.parametrize("calls_run", [False, True])
 async def test_an_automatic_retry_has_the_context_of_call(app, leveret_worker, calls_run):
-    tenant, seen, retries = ContextVar("tenant", default=None), [], []
+    tenant = ContextVar("tenant", default=None)
+    seen = []
+    retries = []
 
     def publish(headers, **_):
         headers["tenant"] = tenant.get() if headers["retries"] else "hare"

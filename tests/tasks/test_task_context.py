@@ -75,7 +75,8 @@ def test_a_process_that_dies_while_it_builds_a_follow_up_loses_nothing(celery_pr
 async def test_a_chords_body_is_built_once_and_in_a_thread_of_its_header(
     app, leveret_broker, autojump_clock
 ):
-    local, seen = threading.local(), []
+    local = threading.local()
+    seen = []
 
     @app.task(name="part")
     def part():

@@ -93,7 +93,9 @@ async def test_a_slow_function_holds_up_no_other(lanes):
 
 
 async def test_concurrency_is_limited_to_the_number_of_slots(lanes):
-    lock, running, most = threading.Lock(), 0, 0
+    lock = threading.Lock()
+    running = 0
+    most = 0
     is_full = threading.Event()
 
     def work():
@@ -114,7 +116,9 @@ async def test_concurrency_is_limited_to_the_number_of_slots(lanes):
 
 
 async def test_a_cancelled_call_releases_its_slot(lanes):
-    ran, begun, held = [], threading.Semaphore(0), threading.Event()
+    ran = []
+    begun = threading.Semaphore(0)
+    held = threading.Event()
 
     def hang():
         begun.release()

@@ -12,7 +12,8 @@ from leveret.tasks.tracing import instrument, uninstrument
 @pytest.fixture
 def tracing():
     """A tracer, and the spans that have ended."""
-    provider, exporter = TracerProvider(), InMemorySpanExporter()
+    provider = TracerProvider()
+    exporter = InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     instrument(provider)
     yield provider.get_tracer("program"), exporter.get_finished_spans

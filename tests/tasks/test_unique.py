@@ -39,7 +39,8 @@ from tests.support.tasks.workers import mortal_worker
 
 def runs_of(app, *, seconds=10, **options):
     """A task that takes its time, and the arguments of its runs."""
-    runs, running = [], []
+    runs = []
+    running = []
 
     @app.task(name="feed", **{"unique": True, **options})
     async def feed(hare, amount=1):
@@ -220,7 +221,8 @@ async def test_a_worker_that_stalls_while_it_removes_a_marker_keeps_its_key(
     app, leveret_worker, autojump_clock
 ):
     async with leveret_worker(app):
-        transport, key = app._async_transport, key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob")
+        transport = app._async_transport
+        key = key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob")
         await transport.run_operation(lambda channel: acquire_key(channel, key, "first"))
         for _ in range(2):
             await transport.send(marker_batch(key, "first", 60_000))

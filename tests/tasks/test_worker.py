@@ -639,7 +639,8 @@ async def test_unacknowledged_failures_are_dead_lettered_and_timeouts_requeued(
 
 
 async def test_an_early_ack_is_sent_before_the_task_starts(app, leveret_worker, monkeypatch):
-    lives, waiting = [], []
+    lives = []
+    waiting = []
     ack = Message.ack
 
     async def note(self):

@@ -31,7 +31,8 @@ async def count_ready(url):
 async def test_deliveries_results_lost_ownership_and_commands_reach_receive(
     app, autojump_clock, monkeypatch
 ):
-    received, receive = [], WorkerActor.receive
+    received = []
+    receive = WorkerActor.receive
     monkeypatch.setattr(
         WorkerActor,
         "receive",
@@ -109,7 +110,8 @@ async def test_a_task_that_waits_for_a_new_process_goes_back_at_a_shutdown(
 
 async def test_no_task_starts_while_the_handlers_of_a_shutdown_run(app):
     app.conf.worker_prefetch_multiplier = 2
-    runs, may_end = [], threading.Event()
+    runs = []
+    may_end = threading.Event()
 
     @app.task
     def charge():
@@ -151,7 +153,8 @@ async def test_waiting_tasks_leave_the_worker_when_its_connection_breaks(app, au
 
 
 def test_the_thread_of_a_terminated_task_neither_replies_nor_writes_to_the_journal():
-    journal, sent = CrashJournal(), []
+    journal = CrashJournal()
+    sent = []
     claim = StartClaim(Request("charge", "1"), None, journal)
 
     claim.close()

@@ -29,7 +29,8 @@ async def test_each_message_comes_twice_and_the_repeat_is_marked(
 
 
 async def test_each_task_and_step_runs_twice_with_the_same_arguments(leveret_worker):
-    app, runs = App("twice", backend="rpc://"), Counter()
+    app = App("twice", backend="rpc://")
+    runs = Counter()
 
     @app.task
     def last(names):

@@ -79,7 +79,8 @@ def test_a_worker_imports_and_prepares_the_project(app, kind, request, monkeypat
 
 def test_start_worker_finalizes_the_app_in_the_context_of_the_test(app, leveret_blocking_broker):
     app.conf.broker_url = leveret_blocking_broker.url
-    web_app, seen = ContextVar("web_app", default=None), []
+    web_app = ContextVar("web_app", default=None)
+    seen = []
     web_app.set("shop")
     app.on_after_finalize.connect(lambda **_: seen.append(web_app.get()))
 
@@ -144,11 +145,13 @@ def schedule_nightly(app):
 
 
 def test_skipping_reaches_a_nightly_task_despite_a_frequent_one(app, leveret_worker):
-    runs, polls = schedule_nightly(app), []
+    runs = schedule_nightly(app)
+    polls = []
     app.add_periodic_task(10.0, app.task(name="poll")(lambda: polls.append(1)).s())
 
     with leveret_worker(app, beat=True, skip_time=True):
-        first, second = runs.get(timeout=WITHIN_S), runs.get(timeout=WITHIN_S)
+        first = runs.get(timeout=WITHIN_S)
+        second = runs.get(timeout=WITHIN_S)
 
     assert (3, 3, timedelta(days=1)) == (first.hour, second.hour, second.date() - first.date())
     assert 1 <= len(polls) < 100

@@ -26,7 +26,8 @@ from tests.support.http_api import managed
 @pytest.fixture
 def program():
     """A tracer, and the spans that have ended in this process."""
-    provider, exporter = TracerProvider(), InMemorySpanExporter()
+    provider = TracerProvider()
+    exporter = InMemorySpanExporter()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     instrument(provider)
     yield provider.get_tracer("program"), exporter.get_finished_spans
@@ -49,7 +50,8 @@ async def collector(monkeypatch, *statuses: int) -> AsyncIterator[tuple[str, lis
                 assert head.startswith(b"POST /v1/traces ")
                 if not answers:
                     spans.extend(json.loads(body)["resourceSpans"][0]["scopeSpans"][0]["spans"])
-                status, data = answers.pop(0) if answers else 200, b""
+                status = answers.pop(0) if answers else 200
+                data = b""
                 await stream.send_all(b"HTTP/1.1 %d X\r\ncontent-length: 0\r\n\r\n" % status)
 
     monkeypatch.setattr(span_export, "EXPORT_INTERVAL_S", 0.02)

@@ -23,7 +23,9 @@ from leveret.transport import (
 
 TOKEN = b"a token of the tests, 32 bytes.."
 ANYWHERE = Address("127.0.0.1", 0)
-ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
+ONE = NodeId(1)
+TWO = NodeId(2)
+THREE = NodeId(3)
 MEMBERS = {ONE: ANYWHERE, TWO: ANYWHERE, THREE: ANYWHERE}
 
 

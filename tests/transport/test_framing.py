@@ -49,7 +49,8 @@ def in_parts(stream: int, message: tuple[str, object], part_bytes: int) -> list[
     body = memoryview(encode(message))[LENGTH_PREFIX.size :]
     parts = []
     for start in range(0, len(body), part_bytes):
-        part, is_last = body[start : start + part_bytes], start + part_bytes >= len(body)
+        part = body[start : start + part_bytes]
+        is_last = start + part_bytes >= len(body)
         parts.append(fragment_header(stream, len(part), is_last=is_last) + part)
     return parts
 
@@ -60,7 +61,8 @@ def fed_in_pieces(cutter: FrameDecoder, data: bytes, cuts: list[int]) -> list[tu
     while data:
         size = cuts[turn % len(cuts)]
         got += cutter.feed(data[:size])
-        data, turn = data[size:], turn + 1
+        data = data[size:]
+        turn = turn + 1
     return got
 
 
@@ -76,7 +78,8 @@ def with_attachments(value: object) -> object:
 
 
 def encode(*sent: tuple[str, object], can_attach: bool = True) -> bytes:
-    encoder, out = FrameEncoder(frame_max_bytes=1 << 20, can_attach=can_attach), []
+    encoder = FrameEncoder(frame_max_bytes=1 << 20, can_attach=can_attach)
+    out = []
     for channel, payload in sent:
         parts, size = encoder.encode(channel, with_attachments(payload))
         out += (LENGTH_PREFIX.pack(size), *parts)
@@ -182,7 +185,8 @@ def test_lists_arrive_as_tuples_and_bytes_as_bytes() -> None:
 
 def test_signs_of_life_are_no_messages() -> None:
     data = KEEPALIVE_FRAME + encode(("a", 1)) + KEEPALIVE_FRAME * 2 + encode(("a", 2))
-    whole, single = decoder(LIMIT), decoder(LIMIT)
+    whole = decoder(LIMIT)
+    single = decoder(LIMIT)
 
     in_one = list(whole.feed(data))
     in_bytes = [m for i in range(len(data)) for m in single.feed(data[i : i + 1])]
@@ -293,7 +297,8 @@ def test_an_incomplete_frame_takes_at_most_twice_its_size(
     size: int, count: int, padding: int
 ) -> None:
     fragments = (fragment_header(1, size, is_last=False) + bytes(size)) * count
-    other, cutter = encode(("a", "x" * padding)), decoder(1 << 24)
+    other = encode(("a", "x" * padding))
+    cutter = decoder(1 << 24)
     tracemalloc.start()
     try:
         for _ in range(500):
@@ -313,7 +318,8 @@ def test_an_attachment_is_copied_only_once(part_bytes: int) -> None:
     body = random.Random(1).randbytes(1_000_000)
     data = b"".join(in_parts(1, ("a", body), part_bytes))
     chunks = [data[start : start + 70_000] for start in range(0, len(data), 70_000)]
-    encoder, cutter = FrameEncoder(frame_max_bytes=1 << 20, can_attach=True), decoder(1 << 20)
+    encoder = FrameEncoder(frame_max_bytes=1 << 20, can_attach=True)
+    cutter = decoder(1 << 20)
     tracemalloc.start()
     try:
         sent = encoder.encode("a", with_attachments(body))

@@ -223,7 +223,8 @@ async def test_a_proof_that_is_reflected_is_refused() -> None:
 async def test_the_token_never_crosses_the_wire(autojump_clock: MockClock) -> None:
     near, far = wires()
     seen = bytearray()
-    send_near, send_far = near.send_all, far.send_all
+    send_near = near.send_all
+    send_far = far.send_all
 
     async def spy_near(data: bytes | bytearray) -> None:
         seen.extend(data)
@@ -233,7 +234,8 @@ async def test_the_token_never_crosses_the_wire(autojump_clock: MockClock) -> No
         seen.extend(data)
         await send_far(data)
 
-    near.send_all, far.send_all = spy_near, spy_far  # type: ignore[method-assign]
+    near.send_all = spy_near  # type: ignore[method-assign]
+    far.send_all = spy_far  # type: ignore[method-assign]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(accept, party(identity(1)), far)
         with trio.move_on_after(0.1):

@@ -91,7 +91,8 @@ def test_mutated_join_frame_is_parsed_or_refused(
 @given(st.lists(frames_like("#join", REQUEST) | frames_like("#proof", {"x": 1}), max_size=4))
 def test_a_member_survives_whatever_a_newcomer_says(said: list[bytes]) -> None:
     async def main() -> None:
-        net, cluster = Net(), Cluster()
+        net = Net()
+        cluster = Cluster()
         async with trio.open_nursery() as nursery:
             at = await cluster.start(nursery)
             stranger = Socket(net)

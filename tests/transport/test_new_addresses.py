@@ -59,7 +59,8 @@ async def test_probes_cause_no_warning_and_break_no_link(autojump_clock, net, ca
 
 
 async def test_the_address_of_a_refused_copy_is_not_dialled(autojump_clock, net):
-    first, second = node_at(ONE, 1), node_at(TWO, 2)
+    first = node_at(ONE, 1)
+    second = node_at(TWO, 2)
     copy = node_at(ONE, 11, instance=b"copy")
     async with trio.open_nursery() as nursery:
         for node in first, second, copy:

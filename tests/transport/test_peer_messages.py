@@ -41,7 +41,8 @@ def payloads(channel: str) -> list[object]:
 
 @pytest.mark.parametrize("declared", REQUEST_TYPES, ids=lambda one: one.channel)
 def test_a_forwarded_request_and_its_reply_keep_their_bytes(declared: RequestType) -> None:
-    links, prefix = Links(), "555." if declared is FIND_RETAINED else ""
+    links = Links()
+    prefix = "555." if declared is FIND_RETAINED else ""
     requests = Requests(links, declared, lambda *call: requests.send(*call), id_prefix=prefix)  # noqa: PLW0108 - not defined yet
     links.connect(2)
 

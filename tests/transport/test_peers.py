@@ -289,7 +289,8 @@ async def test_an_older_incarnation_is_refused_and_both_sides_say_why(
     other = identity(1 if old_dials else 2)
     known = {old.node: ANYWHERE}
     async with trio.open_nursery() as nursery:
-        first, second = (Node(other, members=known), Node(old))
+        first = Node(other, members=known)
+        second = Node(old)
         if not old_dials:
             first, second = second, first
         second.peers.add_peer(ONE, await start(nursery, first))

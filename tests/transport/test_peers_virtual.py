@@ -135,7 +135,8 @@ async def test_up_and_down_alternate_and_messages_arrive_only_while_up(
     for node in (first, second):
         changes = [event[0] for event in node.events if event[0] in ("up", "down")]
         assert ["up", "down"] * 20 + ["up"] == changes
-    is_up, last = False, -1
+    is_up = False
+    last = -1
     for kind, value in first.events:
         if kind in ("up", "down"):
             is_up = kind == "up"
@@ -456,7 +457,8 @@ async def test_a_handler_that_raises_ends_the_node(autojump_clock: MockClock, ne
 async def test_a_payload_of_the_wrong_shape_only_breaks_the_link(
     autojump_clock: MockClock, net: Net
 ) -> None:
-    sizes, lost = [], []
+    sizes = []
+    lost = []
     async with trio.open_nursery() as nursery:
         first, second = await pair(nursery)
         first.peers.on_message("work", lambda _, payload: sizes.append(len(payload)))

@@ -24,8 +24,11 @@ class Node(Links):
     def __init__(self, peer_format: int = Format.ANSWERED_REQUESTS) -> None:
         super().__init__()
         self.newest_format = lambda _: peer_format
-        self.leader, self.up_nodes = 2, frozenset({2, 3})
-        self.watchers, self.owed, self.results = [], [], []
+        self.leader = 2
+        self.up_nodes = frozenset({2, 3})
+        self.watchers = []
+        self.owed = []
+        self.results = []
         echo = RequestType("echo", ("ask", Echo), ("answer", str))
         self.requests = Requests(self, echo, lambda *call: self.owed.append(call[-1]), node=1)
 
@@ -45,7 +48,8 @@ class Node(Links):
 
     async def asked_within(self, seconds: float = 3_600) -> list[int]:
         await trio.sleep(seconds)
-        sent, self.sent = self.sent, []
+        sent = self.sent
+        self.sent = []
         return [node for node, _ in sent]
 
 

@@ -36,7 +36,9 @@ class Pipe:
 class Socket(trio.socket.SocketType):
     """As much of a trio socket as the transport uses."""
 
-    family, type, proto = std.AF_INET, std.SOCK_STREAM, 0
+    family = std.AF_INET
+    type = std.SOCK_STREAM
+    proto = 0
 
     def __init__(self, net: Net) -> None:
         self._net = net
@@ -45,7 +47,8 @@ class Socket(trio.socket.SocketType):
         self._backlog: list[Socket] | None = None
         self._arrived = trio.lowlevel.ParkingLot()
         self._closed = False
-        self.incoming, self.outgoing = Pipe(), Pipe()
+        self.incoming = Pipe()
+        self.outgoing = Pipe()
         self.read_count = 0
 
     def setsockopt(self, *args: object) -> None:
@@ -83,8 +86,10 @@ class Socket(trio.socket.SocketType):
         if listener is None or listener._backlog is None:
             raise ConnectionRefusedError(111, "Connection refused")
         far = Socket(self._net)
-        far.incoming, far.outgoing = self.outgoing, self.incoming
-        self._peer, far._name = listener._name, listener._name
+        far.incoming = self.outgoing
+        far.outgoing = self.incoming
+        self._peer = listener._name
+        far._name = listener._name
         self._name = far._peer = ("127.0.0.1", next(self._net.free_ports))
         self._net.connections.append((self, far))
         listener._backlog.append(far)

@@ -158,7 +158,8 @@ class EagerTask:
             self._move_to_task()
         else:
             latch, within_s = wait
-            self._latch, latch.waiters[self._schedule] = latch, None
+            self._latch = latch
+            latch.waiters[self._schedule] = None
             if within_s < math.inf:
                 self._timer = self._timers.send_after(within_s, self, None)
 

@@ -340,7 +340,8 @@ class FairQueue:
             heappush(parent.children, (share.finish_s + cost_s, next(self._numbers), share))
             if len(parent.children) > 1:
                 return
-            share, cost_s = parent, 0.0
+            share = parent
+            cost_s = 0.0
         self._idle_task.unpark()
 
     def correct(self, account: Account | None, lane: Lane, extra_s: float) -> None:

@@ -69,7 +69,8 @@ class Mailbox(Ref[M]):
             self._turn.ready_actors.append(self)
 
     def _start(self) -> int:
-        create, self._create = self._create, None
+        create = self._create
+        self._create = None
         if create is None:
             return 0
         try:
@@ -77,7 +78,8 @@ class Mailbox(Ref[M]):
         except Exception as error:  # noqa: BLE001 - it is raised in the actor's own task
             self._error = error
         else:
-            self._is_urgent, self._is_idle = self._actor.is_urgent, not self._queue
+            self._is_urgent = self._actor.is_urgent
+            self._is_idle = not self._queue
         return START_WEIGHT
 
     async def serve(self) -> None:
@@ -93,7 +95,8 @@ class Mailbox(Ref[M]):
                 if self._error is not None:
                     raise self._error
                 if self._pending_flush is not None:
-                    pending_flush, self._pending_flush = self._pending_flush, None
+                    pending_flush = self._pending_flush
+                    self._pending_flush = None
                     await pending_flush
                     self._on_flushed()
                     self._actor = self._instance
@@ -126,7 +129,8 @@ class Mailbox(Ref[M]):
 
     def run_batch(self) -> int:
         """Handle one batch of messages, and return its cost, measured in messages."""
-        actor, queue = self._actor, self._queue
+        actor = self._actor
+        queue = self._queue
         if actor is None:
             weight = self._start()
             return weight + self.run_batch() if weight and queue else weight
@@ -135,24 +139,28 @@ class Mailbox(Ref[M]):
             self._peak_queued_count = count
         if self._observer is not None:
             self._batch_started_s = trio.current_time()
-        handled_count, wait = 1, None
+        handled_count = 1
+        wait = None
         try:
             try:
                 if count == 1:  # the common case when a client sends one message at a time
                     actor.receive(queue.popleft())
                 else:
                     count = weight = min(count, BATCH_MESSAGES_MAX)
-                    receive, take = actor.receive, queue.popleft
+                    receive = actor.receive
+                    take = queue.popleft
                     for handled_count in range(1, count + 1):  # noqa: B007 - for whoever ends the batch
                         receive(take())
             except EndBatch as end:
-                count, weight = handled_count, BATCH_MESSAGES_MAX
+                count = handled_count
+                weight = BATCH_MESSAGES_MAX
                 wait = end.wait if isinstance(end, EndSlice) else None
             pending_flush = actor.flush()
             if wait is not None:
                 pending_flush = _flush_then_wait(pending_flush, wait)
             if pending_flush is not None:
-                self._batch_size, self._pending_flush = count, pending_flush
+                self._batch_size = count
+                self._pending_flush = pending_flush
             elif self._blocked_senders is None and self._observer is None:
                 self._received_count += count
                 self._batch_count += 1

@@ -291,7 +291,8 @@ class PacedQueue(Generic[T]):
             self._handle(item)
 
     def _run_slice(self) -> None:
-        deadline, handled = Deadline(SLICE_S), 0
+        deadline = Deadline(SLICE_S)
+        handled = 0
         with suppress(ActorStopped):
             while self.waiting:
                 if handled and not handled % STEPS_BETWEEN_CLOCK_READS and deadline.has_passed():

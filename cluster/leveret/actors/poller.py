@@ -132,7 +132,9 @@ class Poller:
 
     async def run(self) -> None:
         """Serve until cancelled."""
-        selector, readers, now_s = self._selector, self._readers, self._now_s
+        selector = self._selector
+        readers = self._readers
+        now_s = self._now_s
         while True:
             await selector.wait()
             started_s = polled_s = now_s()
@@ -150,7 +152,8 @@ class Poller:
                     forwarded_count += self._read_clients(clients, polled_s, ready_count)
                 if watched:
                     self._read_watched(watched)
-                poll_count, polled_s = poll_count + 1, now_s()
+                poll_count = poll_count + 1
+                polled_s = now_s()
                 if forwarded_count < client_count // 2 and polled_s < started_s + SLICE_S:
                     continue  # Deferring is cheap. Get past a burst, to the clients after it.
                 if (
@@ -162,7 +165,8 @@ class Poller:
 
     def _read_clients(self, descriptors: list[int], started_s: float, ready_count: int) -> int:
         """Read these sockets and run the actors. Return how many sockets have shared the turn."""
-        forwarded, size_bytes = [], 0
+        forwarded = []
+        size_bytes = 0
         is_burst = ready_count >= BURST_SOCKETS_MIN
         is_crowded = is_burst and ready_count * self._s_per_read > ROUND_MAX_S
         try:

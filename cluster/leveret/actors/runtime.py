@@ -16,7 +16,8 @@ async def open_runtime(
     open_selector: Callable[[], Selector] = open_epoll, queue: FairQueue | None = None
 ) -> AsyncIterator[None]:
     """Serve the block and the tasks that it starts. Its error is raised without a group."""
-    queue, failure = queue or FairQueue(), None
+    queue = queue or FairQueue()
+    failure = None
     with ExitStack() as stack:
         poller = None
         with suppress(OSError):  # Each task then waits for its own descriptor.

@@ -84,14 +84,16 @@ class Turn:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, _: TracebackType | None
     ) -> None:
-        ready, self._message_count = self.ready_actors, 0
+        ready = self.ready_actors
+        self._message_count = 0
         try:
             while True:
                 while ready and self._message_count < MESSAGES_PER_TURN_MAX:
                     self._message_count += ready.popleft().run_batch()
                 if not self._end_callbacks:
                     break
-                callbacks, self._end_callbacks = self._end_callbacks, {}
+                callbacks = self._end_callbacks
+                self._end_callbacks = {}
                 for callback in callbacks:
                     callback()
         finally:

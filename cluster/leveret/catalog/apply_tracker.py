@@ -94,7 +94,8 @@ class ApplyTracker:
         is_routing_only: revoke the lease of a returning node at once. Other changes wait for that
             node, because a lease doesn't cover users and permissions.
         """
-        index, links = self._group.applied_index, self._links
+        index = self._group.applied_index
+        links = self._links
         lagging_nodes = {n for n in links.known_nodes if self._applied_by_node.get(n, 0) < index}
         if not lagging_nodes:
             return True

@@ -247,7 +247,8 @@ class Catalog:
         def on_done() -> None:
             self._is_barrier_in_flight = False
             barrier_done.open()
-            next_barrier, self._next_barrier = self._next_barrier, None
+            next_barrier = self._next_barrier
+            self._next_barrier = None
             if next_barrier is not None:
                 self._send_barrier(next_barrier)
 

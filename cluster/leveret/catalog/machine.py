@@ -217,7 +217,8 @@ class CatalogMachine:
         return c.CommandResult("changed", self.model.cluster)
 
     def _apply_as_user(self, command: c.AsUser) -> Steps[c.Reply]:
-        steps, events = self.apply_in_steps(0, 0, command.command, 0), self._events
+        steps = self.apply_in_steps(0, 0, command.command, 0)
+        events = self._events
         while True:
             first = len(events)  # events may be taken between two steps
             try:
@@ -544,14 +545,16 @@ class CatalogMachine:
         return c.CommandResult("created", exchange)
 
     def _add_delay_queue(self, vhost: str, exchange: str) -> None:
-        model, name = self.model, DELAY_QUEUE_PREFIX + exchange
+        model = self.model
+        name = DELAY_QUEUE_PREFIX + exchange
         if (
             model.cluster is not None
             and model.format >= Format.DELAY_QUEUES
             and len(name.encode()) <= 255
             and model.queue(vhost, name) is None
         ):
-            uid, shard = model.next_queue_uid, self._pick_shard(model.cluster, ())
+            uid = model.next_queue_uid
+            shard = self._pick_shard(model.cluster, ())
             self._add_queue(
                 Queue(
                     uid,
@@ -580,7 +583,9 @@ class CatalogMachine:
         return c.CommandResult("deleted", exchange)
 
     def _bind(self, command: c.Bind) -> c.Reply:
-        vhost, source, destination = command.vhost, command.source, command.destination
+        vhost = command.vhost
+        source = command.source
+        destination = command.destination
         # If both source and destination are missing, RabbitMQ reports the source.
         if self.model.exchange(vhost, source) is None:
             return c.Refusal("not_found", "exchange", source, vhost)

@@ -464,7 +464,8 @@ class CatalogModel:
         if not (needs_v3_fields or self.audit_trail or needs_v5_fields):
             return SnapshotV2(*v2_fields)
         placements = tuple(Placement(*placed) for placed in self._placements.items())
-        parameters, locations = self._parameters.values(), self._locations.values()
+        parameters = self._parameters.values()
+        locations = self._locations.values()
         v3_fields = tuple(parameters), placements, tuple(locations), self.is_placement_paused
         if not (self.audit_trail or needs_v5_fields):
             return SnapshotV3(*v2_fields, *v3_fields)

@@ -123,7 +123,8 @@ def place_replicas(
 
 
 def _optimize_plan(plan: _PlacementPlan, replica_counts: Mapping[int, int]) -> None:
-    nodes, full_nodes = plan.replicas_per_node.keys(), plan.full_nodes
+    nodes = plan.replicas_per_node.keys()
+    full_nodes = plan.full_nodes
     for group, members in plan.nodes_by_group.items():
         target_count = replica_counts[group]
         while len(members) > target_count:

@@ -54,7 +54,9 @@ class QuorumReads:
 
     def watch(self, group: Group, links: Peers) -> None:
         """Start to ask and to answer for the catalog's group."""
-        self._group, self._links, self._turn = group, links, current_turn()
+        self._group = group
+        self._links = links
+        self._turn = current_turn()
         self._read_membership()
         group.on_applied(self._read_membership)
         links.on_message(CHANNEL, self._on_message)
@@ -77,7 +79,8 @@ class QuorumReads:
         leader: the node that is about to replicate a message of this one. The round then causes no
             packets of its own.
         """
-        asked, engine = self._asked, self._group.member.engine
+        asked = self._asked
+        engine = self._group.member.engine
         if leader in asked:
             return self._round
         is_urgent = leader is None or not self._can_piggyback
@@ -123,12 +126,14 @@ class QuorumReads:
                     answer = self._name_changes(node, applied_index)
                 self._links.send(node, CHANNEL, (number, answer), is_urgent=is_urgent)
             case (int(number), named) if self.confirmed_round < number <= self._round:
-                voters, answers = engine.configuration.voters, self._answered_rounds
+                voters = engine.configuration.voters
+                answers = self._answered_rounds
                 if named is False:
                     self.use_read_index(number)
                 elif voters.get(node) == self._links.incarnation(node):
                     changes = [] if named is True else msgspec.convert(named, list[Change])
-                    answers[node], self._named_changes[node] = number, changes
+                    answers[node] = number
+                    self._named_changes[node] = changes
                     rounds = sorted(map(answers.__getitem__, answers.keys() & voters))
                     needed = len(voters) // 2 + 1
                     if engine.is_voter:
@@ -154,7 +159,8 @@ class QuorumReads:
         for node in self._answered_rounds:
             if self._answered_rounds[node] >= number:
                 pending += self._named_changes[node]
-        self.confirmed_round, self.pending = number, pending
+        self.confirmed_round = number
+        self.pending = pending
         if not pending:
             self.current_round = number
         self.on_confirmed()
@@ -170,7 +176,8 @@ class QuorumReads:
     def _on_barrier(self, number: int) -> None:
         self._is_barrier_in_flight = False
         if number > self.current_round:
-            self.current_round, self.confirmed_round = number, max(number, self.confirmed_round)
+            self.current_round = number
+            self.confirmed_round = max(number, self.confirmed_round)
             self.on_confirmed()
         self.use_read_index(self._doubted_round)
 

@@ -48,7 +48,8 @@ class SortedEntities(Generic[E]):
         self._unread_changes.pop(vhost, None)
 
     def _find(self, vhost: str, entity: E) -> slice:
-        entities, key = self.lists[vhost], self._key(entity)
+        entities = self.lists[vhost]
+        key = self._key(entity)
         start = bisect_left(entities, key, key=self._key)
         is_listed = start < len(entities) and self._key(entities[start]) == key
         return slice(start, start + 1 if is_listed else start)

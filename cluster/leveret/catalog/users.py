@@ -20,7 +20,8 @@ class UserCommandHandlers:
 
     def put_user(self, command: c.PutUser) -> c.Reply:
         old = self._model.user(command.name)
-        password, tags = command.password, command.tags
+        password = command.password
+        tags = command.tags
         if old is not None and command.part == "new":
             return c.CommandResult("exists", old)
         if command.part in ("password", "tags", "limits"):
@@ -30,7 +31,8 @@ class UserCommandHandlers:
                 tags = old.tags
             if command.part != "password":
                 password = old.password
-        connections_max, channels_max = command.connections_max, command.channels_max
+        connections_max = command.connections_max
+        channels_max = command.channels_max
         if connections_max is None:
             connections_max = NO_LIMIT if old is None else old.connections_max
         if channels_max is None:

@@ -54,14 +54,16 @@ class WillTable:
         return will if will is not None and will.connection == connection else None
 
     def add(self, will: StoredWill) -> None:
-        node, boot = will.connection.node, will.connection.boot
+        node = will.connection.node
+        boot = will.connection.boot
         self.by_client[will.client] = will
         self.by_boot.setdefault((node, boot), {})[will.client] = will
         if will.number:
             self.due.setdefault(node, OrderedDict())[will.number] = will
 
     def remove(self, will: StoredWill) -> None:
-        node, boot = will.connection.node, will.connection.boot
+        node = will.connection.node
+        boot = will.connection.boot
         del self.by_client[will.client], self.by_boot[node, boot][will.client]
         if not self.by_boot[node, boot]:
             del self.by_boot[node, boot]

@@ -261,7 +261,8 @@ def split_commands(batch: Batch) -> list[tuple[bytes | memoryview, int]]:
 
 def is_valid_batch(batch: Batch) -> bool:
     """Return whether a batch has a known format, and its body matches its count and lengths."""
-    body, size = batch.body, len(batch.body)
+    body = batch.body
+    size = len(batch.body)
     assert not isinstance(body, BufferList), "the batch doesn't come from a peer"
     offset = 0
     for _ in range(batch.command_count):

@@ -148,7 +148,8 @@ def next_configuration(
     it would leave the group without a connected majority.
     """
     wanted = {**desired.voters, **desired.learners}
-    voters, learners = dict(current.voters), dict(current.learners)
+    voters = dict(current.voters)
+    learners = dict(current.learners)
     for node in [node for node in learners if node not in wanted]:
         del learners[node]
     for node, incarnation in wanted.items():

@@ -28,7 +28,9 @@ class CommandCache:
 
     def clear(self) -> None:
         """Evict all commands."""
-        self._commands, self._transient, self.size_bytes = OrderedDict(), {}, 0
+        self._commands = OrderedDict()
+        self._transient = {}
+        self.size_bytes = 0
 
     def put_transient(self, segment: int, offset: int, command: bytes) -> None:
         """Cache a command only until the next `put_transient`, without evicting anything."""

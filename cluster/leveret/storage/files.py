@@ -78,7 +78,8 @@ class SegmentFiles:
         Return None if the record can't be corrected.
         """
         data = bytearray(self._read_record(location))
-        view, segment = memoryview(data), location.segment
+        view = memoryview(data)
+        segment = location.segment
         if not parse_record(view, 0, segment):
             await correct_bit_async(data, lambda: parse_record(view, 0, segment))
         record = parse_record(view, 0, segment)
@@ -119,14 +120,18 @@ class _StoredCommand:
     """An `EntryView` that reads from the disk. It raises `DamagedEntry` for missing bytes."""
 
     def __init__(self, files: SegmentFiles, group: int, location: EntryLocation, base: int) -> None:
-        self._files, self._group, self._location, self._base = files, group, location, base
+        self._files = files
+        self._group = group
+        self._location = location
+        self._base = base
 
     def __len__(self) -> int:
         return self._location.length - self._base
 
     def __getitem__(self, wanted: slice) -> memoryview:
         index, _, segment, offset, _ = self._location
-        start, size = offset + HEADER_BYTES + self._base + wanted.start, wanted.stop - wanted.start
+        start = offset + HEADER_BYTES + self._base + wanted.start
+        size = wanted.stop - wanted.start
         if wanted.stop <= len(self):
             with suppress(FileNotFoundError):
                 if len(data := self._files.open(segment).read(start, size)) == size:

@@ -334,7 +334,8 @@ class Journal:
                 raise self._error from None
             raise
         finally:
-            self._is_writing_in_thread, self._long_write_requested = False, trio.Event()
+            self._is_writing_in_thread = False
+            self._long_write_requested = trio.Event()
 
     def close(self) -> None:
         """Close all files, and discard any buffered records."""
@@ -481,10 +482,12 @@ class Journal:
                 else:
                     await active.watch_syncs(self._on_synced)
         finally:
-            self._idle_scope, self.sync_barrier.is_sync_postponed = None, False
+            self._idle_scope = None
+            self.sync_barrier.is_sync_postponed = False
 
     def _wake_writer(self) -> None:
-        idle, self._idle_scope = self._idle_scope, None
+        idle = self._idle_scope
+        self._idle_scope = None
         if idle is not None:
             idle.cancel()
 
@@ -497,7 +500,8 @@ class Journal:
             self._written_count == self.durable_count and not self._buffered_changes
         ):
             return
-        active, is_syncing = self._active_segment, self._syncing_count > self.durable_count
+        active = self._active_segment
+        is_syncing = self._syncing_count > self.durable_count
         if is_syncing and (
             active is None
             or not self._buffered_changes
@@ -549,7 +553,8 @@ class Journal:
                 return False
             self._syncing_count = self._written_count
             if barrier.is_sync_postponed:
-                barrier.is_sync_postponed, self._postponement.deadline = False, math.inf
+                barrier.is_sync_postponed = False
+                self._postponement.deadline = math.inf
         barrier.expects_second_write = False
         if barrier.applies_before_sync:
             barrier.close(self._written_count)
@@ -596,7 +601,8 @@ class Journal:
         while True:
             with trio.CancelScope() as self._postponement:
                 if barrier.is_sync_postponed:
-                    barrier.urgent_count, barrier.expects_second_write = self.appended_count, False
+                    barrier.urgent_count = self.appended_count
+                    barrier.expects_second_write = False
                     with self._turn:
                         self._write_now()
                 await trio.sleep_forever()

@@ -177,7 +177,8 @@ class GroupLog:
             raise self._make_violation_error(
                 f"cannot append entry {index} to the log: expected entry {self.last_index + 1}"
             )
-        journal, numbers = self._journal, self._record_numbers
+        journal = self._journal
+        numbers = self._record_numbers
         journal.buffer((self._append_in_memory(command, index, term),))
         while numbers and numbers[0] <= journal.durable_count:
             del numbers[0]
@@ -185,7 +186,8 @@ class GroupLog:
 
     def record_number(self, index: int) -> int:
         """Return the record for which output that depends on an applied entry must wait, or 0."""
-        numbers, age = self._record_numbers, self.last_index - index
+        numbers = self._record_numbers
+        age = self.last_index - index
         return numbers[-1 - age] if self.sync_barrier.is_closed and age < len(numbers) else 0
 
     def truncate_from(self, index: int) -> None:
@@ -219,7 +221,8 @@ class GroupLog:
                 f"{voted_for}); please report this. Its last vote was in term {self.term}, for "
                 f"candidate {self.voted_for}"
             )
-        self.term, self.voted_for = term, voted_for
+        self.term = term
+        self.voted_for = voted_for
         vote = 0 if voted_for is None else voted_for + 1
         self._buffer(JournalRecord(RecordKind.VOTE, self.group_id, vote, term))
 
@@ -282,7 +285,8 @@ class GroupLog:
         for index in [index for index in self._unwritten_records if index >= base]:
             del self._unwritten_records[index]
         records = [JournalRecord(RecordKind.RESET, self.group_id, base, self.commit_index)]
-        self.first_index, self.last_index = base, base - 1
+        self.first_index = base
+        self.last_index = base - 1
         self.commit_index = max(self.commit_index, base - 1)
         self.durable_index = self._written_index = base - 1
         for command, index, term in entries:
@@ -304,7 +308,9 @@ class GroupLog:
         self.fetched_entries = {}
         self._unwritten_records.clear()
         self.sparse_layouts.clear()
-        self.first_index, self.last_index, self.commit_index = 1, 0, 0
+        self.first_index = 1
+        self.last_index = 0
+        self.commit_index = 0
         self._buffer(
             JournalRecord(RecordKind.RESET, self.group_id, 1, 0),
             JournalRecord(RecordKind.COMMIT, self.group_id, 0, 0),
@@ -338,7 +344,8 @@ class GroupLog:
 
     def finish_rollback(self) -> None:
         """Clear `needs_rollback`, because the state machine is being rebuilt."""
-        self.needs_rollback, self.speculative_index = False, 0
+        self.needs_rollback = False
+        self.speculative_index = 0
 
     # The following methods handle damaged entries.
 
@@ -410,7 +417,8 @@ class GroupLog:
 
         Entries between the snapshot and the log's start must have been repaired before.
         """
-        commit, records = self.commit_index, []
+        commit = self.commit_index
+        records = []
         if not self.matches_committed(index, term):
             cut = commit + 1 if index > commit else index - 1
             self._drop_from(cut)
@@ -420,7 +428,8 @@ class GroupLog:
                 JournalRecord(RecordKind.TRUNCATE, self.group_id, cut, 0),
                 JournalRecord(RecordKind.TRUNCATE, self.group_id, index + 1, 0),
             ]
-        self.first_index, self.commit_index = index - 1, max(self.commit_index, index)
+        self.first_index = index - 1
+        self.commit_index = max(self.commit_index, index)
         self.table.merge(
             [self.fetched_entries.pop(at) for at in list(self.fetched_entries) if at <= index]
         )
@@ -462,7 +471,8 @@ class GroupLog:
         """
         if self.needs_rollback:
             return False
-        index, rollbacks = self.speculative_index, self._rollback_count
+        index = self.speculative_index
+        rollbacks = self._rollback_count
         for _ in range(int(_COMMIT_TIMEOUT_S / _POLL_INTERVAL_S)):
             if rollbacks != self._rollback_count:
                 break
@@ -504,7 +514,8 @@ class GroupLog:
         unwritten = self._unwritten_records.get(index)
         if unwritten is not None:
             return unwritten.payload
-        table, cache = self.table, self._journal.cache
+        table = self.table
+        cache = self._journal.cache
         position = table.find_position(index)
         row = None
         if position < 0:
@@ -554,7 +565,8 @@ class GroupLog:
         if latest is not None and start == latest.number == self.last_index < stop:
             return [(latest.payload, start, latest.term)]
         entries: list[tuple[bytes, int, int]] = []
-        lengths, terms = self.table.lengths, self.table.terms
+        lengths = self.table.lengths
+        terms = self.table.terms
         unwritten = self._unwritten_records
         size = 0
         for index in range(start, min(stop, self.last_index + 1)):

@@ -56,7 +56,8 @@ class PageCacheEviction:
             growth_bytes = stored_bytes - self._stored_bytes
             limit_bytes = self._segment.durable_bytes * _BACKLOG_RATIO
             self._has_backlog = max(growth_bytes, self.read_bytes) > limit_bytes
-        self._segment, self._stored_bytes = segment, stored_bytes
+        self._segment = segment
+        self._stored_bytes = stored_bytes
         self.read_bytes = 0
 
 

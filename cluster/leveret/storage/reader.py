@@ -132,7 +132,8 @@ class SegmentReader:
             self.first_damage_offset = offset
 
     def _read_intact_flushes(self, size: int) -> Iterator[list[ParsedRecord]]:
-        view, number = self.view[:size], self.segment_number
+        view = self.view[:size]
+        number = self.segment_number
         while (
             record := parse_record(view, self.end_offset, number)
         ) is not None and record.kind == RecordKind.FLUSH:
@@ -145,7 +146,8 @@ class SegmentReader:
                 offset += HEADER_BYTES + next_record.length
             if offset != end:
                 return
-            self.end_offset, self.durable_offset = end, durable
+            self.end_offset = end
+            self.durable_offset = durable
             if records:
                 yield records
 
@@ -192,7 +194,8 @@ class SegmentReader:
 
     def _skip_gap(self, size: int) -> UnreadableRange:
         """Skip to the next intact record."""
-        gap, at = UnreadableRange(self.end_offset), self.end_offset + 1 + _KIND_OFFSET
+        gap = UnreadableRange(self.end_offset)
+        at = self.end_offset + 1 + _KIND_OFFSET
         self.end_offset = size
         while (match := _HEADER_PATTERN.search(self.data, at, size)) is not None:
             if (

@@ -114,7 +114,8 @@ class _SegmentUsage:
             )
             self.pinned_segments.add(row.segment)
         live = await _drop_dead_rows(log)
-        table, layouts = log.table, log.sparse_layouts
+        table = log.table
+        layouts = log.sparse_layouts
         position = live_entry_bytes = 0
         while position < len(table):
             # Concurrent appends are counted too. A concurrent truncation can only make the counts
@@ -132,7 +133,8 @@ class _SegmentUsage:
                 self.live_bytes[segment] = self.live_bytes.get(segment, 0) + HEADER_BYTES + needed
             position = stop
             await trio.lowlevel.checkpoint()
-        log.live_entry_count, log.live_entry_bytes = len(live), live_entry_bytes
+        log.live_entry_count = len(live)
+        log.live_entry_bytes = live_entry_bytes
         uncommitted = table.find_position(log.commit_index + 1)
         if uncommitted >= 0:
             self.pinned_segments.update(table.segments[uncommitted:])
@@ -147,7 +149,8 @@ async def _drop_dead_rows(log: GroupLog) -> array[int]:
     """Forget the trimmed entries that aren't live, and return the live ones, ascending."""
     if log.live_entries is None:
         return array("Q")
-    indexes, first_index = log.table.indexes, log.first_index
+    indexes = log.table.indexes
+    first_index = log.first_index
     older = indexes[: bisect_left(indexes, first_index)]
     if log.live_entries_in_steps is None:
         live = array("Q", sorted(log.live_entries()))

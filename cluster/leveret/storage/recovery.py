@@ -101,7 +101,8 @@ class RecoveredGroup:
 
     def replay_damaged(self, record: DamagedRecord, segment: int) -> bool:
         """Apply an entry that fails its checksum. Return False if its header is implausible."""
-        header, saved = record.header, self.written_state
+        header = record.header
+        saved = self.written_state
         if header.kind == RecordKind.LIVE_ENTRY:
             if not record.is_header_verified and header.number > saved.last_index:
                 return False
@@ -158,7 +159,8 @@ class RecoveredGroup:
 
     def _resume_after_gap(self, record: ParsedRecord, segment: int) -> None:
         """Accept an entry that doesn't follow the previous one, if lost records explain that."""
-        index, saved = record.number, self.written_state
+        index = record.number
+        saved = self.written_state
         if not self._is_after_gap:
             self._raise_corrupt(
                 record,
@@ -167,10 +169,8 @@ class RecoveredGroup:
                 "repeated",
             )
         self._truncate_from(index)
-        saved.first_index, saved.commit_index = (
-            min(saved.first_index, index),
-            min(saved.commit_index, index - 1),
-        )
+        saved.first_index = min(saved.first_index, index)
+        saved.commit_index = min(saved.commit_index, index - 1)
 
     def _truncate_from(self, index: int) -> None:
         self._is_after_gap = False
@@ -197,12 +197,14 @@ class RecoveredGroup:
 
         file_name, end_offset: the journal's last file and offset, for error messages.
         """
-        saved, table = self.written_state, self.table
+        saved = self.written_state
+        table = self.table
         if is_incomplete:
             # A gap may have held the last entries, or the vote of their term.
             saved.last_index = max(saved.last_index, saved.commit_index)
             if (term := max(table.terms[-1:], default=0)) > saved.term:
-                saved.term, saved.voted_for = term, None
+                saved.term = term
+                saved.voted_for = None
         if saved.commit_index > saved.last_index:
             reason = (
                 f"the log of Raft group {self.group_id} ends at entry {saved.last_index}, although "
@@ -225,14 +227,16 @@ class RecoveredGroup:
     def _missing_rows(self, start: int, *, current_term: int | None) -> Iterable[EntryLocation]:
         """Yield a row for each missing entry, inferring its term if both neighbours share one."""
         table = self.table
-        before, before_term = self.written_state.first_index - 1, None
+        before = self.written_state.first_index - 1
+        before_term = None
         present = zip(table.indexes[start:], table.terms[start:], strict=True)
         for index, found_term in (*present, (self.written_state.last_index + 1, current_term)):
             term = self.damaged_entries.get(index, found_term)
             for at in range(before + 1, index):
                 self.damaged_entries[at] = term if term == before_term else None
                 yield EntryLocation(at, before_term or 0, UNWRITTEN_SEGMENT, 0, 0)
-            before, before_term = index, term
+            before = index
+            before_term = term
 
     def _raise_corrupt(self, record: ParsedRecord, segment: int, reason: str) -> None:
         name = segment_name(segment)
@@ -262,7 +266,8 @@ class RecoveredJournal:
         parts: Iterable[list[ParsedRecord] | DamagedRecord | UnreadableRange],
     ) -> None:
         """Apply the records read from one segment."""
-        groups, number = self.groups, reader.segment_number
+        groups = self.groups
+        number = reader.segment_number
         for part in parts:
             if isinstance(part, list):
                 for record in part:

@@ -85,7 +85,8 @@ class DiskReserve:
         """Rename the reserve to `name`, and return it as an empty, preallocated file."""
         assert self._file is not None
         self._disk.rename(self._name, name)
-        file, self._file = self._file, None
+        file = self._file
+        self._file = None
         return file
 
     def release(self) -> bool:

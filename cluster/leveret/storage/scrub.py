@@ -52,7 +52,8 @@ class Scrubber:
     def start(self) -> None:
         """Start checking all stored data now, unless a check is already running."""
         if not self.is_running:
-            self.is_running, self.checked_bytes = True, 0
+            self.is_running = True
+            self.checked_bytes = 0
             self._start_requested.set()
 
     async def run(self, interval_s: float) -> None:
@@ -68,7 +69,8 @@ class Scrubber:
             self.start()
 
     async def _scrub(self) -> None:
-        journal, started_s = self._journal, trio.current_time()
+        journal = self._journal
+        started_s = trio.current_time()
         sizes = journal.durable_segment_sizes()
         self.total_bytes = sum(sizes.values())
         for group in [one.group_id for one in journal.logs]:
@@ -94,7 +96,8 @@ class Scrubber:
 
     async def _find_first_damage(self, segment_number: int, size: int) -> int | None:
         """Return the offset of a segment's first damage, or None if it is intact or deleted."""
-        offset, step = 0, _READ_BYTES
+        offset = 0
+        step = _READ_BYTES
         while offset < size and segment_number in self._journal.durable_segment_sizes():
             try:
                 file = self._files.open(segment_number)

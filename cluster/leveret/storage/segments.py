@@ -103,7 +103,8 @@ class ActiveSegment:
         Raises:
             OSError: nothing was written; the same flush may be tried again.
         """
-        start, durable_bytes = self._file.size, self.durable_bytes
+        start = self._file.size
+        durable_bytes = self.durable_bytes
         offsets: list[int] = []
         self._file.write(self._encode_flush(records, start, durable_bytes, offsets))
         self._recorded_durable_bytes = durable_bytes
@@ -113,7 +114,8 @@ class ActiveSegment:
 
     async def write_in_thread(self, records: Sequence[JournalRecord]) -> list[int]:
         """Do what `write` does without blocking the event loop. Nobody else may write meanwhile."""
-        start, durable_bytes = self._file.size, self.durable_bytes
+        start = self._file.size
+        durable_bytes = self.durable_bytes
         offsets: list[int] = []
         await self._file.write_in_thread(
             partial(self._encode_flush, records, start, durable_bytes, offsets)

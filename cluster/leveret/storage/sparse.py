@@ -52,12 +52,14 @@ class SparseEntry:
 
     def __init__(self, stored: EntryView, group: int, index: int, base: int = 0) -> None:
         count = _HEADER.unpack(stored[0 : _HEADER.size])[1]
-        self._stored, self._data_at = stored, _HEADER.size + count * PART_OVERHEAD_BYTES
+        self._stored = stored
+        self._data_at = _HEADER.size + count * PART_OVERHEAD_BYTES
         view = stored[_HEADER.size : self._data_at]
         self._offsets = view[: 4 * count].cast("I")
         self._ends = view[4 * count : 8 * count].cast("I")
         self._tags = view[8 * count :].cast("Q")
-        self._name, self._base = (group, index), base
+        self._name = (group, index)
+        self._base = base
 
     def __len__(self) -> int:
         return len(self._stored)

@@ -109,13 +109,15 @@ class SyncBarrier:
 
     def close(self, written_count: int) -> None:
         """Close the barrier, because records are being applied before they are synced."""
-        self.is_closed, self.written_count = True, written_count
+        self.is_closed = True
+        self.written_count = written_count
 
     def open(self, durable_count: int) -> None:
         """Run, in order, the callbacks whose records are among the first `durable_count`."""
         self.durable_count = durable_count
         self.is_closed = durable_count < self.written_count
-        waiting, self._waiters = self._waiters, deque()
+        waiting = self._waiters
+        self._waiters = deque()
         for written, callback in waiting:
             if written <= durable_count:
                 callback()

@@ -98,7 +98,8 @@ class KernelSyncer:
         numbers = _SYSCALL_NUMBERS.get(platform.machine()) if sys.platform == "linux" else None
         if numbers is None or sys.byteorder != "little" or ctypes.sizeof(ctypes.c_void_p) != 8:
             raise OSError("this machine's kernel does not support asynchronous disk syncs")
-        self._syscall_numbers, self._folder = numbers, folder
+        self._syscall_numbers = numbers
+        self._folder = folder
         # PyDLL keeps the GIL: these calls return in microseconds, and releasing the GIL around
         # them would hand it to another thread for up to a switch interval (5 ms).
         self._syscall = ctypes.PyDLL(None, use_errno=True).syscall

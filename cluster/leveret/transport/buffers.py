@@ -23,7 +23,8 @@ class BufferList:
     __slots__ = ("_size", "parts")
 
     def __init__(self, parts: Sequence[bytes | memoryview], size: int) -> None:
-        self.parts, self._size = parts, size
+        self.parts = parts
+        self._size = size
 
     def __len__(self) -> int:
         return self._size

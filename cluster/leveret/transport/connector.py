@@ -171,7 +171,8 @@ class Connector:
     ) -> None:
         """Make a link to `node` on a new connection, or move its link there."""
         self._dial_count += 1
-        dial_number, old = self._dial_count, self._links.get(node)
+        dial_number = self._dial_count
+        old = self._links.get(node)
         testimony = self._disputes.testimony(node)
 
         def check_peer(peer_hello: Hello) -> None:
@@ -426,7 +427,8 @@ class Connector:
 
         Failures are logged. `exchange_frames` may extend the deadline of `deadline_scope`.
         """
-        is_linked, failure = False, None
+        is_linked = False
+        failure = None
         wire: Wire | None = None
         try:
             with deadline_scope:
@@ -479,7 +481,8 @@ class Connector:
                         f"{me.cluster!r}"
                     )
             self.join_server.reload_certificate()
-            self._server_tls, self._client_tls = server, client
+            self._server_tls = server
+            self._client_tls = client
 
     async def _make_wire(
         self, socket: Connection, tls: ssl.SSLContext | None, deadline_scope: trio.CancelScope

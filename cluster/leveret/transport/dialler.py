@@ -174,7 +174,8 @@ class Dialler:
             await self._probe(node, socket, address)
 
     async def _dial_forever(self, node: NodeId) -> None:
-        config, failures = self._config, 0
+        config = self._config
+        failures = 0
         try:
             while node in self._members:
                 with trio.CancelScope() as self._dial_scopes[node]:
@@ -243,7 +244,8 @@ class Dialler:
             nursery.start_soon(self._dial_tunnel, tunnel)
 
     def _start_relay_hold(self, node: NodeId) -> None:
-        now_s, (minimum_s, maximum_s) = trio.current_time(), RELAY_HOLD_RANGE_S
+        now_s = trio.current_time()
+        (minimum_s, maximum_s) = RELAY_HOLD_RANGE_S
         since_s, duration_s = self._relay_hold_periods.get(node, (-math.inf, 0.0))
         is_relapse = now_s < since_s + duration_s + maximum_s
         self._relay_hold_periods[node] = (

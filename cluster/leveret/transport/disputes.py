@@ -51,9 +51,13 @@ class Disputes:
         members: Collection[NodeId],
         incarnations: Mapping[NodeId, int],
     ) -> None:
-        self._peers, self._identity, self._witness = peers, identity, witness
-        self._links, self._relays = links, relays
-        self._members, self._incarnations = members, incarnations
+        self._peers = peers
+        self._identity = identity
+        self._witness = witness
+        self._links = links
+        self._relays = relays
+        self._members = members
+        self._incarnations = incarnations
         self._announce_at_s = 0.0
         self._overruled_peers: dict[NodeId, Identity] = {}
         self._overruled_by: set[int] = set()
@@ -67,7 +71,8 @@ class Disputes:
         """Forget an earlier refusal by `node`, and announce this node's state at once."""
         self._overruled_by.discard(node)
         if self._witness is not None:
-            self._witness.has_linked, self._announce_at_s = True, 0.0
+            self._witness.has_linked = True
+            self._announce_at_s = 0.0
             self.announce_state()
 
     # One peer's word never stops a node that serves in a majority.
@@ -97,7 +102,9 @@ class Disputes:
 
     def check_not_overruled(self, peer_hello: Hello) -> None:
         """Refuse a peer that is alone in contradicting this node, while a majority serves."""
-        peer, known, me = peer_hello.identity, peer_hello.testimony, self._identity.node
+        peer = peer_hello.identity
+        known = peer_hello.testimony
+        me = self._identity.node
         accuses = self._witness and known and known.node == me and self._witness.is_outdated(known)
         # If other members accept the witness, they go on with it while this node catches up.
         is_alone = peer.is_recovering or not self._relays.relays_to(peer.node)
@@ -116,7 +123,9 @@ class Disputes:
 
         Without IDs, nothing else shows that it has left. The others may just be restarting.
         """
-        me, peer, voters = self._identity, peer_hello.identity.node, self._peers.voters()
+        me = self._identity
+        peer = peer_hello.identity.node
+        voters = self._peers.voters()
         if (
             peer_hello.is_only_voter
             and not (peer_hello.cluster_id and self._peers.cluster_id)
@@ -153,7 +162,8 @@ class Disputes:
     def announce_state(self) -> None:
         """Tell the peers how far the journal goes, together with the next message."""
         if self._links and self._witness and (now_s := trio.current_time()) >= self._announce_at_s:
-            self._announce_at_s, state = now_s + STATE_INTERVAL_S, self._witness.own_state()
+            self._announce_at_s = now_s + STATE_INTERVAL_S
+            state = self._witness.own_state()
             for link in self._links.values():
                 if link.peer_hello.testimony:
                     link.enqueue(STATE_CHANNEL, state, is_urgent=False)

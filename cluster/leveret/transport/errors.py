@@ -54,4 +54,6 @@ class OutdatedFolder(Exception):
 
     def __init__(self, *, boot: int = 0, incarnation: int = 0, is_taken: bool = False) -> None:
         super().__init__("the data folder of this node is out of date")
-        self.boot, self.incarnation, self.is_taken = boot, incarnation, is_taken
+        self.boot = boot
+        self.incarnation = incarnation
+        self.is_taken = is_taken

@@ -43,7 +43,8 @@ ChannelMessage = tuple[str, object]
 LENGTH_PREFIX = struct.Struct("<I")
 KEEPALIVE_FRAME = LENGTH_PREFIX.pack(0)
 
-FRAGMENT_FLAG, LAST_FRAGMENT_FLAG = 1 << 31, 1 << 30
+FRAGMENT_FLAG = 1 << 31
+LAST_FRAGMENT_FLAG = 1 << 30
 FRAME_BYTES_MAX = LAST_FRAGMENT_FLAG - 1
 _FRAGMENT_HEADER = struct.Struct("<II")
 _STREAM_OVERHEAD_BYTES = 512  # the memory that a stream needs besides its bytes
@@ -81,7 +82,8 @@ class FrameEncoder:
                 f"a message between nodes ({channel!r}) cannot be written as MessagePack: {error}"
             ) from error
         finally:
-            attachments, self._attachments = self._attachments, []
+            attachments = self._attachments
+            self._attachments = []
         parts: list[Buffer] = [envelope]
         size = len(envelope)
         if attachments:
@@ -99,7 +101,8 @@ class FrameEncoder:
             raise TypeError(f"the type {type(value).__name__} is not supported")
         if not self._can_attach:
             return bytes(value)
-        size, parts = len(value), value.parts
+        size = len(value)
+        parts = value.parts
         self._attachments.append(LENGTH_PREFIX.pack(size))
         self._attachments += parts if size >= PART_BYTES_MIN * len(parts) else (bytes(value),)
         return _PLACEHOLDER
@@ -194,7 +197,8 @@ class _PartialBody:
 
     def keep_new_views(self, chunk_bytes: int) -> None:
         """Move the views to `parts`. Copy small ones, because a view keeps its chunk in memory."""
-        views, parts = self.new_views, self.parts
+        views = self.new_views
+        parts = self.parts
         if sum(map(len, views)) >= max(chunk_bytes // 2, PART_BYTES_MIN * len(views)):
             parts += views
         elif parts and isinstance(parts[-1], bytearray) and len(parts[-1]) < PART_BYTES_MIN:
@@ -233,8 +237,11 @@ class FrameDecoder:
         """
         messages: list[ChannelMessage] = []
         if self._partial_header:
-            chunk, self._partial_header = self._partial_header + chunk, b""
-        start, end, view = 0, len(chunk), memoryview(chunk)
+            chunk = self._partial_header + chunk
+            self._partial_header = b""
+        start = 0
+        end = len(chunk)
+        view = memoryview(chunk)
         unfinished: set[_PartialBody] = set()
         while start < end:
             if self._body is None:
@@ -252,7 +259,8 @@ class FrameDecoder:
                 stop = start + (_FRAGMENT_HEADER.size if size & FRAGMENT_FLAG else 4)
                 if stop > end:
                     break
-                self._body, start = self._read_header(view[start:stop]), stop
+                self._body = self._read_header(view[start:stop])
+                start = stop
             body = self._body
             if piece := view[start : start + self._missing_bytes]:
                 body.new_views.append(piece)
@@ -279,10 +287,13 @@ class FrameDecoder:
         """
         streams = self._fragment_streams
         if len(header) == LENGTH_PREFIX.size:
-            (size,), body, self._ends_body = LENGTH_PREFIX.unpack(header), _PartialBody(), True
+            (size,) = LENGTH_PREFIX.unpack(header)
+            body = _PartialBody()
+            self._ends_body = True
         else:
             flagged, stream = _FRAGMENT_HEADER.unpack(header)
-            size, self._ends_body = flagged & FRAME_BYTES_MAX, bool(flagged & LAST_FRAGMENT_FLAG)
+            size = flagged & FRAME_BYTES_MAX
+            self._ends_body = bool(flagged & LAST_FRAGMENT_FLAG)
             body = streams.pop(stream, _PartialBody())
             if not self._ends_body:
                 streams[stream] = body

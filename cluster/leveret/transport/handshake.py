@@ -39,7 +39,9 @@ from .witness import Sighting, Testimony
 
 __all__ = ["HELLO_CHANNEL", "PROOF_CHANNEL", "WELCOME_CHANNEL", "Handshaker", "Hello"]
 
-HELLO_CHANNEL, PROOF_CHANNEL, WELCOME_CHANNEL = "#hello", "#proof", "#welcome"
+HELLO_CHANNEL = "#hello"
+PROOF_CHANNEL = "#proof"
+WELCOME_CHANNEL = "#welcome"
 
 
 @dataclass(frozen=True)
@@ -70,7 +72,8 @@ class Hello:
 
     def payload(self) -> dict[str, object]:
         """Return the frame's payload."""
-        me, known = self.identity, self.testimony
+        me = self.identity
+        known = self.testimony
         return {
             "magic": PROTOCOL_MAGIC,
             "version": self.version,
@@ -111,7 +114,8 @@ class Hello:
             is_recovering=bool(fields.optional_integer("recovering")),
             instance_id=fields.byte_string("instance", low=1, high=64),
         )
-        dial, resume = fields.integer("dial"), fields.optional_integer("resume")
+        dial = fields.integer("dial")
+        resume = fields.optional_integer("resume")
         address = fields.address() if fields.optional_integer("port") else None
         seen = fields.optional_integers("seen", count=8)
         known = None
@@ -158,7 +162,9 @@ class Handshaker:
         """
         if hello.cluster_id and self.cluster_id():
             return hello.cluster_id != self.cluster_id()
-        peer, me, known = hello.identity, self.identity, hello.testimony or Testimony()
+        peer = hello.identity
+        me = self.identity
+        known = hello.testimony or Testimony()
         unknown = None, 0, PLACEHOLDER_INCARNATION
         return (
             known.node == me.node
@@ -186,7 +192,8 @@ class Handshaker:
         """
         my_body = await self._send_hello(wire, dial_number, resume_session, testimony)
         hello_frame = await self._read_frame(wire, HELLO_CHANNEL)
-        peer_hello, their_body = self._parse_hello(wire, hello_frame), hello_frame.body
+        peer_hello = self._parse_hello(wire, hello_frame)
+        their_body = hello_frame.body
         if expected_node not in (None, peer_hello.identity.node):
             raise HandshakeRefused(
                 f"the wrong node answered: expected node {expected_node}, but reached node "
@@ -214,7 +221,8 @@ class Handshaker:
         Raises `HandshakeRefused` if either side rejects the other, and `OSError` if the connection
         breaks.
         """
-        peer_hello, their_body = self._parse_hello(wire, hello_frame), hello_frame.body
+        peer_hello = self._parse_hello(wire, hello_frame)
+        their_body = hello_frame.body
         testimony = await testify(peer_hello) if testify else None
         my_body = await self._send_hello(
             wire, 0, peer_hello.resume_session if can_resume(peer_hello) else 0, testimony
@@ -242,7 +250,8 @@ class Handshaker:
 
     def _parse_hello(self, wire: Wire, hello_frame: HandshakeFrame) -> Hello:
         hello = Hello.parse(hello_frame.payload)
-        peer, me = hello.identity, self.identity
+        peer = hello.identity
+        me = self.identity
         if peer.cluster != me.cluster:
             raise HandshakeRefused(
                 f"node {peer.node} belongs to the cluster {peer.cluster!r}, not to {me.cluster!r}"

@@ -52,7 +52,8 @@ TEXT_MAX_BYTES = 255
 LINGER_S = 1.0
 """How long a closing side waits for the peer to read the last frame."""
 
-TLS_HANDSHAKE_PREFIX, TLS_ALERT_PREFIX = b"\x16\x03", b"\x15\x03"
+TLS_HANDSHAKE_PREFIX = b"\x16\x03"
+TLS_ALERT_PREFIX = b"\x15\x03"
 """The first bytes of a TLS handshake and of a TLS alert, as seen by a non-TLS reader."""
 AMQP_PREFIX = b"AMQP"
 """The first bytes that an AMQP port sends in response to an unknown protocol."""
@@ -182,7 +183,8 @@ class FieldReader:
         """
         if self._payload.get("magic") != PROTOCOL_MAGIC:
             raise HandshakeRefused("the other side is not a Leveret node")
-        version, oldest = self.integer("version"), self.integer("oldest")
+        version = self.integer("version")
+        oldest = self.integer("oldest")
         if oldest > PROTOCOL_VERSION or version < OLDEST_PROTOCOL_VERSION:
             raise HandshakeRefused(
                 "the two nodes have no protocol version in common. The older node supports "

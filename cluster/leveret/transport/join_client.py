@@ -329,7 +329,9 @@ class _JoinClient:
             Refused: the certificates are invalid.
             OSError: the folder cannot be written.
         """
-        cluster, admission, certified = admitted.cluster, admitted.admission, admitted.certificates
+        cluster = admitted.cluster
+        admission = admitted.admission
+        certified = admitted.certificates
         credentials = ClusterCredentials(cluster, self._token)
         if key is not None and certified is not None:
             try:

@@ -38,8 +38,11 @@ __all__ = [
     "is_valid_proof",
 ]
 
-JOIN_CHANNEL, PROOF_CHANNEL, ADMITTED_CHANNEL = "#join", "#proof", "#admitted"
-PROBE_CHANNEL, PROBE_RESPONSE_CHANNEL = "#reach", "#reached"
+JOIN_CHANNEL = "#join"
+PROOF_CHANNEL = "#proof"
+ADMITTED_CHANNEL = "#admitted"
+PROBE_CHANNEL = "#reach"
+PROBE_RESPONSE_CHANNEL = "#reached"
 
 MEMBERS_MAX = 1024
 PEM_MAX_BYTES = 8 * 1024
@@ -176,7 +179,8 @@ class AdmittedFrame:
 
     def payload(self) -> dict[str, object]:
         """Return the frame's payload."""
-        admission, certified = self.admission, self.certificates
+        admission = self.admission
+        certified = self.certificates
         return {
             "cluster": self.cluster,
             "node": int(admission.node),

@@ -83,7 +83,8 @@ class JoinServer:
     def set_handler(self, handler: JoinHandler, now: Callable[[], datetime]) -> None:
         """Set the handler that admits new nodes, and the clock for their certificates."""
         assert self._handler is None, "a handler is already set"
-        self._handler, self._now = handler, now
+        self._handler = handler
+        self._now = now
 
     async def admit(
         self, wire: Wire, join_frame: HandshakeFrame, *, deadline_scope: trio.CancelScope
@@ -96,7 +97,8 @@ class JoinServer:
         breaks.
         """
         request = JoinRequest.parse(join_frame.payload)
-        me, token = self._handshaker.identity, self._handshaker.credentials.token
+        me = self._handshaker.identity
+        token = self._handshaker.credentials.token
         if request.cluster not in ("", me.cluster):
             raise HandshakeRefused(
                 f"the new node wants to join the cluster {request.cluster!r}, but this cluster is "
@@ -214,7 +216,8 @@ class JoinServer:
         Raises `HandshakeRefused` if the new node doesn't answer there, or if other nodes couldn't
         use that address.
         """
-        address, timeout_s = request.address, self._config.handshake_timeout_s
+        address = request.address
+        timeout_s = self._config.handshake_timeout_s
         try:
             with contextlib.closing(await connect(address, timeout_s=timeout_s)) as socket:
                 with trio.fail_after(timeout_s):

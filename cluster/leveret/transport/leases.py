@@ -105,7 +105,8 @@ class LapseCounter:
         """Return the number of lapses so far, including one that has only just begun."""
         if self._now_s() > self._deadline_s:
             self._count += 1
-            self._is_held, self._deadline_s = False, math.inf
+            self._is_held = False
+            self._deadline_s = math.inf
         return self._count
 
     def held_count(self) -> int:
@@ -126,10 +127,13 @@ class LapseCounter:
 
     def hold_until(self, deadline_s: float) -> None:
         """Move the end of the lease."""
-        self.is_watching, self._now_s = True, trio.lowlevel.current_clock().current_time
+        self.is_watching = True
+        self._now_s = trio.lowlevel.current_clock().current_time
         if self.held_count() >= 0 or deadline_s > self._now_s():
-            self._is_held, self._deadline_s = True, deadline_s
-            waiters, self._waiters = self._waiters, {}
+            self._is_held = True
+            self._deadline_s = deadline_s
+            waiters = self._waiters
+            self._waiters = {}
             for waiter in waiters:
                 waiter()
 
@@ -276,13 +280,16 @@ class Leases:
         return min(LEASE_S + 2 * self.last_majority_round_trip_s(), self._duration_max_s)
 
     def _renew(self) -> None:
-        links, now_s, duration_s = self._links, trio.current_time(), self._duration_s()
+        links = self._links
+        now_s = trio.current_time()
+        duration_s = self._duration_s()
         for node in links.up_nodes:
             grant = self._grants.setdefault(node, _Grant())
             if links.newest_format(node) < Format.LEASES:
                 grant.ends_s = now_s + LEASE_S if links.is_responsive(node) else -math.inf
             elif grant.asked_s is None and self.is_wanted():
-                grant.asked_s, grant.duration_s = now_s, duration_s
+                grant.asked_s = now_s
+                grant.duration_s = duration_s
                 # The peer keeps only the last request, which may be for a shorter lease.
                 grant.ends_s = min(grant.ends_s, now_s + duration_s)
                 links.send(node, self._channel, Renew(grant.seen_revocation, duration_s))
@@ -292,7 +299,8 @@ class Leases:
         grant = self._grants.get(node)
         if grant is None or grant.asked_s is None:
             return
-        asked_s, grant.asked_s = grant.asked_s, None
+        asked_s = grant.asked_s
+        grant.asked_s = None
         grant.round_trip_s = trio.current_time() - asked_s
         if last_revocation == grant.seen_revocation:
             grant.ends_s = asked_s + grant.duration_s

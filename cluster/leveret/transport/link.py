@@ -245,10 +245,8 @@ class Link:
 
     async def answers(self) -> bool:
         """Return True once the peer acknowledges a new frame, or False once the link fails."""
-        sent_bytes, received_bytes = (
-            self._acked_bytes + self._resend_buffer.size,
-            self._received_bytes,
-        )
+        sent_bytes = self._acked_bytes + self._resend_buffer.size
+        received_bytes = self._received_bytes
         if self.session_id:
             self._send_ack()
         while self.failure_reason is None:
@@ -262,7 +260,8 @@ class Link:
 
     def take_activity(self, now_s: float) -> bool:
         """Return whether any byte has arrived since the last call, or the peer is pausing."""
-        has_activity, self._has_new_activity = self._has_new_activity, False
+        has_activity = self._has_new_activity
+        self._has_new_activity = False
         return has_activity or now_s < self._peer_paused_until_s
 
     def resume(self, wire: Wire, *, dial_number: int, welcome_frame: bytes) -> None:
@@ -301,7 +300,8 @@ class Link:
         if self.failure_reason is not None:
             return False
         parts, size = self._encoder.encode(channel, payload)
-        config, batch_bytes = self._config, self._batch_bytes + framing.LENGTH_PREFIX.size + size
+        config = self._config
+        batch_bytes = self._batch_bytes + framing.LENGTH_PREFIX.size + size
         size_max = config.fragment_bytes if self._sending_bytes else config.unfragmented_bytes_max
         if batch_bytes > size_max or channel in self._fragment_queues:
             self._add_to_fragment_queue(channel, parts, size)
@@ -333,7 +333,8 @@ class Link:
         """Fail the link, which makes `run` return. Only the first reason is kept."""
         if self.failure_reason is None:
             self.failure_reason = reason
-            self._batch, self._resend_buffer = [], BufferQueue()
+            self._batch = []
+            self._resend_buffer = BufferQueue()
             self._fragment_queues.clear()
             self._batch_bytes = self._fragment_bytes = 0
             self._scope.cancel()
@@ -375,10 +376,12 @@ class Link:
         while self.failure_reason is None:
             if self._next_connection is not None:
                 self._previous_wires.append(self._wire)
-                (self._wire, welcome_frame), self._next_connection = self._next_connection, None
+                (self._wire, welcome_frame) = self._next_connection
+                self._next_connection = None
                 offset = _RESUME_OFFSET.pack(self._acked_bytes)
                 resent = b"".join((welcome_frame, offset, *self._resend_buffer.parts))
-                self._sending, self._sending_bytes = (resent,), len(resent)
+                self._sending = (resent,)
+                self._sending_bytes = len(resent)
             with trio.CancelScope() as self._scope:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._run_writer)
@@ -408,7 +411,8 @@ class Link:
         self.enqueue(_ACK_CHANNEL, self._received_bytes, is_urgent=is_urgent)
 
     def _receive_ack(self, offset: object) -> None:
-        resend, acked = self._resend_buffer, self._acked_bytes
+        resend = self._resend_buffer
+        acked = self._acked_bytes
         if not isinstance(offset, int) or not acked <= offset <= acked + resend.size:
             self.fail("the other node acknowledged data that this node has not sent")
             return
@@ -442,7 +446,8 @@ class Link:
             if sent < size:
                 rest = BufferQueue(batch)
                 rest.take(sent)
-                self._sending, self._sending_bytes = rest.parts, rest.size
+                self._sending = rest.parts
+                self._sending_bytes = rest.size
                 self._idle_writer.unpark()
                 return
 
@@ -452,7 +457,8 @@ class Link:
             while True:
                 if self._sending_bytes:
                     await wire.send_all(*self._sending)
-                    self._sending, self._sending_bytes = (), 0
+                    self._sending = ()
+                    self._sending_bytes = 0
                 elif self._batch or self._fragment_queues:
                     self._sending, self._sending_bytes = self._take_batch()
                 else:
@@ -464,8 +470,10 @@ class Link:
         """Return the buffers of the next write and their size, and keep them for a resend."""
         if self._fragment_queues:
             self._append_round()
-        batch, size = self._batch, self._batch_bytes
-        self._batch, self._batch_bytes = [], 0
+        batch = self._batch
+        size = self._batch_bytes
+        self._batch = []
+        self._batch_bytes = 0
         if size < PART_BYTES_MIN * len(batch):
             batch = [b"".join(batch)]
         if self.session_id:
@@ -474,7 +482,8 @@ class Link:
 
     def _append_round(self) -> None:
         """Append an equal share of each channel's backlog to the batch."""
-        queues, round_bytes = self._fragment_queues, self._config.fragment_bytes
+        queues = self._fragment_queues
+        round_bytes = self._config.fragment_bytes
         share_bytes = max(round_bytes // len(queues), min(round_bytes, _SHARE_BYTES_MIN))
         for channel, pending in list(queues.items()):
             end = self._batch_bytes + share_bytes
@@ -504,7 +513,9 @@ class Link:
 
     async def _run_reader(self) -> None:
         """Read what the poller can't: tunnels, input during a backlog, and the end."""
-        wire, config, poller = self._wire, self._config, NODE_POLLER.get()
+        wire = self._wire
+        config = self._config
+        poller = NODE_POLLER.get()
         try:
             if self._previous_wires:
                 await self._skip_received()
@@ -541,7 +552,8 @@ class Link:
 
     def _on_received(self, chunk: bytes) -> None:
         self._has_received_since_tick = self._has_new_activity = True
-        size, usual_bytes = len(chunk), self._config.receive_bytes
+        size = len(chunk)
+        usual_bytes = self._config.receive_bytes
         # A large buffer costs time even if little arrives, so its size follows the traffic.
         self._read_bytes = usual_bytes * (1 if 4 * size < usual_bytes else 4)
         self._received_bytes += size
@@ -572,7 +584,8 @@ class Link:
         while True:
             while not queues:
                 await self._backlog_waiters.park()
-            share, messages = max(DISPATCH_MESSAGES_MAX // len(queues), 1), []
+            share = max(DISPATCH_MESSAGES_MAX // len(queues), 1)
+            messages = []
             for channel, queue in list(queues.items()):
                 messages += [queue.popleft() for _ in range(min(share, len(queue)))]
                 if not queue:
@@ -596,7 +609,8 @@ class Link:
             self._has_received_since_tick = True
 
     def _dispatch(self, messages: Sequence[framing.ChannelMessage]) -> None:
-        handlers, node = self._handlers, self.node
+        handlers = self._handlers
+        node = self.node
         for channel, payload in messages:
             # A handler may have failed the link, by overfilling it or by removing the peer.
             if self.failure_reason is not None:

@@ -82,7 +82,8 @@ class _Traffic:
         return self._full_ticks > 1
 
     def sample(self, link: Link) -> None:
-        size, self._received_bytes = link.received_bytes - self._received_bytes, link.received_bytes
+        size = link.received_bytes - self._received_bytes
+        self._received_bytes = link.received_bytes
         self._peak_bytes = max(size, PEAK_DECAY * self._peak_bytes)
         if SLOW_FACTOR * size <= self._peak_bytes:
             self._full_ticks //= 2
@@ -113,7 +114,8 @@ class _LinkSpeed:
         if self._slow_ticks >= SAMPLE_COUNT:
             is_relapse = 0 < self._ticks_since_slow_node <= RELAPSE_TICKS
             self._recovery_ticks = RELAPSE_TICKS if is_relapse else SAMPLE_COUNT
-            self.is_slow, self._slow_ticks = True, 0
+            self.is_slow = True
+            self._slow_ticks = 0
 
 
 class _Report(NamedTuple):
@@ -137,7 +139,10 @@ class LinkHealth:
         self.slow_nodes: frozenset[NodeId] = frozenset()
         self.slow_links: list[tuple[NodeId, NodeId]] = []
         self.majority_delay_s = 0.0
-        self._peers, self._links, self._relays, self._node = peers, links, relays, node
+        self._peers = peers
+        self._links = links
+        self._relays = relays
+        self._node = node
         self._traffic: dict[NodeId, _Traffic] = {}
         self._reports = {node: _Report()}
         self._speeds: dict[NodeId, _LinkSpeed] = defaultdict(_LinkSpeed)
@@ -179,7 +184,8 @@ class LinkHealth:
         )
 
     def _tick(self) -> None:
-        peers, now_s = self._peers, trio.current_time()
+        peers = self._peers
+        now_s = trio.current_time()
         self._loop_delays_s.append(max(now_s - self._next_tick_s, 0.0))
         self._next_tick_s = now_s + tick_interval_s(peers.config)
         majority_s = peers.delivery_leases.majority_round_trip_s()
@@ -190,7 +196,8 @@ class LinkHealth:
         self._update()
 
     def _sample(self, node: NodeId, *, limit_s: float) -> None:
-        speed, traffic = self._speeds[node], self._traffic[node]
+        speed = self._speeds[node]
+        traffic = self._traffic[node]
         traffic.sample(self._links[node])
         round_trip_s = self._peers.delivery_leases.round_trip_s(node)
         if speed.is_slow:
@@ -220,7 +227,8 @@ class LinkHealth:
         return {other for slow, other in links if slow == node}
 
     def _update(self) -> None:
-        peers, reports = self._peers, self._reports
+        peers = self._peers
+        reports = self._reports
         delay_s = peers.delivery_leases.last_majority_round_trip_s()
         self.majority_delay_s = delay_s if delay_s >= SLOW_ROUND_TRIP_S else 0.0
         slow_peers = sorted(node for node, speed in self._speeds.items() if speed.is_slow)
@@ -259,7 +267,8 @@ class LinkHealth:
     def _set_slow_nodes(self, slow_nodes: frozenset[NodeId]) -> None:
         # Stop extending the node's lease now, because its own release may take long to arrive.
         self._peers.delivery_leases.revoke(slow_nodes - self.slow_nodes, lambda: None)
-        was_slow, self.slow_nodes = self.is_slow, slow_nodes
+        was_slow = self.is_slow
+        self.slow_nodes = slow_nodes
         self._peers.verdicts.set_slow_nodes(slow_nodes)
         if self.is_slow and not was_slow:
             # Reports come and go with their links, but one delay needs only one hand-over.
@@ -280,7 +289,8 @@ class LinkHealth:
             self._peers.send(node, CHANNEL, tuple(self._reports[self._node]))
 
     def _on_link_up(self, node: NodeId) -> None:
-        self._reports[node], self._traffic[node] = _Report(), _Traffic()
+        self._reports[node] = _Report()
+        self._traffic[node] = _Traffic()
         if self._reports[self._node] != _Report():
             self._send_report(node)
         self._update()

@@ -426,7 +426,8 @@ class Peers:
     ) -> None:
         """Start a link on an authenticated connection, in place of the node's old one."""
         assert self._nursery is not None, "`run` must be running"
-        node, peer = peer_hello.identity.node, peer_hello.identity
+        node = peer_hello.identity.node
+        peer = peer_hello.identity
         shared_format = min(peer.newest_format, self._identity.newest_format)
         link = Link(
             wire,
@@ -502,7 +503,8 @@ class Peers:
         if self._links.get(node) is not link:
             return
         del self._links[node]
-        was_up, self.up_nodes = node in self.up_nodes, self.up_nodes - {node}
+        was_up = node in self.up_nodes
+        self.up_nodes = self.up_nodes - {node}
         self._relays.on_link_down(node)
         self._dialler.on_link_down()
         self._observe_links()

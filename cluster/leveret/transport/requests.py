@@ -144,7 +144,8 @@ class Requests(Generic[Q, R]):
             stack.enter_context(group.watch_leader(changed.unpark_all))
             stack.enter_context(self._watch_links(changed.unpark_all))
             while not replies:
-                leader, now_s = NodeId(group.leader or 0), trio.current_time()
+                leader = NodeId(group.leader or 0)
+                now_s = trio.current_time()
                 is_up = leader in self._peers.up_nodes
                 if (is_up or leader == self._node) and repeat_at_s.get(leader, now_s) <= now_s:
                     repeat_at_s[leader] = math.inf
@@ -165,7 +166,8 @@ class Requests(Generic[Q, R]):
             del self._link_watchers[on_up]
 
     def _on_message(self, node: NodeId, payload: object) -> None:
-        (request_tag, request_type), (reply_tag, reply_type) = self._type.request, self._type.reply
+        (request_tag, request_type) = self._type.request
+        (reply_tag, reply_type) = self._type.reply
         try:
             match payload:
                 case (tag, self._id_type() as request_id, *fields) if tag == request_tag:

@@ -133,7 +133,8 @@ def certified_in_trial(server: ssl.SSLContext, client: ssl.SSLContext) -> tuple[
     Raises:
         ssl.SSLError: the client refuses the server's certificate.
     """
-    to_client, to_server = ssl.MemoryBIO(), ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    to_server = ssl.MemoryBIO()
     caller = client.wrap_bio(to_client, to_server)
     callee = server.wrap_bio(to_server, to_client, server_side=True)
     while True:

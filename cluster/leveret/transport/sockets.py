@@ -71,15 +71,18 @@ class PlainSocket:
     has_buffered_input = False
 
     def __init__(self, socket: trio.socket.SocketType) -> None:
-        self.socket, self.descriptor = socket, -1
+        self.socket = socket
+        self.descriptor = -1
         # These are called for every message, so avoid a wrapper method.
-        self.send_now, self.receive = partial(send_now, socket), partial(receive, socket)
+        self.send_now = partial(send_now, socket)
+        self.receive = partial(receive, socket)
         try:
             self.descriptor = socket.fileno()
             self.receive_now = partial(os.read, self.descriptor)
         except NotImplementedError:
             if hasattr(socket, "descriptor") and hasattr(socket, "receive_now"):
-                self.descriptor, self.receive_now = socket.descriptor, socket.receive_now
+                self.descriptor = socket.descriptor
+                self.receive_now = socket.receive_now
 
     async def send_all(self, *parts: Buffer) -> None:
         """Send all of `parts`; a checkpoint only if it waits."""

@@ -33,8 +33,11 @@ class TlsSocket:
     """
 
     def __init__(self, tcp: PlainSocket, context: ssl.SSLContext, *, server_side: bool) -> None:
-        self._tcp, self._socket, self.descriptor = tcp, tcp.socket, tcp.descriptor
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._tcp = tcp
+        self._socket = tcp.socket
+        self.descriptor = tcp.descriptor
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
         self._unread = b""
         """Plain text that exceeded the size of the last `receive`."""
@@ -50,13 +53,15 @@ class TlsSocket:
 
         The next data to be sent must begin with the rest.
         """
-        view, sent = memoryview(parts[0] if len(parts) == 1 else b"".join(parts)), 0
+        view = memoryview(parts[0] if len(parts) == 1 else b"".join(parts))
+        sent = 0
         while sent < len(view):
             if not self._encrypted_bytes:
                 self._encrypted_bytes = self._tls.write(view[sent : sent + ENCRYPTED_AT_ONCE_BYTES])
             if not self._flush_now():
                 break
-            sent, self._encrypted_bytes = sent + self._encrypted_bytes, 0
+            sent = sent + self._encrypted_bytes
+            self._encrypted_bytes = 0
         return sent
 
     async def send_all(self, *parts: Buffer) -> None:
@@ -126,7 +131,8 @@ class TlsSocket:
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLError as error:
-            self._has_input_ended, self._input_error = True, error
+            self._has_input_ended = True
+            self._input_error = error
         self._unread = b"".join(parts)
         if self._outgoing.pending:
             # TLS itself has replied. If something is unsent, its sender also sends the reply.
@@ -138,5 +144,6 @@ class TlsSocket:
     def _take(self, size_max: int) -> bytes:
         if not self._unread and self._input_error is not None:
             raise self._input_error
-        data, self._unread = self._unread[:size_max], self._unread[size_max:]
+        data = self._unread[:size_max]
+        self._unread = self._unread[size_max:]
         return data

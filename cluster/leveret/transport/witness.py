@@ -72,7 +72,9 @@ class Witness:
         position: Callable[[], int],
         sightings: dict[int, Sighting],
     ) -> None:
-        self._incarnation, self._starts, self._position = incarnation, starts, position
+        self._incarnation = incarnation
+        self._starts = starts
+        self._position = position
         self.boot = starts[-1].boot
         self.sightings = sightings
         self.changed = trio.Event()
@@ -92,7 +94,8 @@ class Witness:
 
     def is_outdated(self, testimony: Testimony) -> bool:
         """Return whether the testimony shows a state that this folder has never had."""
-        boot, seen = testimony.session_boot, testimony.sighting
+        boot = testimony.session_boot
+        seen = testimony.sighting
         # A peer can't know this boot before the first link. Only peers name an incarnation.
         is_own = boot == self.boot and (self.has_linked or not testimony.incarnation)
         return (

@@ -82,7 +82,8 @@ class Connection(ProtocolStateMachine):
 
         Return the number of bytes used. With 0, the buffer is unchanged.
         """
-        first, stop = self._buffer[0], self._needed_bytes - self._buffered_bytes - 1
+        first = self._buffer[0]
+        stop = self._needed_bytes - self._buffered_bytes - 1
         if len(first) < _FRAME_HEAD_BYTES or not 0 <= stop < len(data):
             return 0
         if data[stop] != spec.FRAME_END:
@@ -95,7 +96,8 @@ class Connection(ProtocolStateMachine):
         ):
             return 0
         parts = [memoryview(first)[_FRAME_HEAD_BYTES:], *self._buffer[1:], memoryview(data)[:stop]]
-        self._buffer, self._buffered_bytes = [], 0
+        self._buffer = []
+        self._buffered_bytes = 0
         try:
             if (event := self._handle_body(channel, parts)) is not None:
                 events.append(event)

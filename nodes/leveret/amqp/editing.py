@@ -47,7 +47,9 @@ def split_off_header(header: bytes, name: str) -> tuple[bytes | None, bytes]:
     Raises:
         AmqpError: 502, the table of headers is malformed.
     """
-    wanted, value, kept = name.encode(), None, []
+    wanted = name.encode()
+    value = None
+    kept = []
     if wanted not in header or not flags(header) & HEADERS:
         return None, header
     try:
@@ -62,7 +64,8 @@ def split_off_header(header: bytes, name: str) -> tuple[bytes | None, bytes]:
                 after = skip_value(header, value_at, end)
             if header[at + 1 : value_at] == wanted:
                 kept.append(header[kept_at:at])
-                value, kept_at = value or header[value_at:after], after
+                value = value or header[value_at:after]
+                kept_at = after
             at = after
     except (IndexError, struct.error):
         raise malformed_header() from None
@@ -101,7 +104,8 @@ class HeaderEditor:
         Raises:
             AmqpError: 502, the header is malformed. The values themselves aren't checked.
         """
-        present, at = flags(header), HEADER_BYTES_MIN
+        present = flags(header)
+        at = HEADER_BYTES_MIN
         self._prefix = header[: HEADER_BYTES_MIN - 2]
         self._encoded_properties: dict[str, bytes] = {}
         """The encoded value of each property that is present, except the headers."""

@@ -201,7 +201,9 @@ def frame_delivery(
     consumer: the start of the method's payload, including the consumer tag.
     """
     header_at, body_at = record_offsets(record)
-    route_end, header_size, size = header_at - 4, body_at - header_at, len(record) - body_at
+    route_end = header_at - 4
+    header_size = body_at - header_at
+    size = len(record) - body_at
     if not 0 < size <= min(frame_max - 8, _COPIED_BODY_BYTES_MAX):
         return False
     out += (

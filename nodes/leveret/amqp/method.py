@@ -86,8 +86,10 @@ class Method:
         cls.ID = ids[0] << 16 | ids[1]
         kind, *words = re.findall("[A-Z][a-z]+", cls.__name__)
         cls.NAME = f"{kind}.{'-'.join(words)}".lower()
-        cls.SYNCHRONOUS, cls.HAS_CONTENT = synchronous, has_content
-        cls.FROM_CLIENT, cls.FROM_SERVER = sender != "server", sender != "client"
+        cls.SYNCHRONOUS = synchronous
+        cls.HAS_CONTENT = has_content
+        cls.FROM_CLIENT = sender != "server"
+        cls.FROM_SERVER = sender != "client"
         wire: dict[str, str] = cls.__annotations__
         cls.FIELDS = tuple(wire)
         cls._DEFAULTS = {name: vars(cls)[name] for name in wire if name in vars(cls)}
@@ -135,7 +137,8 @@ class Method:
         Raises:
             AmqpError: 501, the arguments don't match this method; 502, a table is malformed.
         """
-        at, values = offset, {}
+        at = offset
+        values = {}
         try:
             for _, _, read, names in cls._CODECS:
                 value, at = read(payload, at)

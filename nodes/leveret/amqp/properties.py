@@ -157,7 +157,8 @@ def with_table_entry(header: bytes, entry: bytes) -> bytes:
 
     entry: an encoded name and value; the table must not have that name yet.
     """
-    property_flags, at = flags(header), table_offset(header)
+    property_flags = flags(header)
+    at = table_offset(header)
     if not property_flags & HEADERS:
         head = header[: HEADER_BYTES_MIN - 2] + _FLAGS.pack(property_flags | HEADERS)
         return b"".join(
@@ -172,7 +173,8 @@ def with_table_entry(header: bytes, entry: bytes) -> bytes:
 
 def without_last_table_entry(header: bytes, entry_bytes: int, *, keep_table: bool) -> bytes:
     """Undo `with_table_entry`. `keep_table` says whether the header had a table before."""
-    property_flags, at = flags(header), table_offset(header)
+    property_flags = flags(header)
+    at = table_offset(header)
     (size,) = _LENGTH.unpack_from(header, at)
     end = at + 4 + size
     if not keep_table:
@@ -190,7 +192,8 @@ def find_header(header: bytes, name: bytes) -> bytes:
     """
     if name not in header:
         return b""
-    property_flags, at = flags(header), HEADER_BYTES_MIN
+    property_flags = flags(header)
+    at = HEADER_BYTES_MIN
     if not property_flags & HEADERS:
         return b""
     try:
@@ -411,7 +414,8 @@ def _read_properties(header: bytes) -> tuple[Any, ...]:
     """
     if not is_well_formed(header):
         raise malformed_header()
-    property_flags, at = flags(header), HEADER_BYTES_MIN
+    property_flags = flags(header)
+    at = HEADER_BYTES_MIN
     values: list[object] = []
     for name, kind in PROPERTIES:
         if not property_flags & _FLAG_BY_PROPERTY[name]:

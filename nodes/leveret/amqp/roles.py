@@ -90,9 +90,13 @@ def _check_limit(name: str, minimum: int, offered: int, requested: int) -> None:
     A limit of 0 means unlimited.
     """
     if requested and requested < minimum:
-        relation, bound, value = "lower", "minimum", minimum
+        relation = "lower"
+        bound = "minimum"
+        value = minimum
     elif offered and (not requested or requested > offered):
-        relation, bound, value = "higher", "maximum", offered
+        relation = "higher"
+        bound = "maximum"
+        value = offered
     else:
         return
     detail = " (no limit)" if name == "channel_max" and not requested else ""

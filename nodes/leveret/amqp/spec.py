@@ -549,7 +549,8 @@ def decode_method(payload: bytes) -> Method:
     method_id = int.from_bytes(payload[:4], "big")
     cls = METHODS.get(method_id)
     if cls is None:
-        class_id, method_id = method_id >> 16, method_id & 0xFFFF
+        class_id = method_id >> 16
+        method_id = method_id & 0xFFFF
         raise not_implemented(
             f"unknown method {method_id} of class {class_id}", class_id, method_id
         )

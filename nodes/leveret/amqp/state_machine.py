@@ -283,10 +283,8 @@ class ProtocolStateMachine:
         missing_bytes = assembler.missing_bytes
         for part in parts:
             assembler.add_fragment(part)
-        size_bytes, is_complete = (
-            missing_bytes - assembler.missing_bytes,
-            not assembler.missing_bytes,
-        )
+        size_bytes = missing_bytes - assembler.missing_bytes
+        is_complete = not assembler.missing_bytes
         return self._on_content_added(channel_number, channel, size_bytes, is_complete=is_complete)
 
     def _on_content_added(

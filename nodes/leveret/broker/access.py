@@ -266,7 +266,9 @@ class AccessControl:
         user.adopt(renewal)
 
     async def _log_in_through(self, link: ChainLink, attempt: LoginAttempt) -> Account:
-        name, is_loopback, expires_at_ms = attempt.name, attempt.is_loopback, None
+        name = attempt.name
+        is_loopback = attempt.is_loopback
+        expires_at_ms = None
         if link.authenticator is None:
             if attempt.password is None:
                 user = self.authenticate_without_password(name, is_loopback=is_loopback)
@@ -276,7 +278,8 @@ class AccessControl:
                 )
             if link.authorizer is None:
                 return user
-            tags, rules = user.tags, None
+            tags = user.tags
+            rules = None
         else:
             name, tags, rules, expires_at_ms = await link.authenticator.log_in(attempt)
             if not is_loopback and self._is_loopback_name(name):
@@ -285,11 +288,13 @@ class AccessControl:
         attempt = replace(attempt, name=name, password=None)
         if link.authorizer is None:
             user = self.authenticate_without_password(name, is_loopback=is_loopback)
-            tags, rules = tags + user.tags, None
+            tags = tags + user.tags
+            rules = None
         elif link.authorizer is not link.authenticator:
             grant = await link.authorizer.log_in(replace(attempt, password=password))
             gives_tags = not (self._has_strict_pairs and link.authorizer.name == "http")
-            tags, rules = tags + grant.tags if gives_tags else tags, grant.rules
+            tags = tags + grant.tags if gives_tags else tags
+            rules = grant.rules
         return OutsideUser(
             name, tags, rules, expires_at_ms=expires_at_ms, link=link, attempt=attempt
         )
@@ -413,7 +418,8 @@ class AccessControl:
         elif kind == "queue" and name == RETAINED_STREAM:
             name = "mqtt-retained-#"  # Many users have `^amq\.` for their server-named queues.
         elif kind == "queue" and name.startswith(DELAY_QUEUE_PREFIX):
-            kind, name = "exchange", name.removeprefix(DELAY_QUEUE_PREFIX)
+            kind = "exchange"
+            name = name.removeprefix(DELAY_QUEUE_PREFIX)
             if right == "read":  # Every subscriber has it, but mustn't purge the others' messages.
                 self.check_resource(user, vhost, kind, name, "write")
         if not isinstance(user, str):

@@ -223,7 +223,8 @@ def check_equivalent_arguments(
     for key in filter({*requested, *current}.__contains__, keys):
         if is_equivalent_argument(key, requested, current):
             continue
-        received, present = _describe_argument(requested, key), _describe_argument(current, key)
+        received = _describe_argument(requested, key)
+        present = _describe_argument(current, key)
         if key in DEFAULT_ARGUMENTS or (key in requested and key in current):
             received, present = (
                 f"'{_format_value(table.get(key, DEFAULT_ARGUMENTS.get(key)))}'"

@@ -193,7 +193,8 @@ def _is_over_limit(features: QueueFeatures, state: QueueState) -> bool:
     if features.stream is not None:
         bytes_max = features.stream.max_bytes
         return bytes_max is not None and state.size_bytes > bytes_max
-    count_max, bytes_max = features.max_length, features.max_length_bytes
+    count_max = features.max_length
+    bytes_max = features.max_length_bytes
     return features.drops_head and (
         (count_max is not None and state.live_count > count_max)
         # Body sizes may be unknown. The stored size is an upper bound for them.

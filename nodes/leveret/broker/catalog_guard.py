@@ -160,7 +160,8 @@ class CatalogGuard(LapseBarrier):
     def _on_confirmed(self) -> None:
         if self._version != self.routers.version and self.reroute() is not None:
             return
-        asking, reads = self._asking, self.reads
+        asking = self._asking
+        reads = self.reads
         if self._held:
             self._release_held(reads.current_round)
         while asking and asking[0].round <= reads.confirmed_round:
@@ -182,7 +183,8 @@ class CatalogGuard(LapseBarrier):
 
     def _is_affected(self, waiter: UnprovenRoute | _Callback) -> bool:
         if isinstance(waiter, UnprovenRoute):
-            batch, changes = waiter.batch, self._pending_changes(waiter.source.vhost)
+            batch = waiter.batch
+            changes = self._pending_changes(waiter.source.vhost)
             return changes.affect_route(batch.exchange, (batch.routing_key, *batch.cc_keys))
         if (queue := self._model.queue_by_uid(waiter.uid)) is None:
             return False
@@ -192,7 +194,8 @@ class CatalogGuard(LapseBarrier):
         return self._pending_changes(queue.vhost).affect_rules(queue.name, exchange)
 
     def _pending_changes(self, vhost: str) -> PendingChanges:
-        pending, cache = self.reads.pending, self._pending_by_vhost
+        pending = self.reads.pending
+        cache = self._pending_by_vhost
         if (key := (self.routers.version, pending)) != self._pending_key:
             cache.clear()
         self._pending_key = key
@@ -219,7 +222,8 @@ class CatalogGuard(LapseBarrier):
         Another change ends the attempt. But the routes of a current round are finished whatever
         changes, so a stream of changes can't hold them up.
         """
-        version, current_round = self.routers.version, self.reads.current_round
+        version = self.routers.version
+        current_round = self.reads.current_round
         held = (waiter for _, waiter in chain.from_iterable(self._held.values()))
         waiters = [*sorted(held, key=attrgetter("round")), *self._asking]
         routes = [one for one in waiters if isinstance(one, UnprovenRoute)]

@@ -83,7 +83,8 @@ class ConnectionCounts:
         if known is None:
             raise VirtualHostRefused(f"vhost {vhost} not found")
         vhost = "" if is_internal else vhost
-        of_vhost, of_user = CountKey("vhost connections", vhost), CountKey("user connections", user)
+        of_vhost = CountKey("vhost connections", vhost)
+        of_user = CountKey("user connections", user)
         if self._is_limit_reached(of_vhost):
             raise VirtualHostRefused(
                 f"access to vhost '{vhost}' refused for user '{user}': "

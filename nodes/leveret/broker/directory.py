@@ -115,7 +115,8 @@ class ActorDirectory:
             queue = self._services.catalog.model.queue_by_uid(uid)
             if queue is None:
                 return None
-            log, context = self._services.logs.log_for(queue), self._services.queue_context
+            log = self._services.logs.log_for(queue)
+            context = self._services.queue_context
             actor_state = self.actor_states.setdefault(uid, QueueActorState())
             actor_state.features = self._services.queue_features(queue)
 

@@ -115,7 +115,8 @@ class RoutingState:
         """
         version = self.guard.routers.version
         if version != self._router_version:
-            self._router, self._router_version = self.get_router(), version
+            self._router = self.get_router()
+            self._router_version = version
         if self._router is None or batch.cc_keys or batch.firehose_origin is not None:
             return False
         queues = self._router.cached_queues(batch.routing_key)
@@ -336,7 +337,8 @@ class ExchangeActor(Actor[PublishBatch]):
                     self._work_done = STEP_WORK_MAX
                     return False
                 state.targets = state.admit(part, queues, self._version)
-            count, cost = len(state.targets), 1
+            count = len(state.targets)
+            cost = 1
             if part.queue_count * WORK_PER_QUEUE > STEP_MESSAGES_MAX:
                 cost = WORK_PER_QUEUE + len(part.records)
                 count = min(count, max(STEP_WORK_MAX - self._work_done, 0) // cost + 1)
@@ -358,7 +360,8 @@ class ExchangeActor(Actor[PublishBatch]):
         if self._paused_routing is None:
             self._version = self._state.guard.routers.version
             record = batch.records[0]
-            headers, properties = partial(headers_of, record), partial(properties_of, record)
+            headers = partial(headers_of, record)
+            properties = partial(properties_of, record)
             try:
                 destinations = router.route(
                     batch.routing_key,
@@ -374,7 +377,8 @@ class ExchangeActor(Actor[PublishBatch]):
         elif (found := next(self._paused_routing)) is None:
             return None
         else:
-            destinations, self._paused_routing = found, None
+            destinations = found
+            self._paused_routing = None
             self._work_done = STEP_WORK_MAX  # The next batch may have to wait for the guard.
         if batch.excluded_queues:
             routed = len(destinations)

@@ -142,7 +142,8 @@ class OutsideUser:
 
     def adopt(self, renewal: OutsideUser) -> None:
         """Take over the permissions and the expiry time of a newer login of the same user."""
-        self.tags, self.rules = renewal.tags, renewal.rules
+        self.tags = renewal.tags
+        self.rules = renewal.rules
         self.expires_at_ms = renewal.expires_at_ms
         self._held_answers.clear()
         self.renewed.set()
@@ -183,7 +184,9 @@ class OutsideUser:
         answers: dict[Question, _HeldAnswer] = {}
         while True:
             unanswered: dict[Question, None] = {}
-            held, self._held_answers, self._unanswered = self._held_answers, answers, unanswered
+            held = self._held_answers
+            self._held_answers = answers
+            self._unanswered = unanswered
             try:
                 result = check()
                 if not unanswered:
@@ -192,7 +195,8 @@ class OutsideUser:
                 if not unanswered:
                     raise
             finally:
-                self._held_answers, self._unanswered = held, None
+                self._held_answers = held
+                self._unanswered = None
             assert self.rules is not None, "only a back end leaves questions unanswered"
             await require_task()
             for question in unanswered:

@@ -100,7 +100,8 @@ def verify_password(password_hash: PasswordHash, password: bytes) -> bool:
     """Return whether `password` matches a stored hash. Scrypt is slow, but releases the GIL."""
     match password_hash.algorithm:
         case "scrypt" if len(password_hash.salt) == SALT_BYTES + _QUICK_DIGEST_BYTES:
-            salt, expected = password_hash.salt[:SALT_BYTES], password_hash.salt[SALT_BYTES:]
+            salt = password_hash.salt[:SALT_BYTES]
+            expected = password_hash.salt[SALT_BYTES:]
             digest = _scrypt(password, salt, _QUICK_COST, _QUICK_DIGEST_BYTES)
         case "scrypt":
             expected = password_hash.hash

@@ -34,7 +34,9 @@ class PendingChanges:
     def __init__(
         self, vhost: str, changes: Iterable[Change], model: CatalogModel, routers: RouterRegistry
     ) -> None:
-        self._vhost, self._model, self._routers = vhost, model, routers
+        self._vhost = vhost
+        self._model = model
+        self._routers = routers
         self._affects_all = False
         self._deletion_count = 0
         self._queues: set[str] = set()

@@ -113,10 +113,8 @@ class NodeQueueContext:
     def refresh_features(self, uid: int) -> None:
         """Work out a running queue's features again, and wake its actor if they have changed."""
         self.outdated_features.discard(uid)
-        queue, actor_state = (
-            self._catalog.model.queue_by_uid(uid),
-            self._directory.actor_states.get(uid),
-        )
+        queue = self._catalog.model.queue_by_uid(uid)
+        actor_state = self._directory.actor_states.get(uid)
         if (
             queue
             and actor_state
@@ -144,9 +142,11 @@ class NodeQueueContext:
 
     def leads_back(self, target: QueueFeatures, letter: DeadLetter) -> bool:
         """Return whether queues with limits would pass `letter` from `target` to its source."""
-        path, seen = [(target, letter.routing_key)], set[int]()
+        path = [(target, letter.routing_key)]
+        seen = set[int]()
         for features, old_key in path:
-            exchange, key = features.dead_letter_exchange, features.dead_letter_routing_key
+            exchange = features.dead_letter_exchange
+            key = features.dead_letter_routing_key
             router = (
                 None
                 if exchange is None
@@ -174,11 +174,9 @@ class NodeQueueContext:
         Return None if either queue doesn't exist.
         """
         model = self._catalog.model
-        queue, ref, origin = (
-            model.queue_by_uid(uid),
-            self._directory.queue(uid),
-            model.queue_by_uid(source),
-        )
+        queue = model.queue_by_uid(uid)
+        ref = self._directory.queue(uid)
+        origin = model.queue_by_uid(source)
         if queue is None or ref is None or origin is None:
             return None
         is_in_same_log = queue.shard != 0 and queue.shard == origin.shard
@@ -186,7 +184,8 @@ class NodeQueueContext:
 
     def is_delay_queue_needed(self, uid: int) -> bool:
         """Return whether a delay queue has messages, or its exchange exists."""
-        queue, state = self._catalog.model.queue_by_uid(uid), self._services.queue_state(uid)
+        queue = self._catalog.model.queue_by_uid(uid)
+        state = self._services.queue_state(uid)
         return bool(state and state.live_count) or (
             queue is not None and is_needed_by_exchange(self._catalog.model, queue)
         )

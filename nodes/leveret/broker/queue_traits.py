@@ -81,7 +81,8 @@ _PREFIXES: Final = (*_BUILT_IN_PREFIXES, FAILED_QUEUE_PREFIX, QUEUE_PREFIX, _SUB
 
 def traits_of(queue: Queue) -> QueueTraits:
     """Return a queue's traits. They never change, and all nodes agree on them."""
-    name, traits = queue.name, ORDINARY
+    name = queue.name
+    traits = ORDINARY
     if not name.startswith(_PREFIXES):
         return _FILTERED if name in (RESULT_STREAM, REVOCATION_STREAM) else traits
     if name.startswith(_SUBSCRIPTION_PREFIX):

@@ -83,7 +83,8 @@ class UnprovenRoute(msgspec.Struct):
 def _send_to_missed_queues(
     route: UnprovenRoute, routers: RouterRegistry, router: Router
 ) -> Steps[None]:
-    batch, uids = route.batch, {queue.uid for queue in route.queues}
+    batch = route.batch
+    uids = {queue.uid for queue in route.queues}
     route.queues = reached = list(route.queues)
     for queues in routers.iter_routing(
         router,
@@ -118,7 +119,9 @@ class _Part(PublishBatch):
         parts = whole.split(cls)
         for position, part in enumerate(parts):
             assert isinstance(part, cls)
-            part.whole, part.position, part.queue_count = whole, position, whole.queue_count
+            part.whole = whole
+            part.position = position
+            part.queue_count = whole.queue_count
         whole.pending_queue_count += len(parts)
         whole.hurry_verification = None
         return parts

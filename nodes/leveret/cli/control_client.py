@@ -59,14 +59,16 @@ class ControlClient:
         view = memoryview(encode_request(operation_name, arguments) + b"\n")
         while view:
             view = view[await self._socket.send(view) :]
-        buffer, searched = bytearray(self._buffer), 0
+        buffer = bytearray(self._buffer)
+        searched = 0
         while (end := buffer.find(b"\n", searched)) < 0:
             searched = len(buffer)
             chunk = await self._socket.recv(CHUNK_BYTES)
             if not chunk or len(buffer) > REPLY_BYTES_MAX:
                 raise ConnectionResetError("the node closed the connection")
             buffer += chunk
-        line, self._buffer = bytes(buffer[:end]), bytes(buffer[end + 1 :])
+        line = bytes(buffer[:end])
+        self._buffer = bytes(buffer[end + 1 :])
         return decode_reply(line, reply_type)
 
 

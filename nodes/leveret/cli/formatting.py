@@ -11,9 +11,11 @@ _SPARKLINE_LEVELS = " ▁▂▃▄▅▆▇█"
 
 def format_bytes(size: int) -> str:
     """Return a size with a decimal unit: `64.0 MB`."""
-    value, unit = float(size), 0
+    value = float(size)
+    unit = 0
     while value >= 1000 and unit < len(_UNITS) - 1:
-        value, unit = value / 1000, unit + 1
+        value = value / 1000
+        unit = unit + 1
     return f"{value:.1f} {_UNITS[unit]}" if unit else f"{size} B"
 
 
@@ -30,11 +32,9 @@ def format_rate(per_second: float) -> str:
 def format_duration(seconds: float) -> str:
     """Return a duration in its two largest units: `3 d 4 h`, `5 min 12 s`, `12 s`."""
     whole_seconds = int(seconds)
-    days, hours, minutes = (
-        whole_seconds // 86_400,
-        whole_seconds // 3_600 % 24,
-        whole_seconds // 60 % 60,
-    )
+    days = whole_seconds // 86_400
+    hours = whole_seconds // 3_600 % 24
+    minutes = whole_seconds // 60 % 60
     if days:
         return f"{days} d {hours} h"
     if hours:

@@ -182,7 +182,8 @@ def _multi_process_banner(
     has_guest: bool,  # noqa: FBT001 - called positionally as a callback
 ) -> str:
     """Return the start-up banner for a node with several processes."""
-    amqp, management = config.amqp, config.management
+    amqp = config.amqp
+    management = config.management
     membership = read_membership_at(config.node.data_dir)
 
     def management_urls(scheme: str, addresses: Sequence[Address]) -> list[str]:

@@ -145,7 +145,8 @@ class ProcessSupervisor:
                 if code is not None:
                     await self._on_exit(child, code, is_ready=is_ready)
                 elif child.state is ProcessState.STARTING and await self._is_serving(child):
-                    child.state, child.up_since = ProcessState.UP, trio.current_time()
+                    child.state = ProcessState.UP
+                    child.up_since = trio.current_time()
                     child.serving.set()
                     log.info(
                         "one of the node's processes now accepts clients",
@@ -180,7 +181,8 @@ class ProcessSupervisor:
         if child.serving.is_set():
             child.serving = trio.Event()
         if child.is_restart_requested:
-            child.is_restart_requested, child.restart_delay_s = False, 0.0
+            child.is_restart_requested = False
+            child.restart_delay_s = 0.0
             return
         if code == 0 and await self._was_removed(child):
             self.children.remove(child)

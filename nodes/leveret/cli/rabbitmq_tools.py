@@ -87,7 +87,8 @@ def main(tool: str, arguments: list[str]) -> int:
 
 
 def _run_check(words: list[str], options: dict[str, str]) -> list[str]:
-    name, argument = words[0], "".join(words[1:2]).lower()
+    name = words[0]
+    argument = "".join(words[1:2]).lower()
     timeout = options.get("-t") or options.get("--timeout") or ""
     timeout_s = float(timeout) if timeout.isdecimal() else STARTUP_TIMEOUT_S
     return _describe(
@@ -184,7 +185,8 @@ def _run_ctl(words: list[str], options: dict[str, str]) -> NoReturn:
     """Become `leveret ctl`. Lists get rabbitmqctl's layout, because scripts parse them."""
     if words[:1] == ["stop"]:
         words = ["shutdown"]
-    formatter, flags = options.get("--formatter", "table"), []
+    formatter = options.get("--formatter", "table")
+    flags = []
     if formatter == "json":
         flags = ["--json"]
     elif formatter == "table" and "".join(words[:1]).startswith("list_") and "--json" not in words:
@@ -227,7 +229,9 @@ def _describe(name: str, status: dict[str, Any], options: dict[str, str]) -> lis
 
 def _split_arguments(arguments: list[str]) -> tuple[list[str], dict[str, str]]:
     """Separate the command's words from the options that all of RabbitMQ's tools share."""
-    words, options, rest = [], {}, iter(arguments)
+    words = []
+    options = {}
+    rest = iter(arguments)
     for word in rest:
         name, equals, value = word.partition("=")
         if word == "--":
@@ -322,7 +326,8 @@ def _listeners(status: dict[str, Any]) -> list[tuple[str, str, str]]:
 
 
 def _has_local_alarm(status: dict[str, Any]) -> bool:
-    used, limit = status["memory_bytes"], status["memory_limit_bytes"]
+    used = status["memory_bytes"]
+    limit = status["memory_limit_bytes"]
     is_memory_low = used is not None and limit is not None and used >= limit
     return bool(is_memory_low or status["disk_free_bytes"] < status["disk_free_limit_bytes"])
 

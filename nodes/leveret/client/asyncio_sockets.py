@@ -119,7 +119,8 @@ class TlsStream:
 
     def __init__(self, stream: TcpStream, context: ssl.SSLContext, server_name: str | None) -> None:
         self._stream = stream
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=server_name)
 
     async def do_handshake(self) -> None:
@@ -182,7 +183,8 @@ async def dial(
 
 async def _connect_socket(address: Address) -> socket.socket:
     """Try the host's IP addresses with overlap, and return the first socket that connects."""
-    loop, asyncio_loop = current_loop(), asyncio.get_running_loop()
+    loop = current_loop()
+    asyncio_loop = asyncio.get_running_loop()
     try:
         targets = socket.getaddrinfo(*address, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
     except socket.gaierror:  # only a name needs the resolver's thread

@@ -43,7 +43,8 @@ class BaseConnection:
         """How long the handshake waits for the broker's next reply."""
 
     def _set_target(self, target: ConnectionTarget) -> None:
-        self._target, self._login = target, target.login
+        self._target = target
+        self._login = target.login
         self._password_file = PasswordFile(target.password_file) if target.password_file else None
         if self._password_file is not None:
             self._login = replace(self._login, password=self._password_file.password)
@@ -72,7 +73,8 @@ class BaseConnection:
     def _follow_password_file(self) -> None:
         """If the file has a new password, use it now and for later logins."""
         # A handshake has sent the old password already, so the change must wait for its end.
-        file, core = self._password_file, self._core
+        file = self._password_file
+        core = self._core
         if file is not None and core.state in {State.DOWN, State.READY} and file.has_changed():
             self._login = replace(self._login, password=file.password)
             core.update_secret(file.password, "the password file has changed")

@@ -332,7 +332,8 @@ class BaseConsumer(Generic[C, H]):
 
     def _count_failure(self, channel: AnyChannel, message: BaseMessage) -> int:
         """Return a message's failures, with those from before the broker took it back."""
-        key, resumes = _fingerprint(message), channel._core.consumers.resume_count
+        key = _fingerprint(message)
+        resumes = channel._core.consumers.resume_count
         with self._lock:
             earlier, resumes_then = self._counts.pop(key, (0, resumes))
             is_same = message.redelivered and resumes_then < resumes  # or else it only looks alike
@@ -398,7 +399,8 @@ class BaseConsumer(Generic[C, H]):
     async def _fail_stream_retries(self, channel: AnyChannel) -> None:
         """End the retries that a stop cuts off. The next reader may start behind their messages."""
         with self._lock:
-            retries, self._stream_retries = self._stream_retries, {}
+            retries = self._stream_retries
+            self._stream_retries = {}
         for message, failures, error in list(retries.values()):
             try:
                 if not message.is_settled:
@@ -410,10 +412,12 @@ class BaseConsumer(Generic[C, H]):
     async def _fail_for_good(
         self, channel: AnyChannel, message: BaseMessage, failures: int, error: Exception
     ) -> None:
-        summary, keep_in = outcomes.error_summary(error), []
+        summary = outcomes.error_summary(error)
+        keep_in = []
         headers: Table = {ERROR_HEADER: summary, ORIGIN_QUEUE_HEADER: self._queue}
         if self._dead_letter_queue:
-            keep_in, headers[ATTEMPTS_HEADER] = [self._dead_letter_queue], failures
+            keep_in = [self._dead_letter_queue]
+            headers[ATTEMPTS_HEADER] = failures
         elif self._keeps_failed:
             keep_in = outcomes.failed_queues(self._connection, self._queue)
             headers[ATTEMPTS_HEADER] = 0  # If it is run again, it gets all its attempts.

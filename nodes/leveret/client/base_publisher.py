@@ -198,7 +198,8 @@ class MessageFormat:
         self, value: object, properties: Properties | None, headers: Mapping[str, Value] | None
     ) -> tuple[bytes, Properties | None]:
         """Return a message's body and properties. None stands for the default properties."""
-        body, properties = self._serializer.encode(value), properties or self.properties(headers)
+        body = self._serializer.encode(value)
+        properties = properties or self.properties(headers)
         if self._has_type_tags and not is_builtin(value):
             properties = with_type_tags(properties or self.default_properties, value, body)
         return body, properties

@@ -481,7 +481,8 @@ class Channel(ChannelDeclarations):
         """
         if owner:
             self._check_owners()
-            exclusive, arguments = True, {**(arguments or {}), **owner_arguments(owner, grace_s)}
+            exclusive = True
+            arguments = {**(arguments or {}), **owner_arguments(owner, grace_s)}
         return Deliveries(
             self,
             declared_name(queue),

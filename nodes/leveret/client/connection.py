@@ -298,7 +298,8 @@ class Connection(ConnectionIO):
 
     async def _connect_loop(self) -> None:
         """Connect, and in robust mode keep reconnecting, until the connection is closed."""
-        core, policy = self._core, self._reconnect_policy
+        core = self._core
+        policy = self._reconnect_policy
         policy.reset(self._loop.now())
         while True:
             address = policy.next_address(self._loop.now())
@@ -321,15 +322,18 @@ class Connection(ConnectionIO):
 
         Returns whether the connection became ready, and the error that ended it.
         """
-        loop, started_s = self._loop, self._loop.now()
-        timeout_s, dialing = self._start_attempt(started_s), loop.cancel_scope()
+        loop = self._loop
+        started_s = self._loop.now()
+        timeout_s = self._start_attempt(started_s)
+        dialing = loop.cancel_scope()
 
         async def time_out() -> None:
             for tick in range(1, DIAL_TICKS + 1):
                 await loop.sleep_until(started_s + timeout_s * tick / DIAL_TICKS)
             dialing.cancel()
 
-        timer, stream = await loop.start_background(time_out), None
+        timer = await loop.start_background(time_out)
+        stream = None
         try:
             try:
                 with dialing:
@@ -351,7 +355,8 @@ class Connection(ConnectionIO):
         if core.state is State.CLOSED:
             stream.close()
             return False, ConnectionLost("the connection was closed by the program")
-        self._stream, self._unsent = stream, b""
+        self._stream = stream
+        self._unsent = b""
         try:
             self._start_handshake(address)
             error = await self._run_session(stream, self._reply_deadline(self._loop.now()))
@@ -386,7 +391,8 @@ class Connection(ConnectionIO):
         self, stream: Stream, stop: Callable[[ClientError], None], handshake: CancelScope
     ) -> None:
         core = self._core
-        size, deadline = RECEIVE_BYTES_MIN, handshake.deadline
+        size = RECEIVE_BYTES_MIN
+        deadline = handshake.deadline
         try:
             while core.wire.failure is None and core.state is not State.CLOSED:
                 data = await stream.receive(size)
@@ -399,7 +405,8 @@ class Connection(ConnectionIO):
                     size = min(size * 2, RECEIVE_BYTES_MAX)
                 elif len(data) * 4 < size:
                     size = max(size // 2, RECEIVE_BYTES_MIN)
-                before, deadline = deadline, self._session_deadline(deadline, self._loop.now)
+                before = deadline
+                deadline = self._session_deadline(deadline, self._loop.now)
                 if deadline != before:
                     handshake.deadline = deadline
                 while core.is_buffer_full:
@@ -428,7 +435,8 @@ class Connection(ConnectionIO):
                 with self._send_lock:
                     data = core.wire.take_output()
                     if self._unsent:
-                        data, self._unsent = self._unsent + data, b""
+                        data = self._unsent + data
+                        self._unsent = b""
                     if data:
                         # A heartbeat doesn't count as traffic, or else every second heartbeat would
                         # be skipped.
@@ -437,7 +445,8 @@ class Connection(ConnectionIO):
                         await stream.send_all(data)
                 if not data:
                     if self._drained is not None:
-                        drained, self._drained = self._drained, None
+                        drained = self._drained
+                        self._drained = None
                         drained.succeed(None)
                     await self._writer_wakeup.wait()
         except sockets.DISCONNECT_ERRORS as error:

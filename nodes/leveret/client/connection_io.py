@@ -166,7 +166,8 @@ class ConnectionIO(BaseConnection):
             await self._loop.wait_for(core.unblock_waiters[0])
 
     def _send_held_publishes(self) -> None:
-        held, self._held_publishes = self._held_publishes, {}
+        held = self._held_publishes
+        self._held_publishes = {}
         for future, publish in held.items():
             try:
                 future.succeed(publish())

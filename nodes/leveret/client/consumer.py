@@ -89,7 +89,8 @@ class Consumer(BaseConsumer[Connection, Handler]):
                             nursery.cancel_scope.deadline = channel._loop.now() + timeout_s
                             nursery.start_soon(self._fail_stream_retries, channel)
         finally:
-            self._is_stopping, self._consume_scope = False, None
+            self._is_stopping = False
+            self._consume_scope = None
             self._end_run()
             del self._connection._consumers[ended]
             ended.succeed(None)
@@ -111,9 +112,12 @@ class Consumer(BaseConsumer[Connection, Handler]):
 
     async def _consume_and_drain(self, channel: Channel) -> ClientError | None:
         """Return the error instead of raising it, so that no exception group wraps it."""
-        loop, failure = channel._loop, None
-        self._cancelled, self._misuse_error = loop.event(), None
-        self._channel, self._slots = channel, loop.semaphore(self._concurrency)
+        loop = channel._loop
+        failure = None
+        self._cancelled = loop.event()
+        self._misuse_error = None
+        self._channel = channel
+        self._slots = loop.semaphore(self._concurrency)
         self._extra_scopes: list[CancelScope] = []
         async with loop.open_shielded_nursery() as self._nursery:
             try:
@@ -207,7 +211,8 @@ class Consumer(BaseConsumer[Connection, Handler]):
 
     async def _handle_message(self, channel: Channel, message: Message, slots: Semaphore) -> None:
         """Call the handler until the message has an outcome. The caller has acquired a slot."""
-        loop, is_retry = channel._loop, False
+        loop = channel._loop
+        is_retry = False
         while not self._is_stopping:
             try:
                 delay_s = await self._attempt(channel, message, is_retry=is_retry)

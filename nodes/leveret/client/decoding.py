@@ -44,7 +44,8 @@ class Decoder:
             Undecodable: the body is malformed, or doesn't fit the annotation.
             Exception: a serializer or a model's validator has failed.
         """
-        content_type, body = message.properties.content_type or "", message.body
+        content_type = message.properties.content_type or ""
+        body = message.body
         serializer = self._by_content_type.get(content_type) or self._closest(content_type)
         try:
             if serializer is JSON and ";" in content_type:

@@ -102,7 +102,8 @@ class Deliveries:
         """
         consumer = self._consumer
         if consumer is not None and not consumer.is_finished:
-            connection, began_s = self._channel._connection, self._loop.now()
+            connection = self._channel._connection
+            began_s = self._loop.now()
             try:
                 # A closed channel or connection has already ended the consumer.
                 with connection._close_scope(), suppress(ClientError):

@@ -95,7 +95,8 @@ def publish_on_second_connection(
             channel._core.check_open()
         except ClientError:  # for example, at the user's limit of connections
             return await publish_on(connection)(queue, body, properties)
-        second, header = channel._connection, properties.encode(len(body))
+        second = channel._connection
+        header = properties.encode(len(body))
         if second.blocked is not None:
             raise ClientError(f"the broker blocks publishers: {second.blocked}")
         with second._core.wire.lock:
@@ -169,7 +170,8 @@ async def fail(
     publish: Publish,
 ) -> None:
     """Keep or dead-letter a message, and settle it. See `outcomes.fail_into`."""
-    connection, is_stream = channel._connection, message.offset is not None
+    connection = channel._connection
+    is_stream = message.offset is not None
     has_exchange = dead_letter != "never" and await is_dead_lettered(channel, queue, message)
     # In doubt, a dead-letter exchange gets the message, too.
     rejects = bool(has_exchange) or (not is_stream and (has_exchange is None or not keep_in))
@@ -177,7 +179,8 @@ async def fail(
         try:
             await store_copy(connection, keep_in, message.body, properties, publish)
         except Unconfirmed as copy:
-            copy.has_failed, copy.rejects_original = True, rejects
+            copy.has_failed = True
+            copy.rejects_original = rejects
             raise
     with connection._core.wire.lock:
         message._settle(refuse=rejects, requeue=False)
@@ -219,7 +222,8 @@ def restore_route(queue: str, message: BaseMessage) -> None:
     """Give a retry that has moved its first exchange and routing key back."""
     headers = message.headers
     if headers.get(MOVED_HEADER) == queue == message.routing_key and not message.exchange:
-        exchange, key = headers.get(EXCHANGE_HEADER), headers.get(ROUTING_KEY_HEADER)
+        exchange = headers.get(EXCHANGE_HEADER)
+        key = headers.get(ROUTING_KEY_HEADER)
         if isinstance(exchange, str) and isinstance(key, str):
             with suppress(AmqpError, ValueError):
                 message.route = encode_route(exchange, key)
@@ -239,7 +243,9 @@ class HeldRetries:
     """Keeps the failed messages that a consumer holds from holding up the new ones."""
 
     def __init__(self, channel: AnyChannel, queue: str, held_max: int, publish: Publish) -> None:
-        self._channel, self._queue, self._publish = channel, queue, publish
+        self._channel = channel
+        self._queue = queue
+        self._publish = publish
         self._lock: AbstractContextManager[object] = channel._connection._core.wire.lock
         self._held_max = self._room = held_max
         self._may_publish = True
@@ -265,7 +271,8 @@ class HeldRetries:
                 return 0
             room = self._room
             if extra := min(room, self._held_max * _WIDENING_MAX - room, _PREFETCH_MAX):
-                self._room, self._crowding_count = room + extra, 0
+                self._room = room + extra
+                self._crowding_count = 0
             return extra
 
     async def hand_back(self, message: BaseMessage, *, is_old: bool, is_last: bool) -> bool:
@@ -309,7 +316,9 @@ class HeldRetries:
 
     async def _move(self, message: BaseMessage, flags: int) -> bool:
         """Copy a message to the end of its queue, if that loses nothing. Return whether so."""
-        connection, queue, properties = self._channel._connection, self._queue, message.properties
+        connection = self._channel._connection
+        queue = self._queue
+        properties = message.properties
         if not self._may_publish or _is_in_order(message) or properties.expiration is not None:
             return False
         if not flags & COPY_IS_SAFE:

@@ -212,10 +212,8 @@ async def keep_failed(
 
     publisher: a name and a number, by which the broker drops a second copy.
     """
-    keep_in, publish = (
-        failed_queues(connection, queue),
-        fallback.publish_on(connection, publisher, owner),
-    )
+    keep_in = failed_queues(connection, queue)
+    publish = fallback.publish_on(connection, publisher, owner)
     properties = _with_failure(properties, failure)
     await fallback.store_copy(connection, keep_in, body, properties, publish)
 

@@ -213,5 +213,6 @@ class Publisher(BasePublisher[ChannelRequests]):
         if self._waiting_senders:
             self._wake_sender()
         if not self.in_flight and self._flushed is not None:
-            flushed, self._flushed = self._flushed, None
+            flushed = self._flushed
+            self._flushed = None
             flushed.succeed(None)

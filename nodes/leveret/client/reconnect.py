@@ -66,10 +66,8 @@ class Backoff:
 
     def next(self) -> float:
         """Return the next delay, in seconds."""
-        ceiling_s, self._next_delay_s = (
-            self._next_delay_s,
-            min(self._next_delay_s * 2, self._delay_max_s),
-        )
+        ceiling_s = self._next_delay_s
+        self._next_delay_s = min(self._next_delay_s * 2, self._delay_max_s)
         return ceiling_s * (0.5 + self._rng.random() / 2)
 
     def reset(self) -> None:
@@ -137,7 +135,8 @@ class ReconnectPolicy:
     def _start_rounds(self, now_s: float) -> None:
         self._failures = []
         self._lost_at_s = now_s
-        self._is_hurried, self._was_cut_short = True, False
+        self._is_hurried = True
+        self._was_cut_short = False
         self._has_quick_failure = False
         self._urgent_round_count = 0
 
@@ -212,7 +211,8 @@ class ReconnectPolicy:
         self._has_quick_failure |= waited_s < self.greeting_timeout_s - _CLOCK_SLACK_S
         if self._is_round_over:
             del self._failures[: -len(self.addresses)]
-            was_cut_short, self._was_cut_short = self._was_cut_short, False
+            was_cut_short = self._was_cut_short
+            self._was_cut_short = False
             is_over = (
                 not self._has_ever_connected or now_s - self._lost_at_s > self._give_up_after_s
             )

@@ -120,7 +120,8 @@ class Restorer:
         return values[0]
 
     def _restore_items(self, data: Any, tag: Tag, annotation: object) -> Any:
-        origin, parts = _class_of(annotation), get_args(unwrap(annotation))
+        origin = _class_of(annotation)
+        parts = get_args(unwrap(annotation))
         named = annotations_of(origin) if issubclass(origin, dict | tuple) else {}
         restored: Any
         if isinstance(data, dict):
@@ -205,7 +206,8 @@ class Restorer:
                 if name in fields and fields[name].is_default(values.get(name)):
                     values.pop(name, None)  # the default needn't be valid
             data = {key: item for key, item in data.items() if key not in written}
-            extra, data = data, data | {fields[name].read_as: item for name, item in values.items()}
+            extra = data
+            data = data | {fields[name].read_as: item for name, item in values.items()}
         # The class's own conversion comes first, because its validators may expect plain data.
         converted = error = None
         try:
@@ -232,8 +234,10 @@ class Restorer:
     def _restore_fields(
         self, values: dict[str, Any], tag: Tag, annotation: object
     ) -> dict[str, Any]:
-        kind, outer = _class_of(annotation), self._variables
-        annotations, tags = _field_annotations(kind), dict(zip(tag.fields, tag.parts, strict=False))
+        kind = _class_of(annotation)
+        outer = self._variables
+        annotations = _field_annotations(kind)
+        tags = dict(zip(tag.fields, tag.parts, strict=False))
         arguments = [
             outer.get(one, one) if isinstance(one, TypeVar) else one
             for one in get_args(unwrap(annotation))
@@ -256,7 +260,8 @@ class Restorer:
                         raise
                     restored[name] = item  # the model may have its own way to read it
         finally:
-            self._variables, self._depth = outer, self._depth - 1
+            self._variables = outer
+            self._depth = self._depth - 1
             self._has_text_for_bytes = had_text
         return restored
 

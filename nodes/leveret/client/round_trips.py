@@ -42,7 +42,8 @@ def tag_of(value: object) -> Tag | None:
     kind: type = type(value)
     if kind in PLAIN_TYPES or fields_of(kind) is None:
         return container_tag(value, tag_of) or describe(value)
-    tag, data = describe(value), to_plain(value)
+    tag = describe(value)
+    data = to_plain(value)
     assert tag is not None
     try:
         restored = Restorer({class_name(one): one for one in _classes_of(value)}).restore(
@@ -201,7 +202,8 @@ def _is_same_data(sent: Any, received: Any) -> bool:
     if isinstance(sent, bytes | bytearray) or isinstance(received, bytes | bytearray):
         old, new = (one.encode() if isinstance(one, str) else one for one in (sent, received))
         return _is_equal(old, new)  # Base64 is another text
-    old, new = as_json(sent), as_json(received)
+    old = as_json(sent)
+    new = as_json(received)
     if _is_equal(old, new) or str(old).lower() == str(new).lower():
         return True
     with suppress(Exception):  # pydantic, if the program uses it, writes some values differently

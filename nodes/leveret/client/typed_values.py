@@ -131,7 +131,8 @@ def classes_in(annotation: object, _parents: tuple[object, ...] = ()) -> Iterato
     if annotation in _parents:  # a recursive type
         return
     bare = unwrap(annotation)
-    origin, parts = get_origin(bare) or bare, get_args(bare)
+    origin = get_origin(bare) or bare
+    parts = get_args(bare)
     if origin is Literal:
         yield from map(type, parts)
         return
@@ -304,7 +305,8 @@ def _convert_other_class(kind: type, data: object) -> object:
 
 def _convert_parts(annotation: object, data: object) -> object:
     """Convert to a type that msgspec refuses, mostly because it has a union such as `Cat | Dog`."""
-    origin, parts = get_origin(annotation) or annotation, get_args(annotation)
+    origin = get_origin(annotation) or annotation
+    parts = get_args(annotation)
     if origin in (Union, UnionType):
         return _convert_union(parts, data)
     if origin is Literal:
@@ -366,7 +368,8 @@ def _convert_union(members: Iterable[object], data: object) -> object:
 
 
 def _convert_fields(kind: type, data: object) -> object:
-    given, annotations = convert(data, dict), annotations_of(kind)
+    given = convert(data, dict)
+    annotations = annotations_of(kind)
     names = getattr(kind, "__struct_fields__", None) or [
         field.name for field in dataclasses.fields(kind) if field.init
     ]

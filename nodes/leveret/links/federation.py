@@ -82,7 +82,8 @@ class QueueLink(FederationLink):
         self._queue = queue
 
     async def prepare_source(self, end: OpenEnd) -> Source:
-        name, arguments = self.key.upstream_name, _decode(self._queue.arguments)
+        name = self.key.upstream_name
+        arguments = _decode(self._queue.arguments)
         await declare_queue_if_missing(end.connection, name, arguments)
         tag = self._upstream.consumer_tag or own_queue_name(f"federation-link-{self.key.upstream}")
         # The upstream's own consumers come first.
@@ -104,7 +105,8 @@ class QueueLink(FederationLink):
                 editor["x-original-cc"] = editor.get("CC")
                 editor.discard("CC")
             here: dict[str, Value] = {"uri": self.source_uri, "queue": self.key.upstream_name}
-            visits, others = 0, []
+            visits = 0
+            others = []
             for entry in _tables(editor.get(RECEIVED_FROM)):
                 count = entry.get("visit-count")
                 if here.items() <= entry.items() and isinstance(count, int):
@@ -143,7 +145,9 @@ class ExchangeLink(FederationLink):
         self.wake()
 
     async def prepare_source(self, end: OpenEnd) -> Source:
-        connection, key, upstream = end.connection, self.key, self._upstream
+        connection = end.connection
+        key = self.key
+        upstream = self._upstream
         self._upstream_vhost = end.vhost
         self._upstream_cluster = str(connection.server_properties.get("cluster_name", "unknown"))
         name = f"federation: {key.upstream_name} -> {self.cluster_name}"
@@ -182,7 +186,8 @@ class ExchangeLink(FederationLink):
         self, connection: Connection, suffix: str, old_suffix: str, *, is_new: bool
     ) -> None:
         """Bind one exchange completely before deleting the other, so that no message is missed."""
-        self._suffix, name = suffix, f"{self._queue} {suffix}"
+        self._suffix = suffix
+        name = f"{self._queue} {suffix}"
         if is_new:
             try:
                 await self._declare_own_exchange(name, FEDERATION_UPSTREAM)
@@ -232,7 +237,8 @@ class ExchangeLink(FederationLink):
     def _upstream_arguments(self, encoded: bytes) -> dict[str, Value] | None:
         """Return a binding's arguments at the upstream, or None if it has gone far enough."""
         arguments = _decode(encoded)
-        path, hops = _tables(arguments.get(BOUND_FROM)), self._upstream.max_hops
+        path = _tables(arguments.get(BOUND_FROM))
+        hops = self._upstream.max_hops
         if path:
             left = path[0].get("hops")
             hops = min(left - 1, hops) if isinstance(left, int) else 0

@@ -137,7 +137,8 @@ class Forwarder:
     def attach(self, connection: Connection, channel: ChannelCore) -> None:
         """Publish on this channel from now on. The previous channel must be closed."""
         self._can_renumber = connection.capabilities.publisher_renumbering
-        self._channel, self._next_number = channel, None
+        self._channel = channel
+        self._next_number = None
         self._header_bytes_max = lowlevel.connection_core(connection).wire.payload_max
 
     def send(self) -> float:
@@ -173,7 +174,8 @@ class Forwarder:
         self._retry_at_s = now_s + self._retries.next()
 
     def _publish(self, transfer: Transfer) -> None:
-        channel, (exchange, routing_key, header) = self._channel, transfer.output
+        channel = self._channel
+        (exchange, routing_key, header) = transfer.output
         assert channel is not None
         message = transfer.message
         if len(header) > self._header_bytes_max:
@@ -218,7 +220,8 @@ class Forwarder:
 
     def _on_confirm(self, transfer: Transfer, future: Future[None]) -> None:
         self.in_flight_count -= 1
-        was_alone, self._is_suspect_in_flight = self._is_suspect_in_flight, False
+        was_alone = self._is_suspect_in_flight
+        self._is_suspect_in_flight = False
         match future.error:
             case None:
                 self._finish(transfer)

@@ -260,7 +260,8 @@ class Link:
         self.status.reason = reason
         ran_ms = self.services.broker.now_ms() - self.status.since_ms
         has_run = self.status.state == "running" and ran_ms >= SHORT_SESSION_S * 1000
-        can_fail_over, self._can_fail_over = self._can_fail_over, False
+        can_fail_over = self._can_fail_over
+        self._can_fail_over = False
         self._set_state("terminated")
         if has_run and can_fail_over and self._delay_s:
             return
@@ -269,7 +270,8 @@ class Link:
 
     def _set_state(self, state: LinkState) -> None:
         if state != self.status.state:
-            self.status.state, self.status.since_ms = state, self.services.broker.now_ms()
+            self.status.state = state
+            self.status.since_ms = self.services.broker.now_ms()
 
     def connect(self, end: End, *, replaces: bool = False) -> AbstractAsyncContextManager[OpenEnd]:
         """Connect to one of an end's addresses, which are tried in random order.
@@ -343,13 +345,15 @@ class Link:
 
     async def _run_source(self) -> None:
         with _blame("source", SourceFailed):
-            catalog, vhost = self.services.broker.catalog, self.key.vhost
+            catalog = self.services.broker.catalog
+            vhost = self.key.vhost
             if find_vhost_id(catalog.model, vhost) is None:
                 command = add_vhost_id_command(vhost, self.services.random_bytes)
                 await catalog.change(command, CATALOG_TIMEOUT_S)
             self._vhost_id = find_vhost_id(catalog.model, vhost)
             async with self.connect(self.source, replaces=True) as end:
-                connection, self.source_uri = end.connection, end.uri
+                connection = end.connection
+                self.source_uri = end.uri
                 self._is_source_leveret = connection.capabilities.is_leveret
                 source = await self.prepare_source(end)
                 forwarder = Forwarder(
@@ -375,7 +379,8 @@ class Link:
                                 _check(connection, lowlevel.channel_core(channel))
                     finally:
                         self._inbox.clear()
-                        self._consumer, self.status.pending = None, 0
+                        self._consumer = None
+                        self.status.pending = 0
                 await self.finish(forwarder)
 
     async def _run_destination(
@@ -383,7 +388,8 @@ class Link:
     ) -> None:
         with _blame("destination", LinkFailed):
             async with self.connect(self.destination) as end:
-                connection, self.destination_uri = end.connection, end.uri
+                connection = end.connection
+                self.destination_uri = end.uri
                 # A message that the destination refuses closes the channel, but not the link.
                 while not (self.is_stopping or self.is_complete):
                     await self.prepare_destination(connection)
@@ -401,7 +407,8 @@ class Link:
         step: Callable[[], Awaitable[float]],
     ) -> None:
         """Forward messages until the link stops, or the destination closes the channel."""
-        status, forwarded = self.status, self.status.forwarded
+        status = self.status
+        forwarded = self.status.forwarded
         try:
             while not (self.is_complete or (self.is_stopping and not forwarder.in_flight_count)):
                 self._woken = trio.Event()

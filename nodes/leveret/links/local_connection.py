@@ -64,7 +64,8 @@ class _Pipe:
                 self._unread = memoryview(await self._receiver.receive())
             except trio.EndOfChannel:
                 return b""
-        data, self._unread = self._unread[:size_max], self._unread[size_max:]
+        data = self._unread[:size_max]
+        self._unread = self._unread[size_max:]
         return bytes(data)
 
     def disconnect(self) -> None:
@@ -132,7 +133,8 @@ class _UserPermissions(ClientPermissions):
 
     def authorize_publish(self, exchange: str, routing_key: str) -> Ref[PublishBatch] | None:
         if self.target_queue is not None:
-            exchange, routing_key = "", self.target_queue
+            exchange = ""
+            routing_key = self.target_queue
         # A link may have more permissions than its author, or than the sender of a message.
         if not exchange and routing_key == RETAINED_STREAM:
             raise errors.access_refused(f"a link cannot publish to queue '{routing_key}'")
@@ -152,7 +154,8 @@ class _LinkPermissions(_UserPermissions):
 
 
 def _make_actor(context: ConnectionContext[Any]) -> Amqp091Connection:
-    actor, session = Amqp091Connection(context), context.session
+    actor = Amqp091Connection(context)
+    session = context.session
     kind = _LinkPermissions if session.is_link else _UserPermissions
     permissions = kind(context.services, session)
     permissions.target_queue = session.target_queue

@@ -116,16 +116,19 @@ def plan_federation(broker: BrokerServices, resource: Exchange | Queue) -> Itera
     """Yield a link for each upstream that the policy of an exchange or queue names."""
     kind: LinkKind
     if isinstance(resource, Exchange):
-        kind, policy = "exchange", broker.policies.exchange_definition(resource)
+        kind = "exchange"
+        policy = broker.policies.exchange_definition(resource)
         is_excluded = resource.internal or not resource.name
     else:
-        kind, policy = "queue", broker.policies.queue_definition(resource)
+        kind = "queue"
+        policy = broker.policies.queue_definition(resource)
         is_excluded = (
             resource.exclusive or is_stream(resource) or resource.uid in broker.system_queues
         )
     if not policy or is_excluded or PURPOSE_ARGUMENT in decode_arguments(resource.arguments):
         return
-    model, vhost = broker.catalog.model, resource.vhost
+    model = broker.catalog.model
+    vhost = resource.vhost
     key = LinkKey(vhost, kind, resource.name)
     try:
         members = _upstreams_of(broker, vhost, policy)
@@ -161,7 +164,8 @@ def _upstreams_of(
     model = broker.catalog.model
     if (name := policy.get(UPSTREAM)) is not None:
         return [(str(name), {})]
-    set_name, text = policy.get(UPSTREAM_SET), policy.get("federation-upstream-pattern")
+    set_name = policy.get(UPSTREAM_SET)
+    text = policy.get("federation-upstream-pattern")
     if set_name is None and text is None:
         return []
     if set_name not in (None, ALL_UPSTREAMS):

@@ -93,12 +93,14 @@ class LinkRunner:
                 link.stop(is_deleted=key not in planned or planned[key].definition is None)
         for key, one in wanted.items():
             if key not in self.running:
-                self.running[key], self._started_as[key] = self._make_link(one), one
+                self.running[key] = self._make_link(one)
+                self._started_as[key] = one
                 self._nursery.start_soon(self._run, key)
         return bool(planned or self.running)
 
     def _update_plan(self) -> dict[Owner, list[PlannedLink]]:
-        changed, self._changed_owners = self._changed_owners, set()
+        changed = self._changed_owners
+        self._changed_owners = set()
         if self._plan is None:
             plan = self._plan = defaultdict(list)
             for one in plan_all(self._broker):

@@ -130,7 +130,8 @@ class Shovel(Link):
             nursery.cancel_scope.cancel()
 
     async def prepare_source(self, end: OpenEnd) -> Source:
-        shovel, arguments = self._definition, self._definition.src_consumer_args
+        shovel = self._definition
+        arguments = self._definition.src_consumer_args
         if self._forwarder is not None:  # continue exactly where the last connection broke
             await self._save_progress(self._forwarder)
             self._forwarder = None
@@ -147,8 +148,11 @@ class Shovel(Link):
             elif progress.reads_from_start:
                 arguments = {**arguments, OFFSET_ARGUMENT: "first"}
             self._connection_label = self.services.random_bytes(12).hex()
-            self._unchecked, self._newest, self._bookmark_due_s = progress.bookmark, None, None
-            self._is_stream_replaced, self.status.stream_offset = False, None
+            self._unchecked = progress.bookmark
+            self._newest = None
+            self._bookmark_due_s = None
+            self._is_stream_replaced = False
+            self.status.stream_offset = None
             if isinstance(shovel.src_delete_after, int):
                 moved = progress.moved + self.status.forwarded - self._forwarded_at_save
                 self._remaining = max(shovel.src_delete_after - moved, 0)
@@ -172,7 +176,8 @@ class Shovel(Link):
 
     async def _bind(self, connection: Connection) -> None:
         """Bind the shovel's own queue, and remove the binding of an earlier definition."""
-        shovel, progress = self._definition, self._progress
+        shovel = self._definition
+        progress = self._progress
         assert progress is not None
         binding = shovel.src_exchange or "", shovel.src_exchange_key or ""
         async with connection.channel(confirms=False) as channel:
@@ -203,7 +208,8 @@ class Shovel(Link):
 
     def _demand(self) -> Literal["none", "consumer", "busy consumer"]:
         """Return who consumes from `dest-demand-queue`. Only `dest-queue`'s consumers are busy."""
-        shovel, broker = self._definition, self.services.broker
+        shovel = self._definition
+        broker = self.services.broker
         vhost = local_vhost(self.destination.uris[0]) or ""
         queue = self._catalog.model.queue(vhost, shovel.dest_demand_queue or "")
         if queue is None:
@@ -240,7 +246,8 @@ class Shovel(Link):
         return super().has_waited(message) and shovel.dest_exchange in {None, "", message.exchange}
 
     def accept(self, message: BaseMessage) -> bool:
-        bookmark, self._unchecked = self._unchecked, None
+        bookmark = self._unchecked
+        self._unchecked = None
         if (
             bookmark is not None
             and (found := self._bookmark(message, is_forwarded=True)) is not None
@@ -262,7 +269,8 @@ class Shovel(Link):
     def position_of(self, message: BaseMessage, position: Position | None) -> Position | None:
         position = super().position_of(message, position)
         if self._definition.reads_stream and (offset := _offset_of(message)) is not None:
-            self._newest, self.status.stream_offset = message, offset
+            self._newest = message
+            self.status.stream_offset = offset
             assert self._progress is not None
             stream = self._connection_label if position is None else position.queue
             return Position(self._progress.run + stream, offset)
@@ -270,10 +278,12 @@ class Shovel(Link):
 
     def build_output(self, message: BaseMessage, header: bytes) -> Output:
         shovel = self._definition
-        exchange, routing_key = message.exchange, message.routing_key
+        exchange = message.exchange
+        routing_key = message.routing_key
         if shovel.dest_queue is not None:
             if not shovel.dest_keep_routing:
-                exchange, routing_key = "", shovel.dest_queue
+                exchange = ""
+                routing_key = shovel.dest_queue
         else:
             exchange = exchange if shovel.dest_exchange is None else shovel.dest_exchange
             if shovel.dest_exchange_key is not None:
@@ -351,7 +361,8 @@ class Shovel(Link):
 
         The clients whose declarations would renew it may still be at the source.
         """
-        shovel, broker = self._definition, self.services.broker
+        shovel = self._definition
+        broker = self.services.broker
         vhost = local_vhost(self.destination.uris[0]) or ""
         while True:
             wait_s = POLL_INTERVAL_S
@@ -404,14 +415,16 @@ class Shovel(Link):
         stored = self._catalog.model.parameter(self.key.vhost, SHOVEL_PROGRESS, self.key.name)
         progress = None if stored is None else msgspec.json.decode(stored.value, type=Progress)
         if progress is None or progress.source != source:
-            run, binding = self.services.random_bytes(12).hex(), progress and progress.binding
+            run = self.services.random_bytes(12).hex()
+            binding = progress and progress.binding
             progress = Progress(source, run, binding=binding or None)
             await self._store(progress)
         self._progress = progress
         return progress
 
     async def _save_progress(self, forwarder: Forwarder) -> None:
-        forwarded, progress = self.status.forwarded, self._progress
+        forwarded = self.status.forwarded
+        progress = self._progress
         if progress is not None and self._is_still_defined():
             if self._newest is not None:
                 oldest = next(iter(forwarder.unfinished), None)
@@ -455,7 +468,8 @@ class ReturnShovel(Shovel):
     async def before_send(self, destination: Connection, forwarder: Forwarder) -> None:
         """Skip messages whose exchange exists only here. They would hold up the replies."""
         if trio.current_time() >= self._forget_at_s:
-            self._exists, self._forget_at_s = {"": True}, trio.current_time() + POLL_INTERVAL_S
+            self._exists = {"": True}
+            self._forget_at_s = trio.current_time() + POLL_INTERVAL_S
         for exchange in sorted({one.output.exchange for one in forwarder.unfinished}):
             if exchange not in self._exists:
                 try:

@@ -54,7 +54,8 @@ def parse_uri(
             host.encode("idna")
     except UnicodeError:
         raise InvalidUrl("its host name is malformed") from None
-    parts, login = split_url(uri), target.login
+    parts = split_url(uri)
+    login = target.login
     is_local = not has_host(uri)
     if not parts.path:
         login = replace(login, vhost=default_vhost)

@@ -107,7 +107,8 @@ class _RequestHandler:
         self._vhost = channel.vhost
 
     async def run(self, request: ManagementRequest) -> ManagementResponse:
-        channel, body = self._channel, request.body
+        channel = self._channel
+        body = request.body
         path, _, query = request.path.partition("?")
         match request.method, path.split("/")[1:]:
             case "PUT", ["queues", name]:
@@ -161,7 +162,8 @@ class _RequestHandler:
 
     async def _invoke(self, operation: Operation[P, R], *_: P.args, **arguments: P.kwargs) -> R:
         channel = self._channel
-        session, owns_queue = channel.connection.session, partial(names.owns_queue, channel)
+        session = channel.connection.session
+        owns_queue = partial(names.owns_queue, channel)
         principal = Principal(session.user, _IMPLICIT_TAGS, owns_queue, session.outside_user)
         with requests_from(session.origin):
             return cast("R", await self._operations.invoke(principal, operation.name, arguments))
@@ -206,7 +208,8 @@ class _RequestHandler:
         return info.messages_ready or 0
 
     def _queue_body(self, info: QueueInfo) -> dict[str, object]:
-        arguments, count = info.arguments, info.messages_ready
+        arguments = info.arguments
+        count = info.messages_ready
         if (queue := names.lookup_queue(self._channel, info.name)) is not None:
             arguments = _decode_arguments_table(
                 queue.arguments

@@ -114,7 +114,8 @@ def _click_parameters(operation: Operation[..., Any]) -> list[click.Parameter]:
 
 def _click_parameter(parameter: inspect.Parameter) -> click.Parameter | None:
     """Return the click parameter for an argument, or None if the command doesn't expose it."""
-    option, kind = cli_annotation(parameter), parameter.annotation
+    option = cli_annotation(parameter)
+    kind = parameter.annotation
     match option:
         case SecretArgument():
             read = _password_callback(is_new=option.is_new)

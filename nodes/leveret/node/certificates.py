@@ -45,7 +45,9 @@ class CertificateFiles:
         others: Sequence[Path | None],
     ) -> None:
         self.purpose = purpose
-        self._load, self._chains, self._authorities = load, chains, authorities
+        self._load = load
+        self._chains = chains
+        self._authorities = authorities
         self._paths = [*chains, *authorities, *others]
         self._signatures = file_signatures(self._paths)
         self.in_use = list(self._read_certificates())
@@ -70,7 +72,8 @@ class CertificateFiles:
                 )
             self.error = str(error)
         else:
-            self.in_use, self.error = list(self._read_certificates()), ""
+            self.in_use = list(self._read_certificates())
+            self.error = ""
 
     def _read_certificates(self) -> Iterator[Certificate]:
         for path in filter(None, dict.fromkeys([*self._authorities, *self._chains])):
@@ -93,8 +96,10 @@ class CertificateWatcher:
         self._own_files = None if config.peers.tls_certificate else peers.tls_files
         self.files: list[CertificateFiles] = []
         if clients is not None:
-            amqp, web = config.amqp, config.management
-            chains, keys = (amqp.tls_certificate, web.tls_certificate), (amqp.tls_key, web.tls_key)
+            amqp = config.amqp
+            web = config.management
+            chains = (amqp.tls_certificate, web.tls_certificate)
+            keys = (amqp.tls_key, web.tls_key)
             self.files.append(
                 CertificateFiles(
                     "clients",

@@ -55,7 +55,8 @@ class TextFormatter(logging.Formatter):
             f" {key}={_format_value(value)}" for key, value in extra_fields(record).items()
         )
         if self._use_color:
-            time, name = f"{_DIM}{time}{_RESET}", f"{_DIM}{name}{_RESET}"
+            time = f"{_DIM}{time}{_RESET}"
+            name = f"{_DIM}{name}{_RESET}"
             level = f"{_COLORS.get(record.levelno, '')}{level}{_RESET}"
             pairs = f"{_DIM}{pairs}{_RESET}" if pairs else ""
         line = f"{time} {level} {name}: {escape_invisible(record.getMessage())}{pairs}"

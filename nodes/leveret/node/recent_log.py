@@ -45,7 +45,8 @@ class RecentLogHandler(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         """Store a record. Formatting errors don't propagate to the caller."""
         try:
-            message, stack = record.getMessage(), format_traceback(record)
+            message = record.getMessage()
+            stack = format_traceback(record)
             fields = {name: _truncate(str(value)) for name, value in extra_fields(record).items()}
         except Exception:  # noqa: BLE001 - like Python's own handlers
             self.handleError(record)

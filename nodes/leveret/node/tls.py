@@ -74,7 +74,8 @@ def _tls_file_paths(config: AmqpSection) -> list[Path]:
 
 def _settings_by_port(config: NodeConfig) -> dict[str, AmqpSection]:
     """Return the TLS settings of each kind of port."""
-    amqp, management = config.amqp, config.management
+    amqp = config.amqp
+    management = config.management
     web = replace(
         amqp,
         tls_versions=management.tls_versions or amqp.tls_versions,

@@ -67,6 +67,7 @@ def parse_body_header(body: bytes) -> BodyHeader | None:
 def has_valid_checksum(body: bytes) -> bool:
     """Return whether a test message's checksum matches its body."""
     (checksum,) = _CHECKSUM.unpack_from(body, _HEADER.size)
-    head, filler = body[: _HEADER.size], body[BODY_BYTES_MIN:]
+    head = body[: _HEADER.size]
+    filler = body[BODY_BYTES_MIN:]
     computed = xxhash.xxh32_intdigest(head + filler)
     return bool(computed == checksum)

@@ -82,7 +82,8 @@ class Consumer:
                     return
 
     def _record_delivery(self, message: Message) -> None:
-        recorder, received_messages = self._recorder, self._received_messages
+        recorder = self._recorder
+        received_messages = self._received_messages
         now_ns = recorder.clock.now_ns()
         recorder.interval.consumed += 1
         recorder.last_consumed_at_ns = now_ns

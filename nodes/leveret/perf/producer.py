@@ -65,7 +65,8 @@ class Producer:
             await self._publish_without_confirms(channel)
 
     async def _publish_with_confirms(self, channel: Channel) -> None:
-        recorder, body_factory = self._recorder, self._body_factory
+        recorder = self._recorder
+        body_factory = self._body_factory
         publisher = channel.publisher(
             self._plan.routing_key_for(self._index),
             exchange=self._plan.exchange,
@@ -90,8 +91,10 @@ class Producer:
         self.confirmed_until_s = recorder.now_s()
 
     async def _publish_without_confirms(self, channel: Channel) -> None:
-        recorder, body_factory = self._recorder, self._body_factory
-        key, exchange = self._plan.routing_key_for(self._index), self._plan.exchange
+        recorder = self._recorder
+        body_factory = self._body_factory
+        key = self._plan.routing_key_for(self._index)
+        exchange = self._plan.exchange
         properties = self._properties()
         with self._cancel_scope:
             rate_limiter = _RateLimiter(self._plan.rate_per_s)

@@ -192,7 +192,8 @@ def _is_disk_bound(result: RunResult) -> bool:
 
     A message waits for its own sync, and perhaps for one that is running.
     """
-    plan, rate = result.plan, _rate(result.total.confirmed, result.confirmed_s)
+    plan = result.plan
+    rate = _rate(result.total.confirmed, result.confirmed_s)
     is_synced = plan.is_durable and plan.arguments.get("x-durability") != "written"
     keeps_up = 0 < 0.95 * plan.rate_per_s * plan.producers <= rate
     if not (result.disk_sync_ms and rate and is_synced) or keeps_up:

@@ -337,7 +337,8 @@ class LoadRun:
         if phase != "warm-up":
             self._total.merge_later(interval)
         assert self._broker_processes is not None
-        usage, before = self._broker_processes.read_usage(), self._last_usage
+        usage = self._broker_processes.read_usage()
+        before = self._last_usage
         self._last_usage = usage
         at_s = min(trio.current_time() - self._started_at, interval.number * length_s)
         frame = build_interval_result(
@@ -416,9 +417,11 @@ async def _clean_up(connection: Connection, created: CreatedTopology) -> None:
 def _broker_name(connection: Connection) -> str:
     properties = connection.server_properties
     # Leveret reports RabbitMQ as its `product`, and its own name as `broker`.
-    broker, version = properties.get("broker"), properties.get("broker_version")
+    broker = properties.get("broker")
+    version = properties.get("broker_version")
     if broker is None:
-        broker, version = properties.get("product", "broker"), properties.get("version", "")
+        broker = properties.get("product", "broker")
+        version = properties.get("version", "")
     return f"{broker} {version}".strip()
 
 

@@ -55,7 +55,8 @@ class SvgCanvas:
         dashes: str = "",
     ) -> None:
         """Draw a straight line, in the grid colour by default."""
-        (x1, y1), (x2, y2) = start, end
+        (x1, y1) = start
+        (x2, y2) = end
         self._elements.append(
             f'<line x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}" '
             f'stroke="{color}" stroke-dasharray="{dashes}"/>'

@@ -33,7 +33,8 @@ class BitSet:
 
     def add(self, number: int) -> bool:
         """Add a number. Return False if it was already in the set."""
-        byte_index, bit = number >> 3, 1 << (number & 7)
+        byte_index = number >> 3
+        bit = 1 << (number & 7)
         data = self._data
         if byte_index >= len(data):
             data.extend(bytes(byte_index + 1 - len(data)))

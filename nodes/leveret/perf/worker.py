@@ -183,13 +183,15 @@ class LoadWorker:
                 interval.disconnected += 1
             if isinstance(client, Producer) and statistics[client].blocked:
                 interval.blocked += 1
-        self._reported_recoveries, self._reported_cpu_s = recoveries, cpu_s
+        self._reported_recoveries = recoveries
+        self._reported_cpu_s = cpu_s
         self._send_report(interval)
 
     def _send_final_reports(self) -> None:
         """Report the last interval, and the data for verification."""
         self._report_interval()
-        recorder, consumers = self._recorder, self._consumers.values()
+        recorder = self._recorder
+        consumers = self._consumers.values()
         verifies = self._plan.verifies
         self._send_report(
             FinalReport(

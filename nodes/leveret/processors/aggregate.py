@@ -182,7 +182,8 @@ class AggregateActor(ProcessorActor):
             self.stats.waits_for = f"there is no queue {context.plan_queue!r}"
             await trio.sleep(RETRY_DELAY_S)
         data = (await context.broker.last_messages.read([queue])).get(queue.uid)
-        self._inherited_groups, self._missing_inherited_parts = {}, {}
+        self._inherited_groups = {}
+        self._missing_inherited_parts = {}
         if data is not None:
             try:
                 plan = msgspec.json.decode(Record(data).body, type=list[PlannedGroup])
@@ -267,7 +268,8 @@ class AggregateActor(ProcessorActor):
         group.add(input_message, number)
         self._waiting_count += 1
         self._waiting_bytes += input_message.size_bytes
-        definition, count = self._definition, len(group.parts)
+        definition = self._definition
+        count = len(group.parts)
         if (
             count == definition.count
             or (isinstance(total, int) and count >= total)
@@ -330,8 +332,10 @@ class AggregateActor(ProcessorActor):
             return
         del self._missing_inherited_parts[planned.sequences[0]]
         group = PartGroup(str(planned.key))
-        group.incomplete_reason, group.sequences = planned.incomplete_reason, planned.sequences
-        group.label, group.part_labels = planned.label, planned.part_labels
+        group.incomplete_reason = planned.incomplete_reason
+        group.sequences = planned.sequences
+        group.label = planned.label
+        group.part_labels = planned.part_labels
         for sequence in planned.sequences:
             self._inherited_groups.pop(sequence, None)
             if (input_message := self.unacked.get(sequence)) is None:
@@ -375,7 +379,8 @@ class AggregateActor(ProcessorActor):
         header = Properties(content_type=JSON_CONTENT_TYPE).encode(len(body))
         record = encode_record(encode_route("", context.plan_queue), header, body)
         self._is_storing_plan = True
-        self._groups_being_stored, self._closed_groups = self._closed_groups, []
+        self._groups_being_stored = self._closed_groups
+        self._closed_groups = []
         self.publish_as_node(
             "",
             context.plan_queue,
@@ -391,7 +396,8 @@ class AggregateActor(ProcessorActor):
     def _on_plan_written(self, *, is_stored: bool) -> None:
         """Publish the groups of a stored plan, unless this node has lost the leadership."""
         self._is_storing_plan = False
-        written, self._groups_being_stored = self._groups_being_stored, []
+        written = self._groups_being_stored
+        self._groups_being_stored = []
         if not is_stored or self.context.is_blocked():
             self._closed_groups = [*written, *self._closed_groups]
             self._is_storing_plan = bool(self._closed_groups)
@@ -443,7 +449,8 @@ class AggregateActor(ProcessorActor):
             body = bytes(msgpack.Packer().pack_array_header(len(bodies))) + b"".join(bodies)
         else:
             body = b"[" + b",".join(_part_as_json(part) for part in parts) + b"]"
-            properties.content_type, properties.content_encoding = JSON_CONTENT_TYPE, None
+            properties.content_type = JSON_CONTENT_TYPE
+            properties.content_encoding = None
         queue = definition.incomplete_queue if group.incomplete_reason else None
         return self._destination.build_message(parts[0], properties, body, queue)
 
@@ -456,7 +463,8 @@ class AggregateActor(ProcessorActor):
         self._closed_groups.clear()
         self._planned_groups.clear()
         self._groups_being_stored.clear()
-        self._inherited_groups, self._missing_inherited_parts = {}, {}
+        self._inherited_groups = {}
+        self._missing_inherited_parts = {}
         self._waiting_count = self._waiting_bytes = 0
 
 

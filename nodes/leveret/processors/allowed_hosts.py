@@ -60,7 +60,8 @@ def parse_allowed_host(text: str) -> AllowedHost:
     Raises:
         ValueError: the entry is invalid; the message says what was expected.
     """
-    host, port = text.strip().lower(), None
+    host = text.strip().lower()
+    port = None
     if bracket_match := re.fullmatch(r"\[([^\]]*)\](?::([0-9]{1,5}))?", host):
         host, digits = bracket_match.groups()
         port = digits and int(digits)

@@ -162,7 +162,8 @@ class Template:
 
 
 def _parse_template(text: str) -> Iterator[str | Expression]:
-    plain, index = "", 0
+    plain = ""
+    index = 0
     while index < len(text):
         char = text[index]
         if char in "{}" and text[index + 1 : index + 2] == char:
@@ -189,7 +190,9 @@ def _parse_template(text: str) -> Iterator[str | Expression]:
 
 def _end_of_expression(text: str, start: int) -> int:
     """Return the index of the brace that closes the one at `start`, ignoring quoted braces."""
-    depth, quote, index = 0, "", start
+    depth = 0
+    quote = ""
+    index = start
     while index < len(text):
         char = text[index]
         if quote:

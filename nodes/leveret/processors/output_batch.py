@@ -109,7 +109,8 @@ class OutputBatch:
 
     def take_unsent(self) -> list[OutputRun]:
         """Return the runs to publish now. Pass each one to `on_complete` afterwards."""
-        runs, self._unsent = self._unsent, []
+        runs = self._unsent
+        self._unsent = []
         self.in_flight_count += len(runs)
         if len(runs) > 1 and runs[0].sequence:  # Refusals arrive in any order.
             runs.sort(key=attrgetter("sequence"))
@@ -137,6 +138,7 @@ def _split_records(records: list[bytes]) -> Iterator[list[bytes]]:
         size_bytes += len(record)
         if size_bytes >= BATCH_BYTES_MAX or len(chunk) == BATCH_MESSAGES_MAX:
             yield chunk
-            chunk, size_bytes = [], 0
+            chunk = []
+            size_bytes = 0
     if chunk:
         yield chunk

@@ -159,7 +159,8 @@ class ProcessorActor(InProcessChannel):
     def flush(self) -> None:
         """Let the queue deliver more, unless too much data is buffered."""
         if self._pending_credits and not self.is_buffer_full:
-            pending, self._pending_credits = self._pending_credits, []
+            pending = self._pending_credits
+            self._pending_credits = []
             for deliveries in pending:
                 self.grant_credit(deliveries)
 
@@ -182,7 +183,8 @@ class ProcessorActor(InProcessChannel):
         with scope:
             await self.prepare()
             await trio.lowlevel.checkpoint_if_cancelled()  # a stopping node starts no queue's actor
-            refusal, tag = None, f"processor {self.context.name}"
+            refusal = None
+            tag = f"processor {self.context.name}"
             try:
                 # A second consumer would take some of the messages that must be joined.
                 await self.consume_as_node(self.context.source_uid, tag, prefetch=self.prefetch)
@@ -225,7 +227,8 @@ class ProcessorActor(InProcessChannel):
                 return
             del self._unlabelled[0]
             if message.attachment != self._attachment:
-                self._attachment, self._own_label = message.attachment, ""
+                self._attachment = message.attachment
+                self._own_label = ""
             self._unacked_bytes -= sum(map(len, message.records))
             for sequence, record in zip(message.sequences, message.records, strict=True):
                 self._drop_unacked(sequence)

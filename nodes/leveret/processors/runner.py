@@ -292,7 +292,8 @@ class ProcessorRunner:
 
     def _ensure_queue(self, vhost: str, name: str, spec: InternalQueueSpec) -> None:
         """Declare a processor's queue if it is missing, and make its bindings match."""
-        exchange, key = spec.exchange, (vhost, name)
+        exchange = spec.exchange
+        key = (vhost, name)
         if self._pending_changes[key] or trio.current_time() < self._retry_at_s.get(key, 0.0):
             return
         if exchange is not None and self._model.exchange(vhost, exchange) is None:

@@ -67,7 +67,8 @@ class Transformer:
         Raises:
             ProcessingFailed, ExpressionError: the message can't be transformed.
         """
-        properties, body = input_message.properties, input_message.record.body
+        properties = input_message.properties
+        body = input_message.record.body
         if self._body_expression is not None:
             value = self._body_expression.evaluate(
                 *input_message.expression_input(self._body_expression)
@@ -78,7 +79,8 @@ class Transformer:
                     "body for the new message"
                 )
             body = encode_json(value)
-            properties.content_type, properties.content_encoding = JSON_CONTENT_TYPE, None
+            properties.content_type = JSON_CONTENT_TYPE
+            properties.content_encoding = None
         if self._headers_expression is not None:
             changes = self._headers_expression.evaluate(
                 *input_message.expression_input(self._headers_expression)
@@ -124,10 +126,12 @@ class Splitter:
             PART_OF_HEADER: input_message.id,
             PART_COUNT_HEADER: Long(len(bodies)),
         }
-        exchange, key = self._destination.exchange, self._destination.routing_key_for(input_message)
+        exchange = self._destination.exchange
+        key = self._destination.routing_key_for(input_message)
         # Encode the header only once, because there may be many parts whose headers differ only in
         # part number and body size.
-        common, route = encode_output_header(properties, 0), encode_route(exchange, key)
+        common = encode_output_header(properties, 0)
+        route = encode_route(exchange, key)
         size_bytes = len(common) * len(bodies) + sum(map(len, bodies))
         if size_bytes > PARTS_BYTES_MAX:
             raise ProcessingFailed(
@@ -141,7 +145,8 @@ class Splitter:
         return [OutputMessage(exchange, key, record) for record in records]
 
     def _split_body(self, input_message: InputMessage) -> tuple[list[bytes], Properties]:
-        properties, value = input_message.properties.copy(), input_message.body
+        properties = input_message.properties.copy()
+        value = input_message.body
         if self._elements_expression is not None:
             value = self._elements_expression.evaluate(
                 *input_message.expression_input(self._elements_expression)
@@ -165,7 +170,8 @@ class Splitter:
         kind = media_type_of(properties.content_type)
         has_lines = kind.startswith("text/") or kind.endswith(("ndjson", "jsonl", "json-lines"))
         if isinstance(value, list) and not (has_lines and self._elements_expression is None):
-            properties.content_type, properties.content_encoding = JSON_CONTENT_TYPE, None
+            properties.content_type = JSON_CONTENT_TYPE
+            properties.content_encoding = None
             return [encode_json(one) for one in value], properties
         if kind == JSON_CONTENT_TYPE:
             raise ProcessingFailed("the message's body is not a JSON array")

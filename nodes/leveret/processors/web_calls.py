@@ -141,7 +141,8 @@ class CircuitBreaker:
         self._is_probing = False
         if self.is_open:
             self._paused_until_s = trio.current_time() + self._pause_s
-        changed, self._state_changed = self._state_changed, trio.Event()
+        changed = self._state_changed
+        self._state_changed = trio.Event()
         changed.set()
 
 
@@ -303,14 +304,13 @@ class WebCaller:
         custom_header_names = {name.lower() for name, _ in headers}
         content_type = input_message.properties.content_type
         if self._body_expression is not None:
-            body, content_type = (
-                encode_json(
-                    _evaluate_request_part("the request body", self._body_expression, input_message)
-                ),
-                JSON_CONTENT_TYPE,
+            body = encode_json(
+                _evaluate_request_part("the request body", self._body_expression, input_message)
             )
+            content_type = JSON_CONTENT_TYPE
         elif definition.method in {"GET", "DELETE"}:
-            body, content_type = b"", None
+            body = b""
+            content_type = None
         else:
             body = input_message.record.body
         name = f"leveret-{self._cluster_id}-{input_message.id}"
@@ -449,10 +449,8 @@ class WebCaller:
         properties = with_headers(input_message.properties, {"x-status": Long(web_response.status)})
         body = web_response.body
         if definition.answer_field is None:
-            properties.content_type, properties.content_encoding = (
-                web_response.content_type or None,
-                None,
-            )
+            properties.content_type = web_response.content_type or None
+            properties.content_encoding = None
         else:
             if not isinstance(input_message.body, dict):
                 raise ProcessingFailed(
@@ -461,7 +459,8 @@ class WebCaller:
                 )
             value = decode_body(web_response.body, web_response.content_type)
             body = encode_json({**input_message.body, definition.answer_field: value})
-            properties.content_type, properties.content_encoding = JSON_CONTENT_TYPE, None
+            properties.content_type = JSON_CONTENT_TYPE
+            properties.content_encoding = None
         return self._destination.build_message(input_message, properties, body, queue)
 
 

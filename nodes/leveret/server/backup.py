@@ -176,7 +176,8 @@ class _ClusterCopier:
             self._last_log_pin_s = trio.current_time()
             for copy in self._group_copies:
                 await copy.extend_leader_log_retention()
-        data, checksum = bytearray(), 0
+        data = bytearray()
+        checksum = 0
         while True:
             fetched = await self._client.call(
                 "fetch",
@@ -190,7 +191,8 @@ class _ClusterCopier:
             if data and fetched.checksum != checksum:
                 data.clear()  # the reply has changed, so start again
                 continue
-            data, checksum = data + fetched.part, fetched.checksum
+            data = data + fetched.part
+            checksum = fetched.checksum
             if len(data) == fetched.size:
                 break
         _, answer = parse(msgpack.unpackb(bytes(data), use_list=False))

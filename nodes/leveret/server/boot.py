@@ -225,7 +225,8 @@ async def _supersede(
     Raises:
         MembershipError: another process is running as this node.
     """
-    member, random_bytes = read_membership(disk), environment.secure_random_bytes
+    member = read_membership(disk)
+    random_bytes = environment.secure_random_bytes
     assert member is not None
     if outdated.is_taken:
         if not was_empty:
@@ -235,7 +236,8 @@ async def _supersede(
             "this one. One of the two is probably a clone. To add a node, start it "
             "with an empty data folder and --join. To move the node, stop the other process first"
         )
-    boot, incarnation = outdated.boot, outdated.incarnation
+    boot = outdated.boot
+    incarnation = outdated.incarnation
     if not (boot or incarnation):
         # A release before format 8 doesn't say which numbers it expects, but they are times.
         boot = incarnation = max(environment.wall_clock_ms(), CLOCK_NUMBER_MIN)
@@ -395,7 +397,9 @@ async def _run_broker(
 
     exit_stack: collects the resources to close at shutdown.
     """
-    config, membership, replicas = stack.config, stack.membership, stack.replicas
+    config = stack.config
+    membership = stack.membership
+    replicas = stack.replicas
     operations = OperationTable(sync_barrier=stack.journal.sync_barrier)
     rpc = ClusterRpc(stack.node, stack.peers, operations)
     introductions = PeerMetadataExchange(
@@ -537,7 +541,9 @@ async def _join_cluster(
     nursery: trio.Nursery,
 ) -> bool:
     """Found or rejoin the cluster. Return True once the node may serve clients."""
-    membership, replicas, catalog = stack.membership, stack.replicas, stack.catalog
+    membership = stack.membership
+    replicas = stack.replicas
+    catalog = stack.catalog
     if stack.force_new_cluster.is_restored:
         await remove_other_nodes(context.config, membership, catalog)
         await hold_what_reaches_outside(catalog)
@@ -586,7 +592,9 @@ def _build_services(
     cache_key: bytes,
 ) -> BrokerServices:
     """Create the broker's exchanges and queues, and the services that connections use."""
-    config, catalog, environment = stack.config, stack.catalog, stack.environment
+    config = stack.config
+    catalog = stack.catalog
+    environment = stack.environment
     policies = PolicyResolver(catalog.model)
     services = BrokerServices(
         node=stack.node,
@@ -731,7 +739,8 @@ def _build_context(
 def _build_alarms(
     stack: ConsensusStack, services: BrokerServices, listeners: ClientListeners
 ) -> Alarms:
-    config, catalog_group = stack.config, stack.replicas.groups[0]
+    config = stack.config
+    catalog_group = stack.replicas.groups[0]
     return Alarms(
         stack.disk,
         stack.journal,

@@ -81,7 +81,8 @@ class ConsensusStack:
 
     def one_member_per_machine(self) -> set[NodeId]:
         """Return one node of each machine, a reachable one if possible."""
-        up, location = self.peers.up_nodes, self.catalog.model.location
+        up = self.peers.up_nodes
+        location = self.catalog.model.location
         nodes = sorted(self.all_members(), key=lambda node: (node == self.node, node in up, node))
         by_machine: dict[str | NodeId, NodeId] = {}
         for node in nodes:  # The best node of a machine comes last, and replaces the others.
@@ -95,7 +96,8 @@ class ConsensusStack:
 
         Release 1.1.0 did that when it met a node of another cluster.
         """
-        admitted, current = self.catalog.model.node(self.node), self.membership.incarnation
+        admitted = self.catalog.model.node(self.node)
+        current = self.membership.incarnation
         in_groups = {group.configuration.incarnation(self.node) for group in self.replicas.groups}
         if admitted is None or admitted.incarnation == current or current in in_groups:
             return None

@@ -201,7 +201,8 @@ class ClientListeners:
         self._will_publisher.start()
         if (watch_stalls := self._stack.environment.watch_stalls) is not None:
             nursery.start_soon(watch_stalls, self._counters.count_stall)
-        wanted, endpoints = self._config.stream, self.endpoints
+        wanted = self._config.stream
+        endpoints = self.endpoints
         self._stream_hub.advertise(
             plain=self._advertised_address(wanted.advertise or endpoints.stream),
             tls=self._advertised_address(wanted.tls_advertise or endpoints.stream_tls),

@@ -34,7 +34,8 @@ def process_numbers(config: NodeConfig, cpu_count: int) -> list[int]:
     Raises:
         TooFewProcesses: an existing process would be left out, and its data with it.
     """
-    data_dir, wanted = config.node.data_dir, config.node.processes
+    data_dir = config.node.data_dir
+    wanted = config.node.processes
     existing = extra_process_numbers(data_dir)
     if wanted == AUTO_PROCESSES:
         wanted = max(min(cpu_count, PROCESSES_MAX), 1 + len(existing))

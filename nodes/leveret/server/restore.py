@@ -94,7 +94,8 @@ async def _verify_copy(disk: Disk, backup_folder: Path) -> RestoreResult:
         raise CannotRestore(
             f"the folder {backup_folder} is not a back-up; it is the data folder of a node"
         )
-    journal, snapshots = await Journal.open(disk, JournalConfig()), SnapshotFiles(disk)
+    journal = await Journal.open(disk, JournalConfig())
+    snapshots = SnapshotFiles(disk)
     try:
         for number in sorted(journal.damaged_segments):
             raise CorruptJournal(segment_name(number), 0, "the journal file is damaged or missing")

@@ -206,7 +206,9 @@ async def _create_first_user(
     async def change(command: AnyCommand) -> None:
         await catalog.change(command, WAIT_LOG_INTERVAL_S)
 
-    name, vhost, tags = node.default_user, node.default_vhost, node.default_user_tags
+    name = node.default_user
+    vhost = node.default_vhost
+    tags = node.default_user_tags
     if vhost != "/":
         await change(AddVirtualHost(vhost))
     if name and name != GUEST:

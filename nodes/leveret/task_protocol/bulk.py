@@ -53,7 +53,8 @@ class Selection:
         """
         if rate < 1:
             raise ValueError(f"rate must be at least 1 per second, not {rate}")
-        done, limit = 0, min(int(rate), BATCH_MAX)
+        done = 0
+        limit = min(int(rate), BATCH_MAX)
         self.skipped = []
         for request, start in self._starts.items():
             began_s = time.monotonic()

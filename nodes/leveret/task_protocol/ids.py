@@ -93,7 +93,8 @@ def new_id() -> str:
     count = next(_counter)
     tag = own.tags[blake2b(b"%b%d" % (own.key, count)).digest()[0] % TAG_COUNT]
     bits = _shuffle(count, own.round_tables)
-    high, low = bits >> 14, bits & 0x3FFF
+    high = bits >> 14
+    low = bits & 0x3FFF
     now_ms = int(clock.now().timestamp() * 1000)
     return f"{now_ms >> 16:08x}-{now_ms & 0xFFFF:04x}-7{high:03x}-{0x8000 | low:04x}-{tag}"
 

@@ -91,7 +91,8 @@ class Answer(IntEnum):
 
 def retry_count(headers: Mapping[str, Any]) -> int:
     """Return how often a task's call has been retried, not counting its snoozes."""
-    attempts, snoozes = headers.get("retries"), headers.get(SNOOZES_HEADER)
+    attempts = headers.get("retries")
+    snoozes = headers.get(SNOOZES_HEADER)
     if not isinstance(attempts, int):
         return 0
     return max(attempts - snoozes, 0) if isinstance(snoozes, int) else attempts

@@ -40,7 +40,8 @@ class FailedCalls:
         newer_than: str | float = "",
         older_than: str | float = "",
     ) -> None:
-        api, path = _HttpApi(url), f"failed-calls/{quote(vhost, safe='')}"
+        api = _HttpApi(url)
+        path = f"failed-calls/{quote(vhost, safe='')}"
         queues = [queue] if queue else [row["queue"] for row in api.send("GET", path)]
         filters = {"task": task, "error": error, "text": text}
         filters |= {"newer_than": str(newer_than), "older_than": str(older_than)}

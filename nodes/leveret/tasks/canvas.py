@@ -523,7 +523,9 @@ Chain = chain
 Group = group
 Chord = chord
 Chunks = chunks
-_chain, _chord = chain, chord  # Celery programs use these names in isinstance checks
+# Celery programs use these names in isinstance checks.
+_chain = chain
+_chord = chord
 Mapped = xmap
 Starmapped = xstarmap
 

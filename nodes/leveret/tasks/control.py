@@ -393,7 +393,8 @@ class Control:
 
     def purge(self, connection: object = None) -> int:
         """Drop all tasks that wait in the app's selected queues; return how many there were."""
-        count, keys = 0, dict[str, str]()
+        count = 0
+        keys = dict[str, str]()
         has_unique_tasks = any(task.unique for task in self.app.tasks.values())
         if has_unique_tasks:
             require_own_broker(self.app, {"connection": connection})
@@ -415,7 +416,8 @@ class Control:
                                 keys[str(message.headers[KEY_HEADER])] = str(
                                     message.headers.get("id")
                                 )
-                            count, remaining = count + 1, remaining - 1
+                            count = count + 1
+                            remaining = remaining - 1
                             if not remaining:
                                 break
                 count += channel.purge_queue(queue.name)

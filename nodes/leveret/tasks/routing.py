@@ -214,7 +214,8 @@ class Queue(_Entity):
         if isinstance(given, str):
             self.exchange = Exchange(given)
         elif isinstance(given, list | tuple | set):
-            self.exchange, self.bindings = None, given
+            self.exchange = None
+            self.bindings = given
 
     def __hash__(self) -> int:
         return hash(self.name)
@@ -428,7 +429,8 @@ class Routes:
 
     def _with_defaults(self, queue: Any) -> Queue:
         """Return a copy of a user's queue, with the default exchange and routing key filled in."""
-        name, exchange = queue.name, queue.exchange
+        name = queue.name
+        exchange = queue.exchange
         is_broadcast = any(base.__name__ == "Broadcast" for base in type(queue).__mro__)
         if exchange is None or not exchange.name:
             default = (
@@ -563,7 +565,8 @@ class Routes:
             return Route(getattr(exchange, "name", exchange), routing_key or "")
         queue = self.default if requested_queue is None else self.queue(requested_queue)
         assert queue.exchange is not None, "every queue has been given an exchange"
-        exchange_type, is_addressed = queue.exchange.type, exchange is not None
+        exchange_type = queue.exchange.type
+        is_addressed = exchange is not None
         if self.dialect.exchange_needs_routing_key:
             if not _exchange_name(getattr(requested_queue, "exchange", queue.exchange)):
                 exchange_type = "direct"  # only `task_queues` get the default exchange

@@ -291,8 +291,10 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
                 )
             minute, hour, day_of_month, month_of_year, day_of_week = split_expression(minute)
         # Third-party packages use these Celery attributes to store a crontab.
-        self._orig_minute, self._orig_hour = minute, hour
-        self._orig_day_of_week, self._orig_day_of_month = day_of_week, day_of_month
+        self._orig_minute = minute
+        self._orig_hour = hour
+        self._orig_day_of_week = day_of_week
+        self._orig_day_of_month = day_of_month
         self._orig_month_of_year = month_of_year
         self.minute = parse_field(minute, 0, 59, "minute")
         self.hour = parse_field(hour, 0, 23, "hour")
@@ -334,10 +336,8 @@ class crontab(BaseSchedule):  # noqa: N801 - Celery's name
 
         A run that is overdue by more than `beat_cron_starting_deadline` is skipped.
         """
-        due_state, deadline_s = (
-            super().is_due(last_run_at),
-            self.app.conf.beat_cron_starting_deadline,
-        )
+        due_state = super().is_due(last_run_at)
+        deadline_s = self.app.conf.beat_cron_starting_deadline
         if not due_state.is_due or deadline_s is None:
             return due_state
         since = to_utc(self.now()) - timedelta(seconds=deadline_s, microseconds=1)
@@ -459,18 +459,19 @@ class solar(BaseSchedule):  # noqa: N801 - Celery's name
             import ephem  # noqa: PLC0415 - optional
         except ImportError:
             raise ImproperlyConfigured("solar schedules need ephem: pip install ephem") from None
-        self.event, self.lat, self.lon = event, lat, lon
+        self.event = event
+        self.lat = lat
+        self.lon = lon
         self._ephem = ephem
 
     def next_after(self, moment: datetime) -> datetime:
-        ephem, (motion, horizon) = self._ephem, _SOLAR_EVENTS[self.event]
+        ephem = self._ephem
+        (motion, horizon) = _SOLAR_EVENTS[self.event]
         observer = ephem.Observer()
-        observer.lat, observer.lon, observer.horizon, observer.pressure = (
-            str(self.lat),
-            str(self.lon),
-            horizon,
-            0,
-        )
+        observer.lat = str(self.lat)
+        observer.lon = str(self.lon)
+        observer.horizon = horizon
+        observer.pressure = 0
         # The result varies slightly with the start of the search, so each event has a fixed start.
         end = to_utc(moment) - (moment - EPOCH) % _SOLAR_SEARCH_STEP
         while end < moment + timedelta(days=370):

@@ -85,7 +85,8 @@ class SigningSerializer:
         """
         try:
             signer, signature, content_type, _, body = b64decode(message).split(_SEPARATOR, 4)
-            name, signature = b64decode(signer), b64decode(signature)
+            name = b64decode(signer)
+            signature = b64decode(signature)
         except (ValueError, binascii.Error):
             raise SecurityError("the message is not signed") from None
         certificate = self._signers.get(name)

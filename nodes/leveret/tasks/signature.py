@@ -197,8 +197,11 @@ class Signature(dict[str, Any]):
         size = None
         if not isinstance(task, str) and isinstance(task, Mapping):
             size = task.get("chord_size")
-            args, kwargs, options = task.get("args"), task.get("kwargs"), task.get("options")
-            immutable, task = bool(task.get("immutable")), task.get("task")
+            args = task.get("args")
+            kwargs = task.get("kwargs")
+            options = task.get("options")
+            immutable = bool(task.get("immutable"))
+            task = task.get("task")
         super().__init__(
             task=getattr(task, "name", task),
             args=tuple(args or ()),
@@ -469,7 +472,8 @@ def _deep_copy(value: Any) -> Any:
         copy = type(value).__new__(type(value))
         dict.__init__(copy, copied_items)
         copy._app = value._app
-        copy.is_through, copy.is_from_send_task = value.is_through, value.is_from_send_task
+        copy.is_through = value.is_through
+        copy.is_from_send_task = value.is_from_send_task
         return copy
     return value
 

@@ -197,10 +197,8 @@ class Task(RunnableTask[P, R, T]):
                 return
         method = getattr(Task, name, None)
         if inspect.isfunction(value) and inspect.isfunction(method):
-            parameters, method_parameters = (
-                list(signature_of(value).parameters),
-                signature_of(method).parameters,
-            )
+            parameters = list(signature_of(value).parameters)
+            method_parameters = signature_of(method).parameters
             # Earlier Leveret versions didn't pass `self`, so bind the function only if it expects
             # `self`.
             if parameters[:1] in (["self"], ["task"]) or len(parameters) >= len(method_parameters):
@@ -252,7 +250,8 @@ class Task(RunnableTask[P, R, T]):
         `serializer`, `compression` and `headers`. If you override this method, calls through
         signatures, chains and groups use your version too.
         """
-        args, kwargs = tuple(args or ()), dict(kwargs or {})
+        args = tuple(args or ())
+        kwargs = dict(kwargs or {})
         given = {"task_id": task_id, "link": link, "link_error": link_error, "shadow": shadow}
         options |= {name: value for name, value in given.items() if value is not None}
         with_text_ids(options)
@@ -288,7 +287,8 @@ class Task(RunnableTask[P, R, T]):
         With `leveret.tasks.django` in INSTALLED_APPS, the call is stored in the transaction, and
         returns its result object at once. Otherwise, a crash right after the commit loses the call.
         """
-        args, kwargs = tuple(args or ()), dict(kwargs or {})
+        args = tuple(args or ())
+        kwargs = dict(kwargs or {})
         self.check(args, kwargs)
         send = partial(self.apply_async, args, kwargs, **options)
         call = send_on_commit(self.app, self.signature(args, kwargs), send, using=using, **options)

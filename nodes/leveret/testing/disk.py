@@ -121,7 +121,8 @@ class _MemoryAppendFile:
         self._is_synced = False
 
     def poll_synced(self) -> bool:
-        was_synced, self._is_synced = self._is_synced, False
+        was_synced = self._is_synced
+        self._is_synced = False
         return was_synced
 
     def overwrite(self, offset: int, data: bytes) -> None:

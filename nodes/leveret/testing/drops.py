@@ -78,7 +78,8 @@ class DropCheck:
         for one in self._clusters.values():
             silent -= one.count_expired_by_consumers()
         self._clusters.clear()
-        unexpected, errors = {key for key in silent if not is_bookkeeping(key[1])}, []
+        unexpected = {key for key in silent if not is_bookkeeping(key[1])}
+        errors = []
         for reason, pattern, count in self._expected:
             keys = {key for key in drops if key[0] == reason and fnmatchcase(key[1], pattern)}
             keys = {key for key in keys if not is_bookkeeping(key[1])}

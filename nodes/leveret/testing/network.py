@@ -131,7 +131,8 @@ class MemorySocket(trio.socket.SocketType):
         self._peer_address: Address | None = None
         self._is_closed = False
         self._backlog: _Backlog | None = None
-        self._incoming, self._outgoing = _Pipe(), _Pipe()
+        self._incoming = _Pipe()
+        self._outgoing = _Pipe()
         host_sockets.add(self)
 
     @property
@@ -204,8 +205,10 @@ class MemorySocket(trio.socket.SocketType):
     def _attach_to_peer(
         self, peer: Address, local: Address, incoming: _Pipe, outgoing: _Pipe
     ) -> None:
-        self._peer_address, self._local_address = peer, local
-        self._incoming, self._outgoing = incoming, outgoing
+        self._peer_address = peer
+        self._local_address = local
+        self._incoming = incoming
+        self._outgoing = outgoing
 
     # The following methods send and receive data.
 

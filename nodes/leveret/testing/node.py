@@ -81,7 +81,8 @@ class NodeUnderTest:
 
     def crash(self) -> None:
         """Kill the node like SIGKILL, without waiting. Its disk keeps what was written."""
-        run, self._current_run = self._current_run, None
+        run = self._current_run
+        self._current_run = None
         if run is not None:
             run.cancel_scope.cancel()
             self._host.crash()
@@ -95,7 +96,8 @@ class NodeUnderTest:
 
     async def stop(self) -> None:
         """Stop the node gracefully: hand over its leaderships and close its connections."""
-        run, self._current_run = self._current_run, None
+        run = self._current_run
+        self._current_run = None
         if run is not None:
             run.stop_requested.set()
             await run.finished.wait()

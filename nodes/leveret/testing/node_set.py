@@ -96,7 +96,8 @@ class NodeSet:
         if any(name.startswith("management.") for name in self._settings):
             # The import takes a third of a second, which most tests don't need to spend.
             from leveret.management.http.server import serve as management  # noqa: PLC0415
-        network, clock = Network(), WallClock()
+        network = Network()
+        clock = WallClock()
         if self._is_loopback:
             addresses = [Address(LOOPBACK, 0)] * self._size
         else:

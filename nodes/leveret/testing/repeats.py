@@ -36,7 +36,8 @@ def deliver_twice() -> Iterator[None]:
 
 
 def _losing_first_acks() -> AbstractContextManager[object]:
-    apply, repeated = AckHandler._apply_outcome, set[tuple[int, int]]()
+    apply = AckHandler._apply_outcome
+    repeated = set[tuple[int, int]]()
 
     def apply_second_acks(
         handler: AckHandler, outcome: AckOutcome, messages: Collection[UnackedMessage]
@@ -47,7 +48,8 @@ def _losing_first_acks() -> AbstractContextManager[object]:
         if outcome != "ack" or is_worker:
             apply(handler, outcome, messages)
             return
-        first, rest = list[UnackedMessage](), list[UnackedMessage]()
+        first = list[UnackedMessage]()
+        rest = list[UnackedMessage]()
         for message in messages:
             key = message.uid, message.sequence
             if (
@@ -74,7 +76,8 @@ def _forgetting_acks() -> AbstractContextManager[object]:
 
 
 def _repeating_tasks() -> AbstractContextManager[object]:
-    find_tracer, run_async = runner.tracer_finders[0], runner._run_in_current_loop
+    find_tracer = runner.tracer_finders[0]
+    run_async = runner._run_in_current_loop
 
     def find_repeater(task: RunnableTask[..., Any, Any]) -> object:
         return find_tracer(task) if task.is_async else lambda *call: run_twice(task, call[-1])
@@ -102,7 +105,8 @@ def _repeating_tasks() -> AbstractContextManager[object]:
         on_start: Callable[[], None] | None,
     ) -> runner.TaskResult:
         for _ in deliveries(request):
-            result, on_start = await run_async(task, request, library, on_start), None
+            result = await run_async(task, request, library, on_start)
+            on_start = None
             if result.state != states.SUCCESS:
                 break
         return result

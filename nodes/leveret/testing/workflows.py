@@ -48,7 +48,8 @@ def killing(when: Kill | None) -> Iterator[None]:
         return
     if when not in get_args(Kill):
         raise ValueError(f"kill must be 'after_step' or 'during_step', not {when!r}")
-    record, lost = StepExecutor.record_result, set[str]()
+    record = StepExecutor.record_result
+    lost = set[str]()
 
     async def record_on_second_attempt(
         steps: StepExecutor, step: Step, meta: TaskMeta, retry_at_ms: int = 0
@@ -87,7 +88,9 @@ async def skip_to_timers(
     # Each jump takes real time, so every periodic task gets one before any gets a second.
     reached: set[str] = set()
     running = ended = sent = 0
-    wake_at, run, join = RunWriter.wake_at, WorkflowActivation.run, Batcher.join
+    wake_at = RunWriter.wake_at
+    run = WorkflowActivation.run
+    join = Batcher.join
 
     async def record_timer(writer: RunWriter, wakeup: records.Record, due_ms: int) -> None:
         if wakeup.kind == records.TIMER:
@@ -110,7 +113,8 @@ async def skip_to_timers(
         try:
             return await run(activation)
         finally:
-            running, ended = running - 1, ended + 1
+            running = running - 1
+            ended = ended + 1
 
     with (
         scope,

@@ -72,13 +72,15 @@ def test_each_returned_message_has_a_frame_in_its_turn() -> None:
 @pytest.mark.parametrize("seed", range(30))
 def test_each_message_is_told_once_with_its_result_first(seed: int, is_hurried: bool) -> None:
     random = Random(seed)
-    runs, first = [], 1
+    runs = []
+    first = 1
     while first < 60:
         count = random.randint(1, 6)
         runs.append((first, count, random.random() < 0.3))
         first += count
     random.shuffle(runs)
-    confirms, told = ConfirmTracker(), dict[int, bool]()
+    confirms = ConfirmTracker()
+    told = dict[int, bool]()
     for position, (start, count, refused) in enumerate(runs):
         confirms.record_result(start, count, refused=refused)
         if is_hurried and random.random() < 0.3:

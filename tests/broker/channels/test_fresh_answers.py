@@ -137,7 +137,11 @@ async def test_declarations_that_were_sent_together_share_a_barrier() -> None:
 async def test_each_answer_follows_a_barrier_that_began_after_its_request(
     seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rng, barriers, sent, covered, answered = Random(seed), [], 0, 0, 0
+    rng = Random(seed)
+    barriers = []
+    sent = 0
+    covered = 0
+    answered = 0
     async with lab() as node:
         client = await with_topology(node)
         monkeypatch.setattr(

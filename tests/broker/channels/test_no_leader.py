@@ -84,7 +84,8 @@ async def test_of_two_that_wait_for_a_leader_one_may_have_the_queue_for_itself(
     autojump_clock: MockClock,
 ) -> None:
     async with lab() as node:
-        client, other = await with_messages(node, 1), await node.connect()
+        client = await with_messages(node, 1)
+        other = await node.connect()
         node.shard_group.lose_leader()
         other.says(1, spec.BasicConsume(queue="q", consumer_tag="mine", exclusive=True))
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
@@ -94,7 +95,8 @@ async def test_of_two_that_wait_for_a_leader_one_may_have_the_queue_for_itself(
 
         node.shard_group.find_leader()
 
-        first, second = await client.hears(), await other.hears()
+        first = await client.hears()
+        second = await other.hears()
         # Whoever is the first with the new leader has it, and the other one is told.
         told = {
             type(event.method) for event in (*first, *second) if isinstance(event, MethodReceived)
@@ -107,7 +109,8 @@ async def test_consumer_admitted_without_a_leader_is_cancelled_on_conflict(
     autojump_clock: MockClock,
 ) -> None:
     async with lab() as node:
-        client, other = await with_messages(node, 1), await node.connect()
+        client = await with_messages(node, 1)
+        other = await node.connect()
         other.says(1, spec.BasicConsume(queue="q", consumer_tag="theirs"))
         await other.hears()
         node.shard_group.lose_leader()
@@ -167,7 +170,8 @@ async def test_a_program_comes_back_to_its_other_queues(
     """Two of five nodes die, and with them two of the three copies of some queues."""
     names = [f"q{number}" for number in range(8)]
     settings = {"consensus.shards": 4, "consensus.copies": 3}
-    taken, received = set[str](), set[str]()
+    taken = set[str]()
+    received = set[str]()
     async with (
         cluster(5, settings=settings) as nodes,
         connect(nodes.url) as connection,

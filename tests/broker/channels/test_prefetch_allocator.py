@@ -122,7 +122,8 @@ def test_a_quick_queue_leaves_a_slow_one_its_turns(limit: int) -> None:
 
 
 def test_a_leader_that_counts_otherwise_is_held_back_until_there_is_room() -> None:
-    turns, one = PrefetchAllocator(4), consumer(1)
+    turns = PrefetchAllocator(4)
+    one = consumer(1)
     turns.add_consumer(one, 0, is_auto_ack=False)
     assert [one] * 4 == turns.allocate({one: 4})
     assert [] == list(turns.rebalance())  # it was told of 4 when it attached
@@ -140,7 +141,10 @@ def test_a_leader_that_counts_otherwise_is_held_back_until_there_is_room() -> No
 def test_a_lone_consumer_gets_the_same_without_taking_turns(limit, own, steps) -> None:
     seen = []
     for is_quick in (False, True):
-        turns, one, held, states = PrefetchAllocator(limit), consumer(0), 0, []
+        turns = PrefetchAllocator(limit)
+        one = consumer(0)
+        held = 0
+        states = []
         turns.add_consumer(one, own, is_auto_ack=False)
         for count in steps:
             if count > 0:
@@ -159,7 +163,8 @@ def test_a_lone_consumer_gets_the_same_without_taking_turns(limit, own, steps) -
 
 
 def test_a_sole_consumer_that_is_always_full_stays_on_the_fast_path() -> None:
-    allocator, busy = PrefetchAllocator(8), consumer(0)
+    allocator = PrefetchAllocator(8)
+    busy = consumer(0)
     allocator.add_consumer(busy, 0, is_auto_ack=False)
     assert allocator.allocate_to_sole_consumer(busy, 8)
     for _ in range(3):

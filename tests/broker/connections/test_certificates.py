@@ -21,8 +21,10 @@ from leveret.broker.connections.certificates import (
 
 Part = list[tuple[ObjectIdentifier, str]]
 
-DN, FROM_CN = UserNameSource(), UserNameSource(COMMON_NAME)
-CN, O = NameOID.COMMON_NAME, NameOID.ORGANIZATION_NAME  # noqa: E741 - the field's name
+DN = UserNameSource()
+FROM_CN = UserNameSource(COMMON_NAME)
+CN = NameOID.COMMON_NAME
+O = NameOID.ORGANIZATION_NAME  # noqa: E741 - the field's name
 
 
 def certificate(*parts: Part, names: Sequence[x509.GeneralName] = ()) -> bytes:

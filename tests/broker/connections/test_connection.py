@@ -31,7 +31,8 @@ CONNECTION_CLOSE = spec.ConnectionClose(reply_code=200, class_id=0, method_id=0)
 
 async def test_a_get_of_a_channel_that_closed_while_it_waited_takes_nothing() -> None:
     async with lab() as node:
-        client, other = await node.connect(), await node.connect()
+        client = await node.connect()
+        other = await node.connect()
         await declared(client)
         client.publishes("q")
         await client.hears()
@@ -48,7 +49,8 @@ async def test_a_get_of_a_channel_that_closed_while_it_waited_takes_nothing() ->
 
 async def test_a_consume_whose_connection_ended_while_it_waited_leaves_no_consumer() -> None:
     async with lab() as node:
-        client, other = await node.connect(), await node.connect()
+        client = await node.connect()
+        other = await node.connect()
         await declared(client)
         node.shard_group.lose_leader()
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
@@ -64,7 +66,8 @@ async def test_a_consume_whose_connection_ended_while_it_waited_leaves_no_consum
 
 async def test_a_consume_that_waits_for_the_catalog_ends_with_its_connection() -> None:
     async with lab() as node:
-        client, other = await node.connect(), await node.connect()
+        client = await node.connect()
+        other = await node.connect()
         await declared(other)
         client.publishes("q", count=5)
         await client.hears()
@@ -116,7 +119,8 @@ async def test_a_close_is_confirmed_only_when_the_messages_are_stored(
     is_in_backlog: bool,
 ) -> None:
     async with lab() as node:
-        client, other = await node.connect(), await node.connect()
+        client = await node.connect()
+        other = await node.connect()
         await declared(client)
         node.shard_group.hold()
         if is_in_backlog:
@@ -170,7 +174,8 @@ async def test_a_deleted_exclusive_queue_is_not_kept_by_its_connection() -> None
 
 async def test_a_queue_deleted_during_consume_answers_with_404() -> None:
     async with lab() as node:
-        client, other = await node.connect(), await node.connect()
+        client = await node.connect()
+        other = await node.connect()
         await declared(client)
         node.shard_group.lose_leader()
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
@@ -255,7 +260,8 @@ async def test_an_operation_ends_with_its_connection() -> None:
 
 async def test_a_change_of_leader_does_not_bring_a_closed_channels_consumer_back() -> None:
     async with lab() as node:
-        client, other = await node.connect(), await node.connect()
+        client = await node.connect()
+        other = await node.connect()
         await declared(client)
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
         await client.hears()

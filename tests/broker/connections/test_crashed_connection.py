@@ -61,9 +61,11 @@ def test_a_crash_returns_all_that_the_connection_held(
     flows: list[FlowControl] = []
     close = FlowControl.close
     monkeypatch.setattr(FlowControl, "close", lambda flow: (close(flow), flows.append(flow)))
-    victim, other = connections[0], connections[1].channel()
+    victim = connections[0]
+    other = connections[1].channel()
     held = [f"work {number}" for number in range(4)]  # led by different nodes
-    channel, transactional = victim.channel(), victim.channel()
+    channel = victim.channel()
+    transactional = victim.channel()
     for queue in held:
         other.queue_declare(queue, durable=True)
         other.queue_purge(queue)

@@ -28,7 +28,8 @@ SUBSCRIBE = stomp.frame("SUBSCRIBE", destination="/amq/queue/q", id=1, ack="clie
 @pytest.fixture
 def blocked(monkeypatch: pytest.MonkeyPatch) -> list[ConnectionActor]:
     """The connections that have had to wait for their clients."""
-    actors, start = [], ConnectionActor._start_slow_reader_monitor
+    actors = []
+    start = ConnectionActor._start_slow_reader_monitor
 
     def record(actor: ConnectionActor) -> None:
         actors.append(actor)

@@ -98,7 +98,8 @@ async def test_login_during_shutdown_is_disconnected() -> None:
         listener = Listener(node.services, greeting([]), CONFIG)
         bound = await listener.bind("127.0.0.1", 0)
         await nursery.start(partial(listener.serve, handler=AMQP), bound)
-        client, protocol = await trio.open_tcp_stream(*bound.getsockname()), ClientConnection()
+        client = await trio.open_tcp_stream(*bound.getsockname())
+        protocol = ClientConnection()
         nursery.start_soon(closed_at_the_end, bound, client)
         await client.send_all(protocol.begin())
         protocol.receive_data(await client.receive_some())  # connection.start

@@ -13,7 +13,9 @@ class Wire:
     """An output with its disk, and a socket that has room for `room` bytes."""
 
     def __init__(self, room: int = 100) -> None:
-        self.sent, self.room, self.disk = b"", room, SyncBarrier()
+        self.sent = b""
+        self.room = room
+        self.disk = SyncBarrier()
         self.session = Mock(sent_bytes=0)
         context = Mock(stream=self, session=self.session, services=Mock(sync_barrier=self.disk))
         self.output = ConnectionOutput(context, lambda: self.output.send([]))
@@ -53,7 +55,8 @@ async def test_a_sync_doesnt_cut_into_a_frame_that_is_partly_sent() -> None:
     wire = Wire(room=2)
     wire.write(b"a", channel=1, record=1)
     wire.write(b"XYZ", channel=2)
-    sending, wire.room = wire.output.send_rest(), 100
+    sending = wire.output.send_rest()
+    wire.room = 100
     wire.disk.open(1)
     await sending
     wire.output.send([])
@@ -61,7 +64,8 @@ async def test_a_sync_doesnt_cut_into_a_frame_that_is_partly_sent() -> None:
 
 
 async def test_only_a_heartbeat_leaves_after_a_lease_has_ended() -> None:
-    wire, lease = Wire(), DeliveryLease(1, 0, needs_majority=False)
+    wire = Wire()
+    lease = DeliveryLease(1, 0, needs_majority=False)
     lease.replace()
     wire.output.deliveries.leases[lease] = None
     wire.output.send([b"."], is_heartbeat=True)

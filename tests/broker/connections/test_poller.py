@@ -46,8 +46,10 @@ class Connection(Actor[object]):
     unfinished_bytes = 0
 
     def __init__(self, queue: Ref[bytes], client: socket.socket) -> None:
-        self.queue, self.client = queue, client
-        self.flow, self.scope = FlowControl(), trio.CancelScope()
+        self.queue = queue
+        self.client = client
+        self.flow = FlowControl()
+        self.scope = trio.CancelScope()
         self.has_ended = self.has_crashed = False
 
     def receive_data(self, data: bytes) -> list[bytes]:
@@ -70,7 +72,8 @@ class Connection(Actor[object]):
 
 @asynccontextmanager
 async def connected(count: int) -> AsyncIterator[tuple[Queue, list[Connection]]]:
-    queue, connections = Queue(), []
+    queue = Queue()
+    connections = []
 
     async def read(stream: Any, connection: Connection, ref: Ref[object]) -> None:
         reader = SocketReader(stream, cast("Any", connection), ref, connection.flow, nursery)
@@ -244,7 +247,8 @@ async def test_bulk_input_keeps_its_task_until_the_input_is_cheap_again(
     monkeypatch: pytest.MonkeyPatch, mock_clock: MockClock
 ) -> None:
     monkeypatch.setattr("leveret.broker.connections.reader.SHARED_WORK_S", -1)
-    bulk, read = bytes(SMALL_READ_BYTES), SocketReader._read
+    bulk = bytes(SMALL_READ_BYTES)
+    read = SocketReader._read
     with patch.object(SocketReader, "_read", autospec=True, side_effect=read) as tasks:
         async with connected(2) as (queue, connections):
             for message in (bulk, bulk, bulk, b"a"):

@@ -7,7 +7,8 @@ import trio
 
 from leveret.broker.connections.proxy_protocol import V2_SIGNATURE, read_proxy_header
 
-PROXY, LOCAL = ("192.0.2.9", 9), ("192.0.2.2", 5672)
+PROXY = ("192.0.2.9", 9)
+LOCAL = ("192.0.2.2", 5672)
 CLAIMED = ("192.0.2.7", 1234), ("192.0.2.1", 5672)
 V2_ADDRESSES = bytes([192, 0, 2, 7, 192, 0, 2, 1]) + struct.pack("!HH", 1234, 5672)
 

@@ -36,7 +36,8 @@ class Client:
         context.maximum_version = version
         AUTHORITY.configure_trust(context)
         self.socket = trio.socket.from_stdlib_socket(end)
-        self.incoming, self.outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
         self.tls = context.wrap_bio(self.incoming, self.outgoing, server_hostname="localhost")
 
     async def retry(self, operation, *arguments):

@@ -148,6 +148,7 @@ def test_a_definition_is_a_json_object(text: str) -> None:
 
 
 def test_equal_definitions_are_kept_as_equal_bytes() -> None:
-    one, other = '{"b":1,"a":{"d":1,"c":2}}', '{ "a": {"c": 2, "d": 1}, "b": 1 }'
+    one = '{"b":1,"a":{"d":1,"c":2}}'
+    other = '{ "a": {"c": 2, "d": 1}, "b": 1 }'
 
     assert encode_definition(parse_definition(one)) == encode_definition(parse_definition(other))

@@ -39,7 +39,8 @@ class Sending:
         if not self._rest:
             await self._quiet.wait()
         await trio.lowlevel.checkpoint()
-        chunk, self._rest = self._rest[:size_max], self._rest[size_max:]
+        chunk = self._rest[:size_max]
+        self._rest = self._rest[size_max:]
         self.read_bytes += len(chunk)
         return chunk
 

@@ -27,7 +27,8 @@ PROPERTIES = [
 
 def count_successes(monkeypatch: pytest.MonkeyPatch, owner: type, name: str) -> list[bool]:
     """Record each call in which a fast path accepts its input."""
-    successes, original = [], getattr(owner, name)
+    successes = []
+    original = getattr(owner, name)
 
     def recording(*arguments, **named):
         is_accepted = original(*arguments, **named)
@@ -42,10 +43,13 @@ def random_publishes(rng: random.Random, client: Client) -> list[bytes]:
     """Return the frames of a few series of publishes. Each series has one channel and route."""
     publishes = []
     for _ in range(rng.randint(1, 4)):
-        channel, exchange = rng.choice(CHANNELS), rng.choice(EXCHANGES)
-        key, mandatory = rng.choice([*QUEUES, "nowhere"]), False
+        channel = rng.choice(CHANNELS)
+        exchange = rng.choice(EXCHANGES)
+        key = rng.choice([*QUEUES, "nowhere"])
+        mandatory = False
         if channel == 1 and rng.random() < 0.3:
-            exchange, key = "", "short"
+            exchange = ""
+            key = "short"
         for _ in range(rng.randint(1, 8)):
             mandatory ^= rng.random() < 0.15
             method = spec.BasicPublish(exchange=exchange, routing_key=key, mandatory=mandatory)
@@ -58,7 +62,8 @@ def random_publishes(rng: random.Random, client: Client) -> list[bytes]:
 
 async def outcome(seed: int, *, one_per_packet: bool = False) -> dict[object, object]:
     """Publish while bindings change, and return all that clients and operators can observe."""
-    rng, seen = random.Random(seed), defaultdict(list)
+    rng = random.Random(seed)
+    seen = defaultdict(list)
     async with lab() as node:
         client = await node.connect()
         client.says(2, spec.ChannelOpen(), spec.ConfirmSelect())
@@ -111,7 +116,8 @@ async def test_skipping_the_exchange_changes_no_result(seed, monkeypatch):
 
 @pytest.mark.parametrize("seed", range(10))
 async def test_taking_similar_publishes_together_changes_no_result(seed, monkeypatch):
-    sizes, publish = [], PublishHandler.publish
+    sizes = []
+    publish = PublishHandler.publish
 
     def recording(handler, route, records, **named):
         sizes.append(len(records))

@@ -36,7 +36,8 @@ def publish(
 ) -> object:
     header = Properties(headers=headers or None).encode(10)
     records = [encode_record(encode_route("", "q"), header, bytes(10))] * count
-    ranges, attributes = [PublisherRange(publisher, 0, count)], read_attributes(records, FEATURES)
+    ranges = [PublisherRange(publisher, 0, count)]
+    attributes = read_attributes(records, FEATURES)
     kinds = read_kinds(records, FEATURES)
     return apply(shard, commands.admit(UID, records, ranges, attributes, (2, 100), kinds, term))
 
@@ -95,7 +96,8 @@ def test_a_full_queue_confirms_a_message_that_it_has_stored_before() -> None:
 
 
 def test_a_replica_from_a_snapshot_judges_like_the_others() -> None:
-    shard, restored = with_credit(2), machine.ShardMachine()
+    shard = with_credit(2)
+    restored = machine.ShardMachine()
     publish(shard, 1)
     apply(shard, commands.settle(UID, [(1, 1)]))
     restored.restore(shard.snapshot())
@@ -106,7 +108,8 @@ def test_a_replica_from_a_snapshot_judges_like_the_others() -> None:
 
 
 def lines_to_drop(count: int) -> int:
-    shard, lines = machine.ShardMachine(), 0
+    shard = machine.ShardMachine()
+    lines = 0
 
     def trace(_frame: FrameType, _event: str, _argument: object) -> Any:
         nonlocal lines
@@ -128,7 +131,8 @@ def test_deleting_ten_times_as_many_queues_takes_ten_times_the_work() -> None:
 
 
 def test_a_queue_that_was_dropped_twice_is_remembered_from_the_second_time_on() -> None:
-    shard, ttl_ms = machine.ShardMachine(), machine.TOMBSTONE_TTL_MS
+    shard = machine.ShardMachine()
+    ttl_ms = machine.TOMBSTONE_TTL_MS
     for uid, at_ms in ((1, 0), (2, 0), (1, ttl_ms)):
         apply(shard, commands.Drop(uid).encode(), at_ms)
     shard.restore(shard.snapshot())

@@ -143,8 +143,10 @@ def test_a_new_leader_applies_a_repeated_retry_only_if_it_is_missing(attempts, d
 
 
 def test_a_failed_message_comes_again_if_its_copy_is_refused():
-    lab, told = filled(1, message_ttl_ms=500), []
-    lab.queue_named, lab.tell = lambda *_: lab, told.append
+    lab = filled(1, message_ttl_ms=500)
+    told = []
+    lab.queue_named = lambda *_: lab
+    lab.tell = told.append
 
     lab.lead.handle_message(NODE, protocol.Fail(CONSUMER, [1], "kept", encode_table({}), False))
     (copy,) = (one for one in told if isinstance(one, FailedCopy))
@@ -172,7 +174,8 @@ async def test_retries_and_kept_messages_outlive_their_expiration_and_a_crash(au
         async with connect(here.cluster.url) as one, one.channel() as channel:
             assert await channel.get("q") is None
             await trio.sleep(30)
-            again, kept = await channel.get("q"), await channel.get("celery.failed-calls.q")
+            again = await channel.get("q")
+            kept = await channel.get("celery.failed-calls.q")
         balance = (await here.api.get("/api/queues/%2F/q"))["balance"]
 
     assert (again.exchange, again.routing_key) == ("amq.topic", "order.paid")
@@ -223,7 +226,8 @@ async def test_a_purge_removes_retries_once_their_consumer_has_stopped(nodes, au
             await channel.publish(b"", "q")
         async with one.channel() as consuming:
             deliveries = consuming.consume("q")
-            first, second = await anext(deliveries), await anext(deliveries)
+            first = await anext(deliveries)
+            second = await anext(deliveries)
             await raw_retry(consuming, first, 30, 1, reserved=True)
             await trio.sleep(1)
             assert await channel.purge_queue("q") == 0

@@ -21,7 +21,8 @@ def consumer(*, own_ms: int | None = None, node_ms: int = 0) -> Consumer:
 
 
 def test_without_a_timeout_no_delivery_is_overdue() -> None:
-    timeouts, holder = ConsumerTimeouts(None, ClockCorrections()), consumer()
+    timeouts = ConsumerTimeouts(None, ClockCorrections())
+    holder = consumer()
     holder.held_messages[1] = 0
     timeouts.add_consumer(holder, 0)
 
@@ -46,7 +47,8 @@ def test_the_timeout_comes_from_the_consumer_then_the_queue_then_the_node() -> N
 
 
 def test_an_overdue_delivery_is_found_and_the_next_oldest_sets_the_deadline() -> None:
-    timeouts, holder = ConsumerTimeouts(100, ClockCorrections()), consumer()
+    timeouts = ConsumerTimeouts(100, ClockCorrections())
+    holder = consumer()
     timeouts.add_consumer(holder, 0)
     holder.held_messages.update({1: 0, 2: 50, 3: 60})
 
@@ -56,7 +58,8 @@ def test_an_overdue_delivery_is_found_and_the_next_oldest_sets_the_deadline() ->
 
 
 def test_a_delivery_between_two_checks_times_out_on_time() -> None:
-    timeouts, holder = ConsumerTimeouts(100, ClockCorrections()), consumer()
+    timeouts = ConsumerTimeouts(100, ClockCorrections())
+    holder = consumer()
     timeouts.add_consumer(holder, 0)
     due_ms = ACK_TIMEOUT_GRACE_MS + 100
     assert timeouts.find_overdue([holder], due_ms) == []
@@ -69,7 +72,8 @@ def test_a_delivery_between_two_checks_times_out_on_time() -> None:
 
 
 def test_a_changed_queue_timeout_applies_to_existing_consumers() -> None:
-    timeouts, holder = ConsumerTimeouts(None, ClockCorrections()), consumer()
+    timeouts = ConsumerTimeouts(None, ClockCorrections())
+    holder = consumer()
     timeouts.add_consumer(holder, 0)
     timeouts.set_queue_timeout(50, 10)
     assert timeouts.find_overdue([holder], 10) == []

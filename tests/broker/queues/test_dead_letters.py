@@ -130,7 +130,8 @@ def test_a_letter_whose_headers_nobody_can_read_is_as_it_was() -> None:
 
 
 def test_names_too_long_for_a_delivery_are_cut_in_it_and_whole_on_the_way() -> None:
-    key, exchange = "ü" * 200, "e" * 256
+    key = "ü" * 200
+    exchange = "e" * 256
     features = QueueFeatures(dead_letter_exchange=exchange, dead_letter_routing_key=key)
 
     letter = DeadLetter(

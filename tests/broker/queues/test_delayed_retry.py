@@ -79,7 +79,8 @@ def test_no_wait_is_longer_than_what_its_end_is_kept_in() -> None:
 
 
 def test_a_new_leader_lets_the_message_wait_on_and_marks_it() -> None:
-    replica, other = Replica(), Replica()
+    replica = Replica()
+    other = Replica()
     replica.apply(commands.enqueue(7, [b"a", b"b"]), at_ms=0)
     replica.apply(commands.AdvanceWatermark(7, 100).encode(), at_ms=0)
     replica.apply(commands.count_requeue(7, [(1, 1)], RETRY), at_ms=1_000)

@@ -80,7 +80,8 @@ def test_finding_the_next_delayed_messages_reads_only_a_few(monkeypatch) -> None
     state.append(1, 0, array("I", [10] * 1_000), {"due": due})
     dispatcher = new_dispatcher(state)
     dispatcher.messages.scan_new_messages(0)
-    looked, real = [], QueueState.attribute
+    looked = []
+    real = QueueState.attribute
 
     def trait(*arguments):
         looked.append(1)
@@ -98,11 +99,13 @@ def test_finding_the_next_delayed_messages_reads_only_a_few(monkeypatch) -> None
 def test_many_delayed_messages_are_skipped_only_once_and_delivered_when_due(monkeypatch) -> None:
     state = queue_with(0)
     state.append(1, 0, array("I", [10] * 1_000), {"due": array("Q", range(5_000, 4_000, -1))})
-    dispatcher, taker = new_dispatcher(state), consumer(1)
+    dispatcher = new_dispatcher(state)
+    taker = consumer(1)
     dispatcher.add_consumer(taker)
     dispatcher.messages.scan_new_messages(0)
     assert [] == dispatcher.dispatch()
-    walked, real = [], QueueState.live_from
+    walked = []
+    real = QueueState.live_from
 
     def live_from(*arguments):
         for found in real(*arguments):
@@ -220,7 +223,8 @@ def test_a_requeued_unsent_message_is_not_marked_redelivered() -> None:
 def test_an_unsent_message_is_marked_redelivered_if_the_consumer_has_a_later_one() -> None:
     """Unmarked, it would be out of order there."""
     dispatcher = fresh_dispatcher(5)
-    first, second = consumer(1, prefetch=3), consumer(2, prefetch=2)
+    first = consumer(1, prefetch=3)
+    second = consumer(2, prefetch=2)
     dispatcher.add_consumer(first)
     dispatcher.add_consumer(second)
     assert handed(dispatcher) == {1: [1, 3, 5], 2: [2, 4]}
@@ -236,7 +240,8 @@ def test_an_unsent_message_is_marked_redelivered_if_the_consumer_has_a_later_one
 def test_a_new_consumer_gets_overtaken_messages_as_redelivered() -> None:
     """Else what came back late, of one that was gone for long, would be out of order there."""
     dispatcher = fresh_dispatcher(6)
-    gone, last = consumer(1, prefetch=2), consumer(2, prefetch=2)
+    gone = consumer(1, prefetch=2)
+    last = consumer(2, prefetch=2)
     dispatcher.add_consumer(gone)
     dispatcher.add_consumer(last)
     assert handed(dispatcher) == {1: [1, 3], 2: [2, 4]}
@@ -258,7 +263,8 @@ def test_a_new_consumer_gets_overtaken_messages_as_redelivered() -> None:
 
 def test_a_message_stays_overtaken_after_both_consumers_have_left() -> None:
     dispatcher = fresh_dispatcher(3)
-    gone, last = consumer(1, prefetch=2), consumer(2, prefetch=1)
+    gone = consumer(1, prefetch=2)
+    last = consumer(2, prefetch=1)
     dispatcher.add_consumer(gone)
     dispatcher.add_consumer(last)
     assert handed(dispatcher) == {1: [1, 3], 2: [2]}
@@ -275,7 +281,8 @@ def test_a_message_stays_overtaken_after_both_consumers_have_left() -> None:
 
 def test_unsent_messages_of_two_consumers_are_not_marked_redelivered() -> None:
     dispatcher = fresh_dispatcher(4)
-    first, second = consumer(1, prefetch=2), consumer(2, prefetch=2)
+    first = consumer(1, prefetch=2)
+    second = consumer(2, prefetch=2)
     dispatcher.add_consumer(first)
     dispatcher.add_consumer(second)
     assert handed(dispatcher) == {1: [1, 3], 2: [2, 4]}
@@ -302,7 +309,9 @@ def test_an_overtaken_message_is_marked_redelivered_for_the_same_consumer_too() 
 
 
 def test_an_overtaken_message_stays_redelivered_after_a_second_requeue() -> None:
-    dispatcher, stuck, other = fresh_dispatcher(2), consumer(1), consumer(2)
+    dispatcher = fresh_dispatcher(2)
+    stuck = consumer(1)
+    other = consumer(2)
     dispatcher.add_consumer(stuck)
     dispatcher.add_consumer(other)
     assert {1: [1], 2: [2]} == handed(dispatcher)
@@ -393,7 +402,8 @@ def test_the_watermark_advances_after_an_earlier_leaders_deliveries_are_settled(
 
 def test_a_message_that_a_consumer_reports_as_held_goes_to_no_other_consumer() -> None:
     dispatcher = Dispatcher(MessageTracker(queue_with(3)))
-    old, new = consumer(1), consumer(2)
+    old = consumer(1)
+    new = consumer(2)
     dispatcher.add_consumer(old, is_subscribed=False)
     dispatcher.messages.claim_held(old, [2, 99])
     dispatcher.add_consumer(new)
@@ -427,7 +437,8 @@ def test_a_purge_takes_ready_messages_only() -> None:
 
 def test_consumers_take_turns_although_a_higher_priority_is_served_in_between() -> None:
     dispatcher = fresh_dispatcher(0)
-    messages, got = dispatcher.messages, []
+    messages = dispatcher.messages
+    got = []
     for one in (consumer(1, prefetch=1, priority=5), consumer(2), consumer(3)):
         dispatcher.add_consumer(one)
 
@@ -623,7 +634,8 @@ def test_batched_dispatch_equals_dispatch_one_by_one(
 ) -> None:
     def rounds() -> list[object]:
         state = queue_with(0)
-        dispatcher, only = new_dispatcher(state), consumer(1, prefetch=prefetch, no_ack=no_ack)
+        dispatcher = new_dispatcher(state)
+        only = consumer(1, prefetch=prefetch, no_ack=no_ack)
         dispatcher.add_consumer(only)
         for number, (limit, priority) in enumerate(others, 2):
             dispatcher.add_consumer(consumer(number, prefetch=limit, priority=priority))
@@ -660,7 +672,8 @@ def test_dispatch_skips_consumers_without_credit() -> None:
     assert handed(dispatcher) == {}
 
     for number in range(0, 1_000, 2):
-        worker, other = workers[number], workers[number + 1]
+        worker = workers[number]
+        other = workers[number + 1]
         (sequence,) = worker.held_messages
         leave(dispatcher, worker)
         assert sum(map(len, dispatcher._round_robins.values())) <= PARKING_CONSUMERS_MIN
@@ -677,7 +690,8 @@ def test_a_parked_consumer_gets_messages_once_it_has_credit(how: str) -> None:
     for one in workers:
         dispatcher.add_consumer(one)
     first = workers[0]
-    first.paused, first.unwritten_count = how == "resumed", WINDOW_MESSAGES * (how == "written")
+    first.paused = how == "resumed"
+    first.unwritten_count = WINDOW_MESSAGES * (how == "written")
     handed(dispatcher)
     assert (handed(dispatcher), first.is_parked) == ({}, True)
 

@@ -14,7 +14,8 @@ from tests.broker.node_lab import lab
 
 async def test_an_empty_get_and_a_count_need_no_flush() -> None:
     async with lab() as node:
-        client, declare = await node.connect(), spec.QueueDeclare(queue="q", durable=True)
+        client = await node.connect()
+        declare = spec.QueueDeclare(queue="q", durable=True)
         client.says(1, declare)
         client.says(1, spec.BasicGet(queue="q"))  # starts the actor
         await client.hears()

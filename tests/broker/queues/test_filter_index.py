@@ -22,7 +22,8 @@ leaders = keyed_streams.leaders
 @pytest.fixture
 def tested(monkeypatch):
     """A note for each time that a reader has tested a message."""
-    calls, matches = [], FilterValueCache.matches
+    calls = []
+    matches = FilterValueCache.matches
     monkeypatch.setattr(FilterValueCache, "matches", lambda *a: calls.append(a) or matches(*a))
     return calls
 
@@ -106,7 +107,10 @@ async def test_a_reader_that_comes_back_skips_what_it_has_scanned(tested):
 @pytest.mark.parametrize("seed", range(20))
 def test_scans_in_any_order_hide_no_match(monkeypatch, seed):
     monkeypatch.setattr(scanned_values, "SCANNED_SEGMENT_MESSAGES", 16)
-    rng, scanned, oldest, skipped = Random(seed), scanned_values.ScannedValues(), 1, 0
+    rng = Random(seed)
+    scanned = scanned_values.ScannedValues()
+    oldest = 1
+    skipped = 0
     choices = [(), ("a",), ("a", "b"), tuple("bcdefghijklmnopqrstu"), *[("z",)] * 10]
     stream = {sequence: rng.choice(choices) for sequence in range(1, 100) if rng.random() < 0.8}
     for _ in range(60):
@@ -118,7 +122,9 @@ def test_scans_in_any_order_hide_no_match(monkeypatch, seed):
         ]:
             scanned.add(position, sequence, stream[sequence], oldest)
             position = sequence + 1
-        value, unfiltered, start = rng.choice("ab"), rng.random() < 0.5, rng.randrange(1, 100)
+        value = rng.choice("ab")
+        unfiltered = rng.random() < 0.5
+        start = rng.randrange(1, 100)
         stop = scanned.next_candidate((frozenset(value), unfiltered), start)
         passed = [stream[sequence] for sequence in live if start <= sequence < stop]
         assert not any(value in values if values else unfiltered for values in passed)
@@ -131,7 +137,9 @@ async def test_early_and_late_readers_get_every_match(monkeypatch, has_older_ind
     monkeypatch.setattr(scanned_values, "SCANNED_SEGMENT_MESSAGES", 50)
     monkeypatch.setattr(filter_index, "SEGMENT_MESSAGES", 50)
     monkeypatch.setattr(stream_leader, "SKIPPED_PER_LOOKUP", 1)
-    rng, published, readers = Random(1), [], []
+    rng = Random(1)
+    published = []
+    readers = []
     choices = [[], ["a"], ["b"], ["a", "c"], [*"cdefghijklmnopqrstu"], *[["z"]] * 20]
     async with cluster(1) as nodes, stream_at(nodes.url) as channel, trio.open_nursery() as nursery:
         if has_older_index:
@@ -164,7 +172,8 @@ async def test_a_replaced_message_leaves_no_filter_value_in_the_index(leaders, h
 
 
 def test_an_index_knows_since_when_it_has_all_filter_values():
-    index, starts = KeyIndex(), []
+    index = KeyIndex()
+    starts = []
     for stop, has_values in (5, False), (9, True), (7, False), (12, False), (20, True), (30, True):
         index.extend(stop, [], has_filter_values=has_values)
         index = KeyIndex.from_wire(index.to_wire())

@@ -38,7 +38,11 @@ STEPS = st.lists(
 def test_grouped_deliveries_agree_with_the_model(steps, limit, retries, priorities):
     retry = DelayedRetry("all", RETRY_MS, RETRY_MS) if retries else None
     lab = GroupLab(limit, delayed_retry=retry, max_priority=priorities)
-    due, rank, held, retried, paused = {}, {}, set(), set(), set()
+    due = {}
+    rank = {}
+    held = set()
+    retried = set()
+    paused = set()
 
     def next_in(name):
         own = [number for number in due if lab.names[number] == name]
@@ -52,10 +56,8 @@ def test_grouped_deliveries_agree_with_the_model(steps, limit, retries, prioriti
         if step in {"put", "delay"}:
             delay_ms = 30 * (step == "delay")
             lab.put(name, value, delay=delay_ms)
-            due[len(lab.names)], rank[len(lab.names)] = (
-                lab.clock_ms + delay_ms,
-                priorities and value,
-            )
+            due[len(lab.names)] = lab.clock_ms + delay_ms
+            rank[len(lab.names)] = priorities and value
         elif step == "ack" and lab.held:
             held.remove(number := lab.ack(value % len(lab.held)))
             del due[number]
@@ -71,7 +73,8 @@ def test_grouped_deliveries_agree_with_the_model(steps, limit, retries, prioriti
             lab.submit(commands.SetGroups(UID, [(name.encode(), name in paused)]).encode(), id)
             lab.apply()
         lab.run(20 * value * (step == "wait"))
-        delivered, lab.delivered = lab.delivered, []
+        delivered = lab.delivered
+        lab.delivered = []
         for number in delivered:
             heads = [head for head in map(next_in, "abc") if head]
             assert number in heads
@@ -321,7 +324,8 @@ def test_purging_an_ordered_group_removes_the_retry_that_holds_it_up():
     lab = GroupLab(1)
     lab.put("ab", delay=1_000, group_first=1)
     lab.put("ab")
-    purge, counts = PurgeGroup(b"a"), []
+    purge = PurgeGroup(b"a")
+    counts = []
     purge.reply = counts.append
     purge.execute(lab.lead)
     lab.run()

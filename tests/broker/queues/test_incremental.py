@@ -10,7 +10,8 @@ from leveret.broker.queues.leader.incremental import IncrementalWork
 
 
 def test_a_turn_has_a_part_of_the_work_and_what_comes_later_waits() -> None:
-    chores, done = IncrementalWork(), list[tuple[str, int]]()
+    chores = IncrementalWork()
+    done = list[tuple[str, int]]()
 
     def work(name: str, sequences: Sequence[int]) -> None:
         done.append((name, len(sequences)))
@@ -31,7 +32,8 @@ def test_a_turn_has_a_part_of_the_work_and_what_comes_later_waits() -> None:
 
 
 def test_much_in_small_pieces_is_much_too() -> None:
-    chores, done = IncrementalWork(), list[int]()
+    chores = IncrementalWork()
+    done = list[int]()
 
     for number in range(2 * STEP_MESSAGES_MAX):
         chores.run(done.extend, [number])

@@ -23,10 +23,13 @@ def by_hash(hashes: list[int], sequences: list[int]) -> dict[int, list[int]]:
 
 @given(st.lists(st.sampled_from(HASHES), min_size=1, max_size=30), st.data())
 def test_the_index_finds_every_live_message_once(hashes: list[int], data: st.DataObject) -> None:
-    count, shard = len(hashes), ShardMachine()
+    count = len(hashes)
+    shard = ShardMachine()
     sequences = list(range(1, count + 1))
     some = st.sampled_from(sequences)
-    indexed, removed, expired = data.draw(some), data.draw(st.sets(some)), data.draw(some) - 1
+    indexed = data.draw(some)
+    removed = data.draw(st.sets(some))
+    expired = data.draw(some) - 1
     encoded = [
         commands.enqueue_stream(UID, [b"x"] * count, [PublisherRange("", 0, count)]),
         commands.IndexKeys(

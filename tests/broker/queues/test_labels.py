@@ -16,7 +16,8 @@ def apply(shard: machine.ShardMachine, command: object) -> object:
 
 @given(st.lists(st.sampled_from(["enqueue", "a", "b", "settle", "snapshot"]), max_size=30))
 def test_labels_agree_with_a_model_through_removals_and_snapshots(steps: list[str]) -> None:
-    shard, model = machine.ShardMachine(), {1: None}
+    shard = machine.ShardMachine()
+    model = {1: None}
     apply(shard, commands.enqueue(UID, [b"x"]))
     for step in steps:
         if step == "enqueue":

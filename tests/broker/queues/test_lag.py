@@ -80,7 +80,8 @@ def test_consumers_count_as_lagging_only_while_they_take_half_of_the_messages() 
 async def test_a_publisher_pauses_once_per_fixed_number_of_messages(
     autojump_clock: MockClock,
 ) -> None:
-    flow, lag = FlowControl(), behind()
+    flow = FlowControl()
+    lag = behind()
 
     flow.on_batch_complete(run(lag, MESSAGES_PER_LAG_PAUSE - 1))
     assert await waits_s(flow) == 0
@@ -92,7 +93,8 @@ async def test_a_publisher_pauses_once_per_fixed_number_of_messages(
 async def test_a_publishers_pause_ends_when_the_consumers_catch_up(
     autojump_clock: MockClock,
 ) -> None:
-    flow, lag = FlowControl(), behind()
+    flow = FlowControl()
+    lag = behind()
     flow.on_batch_complete(run(lag))
 
     async with trio.open_nursery() as nursery:
@@ -109,7 +111,8 @@ async def test_a_publishers_pause_ends_when_the_consumers_catch_up(
 async def test_a_lagging_queue_does_not_pause_a_publisher_that_also_uses_other_queues(
     autojump_clock: MockClock,
 ) -> None:
-    flow, lag = FlowControl(), behind()
+    flow = FlowControl()
+    lag = behind()
 
     for _ in range(10):
         flow.on_batch_complete(run(lag, MESSAGES_PER_LAG_PAUSE - 1))
@@ -119,8 +122,10 @@ async def test_a_lagging_queue_does_not_pause_a_publisher_that_also_uses_other_q
 
 
 def test_only_a_batch_for_a_single_queue_carries_its_lag() -> None:
-    lag, desk = behind(), QueueActorState()
-    alone, spread = run(None), run(None)
+    lag = behind()
+    desk = QueueActorState()
+    alone = run(None)
+    spread = run(None)
     alone.pending_queue_count = spread.pending_queue_count = spread.queue_count = 2
     desk.pending_publishes = [alone, spread]
     intake = EnqueueBatcher(

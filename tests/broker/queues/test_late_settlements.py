@@ -20,7 +20,8 @@ class Leader:
         self.client = client
         self.uid = node.queue("q").uid
         *_, attach = (body for body in self.heard() if body[0] == "attach")
-        self.request, self.consumer = attach[1], attach[2]
+        self.request = attach[1]
+        self.consumer = attach[2]
         node.links.says(2, self.uid, "reply", self.request, "ok")
         self.last = 0
 
@@ -77,7 +78,8 @@ async def test_get_from_another_queue_does_not_defer_releases() -> None:
         client.says(1, spec.BasicQos(prefetch_count=4))
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
         await client.hears()
-        leader, other = Leader(node, client), node.queue("other").uid
+        leader = Leader(node, client)
+        other = node.queue("other").uid
 
         for turn in range(1, 9):
             await leader.deliver(1)

@@ -24,7 +24,9 @@ WEEK = str(7 * DAY_MS)
 
 def references_held(lab: Lab) -> int:
     """Return how many references the leader holds, without those of its log."""
-    count, seen, ahead = 0, set(), [lab.lead]
+    count = 0
+    seen = set()
+    ahead = [lab.lead]
     while ahead:
         for one in gc.get_referents(ahead.pop()):
             count += 1
@@ -90,7 +92,8 @@ def test_a_leaders_memory_does_not_grow_with_removed_messages(
 def test_each_batch_of_cancelled_delayed_messages_costs_about_the_same() -> None:
     lab = GroupLab()
     lab.put("a" * 500, delay=DAY_MS)
-    withdraw, timers = lab.lead.messages.withdraw, lab.lead.messages.timers
+    withdraw = lab.lead.messages.withdraw
+    timers = lab.lead.messages.timers
     costs = [calls_of(lambda: withdraw(timers.next_delayed(10))) for _ in range(20)]
 
     assert costs[-1] < 2 * costs[0]
@@ -112,7 +115,9 @@ def test_a_message_that_expired_while_it_was_held_expires_when_it_comes_back() -
 def test_pruning_costs_the_same_for_each_removal_and_keeps_the_order(seed: int) -> None:
     random = Random(seed)
     sequences = random.sample(range(1, 10**6), 5_000)
-    heap, live, probes = sequences[:], set(sequences), []
+    heap = sequences[:]
+    live = set(sequences)
+    probes = []
     heapify(heap)
 
     def is_needed(sequence: int) -> bool:

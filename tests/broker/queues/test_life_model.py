@@ -134,7 +134,9 @@ features = st.builds(
 def test_a_queue_leader_agrees_with_the_model(
     features: QueueFeatures, steps: list[tuple[object, ...]]
 ) -> None:
-    lab, model, number = Lab(features), Model(features), 0
+    lab = Lab(features)
+    model = Model(features)
+    number = 0
     for step in steps:
         match step:
             case ("publish", ttl, delay, int(priority)):

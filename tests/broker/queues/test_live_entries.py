@@ -6,7 +6,8 @@ from leveret.broker.queues.replicated.message_attributes import MessageAttribute
 
 
 def test_a_move_that_puts_older_messages_behind_newer_ones_keeps_both_entries():
-    shard, indexes = ShardMachine(), iter(range(1, 10))
+    shard = ShardMachine()
+    indexes = iter(range(1, 10))
 
     def apply(command):
         index = next(indexes)

@@ -117,7 +117,8 @@ async def test_mass_expiry_runs_in_steps_and_delivers_nothing(
 async def test_lowered_length_limit_drops_messages_in_steps() -> None:
     async with lab() as node:
         client = await filled(node)
-        ref, features = node.queue_actor("q").ref, node.queue_actor("q")._features
+        ref = node.queue_actor("q").ref
+        features = node.queue_actor("q")._features
         node.queue_actor("q")._actor_state.features = replace(features, max_length=10)
         ref.tell(ResumeWork())
         await wait_all_tasks_blocked()
@@ -187,7 +188,8 @@ def test_no_list_is_too_long_for_another_node_and_what_a_consumer_holds_arrives_
     cluster.elect(1)
     cluster.heal()
     cluster.publish(1, COUNT)
-    client, two = cluster.new_client(2, prefetch=0), cluster.nodes[2]
+    client = cluster.new_client(2, prefetch=0)
+    two = cluster.nodes[2]
     cluster.settle_down()
     sent: list[object] = []
     send = two.send_to_peer

@@ -44,7 +44,8 @@ def test_live_messages_without_a_body_size_are_measured_only_once(
 
 
 def test_measured_body_sizes_survive_a_snapshot() -> None:
-    replica, restored = ShardMachine(), ShardMachine()
+    replica = ShardMachine()
+    restored = ShardMachine()
     count = MESSAGES_PER_BLOCK + 10
     replica.apply(1, 0, commands.enqueue(UID, [b"message"] * count), 0)
     replica.apply(

@@ -104,7 +104,8 @@ async def test_a_move_interrupted_by_a_crash_stores_each_message_once(
         await wait_all_tasks_blocked()
         # They are stored there, and their end here is on its way.
         assert (3, 3) == live(node, "elsewhere")
-        intent, copy = state(node, "source").move_intent, ShardMachine()
+        intent = state(node, "source").move_intent
+        copy = ShardMachine()
         assert intent is not None
         assert is_labelled == bool(intent[3:])
         copy.restore(node.shard_machine.snapshot())
@@ -252,7 +253,8 @@ def test_a_move_to_a_queue_that_was_deleted_does_nothing() -> None:
 
 
 def test_pending_moves_are_numbered_consecutively_and_survive_a_snapshot() -> None:
-    shard, copy = shard_with(5, 1), ShardMachine()
+    shard = shard_with(5, 1)
+    copy = ShardMachine()
 
     assert ("held", 1, 0) == shard.apply(3, 0, commands.Fence(1, (2, [1, 2, 4, 4])).encode(), 0)
     assert ("held", 2, 3) == shard.apply(4, 0, commands.Fence(1, (2, [5, 5])).encode(), 0)

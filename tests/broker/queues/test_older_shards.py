@@ -22,7 +22,9 @@ JOIN = {"type": "aggregate", "src_queue": "in", "dest_queue": "out", "by": "head
 async def rolled_back(here: Site, monkeypatch: pytest.MonkeyPatch, *, keep: list[str]):
     """Undo what happens in the block, except in the shards of the queues in `keep`."""
     await trio.sleep(3)
-    image, apply, create = here.copy_disk(), ShardMachine.apply, BrokerServices.__init__
+    image = here.copy_disk()
+    apply = ShardMachine.apply
+    create = BrokerServices.__init__
     commands: list[tuple[ShardMachine, bytes]] = []
     brokers: list[BrokerServices] = []
 

@@ -23,7 +23,8 @@ COMMANDS = st.one_of(
 
 @given(st.lists(COMMANDS))
 def test_a_replica_that_restores_snapshots_gives_the_same_replies(encoded):
-    running, restored = machine.ShardMachine(), machine.ShardMachine()
+    running = machine.ShardMachine()
+    restored = machine.ShardMachine()
     for index, command in enumerate(encoded, 1):
         assert running.apply(index, index, command, 0) == restored.apply(index, index, command, 0)
         restored.restore(restored.snapshot())

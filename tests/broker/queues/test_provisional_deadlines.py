@@ -8,11 +8,14 @@ from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import MessageAttributes
 
-UID, NOW_MS, TTL_MS = 1, 1000, 6000
+UID = 1
+NOW_MS = 1000
+TTL_MS = 6000
 
 
 def enqueue(shard: machine.ShardMachine, id_: bytes, number: int) -> None:
-    attributes, ranges = MessageAttributes(), [PublisherRange("p", number, number + 1)]
+    attributes = MessageAttributes()
+    ranges = [PublisherRange("p", number, number + 1)]
     attributes.ttls.append(TTL_MS + 1)
     command = commands.admit(UID, [b"x"], ranges, attributes, None, None, 0, (id_, TTL_MS))
     assert machine.OK == shard.apply(1, NOW_MS, command, 0)
@@ -26,7 +29,8 @@ def finalize(shard: machine.ShardMachine, id_: bytes, ttl_ms: int | None) -> Non
 
 @pytest.mark.parametrize(("ttl_ms", "deadline_ms"), [(None, 0), (9000, 10_000), (0, 7000)])
 def test_a_deadline_from_a_snapshot_is_finalized_once(ttl_ms, deadline_ms) -> None:
-    original, shard = machine.ShardMachine(), machine.ShardMachine()
+    original = machine.ShardMachine()
+    shard = machine.ShardMachine()
     enqueue(original, b"first", 1)
     enqueue(original, b"second", 2)
     shard.restore(original.snapshot())

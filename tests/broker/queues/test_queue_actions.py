@@ -223,7 +223,8 @@ def test_a_paused_queue_delivers_nothing_whoever_leads_it_until_it_is_resumed(
 
 
 def test_pauses_and_holds_are_in_a_snapshot() -> None:
-    shard, copy = ShardMachine(), ShardMachine()
+    shard = ShardMachine()
+    copy = ShardMachine()
     shard.apply(1, 0, commands.Pause(UID, is_paused=True).encode(), 0)
     shard.apply(2, 0, commands.Fence(UID, (9, [1, 4])).encode(), 0)
     copy.restore(shard.snapshot())

@@ -38,7 +38,8 @@ def bodies(client: Client) -> list[int]:
 def test_a_consumer_that_attached_between_two_news_of_one_leadership_is_kept() -> None:
     cluster = Cluster(0, is_calm=True)
     cluster.elect(1)
-    one, two = cluster.nodes[1], cluster.nodes[2]
+    one = cluster.nodes[1]
+    two = cluster.nodes[2]
     two.see(cluster.term, 1)
     client = cluster.new_client(2, prefetch=0)
     two.step(256)
@@ -56,7 +57,8 @@ def test_a_consumer_that_attached_between_two_news_of_one_leadership_is_kept() -
 
 def test_deliveries_for_an_earlier_attachment_are_ignored() -> None:
     cluster = cluster_led_by(1)
-    client, two = cluster.new_client(2, prefetch=0), cluster.nodes[2]
+    client = cluster.new_client(2, prefetch=0)
+    two = cluster.nodes[2]
     other = cluster.new_client(3, prefetch=0)
     cluster.settle_down()
     cluster.publish(1, 4)
@@ -78,7 +80,8 @@ def test_deliveries_for_an_earlier_attachment_are_ignored() -> None:
 
 def test_messages_of_a_consumer_that_left_while_no_leader_was_known_are_ready_again() -> None:
     cluster = cluster_led_by(1)
-    client, two = cluster.new_client(2, prefetch=0), cluster.nodes[2]
+    client = cluster.new_client(2, prefetch=0)
+    two = cluster.nodes[2]
     cluster.settle_down()
     publish(cluster, 2)
     two.see(cluster.term, None)

@@ -165,7 +165,8 @@ def test_a_snapshot_rebuilds_an_equal_machine(steps: list[tuple[int, int, int]])
 
 
 def test_survivors_do_not_keep_the_index_of_their_neighbours() -> None:
-    state, survivors = QueueState(1), [7, 8, 500, 1024, 1025, 2999]
+    state = QueueState(1)
+    survivors = [7, 8, 500, 1024, 1025, 2999]
     state.append(5, 0, array("I", [10] * 3000), {"due": array("Q", range(1, 3001))})
     for sequence in set(range(1, 3001)).difference(survivors):
         state.settle([(sequence, sequence)], ACKNOWLEDGED)

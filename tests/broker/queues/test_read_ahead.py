@@ -18,7 +18,8 @@ from leveret.catalog.commands import DeclareQueue
 from leveret.transport import Format
 from tests.broker.node_lab import Client, Lab, lab
 
-NUMBER, PREFETCH = 4, 10
+NUMBER = 4
+PREFETCH = 10
 
 
 class Reader:
@@ -39,7 +40,8 @@ class Reader:
     def hears(self) -> Iterator[tuple[object, ...]]:
         """Yield what came since the last time, and hold what was delivered."""
         sent = [payload[1] for _, payload in self.node.links.sent]  # type: ignore[index]
-        news, self._read = sent[self._read :], len(sent)
+        news = sent[self._read :]
+        self._read = len(sent)
         for body in news:
             if body[0] == "deliver":
                 self.held += body[3]
@@ -60,7 +62,8 @@ async def reading(*, reads_ahead: bool = True) -> AsyncIterator[tuple[Lab, Clien
     async with lab() as node:
         node.links.connect(2)
         await node.change(DeclareQueue("/", "q", True, False, False, b"", 1, 1, 0))
-        client, reader = await node.connect(), Reader(node)
+        client = await node.connect()
+        reader = Reader(node)
         reader.attach()
         if reads_ahead:
             reader.says("ahead", NUMBER)
@@ -108,7 +111,8 @@ async def test_others_wait_for_what_is_ahead_and_get_it_first_and_unmarked(
     autojump_clock: MockClock,
 ) -> None:
     async with reading() as (_, client, reader):
-        shown, kept = reader.held[:PREFETCH], reader.held[PREFETCH:]
+        shown = reader.held[:PREFETCH]
+        kept = reader.held[PREFETCH:]
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
         assert not [e for e in await client.hears() if isinstance(e, ContentReceived)]
         assert ("reply", 1, "recall") in reader.hears()
@@ -171,7 +175,8 @@ async def test_unseen_message_returned_out_of_order_sets_redelivered(
         node.links.connect(2)
         node.links.connect(3)
         await node.change(DeclareQueue("/", "q", True, False, False, b"", 1, 1, 0))
-        client, reader = await node.connect(), Reader(node)
+        client = await node.connect()
+        reader = Reader(node)
         node.links.says(3, reader.uid, "attach", 1, 1, True, 1, False, False, 0, 0, None, 0, ())
         reader.attach()
         client.publishes("q", count=3)
@@ -208,7 +213,9 @@ async def test_a_client_gets_no_more_than_its_prefetch_and_the_rest_goes_back_un
         actor = node.queue_actor("q")
         assert isinstance(actor._leader, QueueLeader)
         (consumer,) = actor._leader.dispatcher.consumers.values()
-        consumer.reads_ahead, consumer.read_ahead_limit = True, 15  # as if it were on another node
+        # As if it were on another node.
+        consumer.reads_ahead = True
+        consumer.read_ahead_limit = 15
         actor._leader._may_read_ahead = True
         actor._proxy.read_ahead_buffers[consumer.key[1]] = ReadAheadBuffer(PREFETCH, ())
 
@@ -241,7 +248,8 @@ async def test_a_recall_ends_if_the_client_requeues_the_extra_messages_too(
     autojump_clock: MockClock,
 ) -> None:
     async with reading() as (_, _, reader):
-        held, reader.held = reader.held, []
+        held = reader.held
+        reader.held = []
         for part in held[:PREFETCH], held[PREFETCH:]:
             reader.says("requeue in order", NUMBER, part, True)
         await trio.sleep(0.01)
@@ -259,7 +267,8 @@ async def test_a_recall_that_crosses_a_requeue_frees_no_slot(autojump_clock, mon
         client.says(1, spec.BasicConsume(queue="q", consumer_tag="c"))
         await client.hears()
         actor = node.queue_actor("q")
-        proxy, (consumer,) = actor._proxy, actor._leader.dispatcher.consumers.values()
+        proxy = actor._proxy
+        (consumer,) = actor._leader.dispatcher.consumers.values()
         consumer.reads_ahead = True  # as if it were on another node
         proxy.read_ahead_buffers[consumer.key[1]] = ReadAheadBuffer(1, ())
         client.publishes("q", count=1)
@@ -271,7 +280,8 @@ async def test_a_recall_that_crosses_a_requeue_frees_no_slot(autojump_clock, mon
             client.says(1, spec.BasicReject(delivery_tag=1))
             await client.hears()
         proxy.on_reply(consumer.attachment, protocol.ReturnReadAheadMessages())
-        actor._leader._may_read_ahead, consumer.read_ahead_limit = True, 1
+        actor._leader._may_read_ahead = True
+        consumer.read_ahead_limit = 1
         client.publishes("q", count=1)
         assert [] == tags(await client.hears())
         assert 2 == len(consumer.held_messages)

@@ -33,7 +33,8 @@ def test_a_leader_that_moves_at_any_moment_repeats_nothing(seed: int) -> None:
 def busy_cluster(**consumer: int) -> tuple[Cluster, Client]:
     """Node 1 leads, and a client of node 3 has got messages."""
     cluster = Cluster(0, is_calm=True)
-    cluster.limit_hits, cluster.allows_repeats = 0, False
+    cluster.limit_hits = 0
+    cluster.allows_repeats = False
     cluster.elect(1)
     cluster.heal()
     cluster.publish(1, 20)

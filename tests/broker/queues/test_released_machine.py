@@ -42,7 +42,8 @@ def lives(rng: Random, count: int) -> MessageAttributes:
 def draw(rng: Random, index: int) -> bytes:
     """Return a command; some are about queues, messages or holds that are not there any more."""
     newest = 4 + index // 60
-    uid, other = newest - rng.randint(0, 3), newest - rng.randint(0, 3)
+    uid = newest - rng.randint(0, 3)
+    other = newest - rng.randint(0, 3)
     records = [b"x" * rng.randint(1, 9) for _ in range(rng.randint(1, 6))]
     first = rng.randint(1, 60)
     origins = [PublisherRange(rng.choice(("", "a", "b")), first, first + len(records))]
@@ -83,7 +84,8 @@ def draw(rng: Random, index: int) -> bytes:
 
 
 def digest_of(seed: int) -> str:
-    rng, shard = Random(seed), m.ShardMachine()
+    rng = Random(seed)
+    shard = m.ShardMachine()
     digest = hashlib.blake2b(digest_size=8)
     for index in range(1, 1200):
         digest.update(repr(shard.apply(index, 1000 + 7 * index, draw(rng, index), 13)).encode())

@@ -74,7 +74,8 @@ async def test_a_get_brings_what_a_channel_held_that_closed_before() -> None:
 
 async def test_another_client_sees_what_was_given_back_before_it_asked() -> None:
     async with lab() as node:
-        client, other = await holder(node, count=1), await node.connect()
+        client = await holder(node, count=1)
+        other = await node.connect()
         node.shard_group.hold()
         client.says(1, spec.BasicNack(delivery_tag=1, requeue=True))
         await client.hears()
@@ -121,7 +122,8 @@ async def test_a_consumer_that_takes_over_gets_the_returned_messages_first(
     is_single_active: bool,
 ) -> None:
     async with lab() as node:
-        first, second = await node.connect(), await node.connect()
+        first = await node.connect()
+        second = await node.connect()
         arguments = {"x-queue-type": "quorum", "x-single-active-consumer": is_single_active}
         consume = spec.BasicQos(prefetch_count=1), spec.BasicConsume(queue="q")
         first.says(1, spec.QueueDeclare(queue="q", durable=True, arguments=arguments), *consume)

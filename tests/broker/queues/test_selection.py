@@ -102,7 +102,8 @@ def test_skipped_messages_stay_in_order_and_unmarked() -> None:
 
 def test_consumers_with_the_same_selector_take_turns() -> None:
     queue = Queue()
-    first, second = queue.consume(2), queue.consume(2)
+    first = queue.consume(2)
+    second = queue.consume(2)
     queue.dispatch()
     queue.publish(8)
 
@@ -114,7 +115,8 @@ def test_consumers_with_the_same_selector_take_turns() -> None:
 
 def test_a_consumer_with_a_higher_priority_gets_its_matches_first() -> None:
     queue = Queue()
-    low, high = queue.consume(1), queue.consume(2, priority=5)
+    low = queue.consume(1)
+    high = queue.consume(2, priority=5)
     queue.dispatch()
     queue.publish(4)
 
@@ -158,7 +160,8 @@ def test_random_histories_follow_the_model(
     seed: int, max_priority: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(selection, "SEARCH_BYTES_PER_ROUND", 3 * selection.MESSAGE_COST_BYTES)
-    chance, queue = Random(seed), Queue(max_priority=max_priority)
+    chance = Random(seed)
+    queue = Queue(max_priority=max_priority)
     ready: dict[int, int] = {}
     """The rank of each ready message."""
     ranks: dict[int, int] = {}
@@ -169,7 +172,8 @@ def test_random_histories_follow_the_model(
         some = chance.sample(held, chance.randint(0, len(held)))
         match chance.choice(["publish", "consume", "leave", "return", "ack", "ack", "expire"]):
             case "publish":
-                first, priority = queue.state.next_sequence, chance.randint(0, max_priority)
+                first = queue.state.next_sequence
+                priority = chance.randint(0, max_priority)
                 queue.publish(chance.randint(1, 12), priority)
                 new = dict.fromkeys(range(first, queue.state.next_sequence), -priority)
                 ranks |= new

@@ -22,7 +22,9 @@ from leveret.transport import Format
 from tests.support.http_api import managed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
-HELD, MOVED, REMOVED = Status.HELD, Status.MOVED, Status.REMOVED
+HELD = Status.HELD
+MOVED = Status.MOVED
+REMOVED = Status.REMOVED
 
 
 class Client:
@@ -31,7 +33,9 @@ class Client:
     def __init__(self, name):
         self.name = name
         self.epoch = -1
-        self.ids, self.tags, self.shared = {}, {}, set()
+        self.ids = {}
+        self.tags = {}
+        self.shared = set()
 
     @staticmethod
     async def open_wire(url):

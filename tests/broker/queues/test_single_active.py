@@ -29,7 +29,9 @@ def consumer(number: int, *, priority: int = 0, activated: int = 0) -> Consumer:
 
 
 def test_the_first_one_stays_active_until_it_goes() -> None:
-    single, first, second = SingleActiveConsumer(), consumer(1), consumer(2)
+    single = SingleActiveConsumer()
+    first = consumer(1)
+    second = consumer(2)
 
     assert single.choose_active([first, second], 0) is first
     assert single.choose_active([second, first], 0) is first
@@ -38,7 +40,9 @@ def test_the_first_one_stays_active_until_it_goes() -> None:
 
 
 def test_a_higher_priority_takes_over_when_the_active_one_holds_nothing() -> None:
-    single, low, high = SingleActiveConsumer(), consumer(1), consumer(2, priority=5)
+    single = SingleActiveConsumer()
+    low = consumer(1)
+    high = consumer(2, priority=5)
     assert single.choose_active([low], 0) is low
     low.held_messages[1] = 0
 
@@ -52,7 +56,9 @@ def test_a_higher_priority_takes_over_when_the_active_one_holds_nothing() -> Non
 
 def test_among_those_that_wait_the_highest_priority_is_next() -> None:
     single = SingleActiveConsumer()
-    first, low, high = consumer(1), consumer(2), consumer(3, priority=-1)
+    first = consumer(1)
+    low = consumer(2)
+    high = consumer(3, priority=-1)
     assert single.choose_active([first, high, low], 0) is first
 
     assert single.choose_active([high, low], 0) is low
@@ -65,14 +71,16 @@ def test_a_new_leader_waits_a_moment_for_who_was_active() -> None:
 
     new = SingleActiveConsumer()
     new.deadline_ms = 6_000 + REATTACH_GRACE_MS
-    other, again = consumer(2), consumer(1, activated=active.activation_stamp)
+    other = consumer(2)
+    again = consumer(1, activated=active.activation_stamp)
     assert new.choose_active([other], 6_000) is None
     assert new.choose_active([other, again], 6_001) is again
     assert again.activation_stamp > active.activation_stamp
 
 
 def test_a_new_leader_chooses_another_one_when_who_was_active_does_not_come_back() -> None:
-    single, other = SingleActiveConsumer(), consumer(2)
+    single = SingleActiveConsumer()
+    other = consumer(2)
     single.deadline_ms = REATTACH_GRACE_MS
 
     assert single.choose_active([other], REATTACH_GRACE_MS - 1) is None

@@ -34,8 +34,10 @@ def contents(log) -> dict[int, bytes]:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_memory_is_bounded_and_the_files_follow_the_live_messages(seed: int) -> None:
-    rng, (disk, logs) = Random(seed), make_logs(3)
-    models, most_bytes = {log: {} for log in logs}, 0
+    rng = Random(seed)
+    (disk, logs) = make_logs(3)
+    models = {log: {} for log in logs}
+    most_bytes = 0
     for _ in range(500):
         log = rng.choice(logs)
         model = models[log]
@@ -94,7 +96,8 @@ async def pile_up(world) -> list[str]:
 @pytest.mark.parametrize("harm", ["none", "bit", "file"])
 def test_a_backlog_comes_back_in_order_and_damage_loses_only_what_it_hits(harm: str) -> None:
     async def main(world) -> None:
-        name, disk = (await pile_up(world))[0], world.hosts[A].disk
+        name = (await pile_up(world))[0]
+        disk = world.hosts[A].disk
         lost = []
         if harm == "bit":
             disk.flip_bit(name=name, offset=disk.read_content(name).index(body(33)))

@@ -242,7 +242,8 @@ async def test_a_look_up_needs_no_cancel_request_and_no_retention_check(
         await put(channel, "a=1")
         await read(channel, "a")
         await trio.sleep(2)
-        leader, received = leaders[-1], []
+        leader = leaders[-1]
+        received = []
         handle = leader.handle_message
         monkeypatch.setattr(leader, "_first_within_max_age", None)
         monkeypatch.setattr(

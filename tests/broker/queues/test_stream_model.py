@@ -35,7 +35,8 @@ class Model:
             self.next += 1
 
     def retain(self, now_ms: int) -> None:
-        age_ms, bytes_max = self.retention.max_age_ms, self.retention.max_bytes
+        age_ms = self.retention.max_age_ms
+        bytes_max = self.retention.max_bytes
         if age_ms is not None:
             self.kept = [m for m in self.kept if (m[1] + 1) * 1_000 > now_ms - age_ms]
         while bytes_max is not None and len(self.kept) > 1 and self.size > bytes_max:
@@ -83,7 +84,8 @@ steps = st.lists(
 def test_readers_begin_where_they_like_and_retention_leaves_the_rest(
     retention: Retention, steps: list[tuple[str, object]], data: st.DataObject
 ) -> None:
-    lab, model = Lab(retention), Model(retention)
+    lab = Lab(retention)
+    model = Model(retention)
 
     for step, value in steps:
         if step == "publish":

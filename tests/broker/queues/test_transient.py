@@ -68,7 +68,8 @@ def test_settled_bytes_are_swept_before_they_exceed_live_bytes() -> None:
 
 def test_settled_entries_are_swept_without_further_publishes() -> None:
     log = LocalTransientLog(7, 1, on_applied=lambda effects: None, now_ms=int)
-    count, body = 60, bytes(1 << 20)
+    count = 60
+    body = bytes(1 << 20)
     for _ in range(count):
         log.submit(commands.enqueue(7, [body]), lambda _: None)
     for number in range(1, count + 1):
@@ -129,7 +130,8 @@ class Home:
 
 
 def test_away_commands_are_answered_by_the_home() -> None:
-    home, replies = Home(), list[object]()
+    home = Home()
+    replies = list[object]()
     home.log.submit(b"one", replies.append)
     home.log.submit(b"two", replies.append)
 
@@ -141,7 +143,8 @@ def test_away_commands_are_answered_by_the_home() -> None:
 
 
 def test_commands_wait_for_the_link_to_the_home_node() -> None:
-    home, replies = Home(is_up=False), list[object]()
+    home = Home(is_up=False)
+    replies = list[object]()
     assert home.log.leader is None
     home.log.submit(b"one", replies.append)
     home.log.submit(b"two", replies.append, Durability.SYNCED_DEFERRED)
@@ -157,7 +160,8 @@ def test_commands_wait_for_the_link_to_the_home_node() -> None:
 
 @pytest.mark.parametrize(("reply", "heard"), [("ok", UNREACHABLE), (machine.GONE, machine.GONE)])
 def test_commands_on_a_broken_link_wait_until_the_queue_is_checked(reply: str, heard: str) -> None:
-    home, replies = Home(), list[object]()
+    home = Home()
+    replies = list[object]()
     home.log.submit(b"publish", replies.append)
     home.log.submit(b"settle", lambda _: None, Durability.SYNCED_DEFERRED)
     for _ in range(2):  # the question may be lost likewise
@@ -178,7 +182,8 @@ def test_commands_on_a_broken_link_wait_until_the_queue_is_checked(reply: str, h
 
 
 def test_the_end_of_the_queue_answers_all_that_waits_for_its_home() -> None:
-    home, replies = Home(), list[object]()
+    home = Home()
+    replies = list[object]()
     home.log.submit(b"in doubt", replies.append)
     home.link(is_up=False)
     home.log.submit(b"held", replies.append)
@@ -192,7 +197,9 @@ def test_an_overdue_home_holds_up_only_messages_that_go_nowhere_else(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("leveret.broker.queues.logs.transient.EARLY_CONFIRMED_BYTES_MAX", 6)
-    home, only, shared = Home(), list[object](), list[object]()
+    home = Home()
+    only = list[object]()
+    shared = list[object]()
     home.log.submit(b"one", only.append)
     home.log.submit_fan_out(b"two", shared.append)
     assert [] == shared

@@ -99,7 +99,8 @@ def exchange(found: Router | None, queues: dict[int, Mailbox]) -> ExchangeActor:
 
 
 def test_a_batch_completes_when_its_last_queue_has_replied() -> None:
-    home, queues = Mailbox(), {1: Mailbox(), 2: Mailbox()}
+    home = Mailbox()
+    queues = {1: Mailbox(), 2: Mailbox()}
     run = run_for(home)
 
     exchange(router("direct", [1, 2]), queues).receive(run)
@@ -122,7 +123,8 @@ def test_unroutable_mandatory_messages_are_returned_before_the_batch_completes()
 
 
 def test_a_batch_does_not_wait_for_a_stopped_queue() -> None:
-    home, queues = Mailbox(), {1: Mailbox(), 2: Mailbox()}
+    home = Mailbox()
+    queues = {1: Mailbox(), 2: Mailbox()}
     queues[2].is_closed = True
     run = run_for(home)
 
@@ -146,8 +148,12 @@ def test_a_batch_split_by_headers_keeps_its_confirm_tags_and_total_cost() -> Non
 
 
 def test_a_batch_for_another_exchange_waits_until_the_previous_one_is_routed() -> None:
-    home, one, two = Mailbox(), Mailbox(), Mailbox()
-    first, second, third = run_for(home, "1"), run_for(home, "2"), run_for(home, "2")
+    home = Mailbox()
+    one = Mailbox()
+    two = Mailbox()
+    first = run_for(home, "1")
+    second = run_for(home, "2")
+    third = run_for(home, "2")
     first.is_sent = True
 
     first.send_after(second, ref(two))
@@ -159,7 +165,8 @@ def test_a_batch_for_another_exchange_waits_until_the_previous_one_is_routed() -
 
 
 def test_thousands_of_batches_for_a_stopped_exchange_complete() -> None:
-    home, gone = Mailbox(), Mailbox()
+    home = Mailbox()
+    gone = Mailbox()
     gone.is_closed = True
     first = before = run_for(home, "1")
     first.is_sent = True
@@ -174,7 +181,8 @@ def test_thousands_of_batches_for_a_stopped_exchange_complete() -> None:
 
 
 async def test_a_large_fanout_yields_to_other_tasks_and_keeps_batches_in_order() -> None:
-    home, uids = Mailbox(), range(1, 1_001)
+    home = Mailbox()
+    uids = range(1, 1_001)
     queues = {uid: Mailbox() for uid in uids if uid != 500}
     runs = [run_for(home, count=3) for _ in range(4)]
     found = router("fanout", list(uids))
@@ -194,7 +202,8 @@ async def test_a_large_fanout_yields_to_other_tasks_and_keeps_batches_in_order()
 
 
 async def test_a_crash_during_a_large_fanout_loses_no_later_batch() -> None:
-    home, uids = Mailbox(), range(1, 1_001)
+    home = Mailbox()
+    uids = range(1, 1_001)
     queues = {uid: Mailbox() for uid in uids}
     runs = [run_for(home) for _ in range(3)]
     crashes = []
@@ -230,12 +239,15 @@ def test_a_batch_for_a_deleted_exchange_completes_as_dropped() -> None:
 
 
 async def test_others_are_served_while_messages_pass_a_long_chain_of_exchanges() -> None:
-    world, home, last = World(), Mailbox(), Mailbox()
+    world = World()
+    home = Mailbox()
+    last = Mailbox()
     world.queue("q1")
     chain_of(world, HOPS_BEFORE_PAUSE_MAX + 500)
     world.exchange("x", "topic")
     world.bind("x", "c0", "#", kind="exchange")
-    runs, passes = [run_for(home) for _ in range(4)], 0
+    runs = [run_for(home) for _ in range(4)]
+    passes = 0
     async with supervise() as supervisor:
         to_exchange = supervisor.spawn(
             lambda: ExchangeActor(routing_state(world.router("x"), lambda _: ref(last))), "exchange"

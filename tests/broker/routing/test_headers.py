@@ -168,7 +168,8 @@ def test_the_four_kinds_of_x_match_are_accepted(kind: str) -> None:
     [{"a": [[None] * 5_000]}, {"other": [None] * 5_000}, dict.fromkeys(map(str, range(5_000)))],
 )
 def test_large_headers_cost_an_exchange_no_more_than_its_bindings(padding) -> None:
-    arguments, headers = {"x-match": "any", "a": [[1]], "b": 2}, {**padding, "b": 2}
+    arguments = {"x-match": "any", "a": [[1]], "b": 2}
+    headers = {**padding, "b": 2}
 
     assert matches(arguments, headers)
     assert calls_of(lambda: matches(arguments, headers)) < 200

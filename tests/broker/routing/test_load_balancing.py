@@ -62,7 +62,8 @@ def test_a_new_binding_takes_its_share_and_nothing_else_moves() -> None:
 def test_the_order_of_binding_decides_nothing() -> None:
     """Nodes may have compiled the bindings at different times."""
     weights = {"a": "1", "b": "3", "c": "2"}
-    one, other = consistent(weights), consistent(dict(reversed(weights.items())))
+    one = consistent(weights)
+    other = consistent(dict(reversed(weights.items())))
 
     assert [chosen(one, key) for key in KEYS] == [chosen(other, key) for key in KEYS]
 

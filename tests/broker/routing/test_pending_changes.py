@@ -16,14 +16,19 @@ from leveret.catalog.log_tail import change_of
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import EMPTY_TABLE, Cluster
 
-EXCHANGES, QUEUES = "wxyz", "abc"
+EXCHANGES = "wxyz"
+QUEUES = "abc"
 ROUTES = [(exchange, key) for exchange in ("", *EXCHANGES) for key in QUEUES]
 
 
 def random_command(rng: Random, model):
     pick = rng.choice
-    exchange, queue, key, flag = pick(EXCHANGES), pick(QUEUES), pick("abc*"), rng.random() < 0.5
-    kind, alternate = pick(("direct", "topic", "fanout")), pick(EXCHANGES).encode()
+    exchange = pick(EXCHANGES)
+    queue = pick(QUEUES)
+    key = pick("abc*")
+    flag = rng.random() < 0.5
+    kind = pick(("direct", "topic", "fanout"))
+    alternate = pick(EXCHANGES).encode()
     additions = [
         c.DeclareExchange("/", exchange, kind, True, flag, False, EMPTY_TABLE),
         c.DeclareQueue("/", queue, flag, False, False, EMPTY_TABLE, 1, 1, 0),
@@ -45,7 +50,9 @@ def random_command(rng: Random, model):
 
 @pytest.mark.parametrize("series_length", [1, 3])
 def test_pending_changes_report_every_route_that_they_affect(series_length) -> None:
-    rng, machine, unaffected_count = Random(series_length), CatalogMachine(), 0
+    rng = Random(series_length)
+    machine = CatalogMachine()
+    unaffected_count = 0
     model = machine.model
     model.cluster = Cluster("test", 1)
     alternate = PolicyResolver(model).alternate_exchange

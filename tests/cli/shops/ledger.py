@@ -41,7 +41,8 @@ if __name__ == "__main__":
     errors = 0
     for sent in Path().glob("*.sent"):
         shipped = Counter(read(sent.with_suffix(".shipped")))
-        missing, twice = len(set(read(sent)) - set(shipped)), shipped.total() - len(shipped)
+        missing = len(set(read(sent)) - set(shipped))
+        twice = shipped.total() - len(shipped)
         print(f"{sent.stem}: {missing} missing, {twice} twice")
         errors += missing + twice
     sys.exit(errors > 0)

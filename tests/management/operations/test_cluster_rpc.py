@@ -19,7 +19,8 @@ from leveret.management.operations.table import (
 from leveret.transport import NodeId
 from tests.consensus.mail import Net
 
-ONE, TWO = NodeId(1), NodeId(2)
+ONE = NodeId(1)
+TWO = NodeId(2)
 
 
 class Question(NamedTuple):
@@ -36,7 +37,8 @@ class Pair:
 
     def __init__(self, nursery: trio.Nursery) -> None:
         self.net = Net(nursery)
-        self.one, self.two = self._node(ONE), self._node(TWO)
+        self.one = self._node(ONE)
+        self.two = self._node(TWO)
         self.net.connect(ONE, TWO)
 
     def _node(self, node: NodeId) -> ClusterRpc:

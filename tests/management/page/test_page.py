@@ -64,7 +64,8 @@ async def test_client_supplied_names_are_shown_as_text_in_every_list(driver) -> 
     html = {"dangerouslySetInnerHTML": {"__html": f'<img src=x onerror="{script}">'}}
     element = {"__b": 1, "type": "form", "props": {"id": "injected", **html}}
     markup = f'<img id="injected" src=x onerror="{script}">'
-    turned, long = "a\u2069\u202eb(c", "x" * 240
+    turned = "a\u2069\u202eb(c"
+    long = "x" * 240
     names = (markup, turned, long)
     # All that the page says of names: `bdi` with the whole name, also in its tooltip.
     isolated = """
@@ -621,7 +622,9 @@ async def test_a_user_who_may_not_monitor_sees_the_charts(driver) -> None:
 
 
 async def test_the_page_resumes_a_session_whose_token_has_expired(driver, monkeypatch) -> None:
-    get_session, has_expired, resumed = Authenticator.get_session, False, trio.Event()
+    get_session = Authenticator.get_session
+    has_expired = False
+    resumed = trio.Event()
 
     async def get_session_or_renew(self, request):
         if has_expired and not resumed.is_set():

@@ -74,7 +74,8 @@ class WebServer(Server):
             await self._serve_request(stream)
 
     async def _serve_request(self, stream):
-        connection, body = h11.Connection(h11.SERVER, max_incomplete_event_size=1 << 20), b""
+        connection = h11.Connection(h11.SERVER, max_incomplete_event_size=1 << 20)
+        body = b""
         while not isinstance(event := connection.next_event(), h11.EndOfMessage):
             if event is h11.NEED_DATA:
                 if not (data := await stream.receive_some()):
@@ -177,7 +178,8 @@ class Directory(Server):
             await stream.send_all(server.data_to_send())
 
     def _search(self, server, request):
-        base, wanted = request.base_object.lower(), getattr(request.filter, "value", None)
+        base = request.base_object.lower()
+        wanted = getattr(request.filter, "value", None)
         for dn, attributes in self.entries.items():
             values = [one.encode() for one in attributes.get(request.filter.attribute, [])]
             is_inside = {

@@ -66,7 +66,8 @@ async def test_messages_keep_their_order_and_a_revocation_reaches_a_busy_publish
 
 async def test_every_protocol_waits_for_the_services_answers(service):
     async with managed(**HTTP) as here:
-        nodes, api = here.cluster, here.api.as_user("ada", "secret")
+        nodes = here.cluster
+        api = here.api.as_user("ada", "secret")
         for name in ("q", "no"):
             await here.api.call("PUT", f"/api/queues/%2F/{name}", {})
 
@@ -152,7 +153,8 @@ async def test_a_dead_service_delays_few_logins_and_is_used_again_when_it_return
 
 
 async def test_a_thousand_logins_at_once_share_few_connections(service):
-    service.requests_per_connection, service.delay_s = 1000, 0.5
+    service.requests_per_connection = 1000
+    service.delay_s = 0.5
     async with managed(**HTTP) as here:
         with trio.fail_after(here.parts[1].config.amqp.handshake_timeout_s):
             async with trio.open_nursery() as logins:
@@ -192,7 +194,8 @@ async def test_the_cache_is_bounded(service, monkeypatch):
 
 async def test_the_http_api_waits_for_the_service_before_it_publishes(service):
     async with managed(**HTTP) as here:
-        api, path = here.api.as_user("ada", "secret"), "/api/exchanges/%2F/amq.topic/publish"
+        api = here.api.as_user("ada", "secret")
+        path = "/api/exchanges/%2F/amq.topic/publish"
         message = {"payload": "", "payload_encoding": "string", "routing_key": "k"}
         statuses = [
             (await api.call("POST", path, message | {"properties": {"headers": headers}})).status
@@ -222,7 +225,8 @@ async def test_a_connection_soon_forgets_a_refusal(service):
 
 async def test_a_login_that_is_always_asking_forgets_its_old_answers(service):
     async with managed(**HTTP) as here, trio.open_nursery() as fetches:
-        user, old = await log_in(here, "ada", "secret"), Question("exchange", "/", "x", "write")
+        user = await log_in(here, "ada", "secret")
+        old = Question("exchange", "/", "x", "write")
         await user.fetch_answer(old)
         await trio.sleep(100)
         service.is_hanging = True

@@ -68,7 +68,8 @@ def test_a_scope_matches_as_in_rabbitmq(scope, question, expected):
 
 async def test_each_flaw_of_a_token_is_refused_with_its_reason(with_tokens, provider):
     async with with_tokens() as here:
-        token, pem = provider.token, public_pem(provider.keys["one"])
+        token = provider.token
+        pem = public_pem(provider.keys["one"])
         flawed = [
             ("signature", token(key=ec.generate_private_key(ec.SECP256R1()))),
             ("algorithm", with_header(token(), alg="none", kid="one")),
@@ -148,7 +149,8 @@ async def test_keys_rotate_and_unknown_ones_cannot_flood_the_provider(with_token
         await log_in(here, "", old)
         assert trio.current_time() - began_s < 1
 
-        provider.is_hanging, provider.keys = False, {"two": ec.generate_private_key(ec.SECP256R1())}
+        provider.is_hanging = False
+        provider.keys = {"two": ec.generate_private_key(ec.SECP256R1())}
         await log_in(here, "", provider.token(kid="two"))
         with pytest.raises(LoginRefused, match="unknown"):
             await log_in(here, "", old)
@@ -156,7 +158,8 @@ async def test_keys_rotate_and_unknown_ones_cannot_flood_the_provider(with_token
 
 async def test_every_protocol_takes_a_large_token_and_closes_at_its_expiry(with_tokens, provider):
     async with with_tokens() as here:
-        nodes, token = here.cluster, provider.token(lifetime_s=30, padding="x" * 11_000)
+        nodes = here.cluster
+        token = provider.token(lifetime_s=30, padding="x" * 11_000)
         by_mqtt, _ = await mqtt.join(nodes, 1, "c", level=5, user=None, password=token.encode())
         by_stomp = await stomp.join(nodes, login="", passcode=token)
         by_amqp10 = await amqp10.join(nodes, login=b"\0\0" + token.encode())
@@ -294,11 +297,13 @@ class Browser:
 
 async def test_the_page_logs_in_renews_and_logs_out_on_any_node(with_tokens, provider):
     async with with_tokens(3, **{"oauth2.client_id": "page"}) as here:
-        browser, (one, two, three) = Browser(), here.nodes.values()
+        browser = Browser()
+        (one, two, three) = here.nodes.values()
         start = await browser.call(one, "POST", "/api/login/oauth2", {"page_url": "http://mq/"})
         query = dict(parse_qsl(urlsplit(start.fields["url"]).query))
         assert "http://mq/js/oidc-oauth/login-callback.html" == query["redirect_uri"]
-        provider.challenge, answer = query["code_challenge"], {"code": "c", "state": query["state"]}
+        provider.challenge = query["code_challenge"]
+        answer = {"code": "c", "state": query["state"]}
 
         path = "/api/login/oauth2/code"
         assert 401 == (await Browser().call(two, "POST", path, answer)).status

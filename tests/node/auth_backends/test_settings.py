@@ -59,7 +59,8 @@ def test_rabbitmqs_settings_are_converted(tmp_path):
 
     assert ["ldap+internal", "http", "oauth2"] == list(map(str, config.auth.backends))
     assert (60, "get") == (config.auth.cache_ttl_s, config.auth_http.method)
-    ldap, oauth2 = config.ldap, config.oauth2
+    ldap = config.ldap
+    oauth2 = config.oauth2
     assert (("ldaps://ldap.example.com:636",), "hush") == (ldap.servers, ldap.bind_password)
     assert """{'not', {in_group, "cn=100%,ou=a\\\\,b"}}""" == ldap.vhost_access_query
     assert ("rabbitmq", "", ("RS256",)) == (
@@ -144,7 +145,8 @@ def test_the_logins_of_advanced_config_are_converted_and_win(tmp_path):
     config, notices = convert(tmp_path, conf, advanced)
 
     assert ["oauth2", "ldap+internal"] == list(map(str, config.auth.backends))
-    ldap, oauth2 = config.ldap, config.oauth2
+    ldap = config.ldap
+    oauth2 = config.oauth2
     assert ("ldaps://a:636", "ldaps://b:636") == ldap.servers
     assert ("cn=service", "hush", "") == (ldap.query_as, ldap.query_password, ldap.user_attribute)
     assert (("roles",), ("RS256",)) == (oauth2.scope_claims, oauth2.algorithms)

@@ -339,7 +339,9 @@ async def test_a_local_queue_answers_a_get_without_waking_any_actor() -> None:
             stepped.append(task.name)
 
     async with lab() as node:
-        client, stepped, recorder = await node.connect(), [], StepRecorder()
+        client = await node.connect()
+        stepped = []
+        recorder = StepRecorder()
         await declared(client)
         client.says(1, spec.BasicGet(queue="q"))
         await client.hears()
@@ -410,7 +412,8 @@ def client_channel(node: Lab, client: Client) -> Channel:
 async def test_an_acknowledgement_behind_an_operation_makes_no_publisher_of_a_consumer() -> None:
     """An alarm would stop it, and last until it acknowledges."""
     async with lab() as node:
-        client, publisher = await consuming(node), await node.connect()
+        client = await consuming(node)
+        publisher = await node.connect()
         publisher.publishes("q")
         await client.hears()
 
@@ -450,7 +453,8 @@ async def test_a_message_with_very_many_further_routing_keys_is_refused(
 
 async def test_a_full_queue_takes_one_message_for_each_that_a_consumer_gets() -> None:
     async with lab() as node:
-        client, consumer = await node.connect(), await node.connect()
+        client = await node.connect()
+        consumer = await node.connect()
         full = {"x-max-length": 1, "x-overflow": "reject-publish"}
         client.says(1, spec.QueueDeclare(queue="q", durable=True, arguments=full))
         client.says(1, spec.ConfirmSelect())
@@ -480,7 +484,8 @@ async def test_a_full_queue_takes_one_message_for_each_that_a_consumer_gets() ->
 async def test_publishes_in_one_packet_are_checked_each_by_itself(refused_at: int | None) -> None:
     """Those with the same route are taken together, unless one of them needs a closer look."""
     async with lab() as node:
-        reader, client = await consuming(node, no_ack=True), await node.connect()
+        reader = await consuming(node, no_ack=True)
+        client = await node.connect()
         bodies = [b"x" * size for size in range(1, 9)]
         client.send(
             b"".join(
@@ -505,7 +510,8 @@ def frames_of(client: Client, *properties: Properties) -> bytes:
 
 
 async def test_messages_with_any_properties_share_a_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    sizes, send = [], PublishHandler.send_batch
+    sizes = []
+    send = PublishHandler.send_batch
     monkeypatch.setattr(
         PublishHandler,
         "send_batch",
@@ -528,8 +534,10 @@ async def test_messages_with_any_properties_share_a_batch(monkeypatch: pytest.Mo
 
 async def test_a_refused_message_stops_its_batch_but_not_the_messages_before_it() -> None:
     async with lab() as node:
-        consumer, client = await consuming(node), await node.connect()
-        copied, refused = Properties(headers={"CC": ["other"]}), Properties(expiration="soon")
+        consumer = await consuming(node)
+        client = await node.connect()
+        copied = Properties(headers={"CC": ["other"]})
+        refused = Properties(expiration="soon")
 
         client.send(frames_of(client, Properties(), copied, Properties(), refused, Properties()))
 

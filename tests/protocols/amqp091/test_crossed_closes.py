@@ -33,7 +33,8 @@ def publish(exchange: str = "", size: int = 1) -> bytes:
     return frames.encode_content(1, method, header, b"x", 4096)
 
 
-OPEN, CLOSE = frame(1, spec.ChannelOpen()), frame(1, spec.ChannelClose(**REASON))
+OPEN = frame(1, spec.ChannelOpen())
+CLOSE = frame(1, spec.ChannelClose(**REASON))
 CLOSE_CONNECTION = frame(0, spec.ConnectionClose(**REASON))
 CLOSE_CONNECTION_OK = frame(0, spec.ConnectionCloseOk())
 TUNE_OK = frame(0, spec.ConnectionTuneOk(channel_max=10, frame_max=4096, heartbeat=0))
@@ -82,7 +83,8 @@ class Client:
         for part in [b"".join(parts)] if pause_s is None else filter(None, parts):
             assert await self.stream.send(part) == len(part)
             await trio.sleep(pause_s or 0)
-        data, names = b"", []
+        data = b""
+        names = []
         with trio.move_on_after(quiet_s):
             while more := await self.stream.recv(65_536):
                 data += more

@@ -206,7 +206,8 @@ async def test_recover_leaves_what_the_transaction_settles() -> None:
 
 async def test_a_transaction_ends_with_its_connection() -> None:
     async with lab() as node:
-        client, other = await transactional(node), await node.connect()
+        client = await transactional(node)
+        other = await node.connect()
         await consuming(node, client, 1)
         await client.hears()
         client.publishes("q", count=5)

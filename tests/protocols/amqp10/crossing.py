@@ -325,7 +325,8 @@ async def from_stream_protocol(amqp_port: int, stomp_port: int, stream_port: int
         await channel.declare_queue(STREAM, arguments={"x-queue-type": "stream"})
         client = await stream_client(stream_port, STREAM)
         await client.do(frames.DeclarePublisher, 0, "", STREAM)
-        reader, listener = await amqp10_reader(amqp_port, STREAM), await stomp_client(stomp_port)
+        reader = await amqp10_reader(amqp_port, STREAM)
+        listener = await stomp_client(stomp_port)
         wish = {"destination": f"/amq/queue/{STREAM}", "ack": "client", "prefetch-count": "100"}
         await listener.done("SUBSCRIBE", id="s", **wish)
         readers = {
@@ -362,7 +363,8 @@ async def through_exchange(
             else:
                 offset = "first" if kind == "stream" else None
                 readers[name] = aiter(channel.consume(name, offset=offset))
-        subscriber, listener = await mqtt_client(mqtt_port, "in"), await stomp_client(stomp_port)
+        subscriber = await mqtt_client(mqtt_port, "in")
+        listener = await stomp_client(stomp_port)
         await subscriber.subscribe(SubscriptionRequest(KEY, 1))
         await listener.done("SUBSCRIBE", destination=f"/topic/{KEY}", id="s")
         readers |= {"mqtt": subscriber, "stomp": listener}
@@ -381,7 +383,8 @@ async def through_exchange(
         for case, properties in OF_AMQP_0_9_1.items():
             await channel.publish(b"b", KEY, exchange="amq.topic", properties=properties)
             await read(f"0-9-1 {case}")
-        publisher, speaker = await mqtt_client(mqtt_port, "out"), await stomp_client(stomp_port)
+        publisher = await mqtt_client(mqtt_port, "out")
+        speaker = await stomp_client(stomp_port)
         for case, (qos, given) in OF_MQTT.items():
             await publisher.say(Publish(KEY, b"b", qos, packet_id=qos, properties=given))
             if qos:  # until then, RabbitMQ takes the same packet id for a duplicate

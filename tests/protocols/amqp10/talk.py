@@ -48,7 +48,8 @@ def message(body: bytes, **sections: Any) -> bytes:
 
 def sections_in(payload: bytes) -> dict[int, Any]:
     """The sections of a message, by their codes."""
-    found, at = {}, 0
+    found = {}
+    at = 0
     while at < len(payload):
         one, at = decode(payload, at)
         found[one.descriptor] = one.value
@@ -84,7 +85,8 @@ class Client:
             if not data:
                 break
             self._data += data
-        found, self._data = self._data[:size], self._data[size:]
+        found = self._data[:size]
+        self._data = self._data[size:]
         return found
 
     async def hear(self) -> Composite | None:

@@ -32,7 +32,8 @@ def tls_port() -> int:
 @pytest.fixture(scope="module")
 def authority(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with certificates: the authority's, the node's, and one of guest."""
-    folder, authority = tmp_path_factory.mktemp("certificates"), trustme.CA()
+    folder = tmp_path_factory.mktemp("certificates")
+    authority = trustme.CA()
     authority.cert_pem.write_to_path(str(folder / "ca.pem"))
     server = authority.issue_cert("localhost").private_key_and_cert_chain_pem
     server.write_to_path(str(folder / "server.pem"))

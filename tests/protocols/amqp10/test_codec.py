@@ -103,7 +103,8 @@ def test_messages_are_whole_however_they_are_cut(
             first = {"delivery_id": number, "delivery_tag": b"t"} if at == 1 else {}
             octets += encode_frame(0, said.Transfer(handle, more=at < len(parts), **first), part)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(octets)), max_size=6)))
-    made, heard = begun(), []
+    made = begun()
+    heard = []
 
     for start, end in zip([0, *cuts], [*cuts, len(octets)], strict=True):
         heard += made.receive(octets[start:end])

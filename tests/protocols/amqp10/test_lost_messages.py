@@ -66,7 +66,8 @@ async def test_credit_that_is_given_during_a_drain_counts_after_it() -> None:
         await client.receive_from("/queues/q")
         await trio.sleep(1)
 
-        drain, more = Flow(0, 1000, 0, 1000, 0, 0, 5, drain=True), Flow(0, 1000, 0, 1000, 0, 5, 1)
+        drain = Flow(0, 1000, 0, 1000, 0, 0, 5, drain=True)
+        more = Flow(0, 1000, 0, 1000, 0, 5, 1)
         await client.write(encode_frame(0, drain) + encode_frame(0, more))
         drained = await client.expect(Flow)
         await channel.publish(b"late", "q")

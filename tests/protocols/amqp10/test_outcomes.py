@@ -150,7 +150,8 @@ async def test_notes_stay_out_of_the_log_until_all_nodes_know_them(
 
 
 def test_a_snapshot_has_the_notes_of_live_messages_only() -> None:
-    shard, copy = machine.ShardMachine(), machine.ShardMachine()
+    shard = machine.ShardMachine()
+    copy = machine.ShardMachine()
     shard.apply(1, 0, commands.enqueue(7, [b"a", b"b"]), 0)
     shard.apply(2, 0, commands.Annotate(7, [(1, b"one"), (2, b"two"), (3, b"none")]).encode(), 0)
     shard.apply(3, 0, commands.settle(7, [(1, 1)]), 0)
@@ -188,7 +189,8 @@ async def test_a_link_without_credit_is_not_offered_the_same_message_forever(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Its leader sees room for one more, because another link has settled what it holds."""
-    offers, take = [], LinkCreditAllocator.allocate
+    offers = []
+    take = LinkCreditAllocator.allocate
 
     def counted(self: LinkCreditAllocator, offered: Any) -> Any:
         offers.append(offered)
@@ -198,7 +200,8 @@ async def test_a_link_without_credit_is_not_offered_the_same_message_forever(
     monkeypatch.setattr(LinkCreditAllocator, "allocate", counted)
     async with cluster(1) as nodes:
         await declare(nodes, {}, count=2)
-        holder, other = await join(nodes), await join(nodes)
+        holder = await join(nodes)
+        other = await join(nodes)
         await holder.receive_from("/queues/q")
         await holder.credit(1)
         tag = (await holder.message())[0].delivery_tag
@@ -249,7 +252,8 @@ async def test_a_consumer_that_takes_too_long_loses_its_link() -> None:
 
 @pytest.mark.parametrize("seed", range(3))
 async def test_a_filtered_consumer_misses_nothing_while_nodes_crash(seed: int) -> None:
-    chance, node = Random(seed), seed % 3 + 1
+    chance = Random(seed)
+    node = seed % 3 + 1
     async with cluster(3, seed=seed) as nodes:
         await declare(nodes, {"x-delivery-limit": 100}, 0)
         client = await filtering(nodes, node)

@@ -295,7 +295,8 @@ async def test_an_alarm_closes_the_window_of_publishers_alone(autojump_clock: Mo
         async with connect(nodes.url) as connection, connection.channel() as channel:
             await channel.declare_queue("q")
         await trio.sleep(60)
-        reader, client = await join(nodes), await join(nodes)
+        reader = await join(nodes)
+        client = await join(nodes)
         await reader.receive_from(QUEUE)
         await reader.credit(10)
         await client.attach(QUEUE)
@@ -487,10 +488,12 @@ async def test_a_large_message_comes_in_frames_of_the_client_s_size(
 
     await client.receive_from(QUEUE, 1)
     await client.credit(1, 1)
-    payload, is_more = b"", True
+    payload = b""
+    is_more = True
     while is_more:
         transfer = await client.expect(Transfer)
-        payload, is_more = payload + client.payload, bool(transfer.more)
+        payload = payload + client.payload
+        is_more = bool(transfer.more)
         assert len(client.payload) < 512
 
     assert body == sections_in(payload)[0x75]
@@ -555,7 +558,8 @@ async def test_links_outlive_the_leader_of_their_queue(autojump_clock: MockClock
     async with cluster(3) as nodes:
         async with connect(nodes.url) as connection, connection.channel() as channel:
             await channel.declare_queue("q", arguments={"x-queue-type": "quorum"})
-        sender, receiver = await join(nodes, 1), await join(nodes, 2)
+        sender = await join(nodes, 1)
+        receiver = await join(nodes, 2)
         await sender.attach(QUEUE)
         await sender.expect(Flow)
         await receiver.receive_from(QUEUE)

@@ -63,7 +63,8 @@ def encode(packet: Packet, level: int = 4) -> bytes:
                 rest += text(packet.user)
             if packet.password is not None:
                 rest += encode_binary(packet.password)
-            first, content = 0x10, content + bytes((flags,)) + rest
+            first = 0x10
+            content = content + bytes((flags,)) + rest
         case Publish():
             first = 0x30 | packet.is_duplicate << 3 | packet.qos << 1 | packet.retain
             content = text(packet.topic)
@@ -85,9 +86,11 @@ def encode(packet: Packet, level: int = 4) -> bytes:
             content = packet.packet_id.to_bytes(2, "big") + found({})
             content += b"".join(map(text, packet.topic_filters))
         case PingReq():
-            first, content = 0xC0, b""
+            first = 0xC0
+            content = b""
         case Disconnect():
-            first, content = 0xE0, b""
+            first = 0xE0
+            content = b""
             if level >= 5 and (packet.reason or packet.properties):
                 content = bytes((packet.reason,)) + found(packet.properties)
     return bytes((first,)) + encode_varint(len(content)) + content
@@ -142,14 +145,16 @@ class Client:
         reader = FieldReader(self._data, 0, len(self._data))
         if reader.remaining < 2:
             return None
-        first, size = reader.read_int(1), reader.read_varint()
+        first = reader.read_int(1)
+        size = reader.read_varint()
         if reader.remaining < size:
             return None
         content = reader.read_bytes(size)
         self._data = reader.read_rest()
         inside = FieldReader(content, 0, size)
         if first >> 4 == 3:
-            topic, qos = inside.read_string(), first >> 1 & 3
+            topic = inside.read_string()
+            qos = first >> 1 & 3
             packet_id = inside.read_int(2) if qos else 0
             found = inside.read_properties(ANY) if self.level >= 5 else {}
             return Publish(

@@ -84,7 +84,8 @@ def port(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     """Where a broker takes MQTT clients."""
     if request.param == "rabbitmq" and not is_rabbitmq_installed():
         pytest.skip("rabbitmq-server is not installed")
-    port, folder = nodes.free_port(), tmp_path_factory.mktemp(request.param)
+    port = nodes.free_port()
+    folder = tmp_path_factory.mktemp(request.param)
     settings = [f"mqtt.listen=127.0.0.1:{port}"]
     broker = (
         RabbitMq(folder, mqtt_port=port)
@@ -122,7 +123,8 @@ def paho(port: int) -> Iterator[Callable[..., Paho]]:
 
 
 def test_messages_arrive_in_order_at_the_lower_qos(paho: Callable[..., Paho], topic: str) -> None:
-    listener, publisher = paho(), paho()
+    listener = paho()
+    publisher = paho()
     assert [1] == listener.subscribe(f"{topic}/+/end", 1)
 
     for number in range(20):
@@ -136,7 +138,9 @@ def test_messages_arrive_in_order_at_the_lower_qos(paho: Callable[..., Paho], to
 def test_an_empty_retained_message_deletes_the_retained_one(
     paho: Callable[..., Paho], topic: str
 ) -> None:
-    publisher, early, late = paho(), paho(), paho()
+    publisher = paho()
+    early = paho()
+    late = paho()
     publisher.publish(topic, b"old", 1, retain=True)
     publisher.publish(topic, b"kept", 1, retain=True)
 
@@ -168,7 +172,8 @@ def test_a_persistent_session_gets_messages_published_while_offline(
     paho: Callable[..., Paho], topic: str
 ) -> None:
     name = uuid.uuid4().hex
-    sleeper, publisher = paho(name, clean=False), paho()
+    sleeper = paho(name, clean=False)
+    publisher = paho()
     sleeper.subscribe(topic, 1)
     sleeper.leave()
 
@@ -190,7 +195,8 @@ def test_the_program_of_the_guide_prints_what_it_says(port: int, tmp_path: Path)
 
 
 def test_a_client_publishes_and_subscribes_over_websocket(tmp_path: Path, topic: str) -> None:
-    port, own_port = nodes.free_port(), nodes.free_port()
+    port = nodes.free_port()
+    own_port = nodes.free_port()
     settings = [f"management.listen=127.0.0.1:{port}", "mqtt.websocket=true"]
     settings.append(f"mqtt.websocket_listen=127.0.0.1:{own_port}")
     node = nodes.node(tmp_path, settings=settings)

@@ -109,7 +109,8 @@ def test_decoder_reads_packets_split_at_any_point(
 ) -> None:
     octets = b"".join(encode(packet, 5) for packet in [connect, *said])
     cuts = data.draw(st.lists(st.integers(0, len(octets)), max_size=8).map(sorted))
-    decoder, read = Decoder(MESSAGE_MAX), []
+    decoder = Decoder(MESSAGE_MAX)
+    read = []
 
     for begin, end in zip([0, *cuts], [*cuts, len(octets)], strict=True):
         read += decoder.receive(octets[begin:end])

@@ -44,14 +44,18 @@ def test_searches_share_one_scan_for_a_rare_combination_of_common_levels(pattern
 def test_a_search_finds_exactly_the_matches_while_keys_change(seed: int, monkeypatch) -> None:
     monkeypatch.setattr(key_index, "MISSES_UNTIL_CACHED", 1)
     monkeypatch.setattr(key_index, "CACHED_FILTERS_MAX", 3)
-    rng, index, keys = random.Random(seed), KeyIndex(), set()
+    rng = random.Random(seed)
+    index = KeyIndex()
+    keys = set()
 
     def draw(*more: str) -> str:
         return ".".join(rng.choices(["", "a", "a-", "$a", *more], k=rng.randint(1, 3))) or "a"
 
     patterns = [draw(*"+++") + rng.choice(["", ".#"]) for _ in range(8)]
     for _ in range(1_000):
-        key, pattern, start = draw(), rng.choice(patterns), rng.choice(["", draw()])
+        key = draw()
+        pattern = rng.choice(patterns)
+        start = rng.choice(["", draw()])
         (index.discard if key in keys else index.add)(key)
         keys ^= {key}
         list(islice(index.search(rng.choice(patterns)), 3))

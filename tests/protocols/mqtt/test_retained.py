@@ -32,7 +32,8 @@ SETTINGS = {"mqtt.listen": "127.0.0.1:0"}
 
 @pytest.fixture
 def stores(monkeypatch: pytest.MonkeyPatch) -> list[RetainedStore]:
-    made, create = [], RetainedStore.__init__
+    made = []
+    create = RetainedStore.__init__
 
     def record(store: RetainedStore, *arguments: object) -> None:
         made.append(store)

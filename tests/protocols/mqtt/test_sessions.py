@@ -143,7 +143,8 @@ async def test_a_session_goes_on_at_another_node_when_its_own_dies(
     client, was_there = await join(three, 3, "sensor", clean=False)
 
     assert was_there
-    first, second = await client.hear(), await client.hear()
+    first = await client.hear()
+    second = await client.hear()
     assert Publish("a/1", b"not acknowledged", 1, is_duplicate=True, packet_id=1) == first
     assert isinstance(second, Publish)
     assert (b"meanwhile", 2) == (second.payload, second.packet_id)

@@ -44,7 +44,8 @@ def test_filters_match_topics_as_the_standard_specifies(
     for one in (topic, "other", "sport/tennis/player2"):
         keys.add(topic_to_routing_key(one))
 
-    pattern, key = parse_filter(pattern).pattern, topic_to_routing_key(topic)
+    pattern = parse_filter(pattern).pattern
+    key = topic_to_routing_key(topic)
     assert expected is matches(pattern, key)
     assert expected is ((key, True) in keys.search(pattern))
 

@@ -27,7 +27,8 @@ from tests.support.partitions import Partitions
 pytestmark = pytest.mark.usefixtures("autojump_clock")
 
 SETTINGS = {"mqtt.listen": "127.0.0.1:0"}
-ON, OFF = b"on", b"off"
+ON = b"on"
+OFF = b"off"
 
 
 class Site(Cluster):
@@ -69,7 +70,8 @@ async def running(
 ) -> AsyncIterator[Site]:
     with pytest.MonkeyPatch.context() as patch:
         site = Site(count, loopback=False, settings=SETTINGS, seed=seed)
-        site.last_format, site.network = last_format, Partitions(patch)
+        site.last_format = last_format
+        site.network = Partitions(patch)
         async with site:
             site.network.watch(site)
             watcher, _ = await join(site, 1, "watcher", clean=False)
@@ -80,7 +82,8 @@ async def running(
 
 def delay_first_wills(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     """Keep the first routed will from its queues, until the returned function is called."""
-    held, hand_out = [], RoutingState.hand_out
+    held = []
+    hand_out = RoutingState.hand_out
 
     def hold(state, batch, targets, count) -> None:
         if not held and batch.exchange and batch.records[0].endswith(OFF):
@@ -277,7 +280,8 @@ async def test_a_stopping_node_publishes_its_wills_once(last_format: int) -> Non
 @pytest.mark.sample(cases=2)
 async def test_a_node_that_was_cut_off_closes_connections_whose_wills_have_ended(node: int) -> None:
     async with running() as site:
-        stayed, moved = await site.device(node, "stayed"), await site.device(node, "moved")
+        stayed = await site.device(node, "stayed")
+        moved = await site.device(node, "moved")
         site.network.cut(node, {1, 2, 3})
         await site.device(2, "moved")
         await trio.sleep(20)
@@ -339,7 +343,9 @@ async def test_wills_and_retained_messages_work_without_the_legacy_package(
 @pytest.mark.parametrize("seed", range(20))
 @pytest.mark.sample(cases=1)
 async def test_devices_end_in_their_true_state_after_random_faults(seed: int) -> None:
-    chance, devices, truth = random.Random(seed), {}, {}
+    chance = random.Random(seed)
+    devices = {}
+    truth = {}
 
     async def act(name: str, nodes: list[int], mark: bytes) -> None:
         own = random.Random(f"{seed} {name} {mark}")

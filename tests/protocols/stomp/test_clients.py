@@ -60,7 +60,8 @@ def broker(
     """The URL of a broker, and its port for STOMP."""
     if request.param == "rabbitmq" and not is_rabbitmq_installed():
         pytest.skip("rabbitmq-server is not installed")
-    port, folder = nodes.free_port(), tmp_path_factory.mktemp(request.param)
+    port = nodes.free_port()
+    folder = tmp_path_factory.mktemp(request.param)
     if request.param == "rabbitmq":
         rabbitmq = RabbitMq(folder, stomp_port=port)
         try:
@@ -106,7 +107,8 @@ def test_a_message_comes_again_until_it_is_acknowledged(
     join: Callable[..., User], name: str, kind: type
 ) -> None:
     destination = f"/queue/{name}"
-    sender, lost = join(kind), join(kind)
+    sender = join(kind)
+    lost = join(kind)
     sender.client.send(destination, "hello", content_type="text/plain", receipt="sent", hare="a:b")
     assert "sent" == sender.receipt()
 
@@ -137,7 +139,8 @@ def test_a_message_comes_again_until_it_is_acknowledged(
 def test_a_topic_reaches_all_its_subscribers_and_amqp(
     broker: Broker, join: Callable[..., User], name: str
 ) -> None:
-    one, two = join(), join()
+    one = join()
+    two = join()
     one.client.subscribe(f"/topic/{name}.*", id="1", receipt="1")
     two.client.subscribe(f"/exchange/amq.topic/{name}.#", id="2", receipt="2")
     assert ["1", "2"] == [one.receipt(), two.receipt()]
@@ -207,7 +210,8 @@ def test_headers_are_properties_and_back(
 def test_an_answer_comes_to_the_temporary_queue_of_who_asked(
     join: Callable[..., User], name: str
 ) -> None:
-    asker, answerer = join(), join()
+    asker = join()
+    answerer = join()
     answerer.client.subscribe(f"/queue/{name}", id="1")
 
     asker.client.send(f"/queue/{name}", "question", reply_to="/temp-queue/here")
@@ -258,7 +262,8 @@ def test_a_durable_subscription_is_there_again(
     broker: Broker, join: Callable[..., User], name: str
 ) -> None:
     kept = {"durable": "true", "auto-delete": "false", "x-max-length": "5"}
-    sleeper, sender = join(), join()
+    sleeper = join()
+    sender = join()
     sleeper.client.subscribe(f"/topic/{name}", id="s", headers=kept, receipt="1")
     sleeper.receipt()
     sleeper.client.disconnect()

@@ -56,7 +56,8 @@ def test_decoder_reads_frames_split_at_any_point(
 ) -> None:
     octets = b"".join(encode(c, h.items(), b, version=version) for c, h, b in expected)
     cuts = sorted(data.draw(st.lists(st.integers(0, len(octets)), max_size=6)))
-    made, heard = decoder(version), []
+    made = decoder(version)
+    heard = []
 
     for start, end in zip([0, *cuts], [*cuts, len(octets)], strict=True):
         heard += made.receive(octets[start:end])

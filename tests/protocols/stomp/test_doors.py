@@ -32,7 +32,8 @@ class Doors(NamedTuple):
 
 @pytest.fixture(scope="module")
 def doors(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Doors]:
-    folder, authority = tmp_path_factory.mktemp("node"), trustme.CA()
+    folder = tmp_path_factory.mktemp("node")
+    authority = trustme.CA()
     found = Doors(
         nodes.free_port(), nodes.free_port(), str(folder / "ca.pem"), str(folder / "guest.pem")
     )

@@ -318,7 +318,8 @@ async def test_transactions_hold_no_more_than_a_connection_may(
 
 async def test_stalled_subscriber_does_not_block_others(client: Client, one: Cluster) -> None:
     await client.done("SUBSCRIBE", destination="/topic/a", id=1)
-    reader, publisher = await join(one), await join(one)
+    reader = await join(one)
+    publisher = await join(one)
     await reader.done("SUBSCRIBE", destination="/topic/a", id=1)
     for _ in range(40):
         await publisher.done(
@@ -340,7 +341,8 @@ async def test_a_node_that_stops_says_so(client: Client, one: Cluster) -> None:
 
 async def test_messages_outlive_their_node(autojump_clock: MockClock) -> None:
     async with cluster(3, settings=SETTINGS) as nodes:
-        publisher, consumer = await join(nodes, 1), await join(nodes, 2)
+        publisher = await join(nodes, 1)
+        consumer = await join(nodes, 2)
         await consumer.done("SUBSCRIBE", destination="/queue/a", id=1, ack="client")
         await publisher.done("SEND", b"kept", destination="/queue/a")
         assert b"kept" == (await consumer.message()).body

@@ -95,7 +95,8 @@ async def test_the_protocol_is_refused_until_the_last_node_is_upgraded(
 ) -> None:
     from leveret.testing import node  # noqa: PLC0415
 
-    formats, outside = iter((4, 4, 3)), node.make_environment
+    formats = iter((4, 4, 3))
+    outside = node.make_environment
     monkeypatch.setattr(
         node,
         "make_environment",
@@ -150,7 +151,8 @@ async def test_a_consumer_that_never_answers_is_closed_and_replaced(
     autojump_clock: MockClock, one: Cluster
 ) -> None:
     client = await with_stream(one)
-    silent, second = await member(one, 1), await member(one, 1)
+    silent = await member(one, 1)
+    second = await member(one, 1)
     await trio.sleep(55)
 
     await answer(second, is_active=True)

@@ -147,7 +147,8 @@ def test_the_compiled_loop_agrees_with_python(items, at, added, removed, size_ma
 def test_the_compiled_loop_takes_valid_frames_and_stays_within_its_bounds() -> None:
     entries = [entry(b""), batch([b"a", b"b"]), entry(b"abc")]
     data = publish_frame(0, range(3), entries)
-    ids, end = b"".join(map(codec.u64, range(3))), len(data)
+    ids = b"".join(map(codec.u64, range(3)))
+    end = len(data)
 
     assert (ids, b"".join(entries), 4) == codec.take_entries(data, 13, end, 3, 3, 99)
     wrong = [(-1, end, 3), (13, end + 1, 3), (end, 13, 0), (13, end, -1), (13, end, 1 << 61)]
@@ -225,7 +226,9 @@ def test_a_frame_that_is_decoded_in_parts_has_the_same_content_or_error(
 
 def test_the_work_for_a_large_frame_is_spread_over_the_reads() -> None:
     data = publish_frame(0, range(100_000), [entry(b"")] * 100_000, ["red"] * 100_000)
-    decoder, found, step = opened(), [], 64 << 10
+    decoder = opened()
+    found = []
+    step = 64 << 10
 
     calls = [
         calls_of(lambda at=at: found.append(decoder.receive(data[at : at + step])))

@@ -135,7 +135,8 @@ async def test_operators_see_and_close_the_clients_of_any_node(
     autojump_clock: MockClock,
 ) -> None:
     async with managed(3, **SETTINGS) as nodes:
-        api, client = nodes.api, await join(nodes.cluster, 2, connection_name="till")
+        api = nodes.api
+        client = await join(nodes.cluster, 2, connection_name="till")
         await client.do(frames.Create, "s", {})
         await client.do(frames.DeclarePublisher, 3, "named", "s")
         await send(client, b"a", b"b", publisher=3)

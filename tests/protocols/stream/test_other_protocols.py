@@ -26,7 +26,11 @@ from leveret.testing import Cluster
 from tests.protocols.stream.talk import join, leader_of, send, with_stream
 from tests.support.stream_client import Delivered, StreamClient, batch, entry
 
-ANNOTATIONS, PROPERTIES, APPLICATION, DATA, VALUE = 0x72, 0x73, 0x74, 0x75, 0x77
+ANNOTATIONS = 0x72
+PROPERTIES = 0x73
+APPLICATION = 0x74
+DATA = 0x75
+VALUE = 0x77
 
 
 def parts_of(message: bytes) -> dict:
@@ -77,7 +81,8 @@ async def test_a_subscription_starts_among_single_messages(
     await trio.sleep(2)
     await publish(one.url, b"a", b"b", message_id="m", headers={"colour": "red"})
     await client.subscribe(0, "s")
-    old, new = await client.hear(Delivered), await client.hear(Delivered)
+    old = await client.hear(Delivered)
+    new = await client.hear(Delivered)
 
     await client.subscribe(1, "s", OffsetSpec(OffsetType.TIMESTAMP, old.stamp_ms + 1_000))
     await client.subscribe(2, "s", OffsetSpec(OffsetType.LAST))
@@ -155,7 +160,8 @@ def test_any_bytes_make_a_message(message: bytes, body: bytes) -> None:
 
 
 def unpack_batch(entry: memoryview) -> list[bytes]:
-    reader, messages = BatchReader(entry), []
+    reader = BatchReader(entry)
+    messages = []
     with suppress(UnreadableBatch):
         while True:
             if (message := reader.step(entry)) is not None:
@@ -214,7 +220,8 @@ async def test_the_index_of_filter_values_covers_chunks(
     await trio.sleep(5)
     if queue_traits.RESULT_STREAM != "s":
         await consumed(one.url, arguments=red)  # Without an index, one reader has to scan them.
-    tested, matches = [], FilterValueCache.matches
+    tested = []
+    matches = FilterValueCache.matches
     monkeypatch.setattr(FilterValueCache, "matches", lambda *a: tested.append(a) or matches(*a))
 
     assert [329, 600] == [message.offset for message in await consumed(one.url, arguments=red)]

@@ -131,7 +131,8 @@ async def test_a_frame_is_delivered_as_one_chunk_and_offsets_count_messages(
     await send(client, b"g")
     await client.subscribe(0, "s")
 
-    first, second = await client.hear(Delivered), await client.hear(Delivered)
+    first = await client.hear(Delivered)
+    second = await client.hear(Delivered)
 
     assert (0, b"".join(entries), None) == (first.offset, first.entries, first.committed)
     assert (6, [b"g"]) == (second.offset, second.bodies)

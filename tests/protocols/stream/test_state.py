@@ -41,7 +41,8 @@ class Log:
         self.index += 1
         self.entries[self.index] = b"head" + command
         reply = self.machine.apply(self.index, self.index * 400, command, 4)
-        snapshot, self.machine = self.machine.snapshot(), machine.ShardMachine()
+        snapshot = self.machine.snapshot()
+        self.machine = machine.ShardMachine()
         self.machine.restore(snapshot)
         assert snapshot == self.machine.snapshot()
         self.entries = {index: self.entries[index] for index in self.machine.live_entries()}
@@ -59,7 +60,10 @@ async def read_all(reader: ChunkUnpacker, state: QueueState) -> list[tuple[int, 
 @settings(max_examples=60, derandomize=True, deadline=None)
 @given(STEPS)
 def test_chunks_and_single_messages_form_one_sequence(steps) -> None:
-    log, parts, highest, first = Log(), [], {}, 1
+    log = Log()
+    parts = []
+    highest = {}
+    first = 1
     for kind, reference, what in steps:
         if kind == "chunk":
             contents = {n: [b"%d/%d" % (log.index, n)] * (1 + n % 3) for n in sorted(what)}
@@ -81,7 +85,8 @@ def test_chunks_and_single_messages_form_one_sequence(steps) -> None:
             parts += [[b"single"]] * what
         elif removed := sum(map(len, parts[:what])):
             log.apply_command(commands.settle(UID, [(first, first + removed - 1)]))
-            parts, first = parts[what:], first + removed
+            parts = parts[what:]
+            first = first + removed
         state = log.machine.queues.get(UID)
         if state is None:
             continue
@@ -111,7 +116,9 @@ def test_older_programs_can_read_snapshots_until_the_protocol_writes_something()
 
 
 def test_a_group_survives_a_snapshot_and_ends_with_its_last_member() -> None:
-    log, first, second = Log(), (1, 1, 1), (2, 1, 1)
+    log = Log()
+    first = (1, 1, 1)
+    second = (2, 1, 1)
     for member in (first, second):
         log.apply_command(commands.Join(UID, "g", member, 1).encode())
     group = log.machine.queues[UID].stream.groups["g"]

@@ -78,7 +78,8 @@ async def connections(site, library):
     purge_queue delete_queue delete_exchange declare_super_stream delete_super_stream"""
 )
 async def declarations(site, _):
-    channel, name = site.channel, site.new_name()
+    channel = site.channel
+    name = site.new_name()
     await channel.declare_queue(name)
     await channel.declare_exchange(name)
     await channel.bind_queue(name, "amq.topic", name)
@@ -97,7 +98,8 @@ async def declarations(site, _):
 
 @repeats_in_both_clients(Channel="consume", Deliveries="cancel", Queue="forget")
 async def temporary_queues(site, _):
-    channel, name = site.channel, site.new_name()
+    channel = site.channel
+    name = site.new_name()
     await channel.declare_exchange(name, auto_delete=True)
     queue = await channel.declare_queue(exclusive=True, auto_delete=True)
     await channel.bind_queue(queue, name)
@@ -165,7 +167,8 @@ async def errors(site, _):
     Publisher="ready",
 )
 async def owners(site):
-    channel, name = site.channel, site.new_name()
+    channel = site.channel
+    name = site.new_name()
     await channel.claim(Claim("work", name, name))
     await channel.declare_queue(name, arguments={"x-expires": 60_000})
     channel.forget_queue(name)

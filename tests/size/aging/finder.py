@@ -95,7 +95,8 @@ async def _connection_count(site: Installation) -> int:
 
 async def _restart(site: Installation) -> Words:
     """Return the methods that the node and its clients exchange until all have reconnected."""
-    methods, decode = Words(), spec.decode_method
+    methods = Words()
+    decode = spec.decode_method
 
     def count(payload: bytes) -> object:
         method = decode(payload)

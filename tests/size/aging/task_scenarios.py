@@ -84,7 +84,8 @@ def canvases(site):
     completed_count maybe_throw forget iterdeps""",
 )
 def results(site):
-    app, name = site.app, site.new_name()
+    app = site.app
+    name = site.new_name()
     with suppress(exceptions.TimeoutError):
         app.AsyncResult(site.new_name()).get(timeout=0.002)
     app.keep_result(name, 1)
@@ -151,7 +152,8 @@ def open_revocations(site):
 
 @repeats(DynamicSchedule="set remove ask")
 def timetable(site):
-    entries, name = site.app.timetable, site.new_name()
+    entries = site.app.timetable
+    name = site.new_name()
     entries.set(name, YEAR_S, site.app.signature("echo"))
     assert [name] == [entry["name"] for entry in entries.ask().get()]
     entries.remove(name)
@@ -165,7 +167,8 @@ def timetable(site):
     App="connection connection_or_acquire producer_or_acquire",
 )
 def commands(site):
-    app, name = site.app, site.new_name()
+    app = site.app
+    name = site.new_name()
     control = app.control
     control.rate_limit("echo", None)
     control.time_limit("echo", YEAR_S)

@@ -23,7 +23,8 @@ def steps(site):
     Flow="wait_for answer on_signal query handlers_finished",
 )
 def runs(site):
-    waiting, name = site.app.workflows["waiting"], site.new_name()
+    waiting = site.app.workflows["waiting"]
+    name = site.new_name()
     run = waiting.start(name)
     assert run.query("handlers_finished")
     assert "RUNNING" == run.status()

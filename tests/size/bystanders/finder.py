@@ -34,7 +34,8 @@ from tests.support.crowds import QUEUE, STREAM, Step
 from tests.support.http_api import managed
 from tests.support.management import routes
 
-FEW, MANY = 5, 50
+FEW = 5
+MANY = 50
 PROBE_MESSAGES = 12
 """How many messages a measured publish sends to each queue."""
 MACHINERY = ("actors.", "consensus.", "storage.", "catalog.model:CatalogModel.dump")
@@ -221,7 +222,8 @@ class Stage:
 
     @asynccontextmanager
     async def _http_client(self, row: HttpCall) -> AsyncIterator:
-        api, names = self.site.nodes.api, {"vhost": "/", "queue": row.queue}
+        api = self.site.nodes.api
+        names = {"vhost": "/", "queue": row.queue}
         if row.route == "DELETE /api/vhosts/{vhost}":
             names["vhost"] = "spare"
             await api.call("PUT", "/api/vhosts/spare", {})

@@ -27,7 +27,8 @@ class Manager:
         self._count = 0
 
     async def attach(self, *, credit: int = 100) -> None:
-        say, expect = self.client.say, self.client.expect
+        say = self.client.say
+        expect = self.client.expect
         await say(Attach("m", 0, False, 1, 0, *ENDS, None, None, 0, properties=PAIRED))
         assert NODE == (await expect(Attach)).target.address
         assert 8 == (await expect(Flow)).link_credit

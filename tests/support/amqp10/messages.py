@@ -21,7 +21,12 @@ from leveret.testing import Cluster
 from tests.protocols.amqp10.talk import Client, join, sections_in
 
 ROUTE = encode_route("x", "k")
-HEADER, ANNOTATIONS, PROPERTIES, APPLICATION, DATA, VALUE = 0x70, 0x72, 0x73, 0x74, 0x75, 0x77
+HEADER = 0x70
+ANNOTATIONS = 0x72
+PROPERTIES = 0x73
+APPLICATION = 0x74
+DATA = 0x75
+VALUE = 0x77
 
 
 def back(payload: bytes) -> dict[int, Any]:
@@ -39,7 +44,8 @@ async def fill(nodes: Cluster, numbers: Iterable[int], *, red_every: int = 3) ->
     async with connect(nodes.url) as connection, connection.channel() as channel:
         for number in numbers:
             headers = {"colour": "blue" if number % red_every else "red"}
-            body, properties = b"%d" % number, Properties(headers=headers, priority=1)
+            body = b"%d" % number
+            properties = Properties(headers=headers, priority=1)
             await channel.publish(body, routing_key="q", properties=properties)
 
 

@@ -16,7 +16,9 @@ from tests.support.round_trips import draw
 MESSAGE = b"\0\0\0\1m"
 """It is also a valid entry of a chunk. Commands add or name two messages at a time."""
 RAW_BYTES = 2 * MESSAGE + msgpack.packb([False, None, None])
-QUEUE, OTHER_QUEUE, STREAM = 1, 2, 3
+QUEUE = 1
+OTHER_QUEUE = 2
+STREAM = 3
 FOR_STREAMS = {
     commands.EnqueueStream,
     commands.IndexKeys,

@@ -134,7 +134,8 @@ class Lab(Alone):
             self.lead.flush()
             if self.checks_invariants:
                 self.lead.check_invariants()
-            letters, self.letters = self.letters, []
+            letters = self.letters
+            self.letters = []
             for letter in letters:
                 self.ended.append((int(Record(letter.records[0]).body), letter.reason))
                 assert letter.sequence is not None
@@ -147,7 +148,8 @@ class Lab(Alone):
 
     def apply(self) -> None:
         """Let the log apply what it has, and the lead hear of it."""
-        pending, self.pending = self.pending, []
+        pending = self.pending
+        self.pending = []
         for command, done in pending:
             self.entries.append(command)
             done(self.machine.apply(len(self.entries), self.clock_ms, command, 0))

@@ -120,7 +120,8 @@ def check(chaos: StreamChaos) -> None:
     end = cluster.state(1).next_sequence
     active = [c for c in cluster.clients if not c.is_gone and c.consumer.is_subscribed]
     for client in active:
-        stream, got = client.consumer.stream, cluster.got[client.consumer.number]
+        stream = client.consumer.stream
+        got = cluster.got[client.consumer.number]
         assert stream is not None
         assert not got or got[-1] == end - 1, "it did not get to the end"
         assert stream.is_resolved

@@ -89,7 +89,8 @@ class Lab(Alone):
         """Let time pass; the lead does something only if it is woken."""
         end_ms = self.clock_ms + span_ms
         while self.alarm_ms is not None and self.alarm_ms <= end_ms:
-            self.clock_ms, self.alarm_ms = max(self.alarm_ms, self.clock_ms), None
+            self.clock_ms = max(self.alarm_ms, self.clock_ms)
+            self.alarm_ms = None
             self.lead.on_timer()
             self.turn()
         self.clock_ms = end_ms

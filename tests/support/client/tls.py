@@ -20,7 +20,8 @@ class Secured:
         past = datetime(2020, 1, 1) if is_expired else None  # noqa: DTZ001 - trustme's kind
         server = authority.issue_cert("localhost", not_before=past, not_after=past)
         self.authority = folder / "ca.pem"
-        self.certificate, self.key = folder / "client.pem", folder / "client-key.pem"
+        self.certificate = folder / "client.pem"
+        self.key = folder / "client-key.pem"
         authority.cert_pem.write_to_path(str(self.authority))
         server.private_key_pem.write_to_path(str(folder / "key.pem"))
         certificate = folder / "certificate.pem"

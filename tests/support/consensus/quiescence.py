@@ -52,8 +52,10 @@ async def follower_in_another_term_unseats() -> bool:
     async with world() as it:
         await rest(it)
         await trio.sleep(0.03)  # The answer to a message in flight would tell the new term, too.
-        leader, follower = it[ONE].group, it[TWO].group
-        term, last = leader.term, follower.status().last_index
+        leader = it[ONE].group
+        follower = it[TWO].group
+        term = leader.term
+        last = follower.status().last_index
         # The third one seems to stand, as if it had been told to.
         request = VoteRequest(term + 1, last + 1, term, is_transfer=True)
         it.net.transmit(THREE, TWO, "raft", to_wire(0, request))

@@ -40,9 +40,11 @@ async def add_user(api: Api, name: str, configure: str, write: str, read: str) -
 
 
 async def change_all(api: Api, path: str, **fields: object) -> int:
-    changed, cursor = 0, fields.pop("cursor", "")
+    changed = 0
+    cursor = fields.pop("cursor", "")
     while cursor is not None:
         batch = (await api.call("POST", path, {**fields, "cursor": cursor})).fields
-        changed, cursor = changed + batch["changed"], batch["next"]
+        changed = changed + batch["changed"]
+        cursor = batch["next"]
     await trio.sleep(3)
     return changed

@@ -67,7 +67,8 @@ class Site:
         self._scraped = trio.Event()
 
     async def scrape_forever(self) -> None:
-        jobs, started_s = scrape_jobs(), trio.current_time()
+        jobs = scrape_jobs()
+        started_s = trio.current_time()
         while True:
             await trio.sleep_until(started_s + 60 * len(self.recording.scrapes) + 0.7)
             self.recording.scrapes.append(
@@ -209,7 +210,8 @@ async def keep_messages_on_purpose(site: Site, channel) -> None:
 async def tasks_story(_clock) -> Recording:
     shop = BusyShop()
     async with monitored() as (site, channel):
-        here, urls = site.here, site.here.cluster.urls
+        here = site.here
+        urls = site.here.cluster.urls
         await keep_messages_on_purpose(site, channel)
         for minutes in 12, 8:  # The second worker uses another node.
             async with worker(shop.app, urls[minutes % 3], beat=True, heartbeats=True):
@@ -229,14 +231,16 @@ async def tasks_story(_clock) -> Recording:
 
 
 async def _break_and_repair_tasks(site: Site, channel, shop: BusyShop) -> None:
-    here, urls = site.here, site.here.cluster.urls
+    here = site.here
+    urls = site.here.cluster.urls
     for _ in range(30):
         await shop.refused.send()
     await site.expect(6, "Problem", "TasksKeepFailing refused")
     await here.api.call("POST", f"{CALLS}/discard")
 
     # A lasting queue is work, even if its name resembles that of an inbox.
-    orphan, growth = "orders.pidbox", SimpleNamespace(per_message=2)
+    orphan = "orders.pidbox"
+    growth = SimpleNamespace(per_message=2)
     for name, count in (orphan, 7), ("slow", 1001), ("bouncing", 1):
         await channel.declare_queue(name)
         for _ in range(count):
@@ -405,7 +409,9 @@ async def _show_known_traffic(site: Site, channel) -> None:
 
 @contextmanager
 def _hanging(disk):
-    recovered, sync, start_sync = trio.Event(), disk.sync, _MemoryAppendFile.start_sync
+    recovered = trio.Event()
+    sync = disk.sync
+    start_sync = _MemoryAppendFile.start_sync
 
     async def hang() -> None:
         await recovered.wait()

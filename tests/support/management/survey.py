@@ -83,7 +83,8 @@ ARGUMENTS = {
 
 class _RabbitMqApi(Api):
     def __init__(self, api_port: int, metrics_port: int) -> None:
-        self._api_port, self._metrics_port = api_port, metrics_port
+        self._api_port = api_port
+        self._metrics_port = metrics_port
 
     async def call(self, method: str, path: str, body: object = None, **query: Any) -> Answer:
         port = self._api_port if path.startswith("/api") else self._metrics_port
@@ -98,8 +99,11 @@ class _RabbitMqApi(Api):
 @asynccontextmanager
 async def managed_rabbitmq(folder: Path) -> AsyncIterator[tuple[Api, str]]:
     """Run RabbitMQ, and yield its HTTP API and its AMQP URL."""
-    amqp, api, metrics = free_port(), free_port(), free_port()
-    settings, plugins = folder / "rabbitmq.conf", folder / "enabled_plugins"
+    amqp = free_port()
+    api = free_port()
+    metrics = free_port()
+    settings = folder / "rabbitmq.conf"
+    plugins = folder / "enabled_plugins"
     settings.write_text(
         f"listeners.tcp.1 = 127.0.0.1:{amqp}\ncollect_statistics_interval = 500\n"
         f"management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = {api}\n"

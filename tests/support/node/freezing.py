@@ -37,8 +37,10 @@ class PatientClient(SimulationClient):
         try:
             while event := await self.next_event(within_s=quiet_s):
                 if isinstance(event, ContentReceived):
-                    method, headers = event.method, Properties.decode(event.header).headers
-                    order, token = headers["order"], headers.get("x-fencing-token")
+                    method = event.method
+                    headers = Properties.decode(event.header).headers
+                    order = headers["order"]
+                    token = headers.get("x-fencing-token")
                     events.append(Event(order, method.redelivered, method.delivery_tag, token))
                     if ack:
                         await self.send(spec.BasicAck(delivery_tag=method.delivery_tag))

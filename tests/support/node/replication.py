@@ -28,7 +28,8 @@ async def is_confirmed(client: SimulationClient, queue: str, body: bytes, within
 
 
 async def messages(world: SimulatedCluster, node: NodeId, queue: str) -> list[bytes]:
-    client, found = await connected(world, node), []
+    client = await connected(world, node)
+    found = []
     await client.send(spec.BasicConsume(queue=queue))
     while (event := await client.next_event(within_s=3)) is not None:
         if isinstance(event, ContentReceived):

@@ -27,7 +27,8 @@ async def connected(world: SimulatedCluster, node: NodeId) -> SimulationClient:
 
 async def consume(world: SimulatedCluster, node: NodeId, *, at_most: int = 10_000) -> list[int]:
     """Acknowledge messages until none comes, and return their numbers."""
-    client, found = await connected(world, node), []
+    client = await connected(world, node)
+    found = []
     await client.call(spec.BasicQos(prefetch_count=10), spec.BasicQosOk)
     await client.send(spec.BasicConsume(queue="q"))
     while len(found) < at_most and (event := await client.next_event(within_s=4)) is not None:

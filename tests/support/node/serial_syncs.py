@@ -62,7 +62,8 @@ async def run_amqp091(nodes, count):
         event = await client.next_event(within_s=10)
         assert isinstance(event, kind), event
 
-    declare, transient = spec.QueueDeclare(queue="q", durable=True), Properties()
+    declare = spec.QueueDeclare(queue="q", durable=True)
+    transient = Properties()
     results = spec.QueueDeclare(queue="results", durable=True, arguments={"x-queue-type": "stream"})
     for number in range(ROUNDS):
         async with count("connect, and open a channel"):
@@ -108,7 +109,8 @@ async def run_amqp091(nodes, count):
             await consumer.send(spec.BasicAck(delivery_tag=6))
             await consumer.call(spec.TxCommit(), spec.TxCommitOk)
         await confirming.call(results, spec.QueueDeclareOk)
-        reader, key = await _join_amqp091(nodes), f"task-{number}"
+        reader = await _join_amqp091(nodes)
+        key = f"task-{number}"
         await reader.call(spec.BasicQos(prefetch_count=2), spec.BasicQosOk)
         async with count("consume by key, and publish a result, as `leveret://` does"):
             consume = spec.BasicConsume(queue="results", arguments={KEY_ARGUMENT: key})
@@ -126,7 +128,8 @@ async def run_amqp10(nodes, count):
         await channel.declare_queue("q")
     for _ in range(ROUNDS):
         async with count("connect, and attach a link"):
-            sender, receiver = await amqp10.join(nodes), await amqp10.join(nodes)
+            sender = await amqp10.join(nodes)
+            receiver = await amqp10.join(nodes)
             await sender.attach("/queues/q")
             await sender.expect(performatives.Flow)
             await receiver.receive_from("/queues/q")
@@ -194,7 +197,8 @@ async def run_stomp(nodes, count):
     for number in range(ROUNDS):
         queue = {"destination": f"/queue/q{number}"}
         async with count("connect"):
-            sender, receiver = await stomp.join(nodes), await stomp.join(nodes)
+            sender = await stomp.join(nodes)
+            receiver = await stomp.join(nodes)
         async with count("subscribe to a new queue"):
             await receiver.done("SUBSCRIBE", id=1, ack="client", **queue)
         async with count("subscribe to a topic"):

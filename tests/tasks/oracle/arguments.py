@@ -40,7 +40,8 @@ VALUES = [
 
 
 def _generate(rng):
-    kind, value = rng.choice(CLASSES), rng.choice(VALUES)
+    kind = rng.choice(CLASSES)
+    value = rng.choice(VALUES)
     if rng.random() < 0.3:
         kind, value = rng.choice([(Origin, VALUES[0]), (Order, VALUES[0]), (Status, "paid")])
     annotation, value = rng.choice(
@@ -66,7 +67,8 @@ def _generate(rng):
 
 
 def _observe(library, case):
-    seen, annotation = {}, case["annotation"]
+    seen = {}
+    annotation = case["annotation"]
 
     def take(value: annotation) -> annotation:
         seen["argument"] = repr(value)

@@ -13,7 +13,8 @@ from tests.tasks.oracle.offline import offline
 
 def generate(seed):
     """Return the call of a canvas as Python source."""
-    rng, numbers = Random(seed), count()
+    rng = Random(seed)
+    numbers = count()
 
     def several(depth):
         return ", ".join(canvas(depth - 1) for _ in range(rng.choice([2, 2, 2, 3])))

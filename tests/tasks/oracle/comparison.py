@@ -9,7 +9,8 @@ from random import Random
 from typing import Any, NamedTuple
 
 DOCS = Path(__file__).parents[3] / "docs"
-CELERY, LEVERET = "celery", "leveret.tasks"
+CELERY = "celery"
+LEVERET = "leveret.tasks"
 
 
 class Difference(NamedTuple):

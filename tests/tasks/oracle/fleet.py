@@ -19,7 +19,8 @@ from leveret.task_protocol.names import RESULT_STREAM
 from tests.support import nodes
 from tests.tasks.oracle.programs import Program, calls_of
 
-CELERY, LEVERET = "celery", "leveret"
+CELERY = "celery"
+LEVERET = "leveret"
 PROJECT = Path(__file__).with_name("project.py")
 
 Answer = dict[str, list[str]]
@@ -166,11 +167,13 @@ class Fleet(AbstractContextManager["Fleet"]):
     ) -> list[Answer]:
         """Run the programs until `is_final(answers)`, or until nothing has changed for `idle_s`."""
         runs = self.start(setup, programs)
-        previous, changed_at = None, time.monotonic()
+        previous = None
+        changed_at = time.monotonic()
         while True:
             answers = self.answers(setup, programs, runs)
             if answers != previous:
-                previous, changed_at = answers, time.monotonic()
+                previous = answers
+                changed_at = time.monotonic()
             elif (is_final and is_final(answers)) or time.monotonic() - changed_at > idle_s:
                 return answers
             else:

@@ -14,7 +14,8 @@ CAUGHT_RETRIES = {"swallowed", "finally_fails", "not_thrown", "ignored"}
 
 def differences(program: Program, celery: Answer, ours: Answer) -> Differences:
     """Return both sides of each observation that differs."""
-    celery, ours = comparable(program, celery), comparable(program, ours)
+    celery = comparable(program, celery)
+    ours = comparable(program, ours)
     pairs = {key: (celery.get(key, []), ours.get(key, [])) for key in sorted({*celery, *ours})}
     return {
         key: (expected, found)

@@ -44,9 +44,11 @@ class Sent(NamedTuple):
     queue: Any
 
     def content(self):
-        body, method = self.body, self.headers.get("compression")
+        body = self.body
+        method = self.headers.get("compression")
         body = compression.decompress(body, method) if method else body
-        kind, encoding = self.properties["content_type"], self.properties["content_encoding"]
+        kind = self.properties["content_type"]
+        encoding = self.properties["content_encoding"]
         return serialization.loads(body, kind, encoding, accept=ACCEPT)
 
     def delivery_info(self):
@@ -79,7 +81,8 @@ def _longest(stop):
 
 class CeleryApp:
     def __init__(self, library):
-        self.library, self.sent = library, []
+        self.library = library
+        self.sent = []
         self.app = library.Celery(
             broker="memory://", backend="cache+memory://", set_as_current=False, fixups=[]
         )
@@ -108,7 +111,8 @@ class CeleryApp:
 
 class LeveretApp:
     def __init__(self, library):
-        self.library, self.sent = library, []
+        self.library = library
+        self.sent = []
         self.app = library.Celery(backend="rpc://", set_as_current=False)
 
     def patches(self):

@@ -28,7 +28,8 @@ SIGNALLED = ("soft_signal", "soft_signal_caught")
 
 def generate(seed: int, *, pool: str, is_timed: bool) -> Program:
     """Return the program of a seed."""
-    rng, numbers = Random(seed), count()
+    rng = Random(seed)
+    numbers = count()
     interruptions = SIGNALLED + (TIMED if is_timed else ())
     # An exception in on_failure ends Celery's solo worker, which leaves nothing to compare with.
     hooks = [one for one in HOOKS if (pool, one) != ("solo", "on_failure")]
@@ -131,7 +132,8 @@ def smaller(program: Program) -> Iterator[Program]:
             )
         elif isinstance(value, list):
             for index, part in enumerate(value):
-                before, after = value[:index], value[index + 1 :]
+                before = value[:index]
+                after = value[index + 1 :]
                 if len(value) > 1 and key != "chain":
                     yield program | {key: before + after}
                 for one in smaller(part):

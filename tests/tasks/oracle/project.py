@@ -216,7 +216,8 @@ def interrupt(task, kind):
 
 
 def act(self, *args, call, run, queues):
-    request, kwargs = self.request, {"call": call, "run": run}
+    request = self.request
+    kwargs = {"call": call, "run": run}
     place = request.id.replace(run, ""), request.group_index, bool(request.chord)
     note(kwargs, "run", args, request.retries, *place, request.replaced_task_nesting)
     if "progress" in call:

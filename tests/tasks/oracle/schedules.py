@@ -68,7 +68,8 @@ def generate(rng):
 
 
 def _schedule(schedules, case):
-    base, override = getattr(schedules, case["kind"]), case["override"]
+    base = getattr(schedules, case["kind"])
+    override = case["override"]
 
     class Conditional(base):
         def is_due(self, last_run_at):
@@ -115,7 +116,8 @@ def _duration(case):
 
 
 def _runs_of_scheduler_class(library, case):
-    app, runs = _app(library, case), []
+    app = _app(library, case)
+    runs = []
     start = now = datetime.fromisoformat(case["start"])
 
     class Recording(library.beat.Scheduler):
@@ -136,7 +138,8 @@ def _runs_of_scheduler_class(library, case):
 
 
 async def _runs_of_beat(case):
-    start, runs = datetime.fromisoformat(case["start"]), []
+    start = datetime.fromisoformat(case["start"])
+    runs = []
 
     def now():
         return start + timedelta(seconds=trio.current_time())

@@ -93,7 +93,9 @@ def _simplest_first(program: Program) -> list[Program]:
 
 def search(setups: list[Setup], first_seed: int, seconds: float) -> int:
     """Print each difference until the time is up, and return their number."""
-    deadline, found_count, program_count = time.monotonic() + seconds, 0, 0
+    deadline = time.monotonic() + seconds
+    found_count = 0
+    program_count = 0
     # The seed chooses the setup, so that short searches don't all begin with the same one.
     seeds = count(first_seed, BATCH_SIZE)
     batches = ((setups[seed // BATCH_SIZE % len(setups)], seed) for seed in seeds)

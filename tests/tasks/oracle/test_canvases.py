@@ -35,7 +35,8 @@ def test_the_guide_lists_each_intended_difference():
 @pytest.mark.parametrize(("first", "last"), [(0, 10), *SOAK])
 async def test_callbacks_and_ids_are_those_of_celery(app, leveret_worker, first, last):
     cases = canvases.cases_of([*EXAMPLES, *map(canvases.generate, range(first, last))])
-    wanted, calls = canvases.run_with_celery(cases), defaultdict(list)
+    wanted = canvases.run_with_celery(cases)
+    calls = defaultdict(list)
 
     @app.task(bind=True)
     async def task(self, *arguments):
@@ -57,7 +58,8 @@ async def test_callbacks_and_ids_are_those_of_celery(app, leveret_worker, first,
 
 
 def test_an_eager_chord_keeps_its_error_callback_and_its_id():
-    app, alarms = App("farm", set_as_current=False), []
+    app = App("farm", set_as_current=False)
+    alarms = []
 
     @app.task
     def invert(number):

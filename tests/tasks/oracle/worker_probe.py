@@ -33,7 +33,10 @@ class Project(ModuleType):
         from kombu import Queue
 
         super().__init__("proj")
-        self.case, self.signals, self.handlers, self.seen = case, signals, {}, {}
+        self.case = case
+        self.signals = signals
+        self.handlers = {}
+        self.seen = {}
         self.app = Celery("proj", broker="amqp://broker.invalid", include=["jobs"])
         self.app.conf.update(case["settings"])
         self.app.conf.task_queues = [Queue(name) for name in case["queues"]] or None
@@ -126,7 +129,8 @@ def celerys_command():
 
     for name in ("worker.consumer", "worker.components", "concurrency.prefork", "app.amqp"):
         importlib.import_module(f"celery.{name}")  # once, instead of after each fork
-    Worker.start, Worker.emit_banner = start, lambda _: None
+    Worker.start = start
+    Worker.emit_banner = lambda _: None
     return main
 
 
@@ -138,7 +142,9 @@ def our_command():
     from leveret.tasks import install_as_celery
 
     def start(worker, _):
-        conf, pool, scaler = worker.app.conf, worker.pools.celery_pool, worker._autoscaler
+        conf = worker.app.conf
+        pool = worker.pools.celery_pool
+        scaler = worker._autoscaler
         bounds = scaler.bounds if scaler else [worker.concurrency] * 2
         limits = "task_time_limit", "task_soft_time_limit", "worker_max_tasks_per_child"
         worker.app._open_transport = lambda *_: sys.modules["proj"].report(
@@ -152,7 +158,8 @@ def our_command():
         trio.run(worker.run)
 
     install_as_celery()
-    command.Worker.run_in_main_thread, command.fork_supervised = start, lambda: None
+    command.Worker.run_in_main_thread = start
+    command.fork_supervised = lambda: None
     return main
 
 

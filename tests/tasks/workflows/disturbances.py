@@ -110,7 +110,8 @@ class Scenario:
 
     async def reach(self, point: str) -> None:
         """Let the disturbances of this point happen to the worker that has reached it."""
-        life, number = current_life.get(), len(self.points)
+        life = current_life.get()
+        number = len(self.points)
         match point.split():
             case ["after", _, "done", task_id, *_]:
                 self.world.on_result_stored(task_id, life)
@@ -164,7 +165,8 @@ class Scenario:
 
     async def send_signals(self, count: int) -> None:
         async with self._sending:
-            sent, self.unsent = self.unsent[:count], self.unsent[count:]
+            sent = self.unsent[:count]
+            self.unsent = self.unsent[count:]
             for number, name in sent:
                 await self.run.signal_async(name, number)
 
@@ -177,7 +179,8 @@ class Scenario:
             async with self._sending:
                 api = self.here.api
                 seen = await api.get(RUN)
-                state, self.last_seen = seen["state"], seen
+                state = seen["state"]
+                self.last_seen = seen
                 if any(one["title"] == "wait for go" for one in seen["waits_for"]):
                     await api.call("POST", f"{RUN}/signal", {"name": "go"})
                 elif world.loses_tasks and await self.run.status_async() == "PAUSED":
@@ -223,7 +226,8 @@ class Scenario:
         return sorted({*self.world.problems, *found})
 
     def _keys(self) -> Iterator[str]:
-        keys, steps = {}, {}
+        keys = {}
+        steps = {}
         for call in self.world.calls:
             if keys.setdefault((call.step, call.retry_count), call.key) != call.key:
                 yield f"keys: {call.step} has two keys"
@@ -252,7 +256,8 @@ class Scenario:
 
     def _effects(self, undisturbed: Scenario) -> Iterator[str]:
         """Compare with the undisturbed run, except where the disturbance may change the path."""
-        case, program = self.case, self.case.program
+        case = self.case
+        program = self.case.program
         if case.has("cancel", "force", "lose tasks"):
             return
         may_be_old = case.has(*DEPLOYMENTS, *LOSSES, *ABSENCES)
@@ -279,7 +284,8 @@ class Scenario:
 @repeatable()
 def play(case: Case) -> Scenario:
     _r.seed(0)  # the order in which trio runs its tasks
-    virtual, scenario = MockClock(autojump_threshold=0), Scenario(case)
+    virtual = MockClock(autojump_threshold=0)
+    scenario = Scenario(case)
 
     def now() -> datetime:
         return EPOCH + timedelta(seconds=virtual.current_time())

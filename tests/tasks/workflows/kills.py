@@ -124,7 +124,10 @@ _life: ContextVar[Life | None] = ContextVar("life", default=None)
 
 class Scenario:
     def __init__(self, seed: int, fault: str, payments: Payments, node_count: int) -> None:
-        self.seed, self.fault, self.payments, self.node_count = seed, fault, payments, node_count
+        self.seed = seed
+        self.fault = fault
+        self.payments = payments
+        self.node_count = node_count
         self.rng = Random(f"{fault} {seed}")
         self.wrong: list[str] = []
         self.calls = 0
@@ -238,7 +241,9 @@ def run_with_mistake(name: str, seed: int) -> list[str]:
 
 if __name__ == "__main__":
     logging.getLogger("leveret").setLevel(logging.CRITICAL)
-    seeds, chosen, failures = range(int(sys.argv[1])), sys.argv[2:] or FAULTS, 0
+    seeds = range(int(sys.argv[1]))
+    chosen = sys.argv[2:] or FAULTS
+    failures = 0
     for mistake in MISTAKES if chosen == ["mistakes"] else ():
         found = ((seed, wrong) for seed in seeds if (wrong := run_with_mistake(mistake, seed)))
         print(mistake, next(found, "NOT FOUND"), flush=True)

@@ -44,7 +44,8 @@ class _Freezer(trio.abc.Instrument):
     """Keeps the tasks of one worker out of trio's run queue."""
 
     def __init__(self, life: Life) -> None:
-        self._life, self._held = life, []
+        self._life = life
+        self._held = []
         trio.lowlevel.add_instrument(self)
 
     def task_scheduled(self, task: trio.lowlevel.Task) -> None:

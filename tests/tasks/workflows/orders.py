@@ -129,5 +129,6 @@ async def customer(app: App, number: int, pause_s: Callable[[], float]) -> list[
     answer = await run.update_async("ready", number)
     if is_cancelled:
         await run.cancel_async()
-    found, expected = (answer, await run), (number, "refunded" if is_cancelled else WORDS)
+    found = (answer, await run)
+    expected = (number, "refunded" if is_cancelled else WORDS)
     return [] if found == expected else [f"order {number} answered {found}"]

@@ -44,7 +44,8 @@ def walk(nodes: tuple[Node, ...], skip: tuple[str, ...] = ()) -> Iterator[Node]:
 def smaller(nodes: tuple[Node, ...]) -> Iterator[tuple[Node, ...]]:
     """Yield the programs in which one node is missing, replaced with its parts, or smaller."""
     for index, node in enumerate(nodes):
-        before, after = nodes[:index], nodes[index + 1 :]
+        before = nodes[:index]
+        after = nodes[index + 1 :]
         yield before + after
         if node.parts:
             yield before + node.parts + after
@@ -116,7 +117,8 @@ class World:
 
     async def begin(self, key: str, attempt: int) -> int:
         """Return the index of a new call. If it supersedes one, let the former worker come back."""
-        own, life = len(self.executions), current_life.get()
+        own = len(self.executions)
+        life = current_life.get()
         self.executions.append((key, attempt, life))
         for index, (*same, other) in enumerate(self.executions[:own]):
             if same == [key, attempt] and other.is_absent and other is not life:
@@ -170,8 +172,12 @@ class Code:
     """Interprets nodes in one replay. It never swallows `Cancelled`."""
 
     def __init__(self, flow, world: World, remote, work, seen: list[int], *, is_new: bool) -> None:
-        self.flow, self.world, self.remote, self.work = flow, world, remote, work
-        self.seen, self.is_new = seen, is_new
+        self.flow = flow
+        self.world = world
+        self.remote = remote
+        self.work = work
+        self.seen = seen
+        self.is_new = is_new
 
     async def step(self, name: str, kind: str, *, is_protected: bool) -> int:
         try:
@@ -214,7 +220,8 @@ class Code:
         await self.step(f"handler{number}", "call", is_protected=True)
 
     async def run(self, node: Node, is_protected: bool) -> None:
-        flow, name = self.flow, f"{node.kind}{node.number}"
+        flow = self.flow
+        name = f"{node.kind}{node.number}"
 
         async def run_parts(is_protected=is_protected):
             for part in node.parts:

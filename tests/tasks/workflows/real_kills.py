@@ -106,7 +106,10 @@ def _process(*command: object, **options: object) -> Iterator[subprocess.Popen]:
 
 def kill(folder: Path, how: str, orders: int = 1) -> tuple[int, list[str]]:
     """Take orders to their ends; return how many processes were killed, and what went wrong."""
-    wrong, killed, frozen, workers = [], [], [], []
+    wrong = []
+    killed = []
+    frozen = []
+    workers = []
     cluster = Nodes(how, [nodes.node(folder)] if how == "points" else nodes.members(folder))
     open_orders = trio.Semaphore(OPEN_ORDERS_MAX if how == "freezes" else orders)
     (folder / "points").touch()

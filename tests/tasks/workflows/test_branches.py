@@ -88,7 +88,9 @@ async def test_first_does_not_wait_for_a_function(app, leveret_worker, autojump_
 async def test_handlers_answer_updates_and_end_a_wait(app, leveret_worker, autojump_clock, kill):
     @app.workflow
     async def cart(flow) -> list[Item]:
-        items, lock, is_paid = [], flow.lock(), False
+        items = []
+        lock = flow.lock()
+        is_paid = False
 
         @flow.on_signal
         async def add(item: Item):

@@ -179,7 +179,8 @@ async def test_retries_end(app, leveret_worker, autojump_clock, options, attempt
 async def test_a_step_times_out_and_its_work_is_stopped(
     app, leveret_worker, autojump_clock, kind, kill
 ):
-    may_end, contexts = threading.Event(), []
+    may_end = threading.Event()
+    contexts = []
 
     def blocking():
         contexts.append(current_step())

@@ -31,7 +31,8 @@ def short(app):
 async def test_a_new_run_writes_only_one_append_with_its_step_and_its_end(
     app, short, leveret_worker, monkeypatch, autojump_clock
 ):
-    appends, write = [], RunWriter.write
+    appends = []
+    write = RunWriter.write
 
     async def note(writer, *records):
         appends.append([record.kind for record in records])
@@ -47,8 +48,11 @@ async def test_a_new_run_writes_only_one_append_with_its_step_and_its_end(
 async def test_a_worker_stores_a_run_of_one_step_and_its_result_in_three_round_trips(
     app, short, leveret_worker, monkeypatch, autojump_clock
 ):
-    tick_s, durations = 0.01, []
-    send, run, release = MemorySocket.send_now, WorkflowActivation.run, OwnerLock.release
+    tick_s = 0.01
+    durations = []
+    send = MemorySocket.send_now
+    run = WorkflowActivation.run
+    release = OwnerLock.release
     in_flight = []
 
     def send_at_next_tick(socket, data):
@@ -95,7 +99,8 @@ async def test_sequential_runs_do_not_wait_for_the_batch_gap(
 async def test_runs_that_are_woken_in_quick_succession_begin_together(
     app, short, leveret_worker, monkeypatch, autojump_clock
 ):
-    began, run = Counter(), WorkflowActivation.run
+    began = Counter()
+    run = WorkflowActivation.run
 
     async def slowly(activation):
         began[trio.current_time()] += 1
@@ -117,7 +122,9 @@ async def test_runs_that_are_woken_in_quick_succession_begin_together(
 async def test_one_disk_sync_stores_a_new_run_with_its_queue(
     app, short, leveret_broker, autojump_clock
 ):
-    app.conf.broker_url, disk, counts = leveret_broker.url, leveret_broker._nodes[1].disk, []
+    app.conf.broker_url = leveret_broker.url
+    disk = leveret_broker._nodes[1].disk
+    counts = []
     async with app.open():
         for _ in range(11):
             await trio.sleep(0.01)

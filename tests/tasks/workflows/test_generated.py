@@ -30,8 +30,8 @@ MISTAKES = {
         21,
         SourceEdit(
             "leveret.task_protocol.histories.history:History._apply_restart",
-            "self.reopen_count,",
-            "_,",
+            "self.reopen_count = 0",
+            "pass",
         ),
     ),
 }
@@ -64,7 +64,8 @@ def test_a_lost_task_is_noticed_although_two_workers_answer_queries(seed):
 
 @pytest.mark.parametrize("block", ["call", "shield", "undo"])
 def test_no_branch_goes_on_after_a_cancel_while_the_block_of_its_nursery_is_busy(block):
-    slow, quick = Node("call", 3), (Node("call", 4), Node("call", 8), Node("call", 13))
+    slow = Node("call", 3)
+    quick = (Node("call", 4), Node("call", 8), Node("call", 13))
     busy = slow if block == "call" else Node(block, 7, (slow,))
     program = Node("call", 1), Node("nursery", 2, (busy, Node("steps", 5, quick)))
     undisturbed = play(Case(program))

@@ -47,7 +47,8 @@ async def test_runs_of_one_key_start_in_order_even_if_later_ones_are_woken(
     url = app.conf.broker_url
     async with app.open(), worker(app, url), worker(app, url):
         runs = [await event.send(1, step) for step in range(3)]
-        cancelled, other = await event.send(1, 3), await event.send(2, 2)
+        cancelled = await event.send(1, 3)
+        other = await event.send(2, 2)
         await cancelled.cancel_async()
         await runs[2].signal_async("go", "early")
         await runs[0].signal_async("go", "during the step")
@@ -101,7 +102,8 @@ async def test_with_ordered_until_end_a_waiting_run_holds_up_only_its_own_key(
             await flow.call(note, await flow.wait_for("go"))
 
     async with app.open(), worker(app, app.conf.broker_url):
-        first, second = await booking.send(7, "first"), await booking.send(7, "second")
+        first = await booking.send(7, "first")
+        second = await booking.send(7, "second")
         await (await booking.send(8, "other"))
         await trio.sleep(10)
         await first.signal_async("go", "end of first")

@@ -26,7 +26,8 @@ def _heavy_records(monkeypatch):
 @pytest.fixture
 def replays(monkeypatch):
     """The activations that have loaded their run."""
-    loaded, continue_run = [], WorkflowActivation._continue_run
+    loaded = []
+    continue_run = WorkflowActivation._continue_run
 
     async def note(activation):
         loaded.append(activation)
@@ -78,7 +79,8 @@ async def test_only_a_small_run_is_replayed_for_each_late_answer(
 async def test_neither_a_backlog_nor_a_second_worker_makes_anybody_read_a_large_run_again(
     app, batch, replays, monkeypatch
 ):
-    reads, load_history = [], watchdog.load_history
+    reads = []
+    load_history = watchdog.load_history
 
     async def note(context, queue):
         reads.append(queue.name)

@@ -127,7 +127,8 @@ async def test_checking_a_history_sends_nothing(app, mail, sent):
     async def main(flow):
         ids.append(mail.delay().id)
 
-    ids, start = [], Record(records.START, "1", content_type="application/json", body=b"[[], {}]")
+    ids = []
+    start = Record(records.START, "1", content_type="application/json", body=b"[[], {}]")
 
     assert main.misfit(History([start]), "1") is None
     assert (1, 0) == (len(ids), len(sent))
@@ -223,7 +224,8 @@ async def test_a_workflow_is_not_blamed_for_asyncio_in_its_step(app, leveret_wor
 async def test_the_log_names_a_blocking_line_while_it_still_blocks(
     app, leveret_worker, warned_lines, monkeypatch
 ):
-    logged, warn = threading.Event(), diagnostics.log.warning
+    logged = threading.Event()
+    warn = diagnostics.log.warning
 
     def warn_and_release(*args):
         warn(*args)

@@ -35,7 +35,9 @@ async def workers(app):
 @asynccontextmanager
 async def holding_first_write(kind):
     """Hold up a worker before it first publishes this kind of message, until the event is set."""
-    go_on, test, held = trio.Event(), trio.lowlevel.current_task(), []
+    go_on = trio.Event()
+    test = trio.lowlevel.current_task()
+    held = []
 
     async def reach(point):
         is_worker = trio.lowlevel.current_task() is not test
@@ -63,7 +65,8 @@ async def test_a_worker_that_is_back_at_once_keeps_its_step_and_reads_each_recor
         return notes
 
     async with workers(app) as (start_worker, _):
-        first, run = await start_worker(), await main.send()
+        first = await start_worker()
+        run = await main.send()
         await run.signal_async("note", "before")
         await trio.sleep(25)
         await start_worker()
@@ -95,7 +98,8 @@ async def test_a_former_owner_cannot_fail_a_step(app, done, is_id_reused):
         return await flow.call(ship)
 
     async with workers(app) as (start_worker, _):
-        first, run = await start_worker(), await main.start_async("order")
+        first = await start_worker()
+        run = await main.start_async("order")
         await trio.sleep(1)
         come_back = first.cut_off()
         await start_worker()
@@ -124,7 +128,8 @@ async def test_a_hanging_step_of_a_former_owner_does_not_hold_up_the_run(app, do
             await flow.sleep(10)
 
     async with workers(app) as (start_worker, _):
-        first, run = await start_worker(), await main.send()
+        first = await start_worker()
+        run = await main.send()
         await trio.sleep(1)
         come_back = first.cut_off()
         await start_worker()
@@ -188,7 +193,9 @@ async def test_a_late_message_of_a_former_owner_has_no_effect(app, done, kind):
 async def test_a_step_that_waits_for_a_thread_begins_only_in_a_working_owner(
     app, done, event, monkeypatch
 ):
-    has_thread, call, attempts = trio.Event(), Attempt._call_function, []
+    has_thread = trio.Event()
+    call = Attempt._call_function
+    attempts = []
 
     async def wait_for_thread(attempt):
         attempts.append(attempt)
@@ -205,7 +212,8 @@ async def test_a_step_that_waits_for_a_thread_begins_only_in_a_working_owner(
 
     monkeypatch.setattr(Attempt, "_call_function", wait_for_thread)
     async with workers(app) as (start_worker, _):
-        first, run = await start_worker(), await main.send()
+        first = await start_worker()
+        run = await main.send()
         await trio.sleep(1)
         come_back = first.stop() if event == "stop" else first.cut_off()
         await trio.sleep(0.1)
@@ -331,7 +339,8 @@ async def test_a_step_from_before_the_upgrade_is_recorded_unless_the_run_was_tak
     async with workers(app) as (start_worker, _):
         with monkeypatch.context() as patches:
             patches.setattr(Format, "OWNERS", 99)
-            first, run = await start_worker(), await main.send()
+            first = await start_worker()
+            run = await main.send()
             await trio.sleep(15)
         come_back = first.cut_off()
         if is_taken_over:
@@ -353,7 +362,8 @@ async def test_a_stopping_worker_answers_queries_and_passes_on_a_cancel(app, don
         await flow.call(send_mails)
 
     async with workers(app) as (start_worker, _):
-        first, run = await start_worker(), await main.send()
+        first = await start_worker()
+        run = await main.send()
         await trio.sleep(1)
         first.stop()
         await start_worker()

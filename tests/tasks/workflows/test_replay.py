@@ -42,10 +42,8 @@ class Run:
         self._catch_up()
 
     def complete_step(self, place, value=None, name="step", epoch=None):
-        meta, after = (
-            to_task_meta(value),
-            self.open_steps[place].after_record_number if place in self.open_steps else 0,
-        )
+        meta = to_task_meta(value)
+        after = self.open_steps[place].after_record_number if place in self.open_steps else 0
         kind = records.STEP_DONE if meta.status == states.SUCCESS else records.STEP_FAILED
         record = Record(kind, place=place, name=name, after=after)
         record.epoch = epoch or self.history.epoch
@@ -473,7 +471,8 @@ def test_a_retry_repeats_a_step_with_a_new_key_and_keeps_its_siblings():
             await flow.call(step)
             raise
 
-    run, places = Run(main), ["1", "2.1.1", "2.2.1", "3"]
+    run = Run(main)
+    places = ["1", "2.1.1", "2.2.1", "3"]
     for place, value in zip(places, [None, LookupError(), None, None], strict=True):
         run.complete_step(place, value)
     keys = [run.history.step_key(place) for place in places]

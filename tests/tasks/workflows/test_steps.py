@@ -49,7 +49,8 @@ class Order(pydantic.BaseModel):
 class Declined(Exception):
     def __init__(self, order, *, box):
         super().__init__(f"order {order} was declined")
-        self.order, self.box = order, box
+        self.order = order
+        self.box = box
 
 
 class Payment:
@@ -335,7 +336,8 @@ def test_a_digest_depends_on_data_but_not_on_its_order_or_on_addresses():
 
 
 async def test_a_replay_compares_qualified_names(app, leveret_worker, autojump_clock, caplog):
-    functions, options = chain([Payment.create], repeat(Refund.create)), {}
+    functions = chain([Payment.create], repeat(Refund.create))
+    options = {}
 
     @app.workflow
     async def main(flow):

@@ -229,7 +229,8 @@ async def test_a_run_that_kills_its_workers_is_paused_and_its_neighbour_continue
     async def main(flow, is_deadly):
         await flow.call(step, is_deadly)
 
-    lives, is_fixed = [], False
+    lives = []
+    is_fixed = False
     app.conf.broker_url = leveret_broker.url
 
     async def live():
@@ -258,7 +259,8 @@ async def test_a_worker_does_not_rely_on_a_wakeup_that_was_redelivered(
     app, leveret_broker, autojump_clock, monkeypatch, signals_before, signals_after
 ):
     """After a change of leader, an earlier worker's acknowledgement may still remove it."""
-    lives, take = [], WakeupConsumer._on_wakeup
+    lives = []
+    take = WakeupConsumer._on_wakeup
 
     async def step():
         if len(lives) < 3:
@@ -306,7 +308,8 @@ async def test_a_worker_that_was_cut_off_cannot_go_on_with_its_run(
 ):
     """Its step ends late: what comes of that is neither used nor followed by the next step."""
     answers = iter(["slow", "quick"])
-    is_back, first = trio.Event(), Life(app)
+    is_back = trio.Event()
+    first = Life(app)
 
     async def step():
         answer = next(answers)
@@ -351,7 +354,9 @@ async def test_a_worker_that_was_blocked_and_cut_off_cannot_change_the_version_o
     held_by, has_owners, app, done, leveret_broker, autojump_clock, monkeypatch
 ):
     monkeypatch.setattr(Connection, "supports_owners", has_owners)
-    first, second, blocked = Life(app), Life(app), trio.Event()
+    first = Life(app)
+    second = Life(app)
+    blocked = trio.Event()
     if held_by == "node":  # The record arrives in any case.
         monkeypatch.setattr(RunWriter, "write_version", RunWriter.write)
 
@@ -454,7 +459,8 @@ async def test_a_run_that_its_code_no_longer_fits_is_paused_and_resumes_on_corre
 async def test_a_run_is_not_lost_while_its_history_has_no_leader(
     app, done, leveret_worker, autojump_clock, monkeypatch
 ):
-    run_it, refusals = WorkflowActivation.run, iter(range(3))
+    run_it = WorkflowActivation.run
+    refusals = iter(range(3))
 
     async def run(self):
         if next(refusals, None) is not None:

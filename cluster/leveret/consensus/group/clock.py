@@ -34,10 +34,12 @@ class GroupClock:
 
     def __init__(self, clock_ms: Callable[[], int], now_s: Callable[[], float]) -> None:
         """Follow `clock_ms`, which may jump. `now_s` is a monotonic clock."""
-        self._clock_ms, self._now_s = clock_ms, now_s
+        self._clock_ms = clock_ms
+        self._now_s = now_s
         # The time is a base, which only rises, plus the monotonic clock at the slowest rate.
         self._base_ms = self._log_base_ms = -(1 << 63)
-        self._now_ms, self._read_s = 0, -inf
+        self._now_ms = 0
+        self._read_s = -inf
         self._logged_ms = self._compared_ms = 0
         self.dates = LogDates()
 
@@ -48,14 +50,16 @@ class GroupClock:
             elapsed_ms = int(now_s * _SLOWEST_MS_PER_S)
             if (base_ms := self._clock_ms() - elapsed_ms) > self._base_ms:
                 self._base_ms = base_ms
-            self._now_ms, self._read_s = self._base_ms + elapsed_ms, now_s
+            self._now_ms = self._base_ms + elapsed_ms
+            self._read_s = now_s
         return self._now_ms
 
     def advance_to(self, timestamp_ms: int) -> None:
         """Advance the group's time to at least the timestamp of an applied entry."""
         self._log_base_ms = timestamp_ms - int(self._now_s() * _SLOWEST_MS_PER_S)
         if self._log_base_ms > self._base_ms:
-            self._base_ms, self._read_s = self._log_base_ms, -inf
+            self._base_ms = self._log_base_ms
+            self._read_s = -inf
         if timestamp_ms > self._compared_ms + _DATE_PRECISION_MS:
             self._compared_ms = timestamp_ms
             self.dates.compare(timestamp_ms, self._clock_ms(), self._logged_ms)
@@ -70,7 +74,8 @@ class GroupClock:
 
     def reset_to_log(self) -> None:
         """Forget the times that no entry has recorded, so that a new leader brings none along."""
-        self._base_ms, self._read_s = self._log_base_ms, -inf
+        self._base_ms = self._log_base_ms
+        self._read_s = -inf
 
 
 class _Slew(NamedTuple):

@@ -67,7 +67,8 @@ class Wake(NamedTuple):
 
 GroupMessage = PeerMessage | LinkChanged | Tick | Wake
 
-TICK, WAKE = Tick(), Wake()
+TICK = Tick()
+WAKE = Wake()
 
 
 class Group(Actor[GroupMessage]):
@@ -92,7 +93,8 @@ class Group(Actor[GroupMessage]):
         self.dates = member.clock.dates
         self.now_ms = member.clock.now_ms
         """A function that returns the timestamp that a new log entry would get now."""
-        self._heartbeats, self.is_quiesced = heartbeats, False
+        self._heartbeats = heartbeats
+        self.is_quiesced = False
         """Whether the group is idle and gets no ticks. The node's coalesced heartbeats then stand
         in for the group's own."""
         heartbeats.active_groups.add(self.group_id)
@@ -213,7 +215,8 @@ class Group(Actor[GroupMessage]):
     @property
     def is_current(self) -> bool:
         """Whether a barrier is needless, because the only voter has applied all commands."""
-        member, engine = self.member, self.member.engine
+        member = self.member
+        engine = self.member.engine
         return (
             engine.is_only_voter
             and engine.is_ready
@@ -308,8 +311,10 @@ class Group(Actor[GroupMessage]):
 
     def status(self) -> GroupStatus:
         """Return the group's status, for operators."""
-        engine, log = self.member.engine, self.member.log
-        last, members = engine.last_index, self.configuration
+        engine = self.member.engine
+        log = self.member.log
+        last = engine.last_index
+        members = self.configuration
         return GroupStatus(
             number=self.group_id,
             role=engine.role,
@@ -387,7 +392,8 @@ class Group(Actor[GroupMessage]):
 
         desired: the desired membership, which the caller computes once for all groups.
         """
-        member, engine = self.member, self.member.engine
+        member = self.member
+        engine = self.member.engine
         if (
             self._is_busy
             or not engine.is_idle

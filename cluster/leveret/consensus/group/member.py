@@ -228,7 +228,8 @@ class RaftMember:
             config=self.config,
             formats=self.formats,
         )
-        self.outbox, self.non_members = submissions.outbox, submissions.non_members
+        self.outbox = submissions.outbox
+        self.non_members = submissions.non_members
         self.reads = ReadIndexTracker(node, boot, send_to_member, self.formats)
         self.commit_waiters: list[tuple[int, Callable[[], None]]] = []
         """Callbacks, each with the speculatively applied entry whose commit it waits for."""
@@ -299,7 +300,8 @@ class RaftMember:
 
         Return False if this node can't take over now.
         """
-        engine, leader = self.engine, self.engine.leader
+        engine = self.engine
+        leader = self.engine.leader
         if leader is None or leader == self._node or self._node not in engine.configuration.voters:
             return False
         if engine.applied_index < engine.commit_index:
@@ -342,7 +344,8 @@ class RaftMember:
         members = self.engine.configuration
         self._reconciler.tick(self.engine)
         self.non_members.needs_announcement |= self.engine.configuration is not members
-        now_s, stall_s = self._now_s(), self.config.resend_timeout_s
+        now_s = self._now_s()
+        stall_s = self.config.resend_timeout_s
         self.outbox.tick(now_s, stall_s)
         if not self.log.needs_rollback:
             self.outbox.on_committed(self.log.commit_index)
@@ -373,10 +376,8 @@ class RaftMember:
                     # Ask again, because the catalog may only be lagging.
                     self._send(sender, self.group_id, FindLeader())
                 elif self.leader_hint is None or term >= self.leader_hint.term:
-                    self.leader_hint, self.is_leaving = (
-                        LeaderHint.from_announcement(sender, message),
-                        True,
-                    )
+                    self.leader_hint = LeaderHint.from_announcement(sender, message)
+                    self.is_leaving = True
                     self.snapshot_installer.cancel()
             case LeaderResignation():
                 self._forget_announced_leader(sender)
@@ -429,7 +430,8 @@ class RaftMember:
         self.needs_processing = False
         if self.log.needs_rollback:
             self._roll_back()
-        engine, submissions = self.engine, self.submissions
+        engine = self.engine
+        submissions = self.submissions
         has_more = engine.advance()
         # Most of these steps usually have nothing to do, so their flags are checked here to save
         # function calls.
@@ -470,7 +472,8 @@ class RaftMember:
                 self.is_hurried = False
                 has_more = engine.advance()
         if self.reads.has_work:
-            leader, now_s = self._reachable_leader(), self._now_s()
+            leader = self._reachable_leader()
+            now_s = self._now_s()
             if self.reads.process_requests(engine, leader, now_s):
                 has_more = engine.advance()
         if submissions.nodes_to_resume:
@@ -518,7 +521,8 @@ class RaftMember:
 
     def _resubmit_commit_waiters(self) -> None:
         """Let them wait for an empty command, because this log won't commit their entries."""
-        waiters, self.commit_waiters = self.commit_waiters, []
+        waiters = self.commit_waiters
+        self.commit_waiters = []
 
         def release(_: object) -> None:
             for _index, callback in waiters:
@@ -560,12 +564,15 @@ class RaftMember:
         """Reset per-leader state and notify listeners if the leader, term or readiness changed."""
         engine = self.engine
         engine.role_changed = False
-        term, leader, is_ready = engine.term, engine.leader, engine.is_ready
+        term = engine.term
+        leader = engine.leader
+        is_ready = engine.is_ready
         self._heartbeats.withdraw_stale_claims(self.group_id, None if leader is None else term)
         if leader is not None:
             self.leader_hint = None  # this node is a member now
         elif self.leader_hint is not None:
-            term, leader = self.leader_hint.term, self.leader_hint.leader
+            term = self.leader_hint.term
+            leader = self.leader_hint.leader
         role = term, leader, is_ready
         if role == self._notified_role:
             if self.applier.was_replayed:

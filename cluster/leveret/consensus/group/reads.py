@@ -190,7 +190,8 @@ class PendingReads:
             return None
         request_id = next(self._request_ids)
         if self._unsent_readers:
-            self._readers_by_request[request_id], self._unsent_readers = self._unsent_readers, []
+            self._readers_by_request[request_id] = self._unsent_readers
+            self._unsent_readers = []
         self._needs_retry = False
         self._last_request_at_s = now_s
         return request_id

@@ -29,7 +29,8 @@ from leveret.transport.formats import FormatVersions
 
 log = logging.getLogger(__name__)
 
-_node_of, _applies_before_commit = attrgetter("node"), attrgetter("apply_before_commit")
+_node_of = attrgetter("node")
+_applies_before_commit = attrgetter("apply_before_commit")
 
 
 class SubmissionPipeline:
@@ -134,7 +135,8 @@ class SubmissionPipeline:
 
     def send_resume_requests(self, engine: RaftEngine) -> None:
         """Tell each node whose batch was out of sequence which batch to send next."""
-        resume, self.nodes_to_resume = self.nodes_to_resume, {}
+        resume = self.nodes_to_resume
+        self.nodes_to_resume = {}
         if engine.is_ready:
             for node in resume:
                 boot, sequence = self.proposals.next_expected(node, self._applier.sessions)

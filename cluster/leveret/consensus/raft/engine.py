@@ -153,7 +153,8 @@ class RaftEngine:
     ) -> None:
         check_log_matches_snapshot(log, snapshot)
         self._node = node
-        self._incarnation, self._may_vote_from_index = incarnation, may_vote_from_index
+        self._incarnation = incarnation
+        self._may_vote_from_index = may_vote_from_index
         self._log = log
         self._config = config or EngineConfig()
         self._now_s = now_s
@@ -189,7 +190,8 @@ class RaftEngine:
         )
         self.take_outgoing = self._guard.take_outgoing
         """A function that returns and clears the messages that may be sent now, in order."""
-        self._links, self._replication = self._guard.links, self._guard.replication
+        self._links = self._guard.links
+        self._replication = self._guard.replication
         self._replication.disk_space = disk_space or DiskSpace()
         self.paused_followers = self._replication.paused_followers
         """See `Replication`. It is empty unless this member is the leader."""
@@ -455,7 +457,8 @@ class RaftEngine:
         is_eligible = node in self.configuration.voters and node in self._links.connected_members
         if not self.is_ready or self.transferring_to is not None or not is_eligible:
             return False
-        self.transferring_to, self._is_timeout_now_sent = node, False
+        self.transferring_to = node
+        self._is_timeout_now_sent = False
         if not waits_for_ack:
             self._send_timeout_now(node)
         self._transfer_deadline_s = self._now_s() + self._config.election_timeout_s[1]
@@ -474,13 +477,15 @@ class RaftEngine:
         """Whether this member has work that waits for the next sync of the journal."""
         if self._guard.messages_awaiting_sync:
             return True
-        core, commit = self._core, self._core.commit_index
+        core = self._core
+        commit = self._core.commit_index
         is_committing = core.is_leader and commit < self._log.last_index
         return is_committing and (self.is_only_voter or self._replication.has_ack_beyond(commit))
 
     def has_work_after_sync(self) -> bool:
         """Return whether `advance` has work to do, given the journal's current durable index."""
-        core, commit = self._core, self._core.commit_index
+        core = self._core
+        commit = self._core.commit_index
         self._may_commit = (
             core.is_leader
             and commit < self._log.durable_index
@@ -540,7 +545,8 @@ class RaftEngine:
         last = max(self._core.commit_index, log.speculative_index)
         self._apply_deadline = None
         while self.applied_index < last:
-            start, stop = self.applied_index + 1, last + 1
+            start = self.applied_index + 1
+            stop = last + 1
             if stop > start + APPLY_CHUNK_ENTRIES_MAX:  # noqa: PLR1730 - no call for what is rare
                 stop = start + APPLY_CHUNK_ENTRIES_MAX
             entries = log.entries(start, stop, bytes_max=APPLY_CHUNK_BYTES_MAX)

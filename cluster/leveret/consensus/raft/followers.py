@@ -150,7 +150,8 @@ class FollowerProgress:
             self.in_flight.append((self.append_sequence, size_bytes))
             self.in_flight_bytes += size_bytes
         self.sent_index = sent_index
-        self.commit_index, self.safe_index = commit_index, safe_index
+        self.commit_index = commit_index
+        self.safe_index = safe_index
         self.last_sent_s = now_s
         self.heartbeats_since_append = 0
 
@@ -187,5 +188,6 @@ class DuplicateResponseFilter:
         is_repeat = reply.is_success and not reply.is_reset and content == self._last_response
         if is_repeat and now_s - self._last_sent_s < self._repeat_interval_s:
             return False
-        self._last_response, self._last_sent_s = content, now_s
+        self._last_response = content
+        self._last_sent_s = now_s
         return True

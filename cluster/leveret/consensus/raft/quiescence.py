@@ -80,7 +80,8 @@ class _LinkClaims:
 
     def __init__(self) -> None:
         self.last_contact_s = self.last_sent_s = NEVER_S
-        self.local_session, self.peer_session = 1, 0
+        self.local_session = 1
+        self.peer_session = 0
         self.must_send_session = False
         self.clear()
 
@@ -184,7 +185,8 @@ class CoalescedHeartbeats:
         link.last_contact_s = now_s
         if session != link.peer_session:
             self._drop_claims(link)
-            link.peer_session, link.must_send_session = session, True
+            link.peer_session = session
+            link.must_send_session = True
         if echoed_session != link.local_session:
             return
         for group in withdrawn:
@@ -207,7 +209,8 @@ class CoalescedHeartbeats:
             not self._was_last_tick_late
             and now_s - self._last_tick_s >= self._silence_timeout_s / 2
         )
-        self._was_last_tick_late, self._last_tick_s = is_late, now_s
+        self._was_last_tick_late = is_late
+        self._last_tick_s = now_s
         for peer, link in self._links.items():
             if (
                 link.peer_session
@@ -215,7 +218,8 @@ class CoalescedHeartbeats:
                 and now_s - link.last_contact_s >= self._silence_timeout_s
             ):
                 self._drop_claims(link)
-                link.local_session, link.peer_session = link.local_session + 1, 0
+                link.local_session = link.local_session + 1
+                link.peer_session = 0
                 link.must_send_session = True
             is_due = link.must_send_session or link.sent_claims or link.received_claims
             if (
@@ -224,7 +228,8 @@ class CoalescedHeartbeats:
                 or (is_due and now_s - link.last_sent_s >= self._heartbeat_s)
             ):
                 yield peer, link.payload
-                link.last_sent_s, link.must_send_session = now_s, False
+                link.last_sent_s = now_s
+                link.must_send_session = False
                 link.unsent_claims.clear()
                 link.withdrawals.clear()
 
@@ -268,7 +273,8 @@ class Quiescence:
 
     def claim(self) -> None:
         """Offer this member's peers to count the node's heartbeats for this group."""
-        guard, heartbeats = self.guard, self._heartbeats
+        guard = self.guard
+        heartbeats = self._heartbeats
         core = guard.core
         if core.is_leader:
             for peer in guard.replication.followers:
@@ -282,7 +288,8 @@ class Quiescence:
         guard = self.guard
         core = guard.core
         if core.is_leader:
-            followers, members = guard.replication.followers, guard.links.connected_members
+            followers = guard.replication.followers
+            members = guard.links.connected_members
             return all(
                 followers[peer].has_coalesced_heartbeats for peer in followers if peer in members
             )

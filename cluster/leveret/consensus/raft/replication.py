@@ -102,8 +102,10 @@ class Replication:
 
     def is_withholding(self, peer: NodeId) -> bool:
         """Return whether a connected follower gets no entries, because its disk is full."""
-        disk_space, links = self.disk_space, self._links
-        followers, commit = self.followers, self.core.commit_index
+        disk_space = self.disk_space
+        links = self._links
+        followers = self.followers
+        commit = self.core.commit_index
         if peer not in disk_space.full_nodes or peer not in links.configuration.voters:
             return False
         # A new node serves no clients until it knows that it is a voter.
@@ -141,7 +143,9 @@ class Replication:
                 del self.paused_followers[peer]
 
     def _replicate_to(self, peer: NodeId, follower: FollowerProgress) -> None:
-        log, commit, position = self._log, self.core.commit_index, follower.sent_index
+        log = self._log
+        commit = self.core.commit_index
+        position = follower.sent_index
         # The entries that the follower needs may have been trimmed while it was disconnected or had
         # too many appends in flight.
         follower.needs_snapshot |= position < log.first_index
@@ -163,9 +167,11 @@ class Replication:
             ):
                 self._send_heartbeat(peer, follower)
                 return
-        end, size = position, 0
+        end = position
+        size = 0
         if entries:
-            end, size = entries[-1][1], sum(map(len, map(_get_command, entries)))
+            end = entries[-1][1]
+            size = sum(map(len, map(_get_command, entries)))
         follower.on_append_sent(end, commit, self.safe_index, self.core.now_s, size)
         append = AppendEntries(
             self.core.term,
@@ -226,7 +232,8 @@ class Replication:
             return
         follower = self.followers[peer]
         if index >= follower.offered_snapshot_index > 0:
-            follower.offered_snapshot_index, follower.needs_snapshot = 0, True
+            follower.offered_snapshot_index = 0
+            follower.needs_snapshot = True
         if follower.needs_snapshot and self._log.first_index <= index <= self._log.last_index:
             follower.needs_snapshot = False
             follower.resume_after(index)
@@ -252,7 +259,8 @@ class Replication:
 
     def can_make_progress(self) -> bool:
         """Return whether an entry could be committed, or a follower could be sent more."""
-        last, commit = self._log.last_index, self.core.commit_index
+        last = self._log.last_index
+        commit = self.core.commit_index
         may_commit = commit < self._log.durable_index
         for follower in self.followers.values():
             if follower.sent_index != last or (may_commit and follower.match_index > commit):
@@ -270,7 +278,8 @@ class Replication:
     def are_followers_up_to_date(self) -> bool:
         """Return whether a majority is connected and all connected followers are up to date."""
         indexes = self._log.last_index, self.core.commit_index, self.safe_index
-        connected, configuration = self._links.connected_members, self._links.configuration
+        connected = self._links.connected_members
+        configuration = self._links.configuration
         voters = sum(voter in connected or voter == self._node for voter in configuration.voters)
         if not configuration.is_majority(voters):
             return False

@@ -82,7 +82,8 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
 
     ready = True  # PySyncObj reads this twice per tick
 
-    links_class, replication_class = MemberLinks, Replication
+    links_class = MemberLinks
+    replication_class = Replication
     """Tests replace these with weakened classes, to show why each check is needed."""
 
     def __init__(
@@ -127,7 +128,8 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
 
     def reconfigure(self, configuration: Configuration) -> None:
         """Update PySyncObj's voters and the set of followers to match `configuration`."""
-        old, followers = self.links.configuration, self.replication.followers
+        old = self.links.configuration
+        followers = self.replication.followers
         self.links.reconfigure(configuration)
         for peer in sorted({*old.nodes, *configuration.nodes} - {self._node}):
             incarnation = configuration.incarnation(peer)
@@ -135,7 +137,8 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
                 followers.pop(peer, None)
             if incarnation is not None and peer not in followers:
                 followers[peer] = FollowerProgress(self._log.last_index, self.core.now_s)
-            before, after = old.voters.get(peer), configuration.voters.get(peer)
+            before = old.voters.get(peer)
+            after = configuration.voters.get(peer)
             if before != after:
                 if before is not None:
                     self.core.drop_voter(peer)
@@ -176,7 +179,8 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
 
     def take_outgoing(self) -> list[tuple[NodeId, Message]]:
         """Return and clear the messages that may be sent now, including newly synced ones."""
-        awaiting_sync, durable = self.messages_awaiting_sync, self._sync_progress.durable_count
+        awaiting_sync = self.messages_awaiting_sync
+        durable = self._sync_progress.durable_count
         while awaiting_sync and awaiting_sync[0][0] <= durable:
             _, peer, message = awaiting_sync.popleft()
             if peer in self.links.connected_nodes:
@@ -217,13 +221,15 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
         Raises:
             SafetyViolation: the leader contradicts a committed entry.
         """
-        log, commit = self._log, self.core.commit_index
+        log = self._log
+        commit = self.core.commit_index
         if index <= commit:
             raise SafetyViolation(
                 f"the leader and this node have different log entries at index {index}, "
                 "although this entry is committed"
             )
-        floor, term = max(commit, log.first_index), log.term_at(index)
+        floor = max(commit, log.first_index)
+        term = log.term_at(index)
         while index - 1 > floor and log.term_at(index - 1) == term:
             index -= 1
         return index
@@ -338,7 +344,8 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
             return
         replication = self.replication
         replication.safe_index = max(replication.safe_index, message.safe_index)
-        previous, previous_term = message.previous_index, message.previous_term
+        previous = message.previous_index
+        previous_term = message.previous_term
         entries: list[CoreEntry] = []
         for index, (term, command) in enumerate(message.entries, previous + 1):
             entries.append((command, index, term))
@@ -397,14 +404,17 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
 
         Raises `SafetyViolation` if an entry conflicts with a committed one.
         """
-        log, last = self._log, self._log.last_index
+        log = self._log
+        last = self._log.last_index
         if not log.first_index <= previous <= last or log.term_at(previous) != previous_term:
             return None
-        matched, matched_term = previous, previous_term
+        matched = previous
+        matched_term = previous_term
         for _, index, term in entries:
             if index > last or log.term_at(index) != term:
                 break
-            matched, matched_term = index, term
+            matched = index
+            matched_term = term
         new = entries[matched - previous :]
         if not new:
             return last, matched_term if matched == last else log.term_at(last), [], matched
@@ -446,11 +456,10 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
         return self._election_timer.has_recent_leader_contact(self.core.now_s)
 
     def _receive_pre_vote_request(self, peer: NodeId, message: PreVoteRequest) -> None:
-        core, last = self.core, self._log.last_index
-        candidate_log_end, own_log_end = (
-            (message.last_term, message.last_index),
-            (self._log.term_at(last), last),
-        )
+        core = self.core
+        last = self._log.last_index
+        candidate_log_end = (message.last_term, message.last_index)
+        own_log_end = (self._log.term_at(last), last)
         is_granted = (
             message.term > core.term
             and self.links.may_vote()
@@ -469,7 +478,8 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
 
     def tick(self) -> None:
         """Start a pre-vote if the election timer has expired."""
-        now_s, election_timer = self.core.now_s, self._election_timer
+        now_s = self.core.now_s
+        election_timer = self._election_timer
         is_syncing = self.core.leader is None and any(
             isinstance(message, VoteGranted | VoteRequest)
             for _, _, message in self.messages_awaiting_sync
@@ -478,7 +488,8 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
         if self.core.is_leader or not self.links.has_vote:
             election_timer.reset(now_s)
         elif election_timer.has_expired(now_s) and self._may_campaign():
-            term, last = self.core.term + 1, self._log.last_index
+            term = self.core.term + 1
+            last = self._log.last_index
             is_majority = election_timer.start_pre_vote(
                 now_s, term, self.links.configuration.voters
             )

@@ -46,7 +46,8 @@ class SpeculativeApply:
     def receive(
         self, peer: NodeId, message: MemoryAckRequest | MemoryAck | ApplySpeculatively
     ) -> None:
-        core, log = self._guard.core, self._log
+        core = self._guard.core
+        log = self._log
         term, index = message
         if term != core.term or peer not in self._guard.links.connected_members:
             return
@@ -62,11 +63,13 @@ class SpeculativeApply:
 
     def advance_speculative_index(self) -> None:
         """As the leader, advance the speculative index to what a majority has in memory."""
-        commit, links = self._guard.core.commit_index, self._guard.links
+        commit = self._guard.core.commit_index
+        links = self._guard.links
         self.sizes_by_index = {
             index: size for index, size in self.sizes_by_index.items() if index > commit
         }
-        followers, voters = self._guard.replication.followers, links.configuration.voters
+        followers = self._guard.replication.followers
+        voters = links.configuration.voters
         memory_indexes = [self._log.last_index] if self._node in voters else []
         memory_indexes += (
             followers[peer].memory_acked_index for peer in links.connected_members if peer in voters
@@ -84,8 +87,10 @@ class SpeculativeApply:
 
         Also tell waiting followers which entries they may apply before the commit.
         """
-        guard, last = self._guard, self._last_contiguous_index()
-        term, commit = guard.core.term, guard.core.commit_index
+        guard = self._guard
+        last = self._last_contiguous_index()
+        term = guard.core.term
+        commit = guard.core.commit_index
         for peer, follower in guard.replication.followers.items():
             if not guard.links.is_connected_voter(peer):
                 continue

@@ -101,7 +101,9 @@ class RepairSource(Protocol):
 
 def build_response(replica: RepairSource, request: RepairRequest) -> RepairResponse:
     """Return a replica's response to a repair request."""
-    group_log, entries, damaged = replica.log, [], []
+    group_log = replica.log
+    entries = []
+    damaged = []
     size = 0
     for index, term in request.wanted_entries:
         if not _may_be_wanted_entry(group_log, index, term, request):
@@ -117,7 +119,8 @@ def build_response(replica: RepairSource, request: RepairRequest) -> RepairRespo
         size += len(command)
         if size >= CHUNK_BYTES_MAX:
             break
-    last, members = group_log.last_index, replica.members
+    last = group_log.last_index
+    members = replica.members
     return RepairResponse(
         replica.is_consistent,
         group_log.term,

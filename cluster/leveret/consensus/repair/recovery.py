@@ -131,11 +131,14 @@ class GroupRecovery:
 
     async def load_snapshot(self) -> None:
         """Find a usable snapshot and align the log with it. The journal must be running."""
-        group_log, group_id = self.log, self.log.group_id
+        group_log = self.log
+        group_id = self.log.group_id
         try:
             removed_at = self._snapshots.removed_at_index(group_id)
         except CorruptSnapshot:
-            removed_at, self._is_removal_file_damaged, self.needs_catch_up = 0, True, True
+            removed_at = 0
+            self._is_removal_file_damaged = True
+            self.needs_catch_up = True
         try:
             snapshot = self._snapshots.newest(group_id, log_first_index=group_log.first_index)
         except CorruptSnapshot as error:
@@ -157,7 +160,8 @@ class GroupRecovery:
         self.has_valid_log_start = True
 
     async def _align_log_with(self, snapshot: Snapshot, *, is_local: bool) -> None:
-        group_log, index = self.log, snapshot.index
+        group_log = self.log
+        index = snapshot.index
         if is_local:
             group_log.set_damaged_entry_terms({index - 1: snapshot.prev_term, index: snapshot.term})
         if not group_log.matches_committed(index, snapshot.term):
@@ -188,7 +192,8 @@ class GroupRecovery:
             await self._journal.wait_durable(self._journal.appended_count)
         if self.needs_catch_up and not await self._catch_up_with_voters(rpc):
             return False
-        self.needs_catch_up, self.blocker = False, None
+        self.needs_catch_up = False
+        self.blocker = None
         return True
 
     # Step 1: make the log consistent. Each method returns whether it made progress.
@@ -206,7 +211,8 @@ class GroupRecovery:
         )
 
     async def _restore_entries(self, rpc: RepairRpc) -> bool:
-        group_log, needed = self.log, self.entries_to_repair[:FETCH_ENTRIES_MAX]
+        group_log = self.log
+        needed = self.entries_to_repair[:FETCH_ENTRIES_MAX]
         first = needed[0]
         known = ((at, group_log.known_term(at)) for at in range(first, group_log.last_index + 1))
         request = RepairRequest(
@@ -252,7 +258,8 @@ class GroupRecovery:
 
     async def _adopt_snapshot(self, rpc: RepairRpc, node: NodeId, response: RepairResponse) -> bool:
         """Replace the local snapshot with that of `node`, or with its log if it has none."""
-        group_log, snapshot = self.log, None
+        group_log = self.log
+        snapshot = None
         if response.snapshot_index and (snapshot := await self._fetch_snapshot(rpc, node)) is None:
             return False
         start = 1 if snapshot is None else snapshot.index - 1
@@ -287,7 +294,8 @@ class GroupRecovery:
         return True
 
     async def _fetch_snapshot(self, rpc: RepairRpc, node: NodeId) -> Snapshot | None:
-        state, index = bytearray(), 0
+        state = bytearray()
+        index = 0
         while True:
             request = RepairRequest(
                 self.log.group_id, snapshot_request=FetchSnapshot(index, len(state))
@@ -309,7 +317,8 @@ class GroupRecovery:
     # Step 2: recover lost votes and acknowledged entries.
 
     async def _catch_up_with_voters(self, rpc: RepairRpc) -> bool:
-        group_log, request = self.log, RepairRequest(self.log.group_id)
+        group_log = self.log
+        request = RepairRequest(self.log.group_id)
         marks = end_marks(group_log)
         wanted = tuple(mark[:2] for mark in marks)
         asked = RepairRequest(group_log.group_id, wanted, snapshot_index=group_log.commit_index + 1)
@@ -355,7 +364,8 @@ class GroupRecovery:
 
     async def _copy_log(self, rpc: RepairRpc, node: NodeId, last: tuple[int, int]) -> bool:
         """Copy the log of `node` up to the entry `last`, given as (term, index)."""
-        group_log, (last_term, last_index) = self.log, last
+        group_log = self.log
+        (last_term, last_index) = last
         next_index = group_log.commit_index + 1
         while next_index <= last_index:
             wanted = tuple(

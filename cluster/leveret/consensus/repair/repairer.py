@@ -132,7 +132,8 @@ class Repairer:
             )
 
     async def _repair_group(self, group: Group) -> None:
-        group_log, before = group.member.log, self.repaired_count
+        group_log = group.member.log
+        before = self.repaired_count
         live = frozenset(group_log.live_entries() if group_log.live_entries else ())
         if await group_log.wait_committed():
             group_log.drop_unneeded_damaged(live)
@@ -168,7 +169,8 @@ class Repairer:
         self, group: Group, index: int, responses: dict[NodeId, RepairResponse], *, is_live: bool
     ) -> None:
         """Handle a damaged entry that no other node supplied: drop it, fix it or mark it lost."""
-        group_log, key = group.member.log, (group.group_id, index)
+        group_log = group.member.log
+        key = (group.group_id, index)
         is_applied = index <= group.applied_index
         if is_applied and group.snapshot_index < min(index + 2, group.applied_index):
             # With a snapshot, a restart doesn't need the damaged entry.

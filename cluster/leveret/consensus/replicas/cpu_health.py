@@ -103,7 +103,8 @@ class CpuHealth:
         """
         if now_s < self._probe_at_s or self._cpu_time_s is None:
             return False
-        before_s, self._probe_cpu_s = self._probe_cpu_s, self._cpu_time_s()
+        before_s = self._probe_cpu_s
+        self._probe_cpu_s = self._cpu_time_s()
         self._probe_at_s = now_s + PROBE_INTERVAL_S
         return self._probe_cpu_s - before_s >= PROBED_SHARE_MIN * PROBE_INTERVAL_S
 

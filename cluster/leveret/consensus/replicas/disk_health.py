@@ -85,7 +85,8 @@ class DiskHealth:
     def tick(self, now_s: float) -> None:
         """Check the journal's progress since the last tick."""
         journal = self._journal
-        blocked_s, self._last_blocked_s = self._last_blocked_s, journal.disk_blocked_s
+        blocked_s = self._last_blocked_s
+        self._last_blocked_s = journal.disk_blocked_s
         blocked_s = self._last_blocked_s - blocked_s
         has_synced = journal.durable_count > self._last_durable_count
         self._sync_wait_s += blocked_s
@@ -94,11 +95,9 @@ class DiskHealth:
             self._syncs_in_wait = journal.syncs_per_flush
             if now_s - self._last_tick_at_s - blocked_s > LATE_TICK_FACTOR * self._tick_s:
                 self._loop_delay_s += self._tick_s
-        self._last_durable_count, self._last_appended_count, self._last_tick_at_s = (
-            journal.durable_count,
-            journal.appended_count,
-            now_s,
-        )
+        self._last_durable_count = journal.durable_count
+        self._last_appended_count = journal.appended_count
+        self._last_tick_at_s = now_s
         is_idle = self._last_appended_count == self._last_durable_count
         if has_synced or (is_idle and blocked_s):
             self._record_sample(now_s)
@@ -123,7 +122,8 @@ class DiskHealth:
         if waited_s < SLOW_TOTAL_S:
             waited_s = round(self._sync_wait_s - self._loop_delay_s, 1)
         recent = [waited_s, *self._samples]
-        sync_s, slow_total_s = max(recent), sum(one for one in recent if one >= SLOW_SYNC_S)
+        sync_s = max(recent)
+        slow_total_s = sum(one for one in recent if one >= SLOW_SYNC_S)
         is_slow = slow_total_s >= (SLOW_SYNC_S if self.is_slow else SLOW_TOTAL_S)
         syncs = [self._syncs_in_wait, *self._syncs_per_sample]
         self._longest_single_sync_s = max(map(truediv, recent, syncs))
@@ -140,13 +140,15 @@ class DiskHealth:
         elif self.is_slow and not is_slow:
             log.warning("the disk of this node is fast again")
         if (is_slow, sync_s) != (self.is_slow, self.longest_sync_s):
-            self.is_slow, self.longest_sync_s = is_slow, sync_s
+            self.is_slow = is_slow
+            self.longest_sync_s = sync_s
             for node in sorted(self._peers.up_nodes):
                 self._send_report(node)
         self._update_lagging()
 
     def _update_lagging(self) -> None:
-        samples, reports = self._samples, self._peer_reports
+        samples = self._samples
+        reports = self._peer_reports
         if self.is_lagging:
             sync_s = max(samples, default=0.0)
         else:

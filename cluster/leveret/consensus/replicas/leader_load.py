@@ -54,7 +54,8 @@ class LoadTracker:
 
     def sample(self, work_units: Mapping[int, int], now_s: float) -> None:
         """Update each group's load from the total work that the group has applied so far."""
-        since_s, self._last_sample_at_s = now_s - self._last_sample_at_s, now_s
+        since_s = now_s - self._last_sample_at_s
+        self._last_sample_at_s = now_s
         self._first_sample_s = self._first_sample_s or now_s
         decay = 0.5 ** (since_s / HALF_LIFE_S)
         for group, count in work_units.items():

@@ -167,7 +167,8 @@ class LeaderBalancer:
         self, group: Group, *, lag_max: int | None = LEADERSHIP_TRANSFER_LAG_MAX
     ) -> list[NodeId]:
         """Return the other connected voters that lag by at most `lag_max` entries."""
-        peers, voters = group.status().peers, group.configuration.voters
+        peers = group.status().peers
+        voters = group.configuration.voters
         connected = sorted(
             node for node in peers if node in self._peers.up_nodes and node in voters
         )
@@ -258,7 +259,8 @@ class LeaderBalancer:
 
     def _should_request_leadership(self, group: Group, now_s: float) -> bool:
         """Return whether this node is the preferred leader and may request the group now."""
-        group_id, voters = group.group_id, sorted(group.configuration.voters)
+        group_id = group.group_id
+        voters = sorted(group.configuration.voters)
         leader = group.leader
         if len(voters) < 2 or leader is None or leader == self._node:
             return False

@@ -46,10 +46,13 @@ class PausedReplicaRefresher:
                     await self._refresh(group, node)
 
     async def _refresh(self, group: Group, node: NodeId) -> None:
-        follower, log = group.member.engine.withheld_follower(node), group.member.log
+        follower = group.member.engine.withheld_follower(node)
+        log = group.member.log
         if follower is None or log.live_entries is None:
             return
-        position, live_bytes, missing_bytes = follower.sent_index, 0, 0
+        position = follower.sent_index
+        live_bytes = 0
+        missing_bytes = 0
         applied_index = group.applied_index
         live = set(log.live_entries())
         # The replica's new log starts with the last two entries that the snapshot covers.

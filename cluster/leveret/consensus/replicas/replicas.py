@@ -64,7 +64,8 @@ log = logging.getLogger(__name__)
 CHANNEL = "raft"
 """The channel for the small messages of all groups. Each message names its group."""
 
-LOG_CHANNEL_PREFIX, SUBMIT_CHANNEL_PREFIX = "raft log", "raft submit"
+LOG_CHANNEL_PREFIX = "raft log"
+SUBMIT_CHANNEL_PREFIX = "raft submit"
 """Large messages use separate channels for each group, so that they don't delay other groups."""
 
 _CHANNEL_PREFIXES: dict[type[Message], str] = {
@@ -275,7 +276,8 @@ class Replicas:
 
     def has_room(self) -> bool:
         """Return whether every group can store messages without the nodes that are low on disk."""
-        low_nodes, reachable = self.disk_space.low_nodes, {self._node, *self._peers.up_nodes}
+        low_nodes = self.disk_space.low_nodes
+        reachable = {self._node, *self._peers.up_nodes}
         if self._formats.agreed() < Format.PAUSED_REPLICAS:
             return not low_nodes
         return all(
@@ -300,7 +302,8 @@ class Replicas:
         learners = {}
         if group == 0 and voters:  # Every other node follows the catalog.
             learners = {node: members[node] for node in members.keys() - voters}
-        draining, placement = self.draining_nodes, self._placement(group)
+        draining = self.draining_nodes
+        placement = self._placement(group)
         # If another node can replace a draining node, wait for the catalog to reassign the group.
         if not members.keys() - draining - set(placement or voters):
             for node in draining & voters.keys():
@@ -318,7 +321,8 @@ class Replicas:
         """Return whether this node votes in a group, or the group lacks a voter until it does."""
         if self._node in group.full_nodes or self._node in self.draining_nodes:
             return False  # Waiting would bring it no data.
-        voters, placement = group.configuration.voters, self._placement(group.group_id)
+        voters = group.configuration.voters
+        placement = self._placement(group.group_id)
         if self._node in voters or placement == ():
             return True
         return placement is not None and self._node in placement and len(voters) < len(placement)
@@ -548,7 +552,8 @@ class Replicas:
     def _tick(self, tick: int, now_s: float) -> None:
         for node in self._peers.take_active_nodes(now_s):
             self._heartbeats.on_activity(node, now_s)
-        members, draining = self._cluster_members(), self.draining_nodes
+        members = self._cluster_members()
+        draining = self.draining_nodes
         if (members, draining) != self._last_cluster_state:
             self._last_cluster_state = members, draining
             self._memberships.clear()
@@ -563,7 +568,8 @@ class Replicas:
             self._tick_group(self.groups[group_id], members)
         self._is_batching_heartbeats = False
         self._throttle.tick(now_s)
-        heartbeats, self._heartbeat_batches = self._heartbeat_batches, {}
+        heartbeats = self._heartbeat_batches
+        self._heartbeat_batches = {}
         for node, batch in heartbeats.items():
             self._peers.send(node, HEARTBEAT_BATCH_CHANNEL, tuple(batch))
         for node, heartbeat in self._heartbeats.tick(now_s):
@@ -582,8 +588,10 @@ class Replicas:
                 group.member.non_members.needs_announcement = True
 
     def _tick_group(self, group: Group, members: Members) -> None:
-        group_id, current = group.group_id, group.configuration
-        cached, placement = self._memberships.get(group_id), self._placement(group_id)
+        group_id = group.group_id
+        current = group.configuration
+        cached = self._memberships.get(group_id)
+        placement = self._placement(group_id)
         if cached is None or cached[0] != placement or cached[1] is not current:
             cached = placement, current, self._desired_configuration(group_id, members)
             self._memberships[group_id] = cached

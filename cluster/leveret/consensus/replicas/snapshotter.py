@@ -34,7 +34,8 @@ class GroupSnapshotStore:
         """Serializes saves, because two saves of one index would write the same file."""
 
     def newest(self) -> Snapshot | None:
-        group_id, first_index = self._log.group_id, self._log.first_index
+        group_id = self._log.group_id
+        first_index = self._log.first_index
         snapshot = self._snapshots.newest(group_id, log_first_index=first_index)
         if snapshot is not None and is_leftover_snapshot(
             self._log, snapshot, self.removed_at_index

@@ -67,7 +67,8 @@ class SparsePlanner:
 
         Call this right after `reclaim`, which measures the live entries.
         """
-        member, log = self._member, self._member.log
+        member = self._member
+        log = self._member.log
         if member.formats.agreed() < Format.SPARSE_ENTRIES:
             return False
         live_bytes = await run_paced(self._machine.live_bytes())
@@ -90,9 +91,11 @@ class SparsePlanner:
 
     def _plan(self) -> Steps[tuple[dict[int, SparseLayout], int]]:
         """Return the new layouts by entry, and the bytes that they save."""
-        log, last = self._member.log, self._member.engine.applied_index
+        log = self._member.log
+        last = self._member.engine.applied_index
         count = bisect_right(log.table.indexes, last)
-        indexes, lengths = log.table.indexes[:count], log.table.lengths[:count]
+        indexes = log.table.indexes[:count]
+        lengths = log.table.lengths[:count]
         # Add up the sizes first, because a layout for every entry would take too much memory.
         needed = array("Q", bytes(8 * count))
         for parts in self._machine.live_parts():
@@ -100,7 +103,8 @@ class SparsePlanner:
                 if (at := bisect_left(indexes, index)) < count and indexes[at] == index:
                     needed[at] += PART_OVERHEAD_BYTES + size
             yield
-        layouts, saved_bytes = {}, 0
+        layouts = {}
+        saved_bytes = 0
         for index, length, size in zip(indexes, lengths, needed, strict=True):
             waste = log.compacted_length(index, length) - ENTRY_OVERHEAD_BYTES - size
             if size and waste > size * WASTE_RATIO:

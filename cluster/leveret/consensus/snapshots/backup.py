@@ -117,7 +117,8 @@ class GroupBackup:
         If the leader has trimmed them, fetch its newer snapshot and return False. The caller must
         then record the end indexes of all groups again.
         """
-        log, until_ms = self._log, until_ms + self._ahead_ms
+        log = self._log
+        until_ms = until_ms + self._ahead_ms
         while log.last_index < self._last_log_index_max:
             wanted = range(
                 log.last_index + 1,
@@ -146,7 +147,8 @@ class GroupBackup:
             result = await self._fetch_from_leader(self.group, request)
             if result is not None:
                 self._leader_applied_index = max(self._leader_applied_index, result.applied_index)
-                self._now_ms, self._ahead_ms = result.now_ms, result.ahead_ms
+                self._now_ms = result.now_ms
+                self._ahead_ms = result.ahead_ms
                 return result.chunk
             await trio.sleep(RETRY_DELAY_S)
         raise GroupBackupFailed(f"Raft group {self.group} has no leader, or has damaged data")

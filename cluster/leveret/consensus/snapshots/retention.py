@@ -65,9 +65,11 @@ class LogRetention:
         """Record that the snapshot at `index` is on disk. Return whether it is the newest."""
         if index <= self.snapshot_index:
             return False
-        earlier, config = self._earlier_snapshots, self._config
+        earlier = self._earlier_snapshots
+        config = self._config
         earlier.append((self.snapshot_index, self._applied_bytes_at_snapshot))
-        self.snapshot_index, self._applied_bytes_at_snapshot = index, self.applied_bytes
+        self.snapshot_index = index
+        self._applied_bytes_at_snapshot = self.applied_bytes
         while len(earlier) > 1 and (
             index - earlier[1][0] >= config.snapshot_entries
             or self.applied_bytes - earlier[1][1] >= config.snapshot_bytes
@@ -85,7 +87,8 @@ class LogRetention:
 
     def on_snapshot_restored(self, index: int, first_index: int, state_bytes: int) -> None:
         """Reset to a restored snapshot, with a log that starts at `first_index`."""
-        self.snapshot_index, self.first_retained_index = index, first_index
+        self.snapshot_index = index
+        self.first_retained_index = first_index
         self.snapshot_size_bytes = state_bytes
         self._earlier_snapshots = deque([(first_index, self.applied_bytes)])
         self._applied_bytes_at_snapshot = self.applied_bytes

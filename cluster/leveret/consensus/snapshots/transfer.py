@@ -162,7 +162,8 @@ class SnapshotDownload:
             or (self._is_awaiting_response and now_s - self._last_request_at_s < REQUEST_TIMEOUT_S)
         ):
             return None
-        self._last_request_at_s, self._is_awaiting_response = now_s, True
+        self._last_request_at_s = now_s
+        self._is_awaiting_response = True
         if self.manifest is None:
             return FetchSnapshot(self.position.index if self.position else 0, len(self._buffer))
         assert self.position is not None
@@ -187,7 +188,8 @@ class SnapshotDownload:
         if self.manifest is not None:
             return
         if position != self.position or chunk.size != self._snapshot_size_bytes:
-            self.position, self._snapshot_size_bytes = position, chunk.size
+            self.position = position
+            self._snapshot_size_bytes = chunk.size
             self._buffer.clear()
         if chunk.offset != len(self._buffer):
             return  # This is a late response to a request that was repeated.
@@ -302,7 +304,8 @@ class SnapshotInstaller:
 
     def cancel(self) -> None:
         """Abandon the current download."""
-        self._download, self.is_active = None, False
+        self._download = None
+        self.is_active = False
 
     def report_installed(self, term: int, index: int) -> None:
         """Tell the leader to resume replication after `index`."""
@@ -503,7 +506,8 @@ class SnapshotSender:
         size = 0
         for index in request.indexes:
             try:
-                command, term = self._log.command_at(index), self._log.term_at(index)
+                command = self._log.command_at(index)
+                term = self._log.term_at(index)
             except NoSuchEntry:
                 obsolete.append(index)
                 continue

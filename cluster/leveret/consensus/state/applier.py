@@ -112,7 +112,8 @@ class EntryApplier:
 
     def take_completed_batches(self) -> list[tuple[int, list[object]]]:
         """Return this node's applied batches since the last call, with their replies."""
-        completed, self.completed_batches = self.completed_batches, []
+        completed = self.completed_batches
+        self.completed_batches = []
         return completed
 
     def apply(self, index: int, payload: memoryview) -> Steps[None]:
@@ -214,21 +215,21 @@ class EntryApplier:
         More entries may be applied between the steps.
         """
         self.entries_since_snapshot = self.bytes_since_snapshot = 0
-        timestamp_ms, (sessions, _) = (
-            self.timestamp_ms,
-            SessionTable.decode(self.sessions.encode(), 0),
-        )
+        timestamp_ms = self.timestamp_ms
+        (sessions, _) = SessionTable.decode(self.sessions.encode(), 0)
         if isinstance(self._machine, HasLargeState):
             live, state = yield from self._machine.snapshot_in_steps()
         else:
-            live, state = array("Q", self._machine.live_entries()), self._machine.snapshot()
+            live = array("Q", self._machine.live_entries())
+            state = self._machine.snapshot()
             yield
         return SnapshotManifest(timestamp_ms, configuration, sessions, live, state)
 
     def reset(self) -> None:
         """Reset to the empty state of a new member."""
         self.timestamp_ms = self.entries_since_snapshot = self.bytes_since_snapshot = 0
-        self.sessions, self.unfinished_entry = SessionTable(), None
+        self.sessions = SessionTable()
+        self.unfinished_entry = None
         self.recent_replies.clear()
         self.completed_batches.clear()
         self._machine.restore(self._empty_state)
@@ -241,7 +242,8 @@ class EntryApplier:
 
         def restore() -> None:
             self.timestamp_ms = manifest.timestamp_ms
-            self.sessions, self.unfinished_entry = manifest.sessions, None
+            self.sessions = manifest.sessions
+            self.unfinished_entry = None
             restore_machine()
 
         return restore

@@ -393,7 +393,9 @@ class CommandOutbox:
     def _make_batch(self, now_s: float) -> None:
         commands: list[Command] = []
         callbacks: list[ReplyCallback] = []
-        size, count, apply_before_commit = 0, 0, True
+        size = 0
+        count = 0
+        apply_before_commit = True
         while self._unbatched_commands and count < BATCH_COMMANDS_MAX:
             count += 1
             command, callback, is_speculative = self._unbatched_commands[0]
@@ -433,7 +435,8 @@ class CommandOutbox:
         self._last_progress_s = now_s
         self.pending_bytes -= pending.size
         if not speculative_index or self.is_only_voter:
-            self._latency_s, self._measured_at_s = now_s - pending.made_s, now_s
+            self._latency_s = now_s - pending.made_s
+            self._measured_at_s = now_s
         if speculative_index:
             self._uncommitted_batches.append(
                 (speculative_index, _PendingBatch(pending.batch, [], pending.size, pending.made_s))

@@ -88,14 +88,17 @@ class AuditTrail:
     """Records one node's entries."""
 
     def __init__(self, catalog: Catalog, node: int, now_ms: Callable[[], int]) -> None:
-        self._catalog, self._node, self._now_ms = catalog, node, now_ms
+        self._catalog = catalog
+        self._node = node
+        self._now_ms = now_ms
         self._numbers = count(1)
         self._pending = {
             name: deque[AppendAudit](maxlen=AUDIT_SECTION_ENTRIES_MAX) for name in get_args(Section)
         }
         self._in_flight: dict[Latch, AppendAudit] = {}
         self._minute = 0
-        self._this_minute, self._skipped = Counter[Section](), Counter[Section]()
+        self._this_minute = Counter[Section]()
+        self._skipped = Counter[Section]()
         self._disk: Disk | None = None
         """The data folder. It is None if no operator can reach the node, which then only logs."""
         self._file_lock = trio.Lock()
@@ -140,7 +143,8 @@ class AuditTrail:
     def record(self, section: Section, entry: AuditEntry, replaced: tuple[bytes, ...] = ()) -> None:
         """Add an entry, without waiting."""
         if (minute := self._now_ms() // 60_000) != self._minute:
-            self._minute, self._this_minute = minute, Counter()
+            self._minute = minute
+            self._this_minute = Counter()
         self._this_minute[section] += 1
         if section in _RATE_LIMITED and self._this_minute[section] > PER_MINUTE_MAX:
             self._skipped[section] += 1
@@ -159,7 +163,8 @@ class AuditTrail:
         The catalog stores the entry before any change that the block submits to it. Before any
         other change, the block must await `make_durable`.
         """
-        action, recording = entry.action, Recording(section, entry)
+        action = entry.action
+        recording = Recording(section, entry)
         entry.action += UNKNOWN_OUTCOME
         ahead: tuple[bytes, ...] = ()
         if writes_ahead and self._can_store:
@@ -233,7 +238,8 @@ class AuditTrail:
 
     async def entries(self) -> list[AuditEntry]:
         """Return the stored entries and this node's uncommitted ones, newest first."""
-        own, found = self._uncommitted(), dict[tuple[int, int, int], AuditEntry]()
+        own = self._uncommitted()
+        found = dict[tuple[int, int, int], AuditEntry]()
         replaced = {entry for one in own for entry in one.replaced if entry not in one.entries}
         stored = self._catalog.model.audit_trail.values()
         unstored = [one.entries for one in own]

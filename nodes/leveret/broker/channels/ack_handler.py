@@ -46,8 +46,10 @@ _TRACE_EVENTS: Final[dict[type, EventKind]] = {
     Reported: "acknowledged",
 }
 
-_source_of, _sequence_of = attrgetter("uid", "consumer"), attrgetter("sequence")
-_uid_of, _consumer_of = attrgetter("uid"), attrgetter("consumer")
+_source_of = attrgetter("uid", "consumer")
+_sequence_of = attrgetter("sequence")
+_uid_of = attrgetter("uid")
+_consumer_of = attrgetter("consumer")
 
 
 def _by_consumer(messages: Iterable[UnackedMessage]) -> dict[LocalConsumer, list[int]]:
@@ -180,7 +182,8 @@ class AckHandler:
             raise errors.precondition_failed(f"unknown delivery tag {unknown[0]}")
         messages = [self.unacked.pop(tag) for tag in tags]
         self._apply_outcome("ack", messages)
-        settled, self._pending_acks = self._pending_acks, {}
+        settled = self._pending_acks
+        self._pending_acks = {}
         for uid, sequences in settled.items():
             self._counters.settled += len(sequences)
             if uid not in self._recorder.untraced_queues:
@@ -238,7 +241,8 @@ class AckHandler:
 
     def roll_back(self) -> Steps[None]:
         """Mark the messages that the transaction settled as unacknowledged again."""
-        settlements, unacked = self._transaction.settlements, self.unacked
+        settlements = self._transaction.settlements
+        unacked = self.unacked
         if not settlements:
             return
         while settlements:
@@ -344,7 +348,8 @@ class AckHandler:
                 Settle(sequences, is_urgent, is_automatic=pending is self._pending_auto_acks),
             )
         if self._pending_stream_acks:
-            read, self._pending_stream_acks = self._pending_stream_acks, {}
+            read = self._pending_stream_acks
+            self._pending_stream_acks = {}
             for consumer, (uid, sequences) in read.items():
                 self._counters.settled += len(sequences)
                 send_to_queue(self._connection, uid, StreamCredit(consumer.number, sequences))

@@ -224,8 +224,11 @@ class Channel(ChannelState):
 
     def on_operation_done(self, result: ReplyWriter | errors.AmqpError | None) -> None:
         """Report the result of the operation, and continue with the backlog."""
-        self._is_operation_running, self._operation = False, None
-        connection, record, self.reply_record = self.connection, self.reply_record, ALL_RECORDS
+        self._is_operation_running = False
+        self._operation = None
+        connection = self.connection
+        record = self.reply_record
+        self.reply_record = ALL_RECORDS
         part_count = 0
         if result is not None:
             self.publish_handler.flush_responses()
@@ -237,7 +240,8 @@ class Channel(ChannelState):
             result()
             part_count = len(connection.out) - start
         connection.depend_on(record, part_count)
-        deferred, self._deferred_cancels = self._deferred_cancels, []
+        deferred = self._deferred_cancels
+        self._deferred_cancels = []
         for tag in deferred:
             self.connection.on_cancel(self.number, tag)
         while self._backlog and not self._is_operation_running:
@@ -281,7 +285,8 @@ class Channel(ChannelState):
 
     def on_queue_notice(self, notice: QueueNotice) -> None:
         """Handle what a queue reports about one of this channel's consumers."""
-        uid, consumer = notice.uid, notice.consumer
+        uid = notice.uid
+        consumer = notice.consumer
         match notice:
             case DeliveriesMoved():
                 self.ack_handler.revoke(consumer, notice.sequences)

@@ -100,7 +100,8 @@ class ConfirmTracker:
                 self.next_unconfirmed = last + 1
                 return [Confirm(last, multiple=last > first, refused=False)]
         frames: list[Confirm] = []
-        last_sent, acknowledged = self.next_unconfirmed - 1, 0
+        last_sent = self.next_unconfirmed - 1
+        acknowledged = 0
         while True:
             if self.unsent_results and self.unsent_results[0][0] == self.next_unconfirmed:
                 _, last, refused, returned, _ = done = heappop(self.unsent_results)
@@ -113,7 +114,8 @@ class ConfirmTracker:
                         Confirm(acknowledged, multiple=acknowledged > last_sent + 1, refused=False)
                     )
                 frames += _separate_confirms(done)
-                last_sent, acknowledged = last, 0
+                last_sent = last
+                acknowledged = 0
             elif self._confirmed_ahead and self._confirmed_ahead[0][0] == self.next_unconfirmed:
                 # This range was already confirmed out of order. It is harmless if a confirm with
                 # `multiple` covers the range again.

@@ -82,7 +82,8 @@ class DeliveryHandler:
             return
         entry.is_ready = True
         report_consumer_event(self._connection, self._channel, "consumer.created", entry)
-        buffered, entry.buffered = entry.buffered, []
+        buffered = entry.buffered
+        entry.buffered = []
         if via_mailbox:
             for message in reversed(buffered):
                 self._connection.ref.push_front(message)
@@ -309,18 +310,26 @@ class DeliveryHandler:
 
     def _write_deliveries(self, message: Deliver, start: int, stop: int) -> None:
         """Write the deliveries in `message` from index `start` up to `stop` to the client."""
-        connection, consumer = self._connection, message.consumer
+        connection = self._connection
+        consumer = message.consumer
         entry = self._consumers[consumer.tag or ""]
-        sequences, records = message.sequences[start:stop], message.records[start:stop]
+        sequences = message.sequences[start:stop]
+        records = message.records[start:stop]
         redelivered = message.redelivered[start:stop]
-        out, frame_max, tag = connection.out, connection.frame_max, self._unacked.last_tag
-        encoder, is_held, unacked = entry.encoder, not entry.auto_ack, self._ack_handler.unacked
+        out = connection.out
+        frame_max = connection.frame_max
+        tag = self._unacked.last_tag
+        encoder = entry.encoder
+        is_held = not entry.auto_ack
+        unacked = self._ack_handler.unacked
         assert encoder is not None
         append = encoder.append
         if message.stamps:
             suffixes = tag_suffixes(message.uid, sequences, message.stamps[start:stop])
             cast("ResumableEncoder", encoder).suffixes = suffixes[::-1]
-        position, size_bytes, first_part = entry.position_header, 0, len(out)
+        position = entry.position_header
+        size_bytes = 0
+        first_part = len(out)
         # The keyword `strict` would cost as much as encoding a delivery.
         for sequence, record, is_redelivered in zip(sequences, records, redelivered):  # noqa: B905
             tag += 1
@@ -358,11 +367,13 @@ class DeliveryHandler:
         no_ack: bool = False,
     ) -> None:
         """Report deliveries to the firehose and to the message trace recorder."""
-        uid, consumer = entry.uid, entry.consumer
+        uid = entry.uid
+        consumer = entry.consumer
         if self._connection.services.firehose.traced_vhosts:
             trace_deliveries(self._connection, self._channel, uid, records, redelivered)
         if uid not in self._recorder.untraced_queues:
-            to, tag = self._ack_handler.client_identity, consumer.tag or ""
+            to = self._ack_handler.client_identity
+            tag = consumer.tag or ""
             self._recorder.on_delivered(
                 uid, to, tag, sequences, records, redelivered, no_ack=no_ack or consumer.no_ack
             )
@@ -382,7 +393,8 @@ class DeliveryHandler:
 
         The channel-wide prefetch limit doesn't apply, because requeueing would reorder the stream.
         """
-        consumer, records = message.consumer, message.records
+        consumer = message.consumer
+        records = message.records
         repeated = position.advance(message)
         if repeated:
             size_bytes = sum(map(len, records[: len(repeated)]))
@@ -396,10 +408,13 @@ class DeliveryHandler:
 
     def _write_stream_deliveries(self, entry: ConsumerEntry, message: Deliver) -> None:
         connection = self._connection
-        out, frame_max = connection.out, connection.frame_max
-        encoder, unacked = entry.encoder, self._ack_handler.unacked
+        out = connection.out
+        frame_max = connection.frame_max
+        encoder = entry.encoder
+        unacked = self._ack_handler.unacked
         assert encoder is not None
-        size_bytes, first_part = 0, len(out)
+        size_bytes = 0
+        first_part = len(out)
         for sequence, data in zip(message.sequences, message.records, strict=True):
             unacked.last_tag += 1
             record = Record(data)
@@ -421,7 +436,8 @@ class DeliveryHandler:
         """Write direct replies, unless their consumer has been cancelled."""
         if message.consumer is not self.reply_consumer:
             return
-        encoder, frame_max = self._reply_encoder, self._connection.frame_max
+        encoder = self._reply_encoder
+        frame_max = self._connection.frame_max
         assert encoder is not None
         out = self._connection.out
         first_part = len(out)

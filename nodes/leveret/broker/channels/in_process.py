@@ -158,7 +158,8 @@ class InProcessChannel(Actor[object]):
         Raises:
             AmqpError: the broker refuses the request, as it would for a client.
         """
-        handler, route = self.channel.publish_handler, encode_route(exchange, routing_key)
+        handler = self.channel.publish_handler
+        route = encode_route(exchange, routing_key)
         handler.renumber(sequence)
         while True:
             try:
@@ -187,7 +188,8 @@ class InProcessChannel(Actor[object]):
 
     async def cancel(self) -> None:
         """Stop the consumer that `consume` has started."""
-        tag, self.consumer_tag = self.consumer_tag, ""
+        tag = self.consumer_tag
+        self.consumer_tag = ""
         await consumers.cancel_consumer(self.channel, tag)
 
     def settle_all(self, outcome: AckOutcome) -> None:
@@ -218,7 +220,8 @@ class InProcessChannel(Actor[object]):
         is_traced: trace the messages even if their queues don't ask for it.
         is_forwarded: the caller keeps refused messages, and repeats them.
         """
-        result, vhost = PublishResult(len(records)), self.session.vhost
+        result = PublishResult(len(records))
+        vhost = self.session.vhost
         batch = PublishBatch(
             connection=self.ref,
             channel=_NODE_CHANNEL,
@@ -230,10 +233,14 @@ class InProcessChannel(Actor[object]):
             publisher_sequence=sequence,
         )
         self._node_publishes[batch.epoch] = result, on_result
-        batch.records, batch.size_bytes = records, sum(map(len, records))
-        batch.has_attributes, batch.cc_keys = any_has_attributes(records), cc_keys
+        batch.records = records
+        batch.size_bytes = sum(map(len, records))
+        batch.has_attributes = any_has_attributes(records)
+        batch.cc_keys = cc_keys
         batch.is_forwarded = is_forwarded
-        batch.sender, batch.is_always_traced, batch.is_sent = self.identity, is_traced, True
+        batch.sender = self.identity
+        batch.is_always_traced = is_traced
+        batch.is_sent = True
         known = self.services.catalog.model.exchange(vhost, exchange)
         is_usable = known is not None and not known.internal
         actor = self.services.directory.exchange(vhost, exchange) if is_usable else None
@@ -316,7 +323,9 @@ class InProcessChannel(Actor[object]):
 
     def cancel_as_node(self) -> None:
         """Stop the node's consumer, if there is one, and requeue its unacknowledged messages."""
-        tag, self.consumer_tag, self._node_consumer = self.consumer_tag, "", None
+        tag = self.consumer_tag
+        self.consumer_tag = ""
+        self._node_consumer = None
         self._held_sequences.clear()
         self.channel.delivery_handler.remove_consumer(tag)
 

@@ -105,7 +105,8 @@ def report_consumer_event(
 
 def firehose_origin(connection: Connection, channel: int) -> ChannelIdentity | None:
     """Return a channel's identity for the firehose, or None if it isn't being traced."""
-    session, firehose = connection.session, connection.services.firehose
+    session = connection.session
+    firehose = connection.services.firehose
     if not firehose.traced_vhosts or not firehose.is_active(session.vhost):
         return None
     return ChannelIdentity(session.vhost, session.endpoints, channel, session.user)

@@ -228,9 +228,7 @@ class PrefetchAllocator:
                 or consumer.prefetch > consumer_share.unacked_count
             ):
                 consumer_share.is_paused = True
-            was_refused, consumer_share.had_excess_deliveries = (
-                consumer_share.had_excess_deliveries,
-                False,
-            )
+            was_refused = consumer_share.had_excess_deliveries
+            consumer_share.had_excess_deliveries = False
             if was_refused or before != (consumer.prefetch, consumer_share.is_paused):
                 yield consumer

@@ -223,7 +223,8 @@ class PublishHandler:
         """Add messages whose properties the broker interprets."""
         add = partial(self._add, route, mandatory=mandatory, is_traced=is_traced)
         checked: list[bytes] = []
-        some_have_attributes, published_count = False, 0
+        some_have_attributes = False
+        published_count = 0
         try:
             for record in records:
                 message = Record(record)
@@ -240,7 +241,8 @@ class PublishHandler:
                 if cc_keys:
                     check_cc_keys(cc_keys)
                 if cc_keys or owner:
-                    earlier, checked = checked, []
+                    earlier = checked
+                    checked = []
                     if earlier:
                         add(earlier, has_attributes=some_have_attributes)
                     if cc_keys:
@@ -279,7 +281,8 @@ class PublishHandler:
         cc_keys: tuple[str, ...] = NO_CC_KEYS,
         owner: Fence | KeyClaim | DeliveryClaim | None = None,
     ) -> None:
-        batch, confirms = self.open_batch, self.confirms
+        batch = self.open_batch
+        confirms = self.confirms
         if (
             batch is None
             or route is not self._open_route
@@ -336,7 +339,8 @@ class PublishHandler:
             first_confirm=self.confirms.last_issued_tag,
             publisher_sequence=self._publisher_sequence,
         )
-        batch.records, batch.size_bytes = [record], len(record)
+        batch.records = [record]
+        batch.size_bytes = len(record)
         batch.has_attributes = any_has_attributes(batch.records)
         batch.is_awaited = batch.first_confirm_tag <= self.awaited_tag
         self._flow.on_batch_sent(batch)
@@ -357,7 +361,8 @@ class PublishHandler:
 
     def flush_batch(self) -> None:
         """Send the open batch to its exchange, or hold it in the transaction."""
-        batch, self.open_batch = self.open_batch, None
+        batch = self.open_batch
+        self.open_batch = None
         if batch is None:
             return
         del self.order.open_batches[self]
@@ -375,12 +380,15 @@ class PublishHandler:
         """Send `batch` to the exchange `actor`, in order after all earlier batches."""
         batch.sender = self._client_identity
         if self._target_queue is not None:
-            batch.exchange, batch.routing_key, batch.cc_keys = "", self._target_queue, NO_CC_KEYS
+            batch.exchange = ""
+            batch.routing_key = self._target_queue
+            batch.cc_keys = NO_CC_KEYS
             batch.records = [adopt_death_history(one) for one in batch.records]
         if batch.is_always_traced and batch.routing_key == TASK_RESULTS_ROUTING_KEY:
             self._recorder.on_unroutable(self._vhost, batch)
         self._flow.on_batch_sent(batch)
-        count, counters = len(batch.records), self._counters
+        count = len(batch.records)
+        counters = self._counters
         self.in_flight += count
         if batch.needs_response:
             self._pending_response_count += count
@@ -401,7 +409,8 @@ class PublishHandler:
             self._route(batch, actor)
 
     def _route(self, batch: PublishBatch, actor: Ref[PublishBatch]) -> None:
-        previous_batch, self._last_batch = self._last_batch, batch
+        previous_batch = self._last_batch
+        self._last_batch = batch
         exchange = self._services.directory.routing_states.get((self._vhost, batch.exchange))
         if previous_batch is not None and not previous_batch.is_routed:
             previous_batch.send_after(batch, actor)
@@ -425,7 +434,8 @@ class PublishHandler:
             del self._batches_to_return[batch]
             returned = tuple(batch.records)
         if batch.is_dropped and batch.fence is not None:  # Its queue was deleted.
-            batch.accepted_count, batch.is_from_former_owner = 0, True
+            batch.accepted_count = 0
+            batch.is_from_former_owner = True
         is_counted = batch.sender is not BROKER_IDENTITY
         if batch.is_dropped and is_counted:
             self._recorder.on_unroutable(self._vhost, batch)
@@ -533,7 +543,8 @@ class PublishHandler:
         if self.confirms.unsent_results and not self._is_timer_set:
             self._is_timer_set = True
             self._oldest_at_timer_start = self.confirms.next_unconfirmed
-            timers, ref = self._connection.services.timers, self._connection.ref
+            timers = self._connection.services.timers
+            ref = self._connection.ref
             timers.send_after(CONFIRM_ORDER_TIMEOUT_S, ref, WaitTimeout(self._channel, self))
 
     def flush_responses(self) -> None:

@@ -111,7 +111,8 @@ class SharedPrefetch:
 
     def take_buffered(self) -> tuple[list[DeliverySlice], list[DeliverySlice]]:
         """Split the buffered deliveries into those to write, in order, and those to requeue."""
-        offered, self._buffered = self._buffered, []
+        offered = self._buffered
+        self._buffered = []
         counts: Counter[LocalConsumer] = Counter()
         messages: dict[LocalConsumer, deque[Deliver]] = {}
         for message in offered:
@@ -123,7 +124,8 @@ class SharedPrefetch:
         for consumer, turns in groupby(self._allocator.allocate(counts)):
             left = len(list(turns))
             while left:
-                message, start = messages[consumer][0], positions[consumer]
+                message = messages[consumer][0]
+                start = positions[consumer]
                 stop = min(start + left, len(message.sequences))
                 taken.append(DeliverySlice(message, start, stop))
                 left -= stop - start
@@ -160,7 +162,8 @@ class SharedPrefetch:
             self._send_prefetch_update(consumer)
         if self._allocator.is_waiting_on_grant and not self._is_timer_set:
             self._is_timer_set = True
-            timers, ref = self._connection.services.timers, self._connection.ref
+            timers = self._connection.services.timers
+            ref = self._connection.ref
             timers.send_after(GRANT_TIMEOUT_S, ref, WaitTimeout(self._channel, self))
 
     def is_paused(self, consumer: LocalConsumer) -> bool:

@@ -59,10 +59,8 @@ class Transaction:
 
     def take_batches(self) -> list[PublishBatch]:
         """Remove the held publishes, and return them."""
-        batches, self.batches, self.cost_bytes, self.has_refused_publish = (
-            self.batches,
-            [],
-            0,
-            False,
-        )
+        batches = self.batches
+        self.batches = []
+        self.cost_bytes = 0
+        self.has_refused_publish = False
         return batches

@@ -59,7 +59,8 @@ class UnackedMessages(OrderedDict[int, UnackedMessage]):
             if not multiple:
                 taken.append(self.pop(tag))
                 continue
-            first, room = 0, count_max - len(taken)
+            first = 0
+            room = count_max - len(taken)
             last = tag or next(reversed(self), 0)
             while first != last:
                 if (room := room - 1) < 0:

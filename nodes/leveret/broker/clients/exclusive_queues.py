@@ -48,7 +48,8 @@ class ExclusiveQueues:
 
     async def delete_all(self) -> None:
         """Delete all the queues and wait until the catalog has done so."""
-        queues, self._queues = list(self._queues.values()), {}
+        queues = list(self._queues.values())
+        self._queues = {}
         deleted = trio.Event()
 
         def delete(queue: Queue) -> None:
@@ -62,7 +63,8 @@ class ExclusiveQueues:
     def delete_all_nowait(self) -> None:
         """Start deleting all the queues, without waiting."""
         if self._queues:
-            queues, self._queues = self._queues.values(), {}
+            queues = self._queues.values()
+            self._queues = {}
             PacedQueue(partial(self._delete_queue, on_done=lambda _: None)).extend(reversed(queues))
 
     def close(self) -> None:

@@ -218,7 +218,8 @@ class FlowControl:
     def on_batch_sent(self, batch: PublishBatch) -> None:
         """Charge a batch that is on its way to the queues."""
         batch.flow_bytes = batch.budget_bytes = size_bytes = batch.cost_bytes
-        batch.budget, batch.charge_copies = self.budget, self._add_in_flight
+        batch.budget = self.budget
+        batch.charge_copies = self._add_in_flight
         # A message was completed, so the next stall check may see a different partial message.
         self._stalled_checks = 0
         self.budget.charge(size_bytes)
@@ -243,7 +244,8 @@ class FlowControl:
         """Record whether there is an alarm."""
         if is_active and not self.earns_reserve and self.delivered_count:
             # The backlog's sizes must count, and not those of months of earlier deliveries.
-            self.delivered_count, self.delivered_bytes = 1, self._average_bytes
+            self.delivered_count = 1
+            self.delivered_bytes = self._average_bytes
         self.earns_reserve = is_active
 
     @property
@@ -329,7 +331,8 @@ class FlowControl:
             return None
         grown = self.unfinished_bytes - self._partial_bytes_at_last_check
         self._partial_bytes_at_last_check = self.unfinished_bytes
-        had_turn, self._had_budget_turn = self._had_budget_turn, self.budget.is_turn_of(self)
+        had_turn = self._had_budget_turn
+        self._had_budget_turn = self.budget.is_turn_of(self)
         is_large = self.unfinished_bytes > self.in_flight_bytes_max
         if (self._is_reading_stopped or self._is_waiting) and not (
             self._is_blocked_by_alarm and is_large

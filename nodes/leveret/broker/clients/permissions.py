@@ -130,7 +130,8 @@ class ClientPermissions:
 
     def tags(self) -> Collection[str]:
         """Return the user's current tags."""
-        subject, model = self.subject, self._services.catalog.model
+        subject = self.subject
+        model = self._services.catalog.model
         user = model.user(subject) if isinstance(subject, str) else subject
         return () if user is None else user.tags
 

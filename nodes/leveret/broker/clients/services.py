@@ -291,7 +291,8 @@ class BrokerServices:
 
     def queue_balance(self, uid: int) -> Balance:
         """Return a queue's balance. Only its leader knows which messages aren't ready."""
-        state, leader = self.queue_state(uid), self.directory.running_leader(uid)
+        state = self.queue_state(uid)
+        leader = self.directory.running_leader(uid)
         if state is None:
             return Balance()
         unready = {} if leader is None or not state.live_count else leader.count_unready()
@@ -334,7 +335,8 @@ class BrokerServices:
         self, vhost: str, name: str
     ) -> tuple[RoutingState, Callable[[], ExchangeActor]]:
         """Return a new exchange's state, and a function that creates its actor."""
-        directory, divert = self.directory, partial(self._return_to_old_broker, vhost)
+        directory = self.directory
+        divert = partial(self._return_to_old_broker, vhost)
         state = RoutingState(
             vhost,
             name,
@@ -353,7 +355,8 @@ class BrokerServices:
 
     def _return_to_old_broker(self, vhost: str, batch: PublishBatch) -> bool:
         """During a move, take a batch that no queue here gets, such as a reply."""
-        model, key = self.catalog.model, batch.routing_key
+        model = self.catalog.model
+        key = batch.routing_key
         queue = model.queue(vhost, RETURN_QUEUE)
         if (
             queue is None
@@ -374,7 +377,8 @@ class BrokerServices:
 
     async def count_things(self) -> int:
         """Count the connections, channels, consumers and queues, plus a share for small things."""
-        counters, model = self.counters, self.catalog.model
+        counters = self.counters
+        model = self.catalog.model
         entries = len(model.queue_uids()) + len(model.bindings())
         messages = leaders = 0
         async for state in paced(list(self.directory.actor_states.values())):

@@ -124,7 +124,8 @@ def _escape(value: str | bytes) -> str:
     parts = []
     for position, byte in enumerate(data):
         character = chr(byte)
-        is_first, is_last = position == 0, position == len(data) - 1
+        is_first = position == 0
+        is_last = position == len(data) - 1
         if not 32 <= byte < 126:
             parts.append(f"\\{byte:02X}")
         elif (

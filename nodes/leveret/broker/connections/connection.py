@@ -151,7 +151,9 @@ class ConnectionActor(Actor[object], Generic[C]):
     """The number of events handled between two checks of whether to yield to other clients."""
 
     def __init__(self, context: ConnectionContext[Codec]) -> None:
-        session, services, flow = context.session, context.services, context.flow
+        session = context.session
+        services = context.services
+        flow = context.flow
         self.session = session
         self.user = session.user
         self.vhost = session.vhost
@@ -348,7 +350,8 @@ class ConnectionActor(Actor[object], Generic[C]):
             self._channels_with_confirms.clear()
         output = self._output
         if self.out or output.held or output.rest:
-            frames, self.out = self.out, []
+            frames = self.out
+            self.out = []
             # Release deliveries first: consumers still have work to do, while publishers are done.
             has_sent = output.send(frames, is_urgent=bool(self._written_deliveries))
             if output.rest:
@@ -401,7 +404,8 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     def _send_rest(self) -> Coroutine[Any, Any, None] | None:
         """Wait for the client to read, unless that would hold up a close."""
-        ref, closing = self.ref, self.closing_messages
+        ref = self.ref
+        closing = self.closing_messages
         is_close_queued = not closing.isdisjoint(map(type, ref.peek())) and any(
             self._prepare_close(message) for message in ref.peek() if type(message) in closing
         )
@@ -438,7 +442,9 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     def _after_send(self) -> None:
         """Report the sent deliveries, and terminate if the connection is broken or closed."""
-        written, self._written_deliveries, self._written_bytes = self._written_deliveries, [], 0
+        written = self._written_deliveries
+        self._written_deliveries = []
+        self._written_bytes = 0
         for message, count, size_bytes in written:
             self._report_written(message, count, size_bytes)
         is_all_sent = not (self._output.held or self._output.rest)
@@ -455,7 +461,8 @@ class ConnectionActor(Actor[object], Generic[C]):
         consumer = message.consumer
         report = consumer.pending_written_report
         if report is not None and report.attachment == message.attachment:
-            count, size_bytes = count + report.count, size_bytes + report.size_bytes
+            count = count + report.count
+            size_bytes = size_bytes + report.size_bytes
         report = DeliveriesWritten(consumer.number, message.attachment, count, size_bytes)
         consumer.pending_written_report = report
         if report.count >= WRITTEN_REPORT_MESSAGES or report.size_bytes >= WRITTEN_REPORT_BYTES:
@@ -493,7 +500,9 @@ class ConnectionActor(Actor[object], Generic[C]):
         return size_bytes + MESSAGE_OVERHEAD_BYTES * len(events)
 
     def _handle_events_in_slices(self, message: EventsReceived) -> None:
-        events, step, pacer = message.events, self.events_per_slice, self._event_pacer
+        events = message.events
+        step = self.events_per_slice
+        pacer = self._event_pacer
         for start in range(0, len(events), step):
             part = events[start : start + step]
             size_bytes = EVENT_COST_BYTES * len(part)
@@ -750,7 +759,8 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     def _send_heartbeat(self) -> None:
         """Send a heartbeat. If no other output is waiting, the actor needn't run for that."""
-        output, is_ending = self._output, self._is_closed or self._hangs_up_after_send
+        output = self._output
+        is_ending = self._is_closed or self._hangs_up_after_send
         if output.is_sending or is_ending or self.flow.has_input_ended:
             return
         if self.out or output.held or output.rest:
@@ -774,7 +784,8 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     def _check_heartbeats(self) -> None:
         if self.flow.has_missed_heartbeats():
-            self.flow.has_input_ended, self.flow.missed_heartbeats = True, 0
+            self.flow.has_input_ended = True
+            self.flow.missed_heartbeats = 0
             current_fair_queue().call_step(self.flow.account, self._abort_silent_client)
 
     def _abort_silent_client(self) -> None:

@@ -266,7 +266,8 @@ class Listener:
             self._close_if_user_or_vhost_deleted(client)
 
     def _close_if_user_or_vhost_deleted(self, client: ConnectedClient) -> None:
-        model, session = self._services.catalog.model, client.session
+        model = self._services.catalog.model
+        session = client.session
         if model.vhost(session.vhost) is None:
             client.close(f"vhost '{session.vhost}' is deleted")
         elif session.outside_user is not None and not session.outside_user.is_in_catalog:
@@ -387,7 +388,8 @@ class Listener:
         connect: returns the stream, and a function that gives the user name in the client's
             certificate.
         """
-        name, handler = peer_info.name, peer_info.handler
+        name = peer_info.name
+        handler = peer_info.handler
         handshake: LoginBase[Any] | None = None
         try:
             with self.connection_limiter.unauthenticated_slot() as login_scope:
@@ -412,7 +414,8 @@ class Listener:
                     on_attempt=partial(peer_info.publish_login_event, self._services.events),
                 )
                 handshake.on_refused = partial(peer_info.record_refusal, self._services.audit)
-                handshake.initial_data, handshake.bytes_max = initial_data, handler.login_bytes_max
+                handshake.initial_data = initial_data
+                handshake.bytes_max = handler.login_bytes_max
                 handshake.local_port = peer_info.local[1]
                 session, early_events = await self._log_in(handshake, pending)
                 session.outside_user = handshake.outside_user

@@ -136,10 +136,8 @@ class LoginBase(Generic[C]):
 
     async def _read_events(self) -> None:
         """Read once from the client, and add the completed events to `_events`."""
-        data, self.initial_data = (
-            self.initial_data or await self._stream.receive(LOGIN_READ_BYTES),
-            b"",
-        )
+        data = self.initial_data or await self._stream.receive(LOGIN_READ_BYTES)
+        self.initial_data = b""
         if not data:
             level = logging.INFO if self.has_received_data else logging.DEBUG
             log.log(
@@ -290,7 +288,8 @@ class LoginBase(Generic[C]):
         return await self._authenticate_anonymously()
 
     async def _authenticate_anonymously(self) -> Account:
-        name, password = self._rules.anonymous_user, self._rules.anonymous_password
+        name = self._rules.anonymous_user
+        password = self._rules.anonymous_password
         if password:
             return await self._check_password(name, password.encode())
         return self._access.log_in_anonymously(name, is_loopback=self._is_loopback)

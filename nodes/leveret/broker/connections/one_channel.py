@@ -237,7 +237,8 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
         """Open the channel in confirm mode. Return False if a limit prevents that."""
         try:
             publish_handler = self._open_channel(Channel, ONLY_CHANNEL).publish_handler
-            publish_handler.confirms, publish_handler.awaited_tag = ConfirmTracker(), 0
+            publish_handler.confirms = ConfirmTracker()
+            publish_handler.awaited_tag = 0
         except errors.AmqpError as error:
             self._fail(error)
         return self._is_channel_open
@@ -284,7 +285,8 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
 
         size_bytes: the memory to charge to flow control in the meantime.
         """
-        self._is_work_running, self._work_bytes = True, size_bytes
+        self._is_work_running = True
+        self._work_bytes = size_bytes
         self.flow.charge_queued_input(size_bytes)
         self.start_background(self._run_work(work))
 
@@ -292,7 +294,8 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
         """Run a request that may be long. Later input waits until it is done."""
         if not run_one_slice(steps):
             self._long_work += (steps,)
-            self._is_work_running, self._work_bytes = True, 0
+            self._is_work_running = True
+            self._work_bytes = 0
             self.ref.push_front(WorkDone(lambda: None))
 
     async def _run_work(self, work: Coroutine[object, object, WorkCallback]) -> None:

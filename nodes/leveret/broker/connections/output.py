@@ -72,15 +72,19 @@ class ConnectionOutput:
         is_urgent: after the sync, release this output before that of other connections.
         is_heartbeat: it depends on no record or lease. No other output may be waiting.
         """
-        held, barrier, data = self.held, self._barrier, self.rest
+        held = self.held
+        barrier = self._barrier
+        data = self.rest
         while held and held[0][0] <= barrier.durable_count:
             data += held.pop(0)[1]
         if frames and not is_heartbeat:
-            ours, earlier = self.channels or _WHOLE_CONNECTION, self._held_channels
+            ours = self.channels or _WHOLE_CONNECTION
+            earlier = self._held_channels
             must_follow = held and (0 in ours or 0 in earlier or not earlier.isdisjoint(ours))
             record = 0
             if barrier.is_closed:
-                record, published = self.required_record, self.published_records
+                record = self.required_record
+                published = self.published_records
                 for channel in ours if len(frames) != self.independent_count else ():
                     if channel in published and published[channel] > record:
                         record = published[channel]
@@ -129,12 +133,15 @@ class ConnectionOutput:
         data = memoryview(self.rest[0] if len(self.rest) == 1 else b"".join(self.rest))
         self._session.sent_bytes += len(data)
         # Create the scope now, because `abort` may be called before the coroutine starts.
-        self.rest, self.is_sending, self._send_scope = [], True, trio.CancelScope()
+        self.rest = []
+        self.is_sending = True
+        self._send_scope = trio.CancelScope()
         self.is_interrupted = False
         return self._send_rest(data, self._send_scope)
 
     async def _send_rest(self, data: memoryview, scope: trio.CancelScope) -> None:
-        stream, is_leased = self._stream, bool(self.deliveries.leases)
+        stream = self._stream
+        is_leased = bool(self.deliveries.leases)
         with scope, suppress(*DISCONNECT_ERRORS):
             while data and (not is_leased or await self.deliveries.renew()):
                 if not isinstance(stream, TcpStream | TlsStream):

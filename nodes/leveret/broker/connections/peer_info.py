@@ -53,7 +53,8 @@ class PeerInfo(NamedTuple):
         }
         verb = "success"
         if error is not None:
-            verb, headers["error"] = "failure", error
+            verb = "failure"
+            headers["error"] = error
         events.publish(f"user.authentication.{verb}", headers)
 
     def publish_created_event(

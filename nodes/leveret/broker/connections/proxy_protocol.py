@@ -110,7 +110,8 @@ def _parse_v1(line: bytes) -> Ends | None:
         case ["PROXY", "TCP4" | "TCP6", source, target, *ports] if len(ports) == 2 and all(
             port.isdecimal() and int(port) < 65536 for port in ports
         ):
-            client, server = _parse_ip(source), _parse_ip(target)
+            client = _parse_ip(source)
+            server = _parse_ip(target)
             if client is not None and server is not None:
                 return (str(client), int(ports[0])), (str(server), int(ports[1]))
     raise ValueError("its PROXY header is malformed")
@@ -121,7 +122,8 @@ async def _receive_v2(client: trio.socket.SocketType, prefix: bytes) -> Ends | N
     signature, command, family, size = struct.unpack("!12sBBH", fixed)
     if signature != V2_SIGNATURE or command not in {V2_LOCAL, V2_PROXY}:
         raise ValueError("its PROXY header is malformed")
-    rest, layout = await _receive_exactly(client, size), _V2_ADDRESSES.get(family)
+    rest = await _receive_exactly(client, size)
+    layout = _V2_ADDRESSES.get(family)
     if command == V2_LOCAL or layout is None:
         return None
     if size < layout.size:

@@ -106,10 +106,8 @@ async def serve_connection(
     try:
         async with trio.open_nursery() as nursery:
             reader = SocketReader(stream, protocol, ref, flow, nursery)
-            reader.bytes_max, reader.lifecycle_pattern = (
-                handler.read_bytes_max,
-                handler.lifecycle_pattern,
-            )
+            reader.bytes_max = handler.read_bytes_max
+            reader.lifecycle_pattern = handler.lifecycle_pattern
             actor = handler.make_actor(
                 ConnectionContext(session, protocol, stream, flow, services, nursery, reader.stop)
             )
@@ -194,7 +192,8 @@ class SocketReader:
 
     def stop(self) -> None:
         """Stop reading for good."""
-        self._is_stopped, self._estimate_memory = True, _same_size
+        self._is_stopped = True
+        self._estimate_memory = _same_size
         if self._task_scope is not None:
             self._task_scope.cancel()
         self._leave_poller()
@@ -212,7 +211,8 @@ class SocketReader:
         return True
 
     def _leave_poller(self) -> None:
-        stream, self._polled = self._polled, None
+        stream = self._polled
+        self._polled = None
         if stream is not None and self._poller is not None:
             self._poller.unregister(stream.descriptor)
 
@@ -263,7 +263,9 @@ class SocketReader:
     async def _read(
         self, scope: trio.CancelScope, data: bytes | None, *, is_admitted: bool
     ) -> None:
-        turn, stream, queue = current_turn(), self._stream, self._queue
+        turn = current_turn()
+        stream = self._stream
+        queue = self._queue
         # The poller can't see a crowd of WebSockets, so even their small reads use up the slice.
         counts_all = not isinstance(stream, (TcpStream, TlsStream))
         try:
@@ -383,7 +385,9 @@ class SocketReader:
 
         s_per_byte: the duration of the turn, divided by the size of all input that shared it.
         """
-        flow, received, self._received = self._flow, self._received, None
+        flow = self._flow
+        received = self._received
+        self._received = None
         self._is_actor_busy = False
         if received is not None:
             if not received.is_handled:
@@ -410,7 +414,8 @@ class SocketReader:
 
     def _choose_read_size(self, event_count: int) -> None:
         """Follow the traffic, because a large buffer costs time even if little arrives."""
-        last_bytes, size_bytes = self._last_read_bytes, max(self.read_bytes, READ_BYTES)
+        last_bytes = self._last_read_bytes
+        size_bytes = max(self.read_bytes, READ_BYTES)
         if self._flow.lag is not None:
             size_bytes = READ_BYTES
         elif self.bytes_max:

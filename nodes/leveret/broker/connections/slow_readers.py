@@ -43,8 +43,11 @@ class SlowReaderMonitor:
 
     async def run(self) -> None:
         """Monitor the connection until it has no unsent deliveries, or close it."""
-        flow, session = self._flow, self._session
-        interval_s, sent_bytes, previous_unsent_bytes = POLL_INTERVAL_S, session.sent_bytes, 0
+        flow = self._flow
+        session = self._session
+        interval_s = POLL_INTERVAL_S
+        sent_bytes = session.sent_bytes
+        previous_unsent_bytes = 0
         while True:
             await trio.sleep(interval_s)
             unsent_bytes = self._get_unsent_bytes()
@@ -73,4 +76,5 @@ class SlowReaderMonitor:
                 return
             is_same = unsent_bytes == previous_unsent_bytes
             interval_s = min(2 * interval_s, POLL_INTERVAL_MAX_S) if is_same else POLL_INTERVAL_S
-            sent_bytes, previous_unsent_bytes = session.sent_bytes, unsent_bytes
+            sent_bytes = session.sent_bytes
+            previous_unsent_bytes = unsent_bytes

@@ -218,7 +218,8 @@ class PolicyResolver:
             yield ArgumentConflict(policy, _queue_type(queue), tuple(keys))
 
     def _type_conflicts(self, queue: Queue) -> Iterator[TypeConflict]:
-        known, kind = self._vhost_policies(queue.vhost), _queue_type(queue)
+        known = self._vhost_policies(queue.vhost)
+        kind = _queue_type(queue)
         is_system = queue.uid in self.system_queues.kinds
         for rules in (known.user_policies, known.operator_policies):
             checked = 0
@@ -250,7 +251,8 @@ class PolicyResolver:
         Given a queue or exchange, the function returns `policy`, or another policy that takes
         precedence. It returns None if `policy` doesn't match.
         """
-        candidate, rules = _CompiledPolicy(policy), self._vhost_policies(policy.vhost)
+        candidate = _CompiledPolicy(policy)
+        rules = self._vhost_policies(policy.vhost)
         known = rules.operator_policies if policy.is_operator else rules.user_policies
         others = [rule for rule in known if rule.policy.name != policy.name]
         wanted = _VhostPolicies([*others, candidate])
@@ -283,7 +285,8 @@ class PolicyResolver:
         return answer
 
     def _first_match_for_queue(self, rules: list[_CompiledPolicy], queue: Queue) -> Policy | None:
-        kind, is_system = "", queue.uid in self.system_queues.kinds
+        kind = ""
+        is_system = queue.uid in self.system_queues.kinds
         for rule in rules:
             if not rule.for_system_queue(queue) if is_system else rule.has_only_bounds:
                 continue

@@ -138,7 +138,8 @@ class SystemQueues:
         return changed
 
     def _examine_created(self, entity: object) -> list[Queue]:
-        model, queue = self._model, None
+        model = self._model
+        queue = None
         match entity:
             case Queue():
                 changed = self._examine(entity, model, self.kinds)

@@ -147,7 +147,8 @@ def _mirroring_problem(definition: Mapping[str, object]) -> str | None:
         return (
             "ha-mode must be specified to specify ha-params, ha-sync-mode or ha-promote-on-shutdown"
         )
-    has_parameters, parameters = "ha-params" in ha_settings, ha_settings.get("ha-params")
+    has_parameters = "ha-params" in ha_settings
+    parameters = ha_settings.get("ha-params")
     given = _erlang_term(parameters) if has_parameters else "none"
     problem = None
     match ha_settings["ha-mode"]:

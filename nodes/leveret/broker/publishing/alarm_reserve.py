@@ -43,7 +43,8 @@ class AlarmReserve:
         """Count the bytes of messages that have left their queues."""
         self._left_bytes = min(self._left_bytes + size_bytes, RESERVE_BYTES)
         if self.waiters and not self.is_empty:
-            waiters, self.waiters = self.waiters, {}
+            waiters = self.waiters
+            self.waiters = {}
             for waiter in waiters.values():
                 waiter()
 

@@ -229,7 +229,8 @@ class PublishBatch:
 
     def results(self) -> list[tuple[int, int, bool]]:
         """Return runs of messages with the same result, as (position, count, is refused)."""
-        runs, start = [], 0
+        runs = []
+        start = 0
         for is_refused, run in groupby(
             at >= self.accepted_count or at in self.refused_positions
             for at in range(len(self.records))

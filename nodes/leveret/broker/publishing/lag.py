@@ -46,7 +46,8 @@ class ConsumerLag:
         arrived = next_sequence - self._sample_start_sequence
         if arrived >= SAMPLE_MESSAGES:
             self._are_consumers_fast = 2 * (cursor - self._sample_start_cursor) >= arrived
-            self._sample_start_sequence, self._sample_start_cursor = next_sequence, cursor
+            self._sample_start_sequence = next_sequence
+            self._sample_start_cursor = cursor
         if not self._are_consumers_fast:
             if self.is_behind:
                 self.clear()

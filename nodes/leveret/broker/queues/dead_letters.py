@@ -102,7 +102,8 @@ class DeadLetter(PublishBatch):
         self.is_due = features.is_delay_queue
         if self.is_due and sequence is not None:
             # The message hasn't failed, so it keeps its route and its TTL, and gets no history.
-            dead, self.excluded_queues = mark_delay_elapsed(data), frozenset()
+            dead = mark_delay_elapsed(data)
+            self.excluded_queues = frozenset()
             self.has_attributes = True
             with suppress(AmqpError):
                 self.cc_keys = _cc_keys(HeaderEditor(record.header))
@@ -183,7 +184,8 @@ class DeadLetter(PublishBatch):
     def complete(self) -> None:
         """Report the result to the source queue. Called once."""
         if self.is_at_least_once and not self.stored_in_queues:
-            self.is_unroutable, self.accepted_count = False, 0
+            self.is_unroutable = False
+            self.accepted_count = 0
         super().complete()
 
     def is_completion_for(self, uid: int) -> bool:
@@ -210,7 +212,8 @@ class DeadLetterCopy(PublishBatch):
         self.has_attributes = letter.has_attributes
         self.records = letter.records
         self.size_bytes = letter.size_bytes
-        self.is_always_traced, self.needs_verification = letter.is_always_traced, True
+        self.is_always_traced = letter.is_always_traced
+        self.needs_verification = True
         self.pending_queue_count = 1
         self.dead_letter = letter
         self.queue = queue

@@ -74,7 +74,8 @@ class RecentDrops:
         self, now_ms: Callable[[], int], system_queues: Container[int], model: CatalogModel
     ) -> None:
         """system_queues: the uids of the queues whose routine drops would crowd out the others."""
-        self._now_ms, self._model = now_ms, model
+        self._now_ms = now_ms
+        self._model = model
         self._system_queues = system_queues
         self._by_reason: dict[str, dict[tuple[str, str], list[Drop]]] = {}
         self.totals_before: dict[int, Totals] = {}
@@ -101,7 +102,8 @@ class RecentDrops:
         if self.unroutable is not None:
             self.unroutable["unroutable", batch.exchange or batch.routing_key] += len(batch.records)
         if drop := self._add(vhost, batch.exchange, "unroutable", len(batch.records)):
-            drop.queue, drop.exchange = "", batch.exchange
+            drop.queue = ""
+            drop.exchange = batch.exchange
             drop.routing_key = _printable(batch.routing_key)
             drop.rule = "no binding matches" if batch.exchange else "no queue has this name"
             if batch.sender.user:
@@ -147,7 +149,8 @@ class RecentDrops:
         with suppress(DamagedEntry, AmqpError):
             entry, offset, size = location
             record = Record(log.read(entry)[offset : offset + size])
-            drop.exchange, drop.routing_key = record.exchange, _printable(record.routing_key)
+            drop.exchange = record.exchange
+            drop.routing_key = _printable(record.routing_key)
             if len(record.header) <= HEADER_BYTES_MAX:
                 properties = Properties.decode(record.header)
                 origin = (properties.headers or {}).get("origin")  # Tasks name their caller.
@@ -155,7 +158,8 @@ class RecentDrops:
 
     def _add(self, vhost: str, name: str, reason: str, count: int) -> Drop | None:
         """Return a new example to fill in, or None if the latest one covers these messages."""
-        subjects, now_ms = self._by_reason.setdefault(reason, {}), self._now_ms()
+        subjects = self._by_reason.setdefault(reason, {})
+        now_ms = self._now_ms()
         drops = subjects[vhost, name] = subjects.pop((vhost, name), [])
         if drops and 0 <= now_ms - drops[-1].at_ms < INTERVAL_MS:
             drops[-1].count += count

@@ -100,7 +100,8 @@ class EnqueueBatcher:
         """Submit all pending publishes to the log."""
         size = self._held_count = 0
         are_plain = True
-        incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
+        incoming = self._actor_state.pending_publishes
+        self._actor_state.pending_publishes = []
         for batch in incoming:
             if (order := batch.order) is not None and batch in order.logs.in_transit:
                 del order.logs.in_transit[batch]
@@ -138,7 +139,8 @@ class EnqueueBatcher:
             if batch.claim and (fence := batch.fence) is not None and fence.queue == features.name:
                 if batches:
                     self._submit_batches(batches)
-                    batches, size = [], 0
+                    batches = []
+                    size = 0
                 self._submit_as_owner(batch, fence)
                 continue
             if batch.is_queue_move or (
@@ -146,17 +148,20 @@ class EnqueueBatcher:
             ):
                 if batches:
                     self._submit_batches(batches)
-                    batches, size = [], 0
+                    batches = []
+                    size = 0
                 self._submit_batches([batch])
                 continue
             if batches and batch.may_confirm_early != batches[0].may_confirm_early:
                 self._submit_batches(batches)
-                batches, size = [], 0
+                batches = []
+                size = 0
             batches.append(batch)
             size += batch.size_bytes
             if size >= COMMAND_BYTES_MAX:
                 self._submit_batches(batches)
-                batches, size = [], 0
+                batches = []
+                size = 0
         if batches:
             self._submit_batches(batches)
 
@@ -263,7 +268,8 @@ class EnqueueBatcher:
             and not (batches[0].is_awaited or is_deduplicated or features.syncs_transient)
             and (early := self._transient_durability(batches, records))
         ):
-            durability, on_stored = early, self._on_transient_applied
+            durability = early
+            on_stored = self._on_transient_applied
             own = read_attributes(records, features, margin_ms) if has_attributes else None
             admission = limit and (limit, self._read_kinds(records, batches[0]))
             command = commands.enqueue_transient(self._uid, records, self._log.term, own, admission)
@@ -311,13 +317,15 @@ class EnqueueBatcher:
             self.unapplied.submit(command, stored, durability, batches)
 
     def _submit_as_owner(self, batch: PublishBatch, fence: Fence) -> None:
-        context, features = self._context, self.features
+        context = self._context
+        features = self.features
         if fence.queue_id != self._uid or not context.format.has_owners:
             batch.on_owner_refused()
             return
         if batch.is_always_traced or self._uid not in context.recorder.untraced_queues:
             context.recorder.on_published(self._uid, [batch])
-        limit, attributes = features.publish_limit, None
+        limit = features.publish_limit
+        attributes = None
         if limit is None and features.drops_head and self._may_be_blocked():
             limit = _UNLESS_BLOCKED
         if batch.has_attributes or features.needs_message_attributes or limit:
@@ -467,7 +475,8 @@ class EnqueueBatcher:
         self, batches: list[PublishBatch], reply: object, limit: LengthLimit | None
     ) -> None:
         """Complete batches that the queue may have stored only in part."""
-        features, is_full = self.features, True
+        features = self.features
+        is_full = True
         everything = range(sum(len(batch.records) for batch in batches))
         refused: Container[int]
         match reply:
@@ -477,14 +486,18 @@ class EnqueueBatcher:
                 refused = everything[taken:]
             case machine.STALE:
                 batches[0].is_from_former_owner = True
-                refused, is_full = everything, False
+                refused = everything
+                is_full = False
             # A lost reply may have been a refusal, and a duplicate is better than a loss.
             case UnknownReply.REPLY if limit or features.is_delay_queue:
-                refused, is_full = everything, False
+                refused = everything
+                is_full = False
             case _:
                 is_lost = reply in (UNREACHABLE, machine.INVALID)
-                refused, is_full = everything if is_lost else (), False
-        first, refusals = 0, []
+                refused = everything if is_lost else ()
+                is_full = False
+        first = 0
+        refusals = []
         for batch in batches:
             own = [at for at in range(len(batch.records)) if first + at in refused]
             first += len(batch.records)
@@ -595,9 +608,11 @@ def publisher_ranges(batches: Iterable[PublishBatch]) -> list[PublisherRange]:
     origins: list[PublisherRange] = []
     for batch in batches:
         before = origins[-1] if origins else PublisherRange("", 0, 0)
-        publisher, first = "", 0 if before.publisher else before.stop
+        publisher = ""
+        first = 0 if before.publisher else before.stop
         if batch.publisher_sequence is not None:
-            publisher, first = batch.publisher_sequence.publisher, batch.first_publisher_sequence
+            publisher = batch.publisher_sequence.publisher
+            first = batch.first_publisher_sequence
         stop = first + len(batch.records)
         if origins and (before.publisher, before.stop) == (publisher, first):
             origins[-1] = before._replace(stop=stop)

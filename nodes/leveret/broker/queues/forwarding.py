@@ -102,10 +102,8 @@ class ForwardingGate:
                 and batch.queue_count > 1
                 and batch.publisher_sequence
             ):
-                first, publisher = (
-                    batch.first_publisher_sequence,
-                    batch.publisher_sequence.publisher,
-                )
+                first = batch.first_publisher_sequence
+                publisher = batch.publisher_sequence.publisher
                 self._confirmed.add(publisher, first, first + len(batch.records), self._now_ms())
 
     def expect_repeat(
@@ -116,7 +114,8 @@ class ForwardingGate:
             return
         for at in refused:
             if not _never_fits(batch.records[at], limit):
-                publisher, now_ms = batch.publisher_sequence.publisher, self._now_ms()
+                publisher = batch.publisher_sequence.publisher
+                now_ms = self._now_ms()
                 self._expected = {
                     key: one for key, one in self._expected.items() if one[2] > now_ms
                 }
@@ -158,7 +157,8 @@ class ForwardingGate:
         passed: Counter[WaitingLines],
     ) -> bool:
         """Return whether a dead letter may fit, and all before it in its line have `passed`."""
-        lines, sequence = copy.dead_letter.lines, copy.dead_letter.sequence
+        lines = copy.dead_letter.lines
+        sequence = copy.dead_letter.sequence
         assert lines is not None
         assert sequence is not None
         if limit is None and copy.queue not in lines.by_queue:
@@ -181,7 +181,8 @@ class ForwardingGate:
         limit: LengthLimit | None,
         kinds_of: Callable[[PublishBatch], Kinds],
     ) -> bool:
-        state, now_ms = self._log.queue_state(self._uid), self._now_ms()
+        state = self._log.queue_state(self._uid)
+        now_ms = self._now_ms()
         if limit is None:
             return False
         if state is None:
@@ -229,7 +230,8 @@ def has_room(state: QueueState, question: AskForRoom, now_ms: int) -> bool:
 
 def keep_order(kinds: Kinds, batches: list[PublishBatch], limit: LengthLimit) -> Kinds:
     """Keep a command's small forwarded messages from passing a large one that doesn't fit."""
-    ordered, senders = list(kinds), set[object]()
+    ordered = list(kinds)
+    senders = set[object]()
     for at, (batch, record) in enumerate((one, each) for one in batches for each in one.records):
         if not batch.is_forwarded or kinds[at] == MessageKind.RETRY:
             continue
@@ -252,5 +254,6 @@ def _never_fits(record: bytes, limit: LengthLimit) -> bool:
 def _has_all(table: DeduplicationTable | None, batch: PublishBatch) -> bool:
     if not table or batch.publisher_sequence is None:
         return False
-    first, publisher = batch.first_publisher_sequence, batch.publisher_sequence.publisher
+    first = batch.first_publisher_sequence
+    publisher = batch.publisher_sequence.publisher
     return all(table.has(publisher, first + at) for at in range(len(batch.records)))

@@ -49,7 +49,8 @@ class IdleQueueReaper(Actor[WatchedQueue | None]):
 
     def _stop_if_idle(self, watched: WatchedQueue) -> None:
         uid, ref, actor_state = watched
-        now, received = ref.statistics(), self._received_counts.pop(watched)
+        now = ref.statistics()
+        received = self._received_counts.pop(watched)
         is_silent = now.received == received and not now.queued and not now.pending_requests
         if ref.is_closed or (is_silent and _is_idle(actor_state)):
             self._stop_actor(uid, ref)

@@ -40,7 +40,8 @@ class LeaderHandoff:
             leader.trusted_handoff_term = leader.term - 1
         elif leader.term == self._ended_term:
             leader.trusted_handoff_term = leader.term
-        self._actor_state.last_led_term, self._ended_term = leader.term, 0
+        self._actor_state.last_led_term = leader.term
+        self._ended_term = 0
 
     def send_handoff_report(self, previous_leader: Leader | None) -> None:
         """Stop the outgoing leader, if any, and send its report once the next leader is known."""
@@ -48,6 +49,7 @@ class LeaderHandoff:
             self._ended_term = previous_leader.term
             self._handoff_messages = previous_leader.stop(self._actor_state)
         if self._log.leader is not None:
-            messages, self._handoff_messages = self._handoff_messages, []
+            messages = self._handoff_messages
+            self._handoff_messages = []
             for message in messages:
                 self._send_to_leader(message)

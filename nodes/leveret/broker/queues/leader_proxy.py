@@ -121,7 +121,8 @@ class LeaderProxy:
             earlier = self._pending_requests.pop(self._request_by_consumer.get(number, 0), None)
             if isinstance(earlier, Attach):
                 earlier.update_from(request)
-                request, earlier = earlier, None
+                request = earlier
+                earlier = None
         self._send_request(request)
         # Resend it with a new request ID, so that a reply to the old ID is ignored.
         if earlier is not None:
@@ -190,8 +191,10 @@ class LeaderProxy:
         self._attachments.clear()
         self._reported_consumers.clear()
         self._settle_recent_no_ack()
-        buffers, self.read_ahead_buffers = self.read_ahead_buffers, {}
-        waiting, self._pending_requests = self._pending_requests, {}
+        buffers = self.read_ahead_buffers
+        self.read_ahead_buffers = {}
+        waiting = self._pending_requests
+        self._pending_requests = {}
         for number, request in waiting.items():
             if isinstance(request, _WITHOUT_CONSUMER):
                 if not request.is_withdrawn:
@@ -227,10 +230,8 @@ class LeaderProxy:
 
     def _settle_recent_no_ack(self) -> None:
         """Settle the recent no-ack deliveries, in case their leader failed before doing so."""
-        consumed, self._actor_state.recently_auto_acked = (
-            self._actor_state.recently_auto_acked,
-            None,
-        )
+        consumed = self._actor_state.recently_auto_acked
+        self._actor_state.recently_auto_acked = None
         if consumed:
             state = self._log.queue_state(self._uid)
             self._actor_state.pending_removals[AUTO_ACKNOWLEDGED] += (
@@ -397,7 +398,8 @@ class LeaderProxy:
         """Pass the leader's deliveries to a consumer, buffering those beyond its prefetch."""
         # Ignore deliveries from before the consumer's latest attach request, because the leader
         # will redeliver them. No-ack deliveries are the exception: they are already settled.
-        number, attachment = leader_message.consumer, leader_message.attachment
+        number = leader_message.consumer
+        attachment = leader_message.attachment
         consumer = self._consumers.get(number)
         if consumer is not None and (
             consumer.no_ack or self._attachments.get(number) == attachment
@@ -457,7 +459,8 @@ class LeaderProxy:
 
     def requeue(self, consumer_number: int, sequences: Sequence[int], *, delivered: bool) -> None:
         """Give a consumer's messages back to the leader."""
-        buffer, kind = self.read_ahead_buffers.get(consumer_number), protocol.Requeue
+        buffer = self.read_ahead_buffers.get(consumer_number)
+        kind = protocol.Requeue
         if delivered and buffer:
             kind = self._context.format.requeue_type()
             if kind is protocol.RequeueInOrder:

@@ -53,13 +53,15 @@ class LapseBarrier:
         """Return `is_expired()`. If so, call `retry` when it is worth asking again."""
         if not self._lapses.is_watching or self._lapses.count() == self._passed_count:
             return False
-        is_first, self._waiters[retry] = not self._waiters, None
+        is_first = not self._waiters
+        self._waiters[retry] = None
         if is_first:
             self._lapses.when_held(lambda: self.catch_up(self._wake_waiters))
         return True
 
     def _wake_waiters(self) -> None:
-        waiters, self._waiters = self._waiters, {}
+        waiters = self._waiters
+        self._waiters = {}
         self._retries.extend(waiters)
 
 

@@ -370,7 +370,8 @@ class Attach(QueueRequest[None]):
 
     def update_from(self, other: Attach) -> None:
         """Copy the unacknowledged messages and stream position from a later attach request."""
-        self.held, self._start = other.held, other._start
+        self.held = other.held
+        self._start = other._start
         self.completes_session = other.completes_session
 
     @property

@@ -65,7 +65,9 @@ class DeadlineFinalizer:
     def _submit_proven(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        commands, self._commands, self._timer = self._commands, [], None
+        commands = self._commands
+        self._commands = []
+        self._timer = None
         durability = self._actor_state.features.durability.deferred
         for command in commands:
             self._log.submit(command, lambda _: None, durability)

@@ -62,15 +62,18 @@ class QuarantinedQueue(Actor[QueueMessage]):
             "will try to restart the queue later",
             extra={"reason": str(self._failure), "again_in_s": RETRY_DELAY_S, "uid": self._uid},
         )
-        actor_state, leader = self._actor_state, self._log.leader
+        actor_state = self._actor_state
+        leader = self._log.leader
         consumers = list(actor_state.consumers.values())
         actor_state.consumers.clear()
         for consumer in consumers:
             tell(consumer.connection, ConsumerFailed(self._uid, consumer, self._failure))
-        incoming, actor_state.pending_publishes = actor_state.pending_publishes, []
+        incoming = actor_state.pending_publishes
+        actor_state.pending_publishes = []
         for batch in incoming:
             batch.on_queue_done(accepted=0)
-        actor_state.leader, actor_state.is_recovering = None, False
+        actor_state.leader = None
+        actor_state.is_recovering = False
         if leader == self._context.node:
             for node in self._context.peers():
                 self._report_failure(node)

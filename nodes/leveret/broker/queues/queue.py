@@ -227,7 +227,8 @@ class QueueActor(Actor[QueueMessage]):
             for number in self._proxy.read_ahead_buffers:
                 self._proxy.deliver_buffered(number, message.sequences)
         elif type(message) is CommandsApplied:
-            effects, later = message.effects, None
+            effects = message.effects
+            later = None
             for at, effect in enumerate(effects if self._log.is_durable else ()):
                 if self._settled_in_batch >= STEP_MESSAGES_MAX:
                     effects, later = effects[:at], effects[at:]
@@ -562,7 +563,8 @@ class QueueActor(Actor[QueueMessage]):
 
     def _recover_from_crash(self) -> None:
         """Resume after a crash: nack the pending publishes, and resynchronize consumers."""
-        incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
+        incoming = self._actor_state.pending_publishes
+        self._actor_state.pending_publishes = []
         for batch in incoming:
             # The batch may or may not have reached the log, so it can't be confirmed.
             batch.on_queue_done(accepted=0)
@@ -626,7 +628,8 @@ class QueueActor(Actor[QueueMessage]):
         self._set_recovery(None)
         self._recovery_reporter.pending_requests.clear()
         self._proxy.fail_all(None)
-        incoming, self._actor_state.pending_publishes = self._actor_state.pending_publishes, []
+        incoming = self._actor_state.pending_publishes
+        self._actor_state.pending_publishes = []
         self._batcher.on_queue_deleted(incoming)
 
     # Leadership
@@ -652,7 +655,9 @@ class QueueActor(Actor[QueueMessage]):
             return
         if self._recovery is not None and self._recovery.leader_epoch == self._log.leader_epoch:
             return
-        former, self._leader, self._batcher.lag = self._leader, None, None
+        former = self._leader
+        self._leader = None
+        self._batcher.lag = None
         self._set_recovery(None)
         if self._log.leader != self._context.node:
             self._requests_awaiting_leader = []
@@ -707,8 +712,10 @@ class QueueActor(Actor[QueueMessage]):
         self._set_recovery(None)
 
     def _set_recovery(self, recovery: LeaderRecovery | None) -> None:
-        self._recovery, self._actor_state.is_recovering = recovery, recovery is not None
-        actions, self._deferred_actions = self._deferred_actions, []
+        self._recovery = recovery
+        self._actor_state.is_recovering = recovery is not None
+        actions = self._deferred_actions
+        self._deferred_actions = []
         for action in actions:
             self._handle_action(action)
 
@@ -720,7 +727,8 @@ class QueueActor(Actor[QueueMessage]):
         self._batcher.lag = queue_leader.lag
         if queue_leader.state.fencing_token:
             ResumeMove().run(queue_leader)
-        early, self._requests_awaiting_leader = self._requests_awaiting_leader, []
+        early = self._requests_awaiting_leader
+        self._requests_awaiting_leader = []
         with queue_leader.taking_over(self._actor_state):
             for node, body in sort_requests_for_new_leader(early):
                 self._handle_as_leader(node, body)

@@ -218,7 +218,8 @@ class RecoveryReporter:
         self, proxy: LeaderProxy, send_to_leader: Callable[[protocol.ToLeader], None]
     ) -> None:
         """Send the report once all consumers are reattached and all acks are applied."""
-        leader, actor_state = self._log.leader, self._actor_state
+        leader = self._log.leader
+        actor_state = self._actor_state
         if leader is None or leader not in self.pending_requests:
             return
         report_request = leader, self.pending_requests[leader]

@@ -47,7 +47,8 @@ class UnappliedPublishes:
         batches: list[PublishBatch],
     ) -> None:
         """Submit the command that enqueues `batches`."""
-        shard, pending = self._shard, self._pending
+        shard = self._shard
+        pending = self._pending
         if shard is None:  # The queue's node gets the command before any later request.
             self._log.submit(command, on_done, durability)
             return
@@ -139,7 +140,9 @@ class UnappliedPublishes:
 
     def _announce(self) -> None:
         """Tell a leader on another node that publishes are coming, once for each batch."""
-        pending, leader, context = self._pending, self._log.leader, self._context
+        pending = self._pending
+        leader = self._log.leader
+        context = self._context
         if (
             pending.last_batch > self._announced
             and leader is not None
@@ -184,7 +187,8 @@ class UnappliedPublishes:
         ):
             return 0
         if features.max_length is not None:
-            state, room = self._log.queue_state(self._uid), features.max_length - count
+            state = self._log.queue_state(self._uid)
+            room = features.max_length - count
             if state is None or state.live_count + sum(self._pending.counts.values()) > room:
                 return 0
         return count

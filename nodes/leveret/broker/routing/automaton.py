@@ -62,7 +62,9 @@ class _PatternBlock:
 
     def match(self, words: Sequence[str]) -> Iterator[Binding]:
         """Yield the bindings whose patterns match a key with these words."""
-        bits, any_word, self_loops = self.start_mask, self.any_word_mask, self.self_loop_mask
+        bits = self.start_mask
+        any_word = self.any_word_mask
+        self_loops = self.self_loop_mask
         for word in words:
             bits = (bits << 1) & (self.word_masks.get(word, 0) | any_word) | bits & self_loops
             if not bits:

@@ -82,7 +82,8 @@ def describe_routes(hops: Iterable[RoutingHop], decode: TableDecoder) -> dict[st
 
 
 def _describe_hop(hop: RoutingHop, decode: TableDecoder) -> str:
-    name, binding = hop.exchange.name, hop.binding
+    name = hop.exchange.name
+    binding = hop.binding
     if binding is None:
         return f'the alternate exchange of "{name}"' if name else "the queue's name"
     rule = f' "{binding.routing_key}"'

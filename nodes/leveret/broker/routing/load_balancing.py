@@ -68,13 +68,15 @@ class ConsistentHashMatcher:
         hashed = _hash_value(
             routing_key if self.routes_by == "key" else view.get(self._hashed_field)
         )
-        best, best_time = None, math.inf
+        best = None
+        best_time = math.inf
         for binding, (weight, seed) in self._bindings.items():
             # Draw an exponential waiting time with rate `weight`. Each binding is then the earliest
             # with a probability proportional to its weight.
             time = -math.log((_splitmix64(hashed ^ seed) + 1) / (_UINT64_MASK + 2)) / weight
             if best is None or time < best_time:
-                best, best_time = binding, time
+                best = binding
+                best_time = time
         return () if best is None else (best,)
 
 

@@ -126,7 +126,8 @@ def _key_reason(kind: str, wanted: str, key: str) -> str:
         return f"an exchange of the type {kind} chooses only one of its bindings"
     if key.strip().lower() == wanted.strip().lower():
         return f'its key "{wanted}" differs from "{key}" in letter case or spaces'
-    pattern, words = split_words(wanted), split_words(key)
+    pattern = split_words(wanted)
+    words = split_words(key)
     if kind == "direct":
         hint = ", and a direct exchange has no wildcards" if {"*", "#"} & {*pattern} else ""
         return f'its key is "{wanted}", not "{key}"{hint}'

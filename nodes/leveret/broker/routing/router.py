@@ -310,7 +310,8 @@ class RouterRegistry:
 
         stored_in: the uids of the queues that have the message already.
         """
-        vhost, changes = start.exchange.vhost, self.version
+        vhost = start.exchange.vhost
+        changes = self.version
         queues_by_uid: dict[int, Queue] = {}
         views: dict[str, Headers] = {}
         dependence: _ResultDependsOn = "nothing"
@@ -401,7 +402,8 @@ class RouterRegistry:
         return self._leads_to(router, stored_in)
 
     def _leads_to(self, router: Router, stored_in: Collection[int]) -> bool:
-        vhost, names = router.exchange.vhost, [router.exchange.name]
+        vhost = router.exchange.vhost
+        names = [router.exchange.name]
         for name in names:
             if (
                 queue := self._model.queue(vhost, DELAY_QUEUE_PREFIX + name)

@@ -212,7 +212,8 @@ def parse_fingerprint(fingerprint: bytes) -> ParsedFingerprint:
         words, _, fingerprint = fingerprint[1:].partition(b"\n")
         state = _to_text(words)
     try:
-        edited, properties = HeaderEditor(fingerprint), Properties.decode(fingerprint)
+        edited = HeaderEditor(fingerprint)
+        properties = Properties.decode(fingerprint)
         ids = properties.message_id, properties.correlation_id, properties.reply_to, properties.type
     except AmqpError:
         return ParsedFingerprint(state=state)

@@ -346,7 +346,9 @@ class TraceRecorder:
 
     def flush(self) -> None:
         """Turn all pending reports into trace events, and store them."""
-        reports, self._pending_reports, self._pending_messages = self._pending_reports, [], 0
+        reports = self._pending_reports
+        self._pending_reports = []
+        self._pending_messages = 0
         for record, arguments in reports:
             try:
                 record(*arguments)
@@ -404,11 +406,9 @@ class TraceRecorder:
         messages: Iterable[tuple[int, RawBytes, bool]],
         no_ack: bool,  # noqa: FBT001 - reports are positional
     ) -> None:
-        held, threshold, is_always_traced = (
-            self._unacked_fingerprints,
-            traced_queue.sample_threshold,
-            uid in self._always_traced_queues,
-        )
+        held = self._unacked_fingerprints
+        threshold = traced_queue.sample_threshold
+        is_always_traced = uid in self._always_traced_queues
         is_held = not no_ack and not traced_queue.is_stream
         if len(held) > UNACKED_FINGERPRINTS_MAX:
             held.clear()

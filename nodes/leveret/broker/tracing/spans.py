@@ -27,7 +27,8 @@ _SPAN_NAMES: Final = {"published": "enqueue", "unroutable": "route", "refused": 
 _ERROR_KINDS: Final = frozenset(
     {"refused", "unroutable", "returned", "timed_out", "rejected", "dead_lettered", "dropped"}
 )
-_INTERNAL, _ERROR = 1, 2
+_INTERNAL = 1
+_ERROR = 2
 
 
 class Span(NamedTuple):
@@ -96,7 +97,8 @@ class SpanCollector:
 
     def take_export_request(self, count: int, node: str) -> dict[str, Any]:
         """Remove the oldest spans, and return them as an OTLP request in JSON form."""
-        taken, self.finished_spans = self.finished_spans[:count], self.finished_spans[count:]
+        taken = self.finished_spans[:count]
+        self.finished_spans = self.finished_spans[count:]
         resource = _otlp_attributes({"service.name": "leveret", "service.instance.id": node})
         scope = {"scope": {"name": "leveret.broker"}, "spans": list(map(self._encode_span, taken))}
         return {"resourceSpans": [{"resource": {"attributes": resource}, "scopeSpans": [scope]}]}

@@ -179,7 +179,8 @@ async def _run_on_screen(options: RunOptions, console: Console) -> Observations 
     """Do a run, and return what it has seen, or None if a signal has interrupted it."""
     screen = RunScreen(has_table=True, console=console)
     run = screen.run = ApplicationRun(options, screen.print_event)
-    interruption, token = trio.CancelScope(), trio.lowlevel.current_trio_token()
+    interruption = trio.CancelScope()
+    token = trio.lowlevel.current_trio_token()
 
     def interrupt() -> None:
         screen.print_event("interrupted; stopping your commands and the nodes")

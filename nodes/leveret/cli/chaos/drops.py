@@ -21,7 +21,8 @@ async def read_drops(data_dir: Path) -> Counter[tuple[str, str]]:
     """
     queues = await call_node(data_dir, "list_queues", ClusterListing[QueueInfo])
     exchanges = await call_node(data_dir, "list_exchanges", list[ExchangeInfo], counts=True)
-    counted, sampled = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
+    counted = Counter[tuple[str, str]]()
+    sampled = Counter[tuple[str, str]]()
     for queue in queues.rows:
         for reason, count in queue.balance.dropped.items() if queue.balance else ():
             counted[reason, queue.name] += count

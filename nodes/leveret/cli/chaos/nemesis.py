@@ -99,7 +99,8 @@ class Nemesis:
             if one not in older and one.observer.request_count
         }
         for one in filter(counts.__contains__, remaining):
-            observer, activity = one.observer, one.observer.activity
+            observer = one.observer
+            activity = one.observer.activity
             waits = any(observer.consumed_queues) or (one in asking and activity not in moved)
             waits &= observer.close_count == closes[one]  # If not, it has a timeout of its own.
             if waits and (activity.stall is None or activity.stall.has_short_heartbeat):

@@ -107,7 +107,8 @@ class ConnectionObserver:
         """Leaves out the tasks that may have ended before the worker's events were turned on."""
         self._header = b""
         self._is_open = False
-        self._from_client, self._from_broker = _FrameReader(), _FrameReader()
+        self._from_client = _FrameReader()
+        self._from_broker = _FrameReader()
         self._channels = defaultdict[int, _Channel](_Channel)
 
     @property
@@ -142,7 +143,8 @@ class ConnectionObserver:
 
     def on_fault(self, fault: str) -> None:
         """Record that a fault begins."""
-        self.fault, self._fault_began_s = fault, self._now_s()
+        self.fault = fault
+        self._fault_began_s = self._now_s()
         self._kills_before_fault = self.activity.kill_count
         for channel in self._channels.values():
             self.activity.in_doubt.update(channel.unconfirmed.values())
@@ -159,7 +161,8 @@ class ConnectionObserver:
 
         still_consumed: the queues that the command consumes on other connections.
         """
-        activity, fault = self.activity, self.fault
+        activity = self.activity
+        fault = self.fault
         activity.faults.add(fault)
         if activity.kill_count > self._kills_before_fault:
             activity.tasks.interrupted |= self._acked_tasks & activity.tasks.acked_at.keys()
@@ -174,7 +177,8 @@ class ConnectionObserver:
             activity.was_publishing = self._published_at_s > busy_since_s
 
     def _on_request(self, number: int, method: Method | None) -> None:
-        activity, channel = self.activity, self._channels[number]
+        activity = self.activity
+        channel = self._channels[number]
         match method:
             case spec.BasicPublish():
                 self._on_publish(channel, method)
@@ -339,7 +343,8 @@ class ConnectionObserver:
                 self.deliveries_at_risk += 1
 
     def _on_delivered_header(self, channel: _Channel, header: bytes) -> None:
-        tag, channel.delivery_tag = channel.delivery_tag, 0
+        tag = channel.delivery_tag
+        channel.delivery_tag = 0
         if tag and (task := _read_task(header)):
             id_, name = task
             self.activity.uses_tasks = True

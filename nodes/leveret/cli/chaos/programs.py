@@ -87,7 +87,8 @@ class OwnerFinder:
 
 
 def _search_owners(running: dict[int, Program], wanted: set[str]) -> dict[str, Program]:
-    names, tree = _socket_names(wanted), reaper.ProcessTree()
+    names = _socket_names(wanted)
+    tree = reaper.ProcessTree()
     owners = {}
     for root, program in running.items():
         for pid in tree.descendants(root):

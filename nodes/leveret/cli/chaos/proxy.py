@@ -47,7 +47,8 @@ class ProxiedConnection:
 
     def resume(self) -> None:
         """Forward what has been held up."""
-        resumed, self._resumed = self._resumed, None
+        resumed = self._resumed
+        self._resumed = None
         if resumed is not None:
             resumed.set()
 

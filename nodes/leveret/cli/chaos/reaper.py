@@ -69,7 +69,8 @@ def main(parent_pid: int, command: str) -> int:
     shell = os.posix_spawn(
         "/bin/sh", ["sh", "-c", command], os.environ, setsigmask=(), setsigdef=[signal.SIGPIPE]
     )
-    code, kill_at_s = 0, math.inf
+    code = 0
+    kill_at_s = math.inf
     while True:
         received = signal.sigtimedwait(awaited, POLL_INTERVAL_S)
         number = None if received is None else received.si_signo

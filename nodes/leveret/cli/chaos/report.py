@@ -38,7 +38,8 @@ class RunScreen(LiveTable):
         now = int(self.run.now_s())
         table = Table("command", "nodes", "sent", "received", f"last {SPARKLINE_S} s", box=None)
         for program in self.run.programs:
-            one, connections = program.activity, self.run.proxy.connections
+            one = program.activity
+            connections = self.run.proxy.connections
             nodes = {each.node.id for each in connections if each.observer.activity is one}
             rates = [one.published[at] + one.delivered[at] for at in range(now - SPARKLINE_S, now)]
             idle_style = "yellow" if program.process else "dim"

@@ -129,7 +129,8 @@ class ApplicationRun:
     async def _start_cluster(self, nursery: trio.Nursery) -> None:
         for node in self._cluster.nodes:
             port = node.address.port
-            node.proxy_address, node.address = node.address, Address(HOST, port + NODE_COUNT)
+            node.proxy_address = node.address
+            node.address = Address(HOST, port + NODE_COUNT)
             serve = partial(self.proxy.serve, node)
             await nursery.start(partial(trio.serve_tcp, serve, port, host=HOST))
         self._cluster.launch(self._cluster.nodes)
@@ -168,7 +169,8 @@ class ApplicationRun:
         """Record each command that ends by itself, and restart the supervised ones that fail."""
         while True:
             for program in self.programs:
-                activity, code = program.activity, program.poll_exit()
+                activity = program.activity
+                code = program.poll_exit()
                 if program.is_exit_expected or program.process is not None:
                     continue
                 if code is not None:
@@ -206,7 +208,8 @@ class ApplicationRun:
             await trio.sleep(DRAIN_INTERVAL_S)
 
     async def _inject_faults(self) -> None:
-        options, left_out = self._options, self.observations.left_out
+        options = self._options
+        left_out = self.observations.left_out
         left_out |= dict.fromkeys(options.kinds, "all commands had ended")
         planned_s = 0.0  # Real time would make the number of faults depend on the machine.
         for number, step in enumerate(plan_faults(options.seed, options.kinds)):
@@ -228,10 +231,12 @@ class ApplicationRun:
             await self._wait_for_recovery()
 
     async def _inject(self, planned: PlannedFault) -> None:
-        kind, node = FAULT_KINDS[planned.kind], self._nemesis.choose_node(planned.nodes[0])
+        kind = FAULT_KINDS[planned.kind]
+        node = self._nemesis.choose_node(planned.nodes[0])
         self._nemesis.latest_fault = kind.description.format(node.id)
         self._enter_phase(self._nemesis.latest_fault)
-        began_s, hits_node = self.now_s(), "{}" in kind.description
+        began_s = self.now_s()
+        hits_node = "{}" in kind.description
         await kind.inject(self._nemesis, node, planned.hold_s)
         nodes = (node.id,) if hits_node else tuple(one.id for one in self._cluster.nodes)
         self.observations.faults.append(
@@ -240,7 +245,8 @@ class ApplicationRun:
 
     async def _wait_for_recovery(self) -> None:
         """Wait for the nodes, and for the clients that the latest fault has disconnected."""
-        self.phase, fault = "waiting for the clients to come back", self._nemesis.latest_fault
+        self.phase = "waiting for the clients to come back"
+        fault = self._nemesis.latest_fault
         await self._cluster.wait_until_up(self._cluster.nodes)
         await trio.sleep(POLL_INTERVAL_S * 3)  # for closes that a silence has held up
 
@@ -269,12 +275,14 @@ class ApplicationRun:
             self._options.patience_s,
         )
         await self._finish_publishers(publishers)
-        smallest, was_empty = float("inf"), False
+        smallest = float("inf")
+        was_empty = False
         first = backlog = await self._read_backlog()
         with trio.move_on_after(self._options.patience_s) as patience:
             while backlog or not was_empty:
                 if (count := sum(one.messages for one in backlog.values())) < smallest:
-                    smallest, patience.relative_deadline = count, self._options.patience_s
+                    smallest = count
+                    patience.relative_deadline = self._options.patience_s
                 was_empty = not backlog
                 await trio.sleep(DRAIN_INTERVAL_S)
                 backlog = await self._read_backlog()
@@ -330,5 +338,6 @@ class ApplicationRun:
                 await trio.sleep(POLL_INTERVAL_S)
         output = self._check.last_output()
         if code is None:
-            code, output = TIMEOUT_EXIT_CODE, f"{output}\n    (stopped after {CHECK_TIMEOUT_S:g} s)"
+            code = TIMEOUT_EXIT_CODE
+            output = f"{output}\n    (stopped after {CHECK_TIMEOUT_S:g} s)"
         self.observations.check = Exit(code, output)

@@ -131,7 +131,8 @@ class _TimelineChart:
         for name, color in legend:
             width_px = 26 + 7.0 * len(name)
             if x + width_px > WIDTH - RIGHT_MARGIN:
-                x, y = float(LEFT_MARGIN), y + 18
+                x = float(LEFT_MARGIN)
+                y = y + 18
             self._canvas.draw_rectangle(x, y - 10, 12, 12, color)
             self._canvas.draw_text(x + 17, y, name)
             x += width_px
@@ -166,11 +167,13 @@ class _TimelineChart:
             )
 
     def _draw_queue(self, queue: str, y: int) -> None:
-        confirmed, delivered = self._timeline.sent[queue], self._timeline.delivered[queue]
+        confirmed = self._timeline.sent[queue]
+        delivered = self._timeline.delivered[queue]
         top = max([*confirmed.values(), 1])
         bottom = max([*delivered.values(), 1])
         axis = y + CONFIRMS_HEIGHT
-        canvas, label_x = self._canvas, LEFT_MARGIN - 10
+        canvas = self._canvas
+        label_x = LEFT_MARGIN - 10
         canvas.draw_text(label_x, axis - 30, queue, anchor="end", weight="bold")
         canvas.draw_text(label_x, axis - 14, f"≤ {top}/s", anchor="end", size=11, color="#2e86c1")
         canvas.draw_text(

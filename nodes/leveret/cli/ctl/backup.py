@@ -107,7 +107,8 @@ def restore(*, folder: Path, data_folder: Path, as_json: bool) -> None:
       leveret ctl restore /backups/monday /var/lib/leveret
       leveret node --data-dir /var/lib/leveret
     """  # noqa: D301
-    folder, data_folder = folder.absolute(), data_folder.absolute()
+    folder = folder.absolute()
+    data_folder = data_folder.absolute()
     done = restore_or_fail(folder, data_folder)
     if as_json:
         print_json(done._asdict() | {"folder": str(data_folder)})

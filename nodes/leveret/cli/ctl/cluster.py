@@ -117,7 +117,8 @@ def _rebalance(target: CtlTarget, *, plan: bool, pause: bool, resume: bool) -> N
     flag_option("--no-wait", "Do not wait until the node has left all groups."),
 )
 def _remove(target: CtlTarget, node: str, *, yes: bool, no_wait: bool) -> None:
-    folder, as_json = target.any_member_folder(), target.as_json
+    folder = target.any_member_folder()
+    as_json = target.as_json
     if not yes:
         click.confirm(f"Remove {node} permanently?", abort=True, err=True)
     reply = trio.run(partial(_demote_and_remove, folder, node, is_quiet=as_json))

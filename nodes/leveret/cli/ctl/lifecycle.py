@@ -66,7 +66,8 @@ def shutdown(*, target: CtlTarget) -> None:
     Examples:
       leveret ctl shutdown --node node-2
     """  # noqa: D301 - click's marker against rewrapping
-    folder, deadline = target.node_folder(), time.monotonic() + SHUTDOWN_TIMEOUT_S
+    folder = target.node_folder()
+    deadline = time.monotonic() + SHUTDOWN_TIMEOUT_S
     call_node_blocking(folder, "shutdown", ApplicationState)
     while is_running(folder):
         if time.monotonic() >= deadline:

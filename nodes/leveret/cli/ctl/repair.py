@@ -48,7 +48,8 @@ PREVIEWS_SHOWN_MAX: Final = 5
     omitted_arguments=("start",),
 )
 def _scrub(target: CtlTarget, *, status: bool) -> None:
-    folder, as_json = target.any_member_folder(), target.as_json
+    folder = target.any_member_folder()
+    as_json = target.as_json
     found = call_node_blocking(folder, "scrub", ClusterScrubStatus, start=not status)
     if not status:
         found = trio.run(partial(_wait_for_scrub, folder, found, is_quiet=as_json))
@@ -76,10 +77,8 @@ async def _wait_for_scrub(
             if trio.current_time() > deadline_s:
                 break
             await trio.sleep(POLL_INTERVAL_S)
-            before, status = (
-                status,
-                await call_node(folder, "scrub", ClusterScrubStatus, start=False),
-            )
+            before = status
+            status = await call_node(folder, "scrub", ClusterScrubStatus, start=False)
             if status != before:
                 last_progress_s = trio.current_time()
             for node in status.nodes:

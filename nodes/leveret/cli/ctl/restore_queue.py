@@ -51,7 +51,8 @@ def restore_queue(target: CtlTarget, folder: Path, queue: str, vhost: str, to: s
       leveret ctl restore_queue /backups/monday orders
       leveret ctl restore_queue -p shop /backups/monday orders --to orders-monday
     """
-    node, destination = target.any_member_folder(), to or queue
+    node = target.any_member_folder()
+    destination = to or queue
     done: list[RestoredBatch] = []
 
     async def copy_messages(disk: RealDisk) -> None:
@@ -114,7 +115,8 @@ def _batches(records: Iterable[bytes]) -> Iterator[list[bytes]]:
     for record in records:
         if batch and (len(batch) == BATCH_MESSAGES_MAX or size + len(record) > BATCH_BYTES_MAX):
             yield batch
-            batch, size = [], 0
+            batch = []
+            size = 0
         batch.append(record)
         size += len(record)
     if batch:

@@ -59,7 +59,8 @@ def new_table(*titles: str) -> Table:
 def print_node_status(status: NodeStatus) -> None:
     """Print a node's status."""
     led = [group.group for group in status.groups if group.role == "leader"]
-    totals, rates = status.totals, status.rates
+    totals = status.totals
+    rates = status.rates
     rows: list[tuple[str, str | Text]] = [
         ("state", _phase_text(status.phase)),
         ("cluster", status.cluster),

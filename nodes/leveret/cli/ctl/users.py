@@ -36,7 +36,8 @@ def close_all_user_connections(target: CtlTarget, user: str, reason: str) -> Non
     Examples:
       leveret ctl close_all_user_connections till "the certificate was revoked"
     """
-    listed, count = target.invoke(list_clients), 0
+    listed = target.invoke(list_clients)
+    count = 0
     for pid in [one.connection.pid for one in listed.rows if one.connection.user == user]:
         try:
             count += target.invoke(close_connection, pid=pid, reason=reason, user=user).connections

@@ -68,7 +68,8 @@ class ChildProcess:
             pass_fds=pass_fds,
             env=env,
         )
-        self.state, self.exit_reason = ProcessState.STARTING, ""
+        self.state = ProcessState.STARTING
+        self.exit_reason = ""
         self.start_count += 1
 
     def poll_exit(self) -> int | None:
@@ -77,7 +78,9 @@ class ChildProcess:
             return None
         code = self.process.returncode
         self.exit_reason = f"killed by {signal.Signals(-code).name}" if code < 0 else f"code {code}"
-        self.process, self.state, self.down_since = None, ProcessState.DOWN, trio.current_time()
+        self.process = None
+        self.state = ProcessState.DOWN
+        self.down_since = trio.current_time()
         return code
 
 

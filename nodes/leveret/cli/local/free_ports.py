@@ -42,5 +42,6 @@ def find_free_address(instead_of: Address) -> Address:
     """Return a free address that is similar to an unusable one."""
     host, port = instead_of
     if bind_errno(instead_of) == errno.EADDRNOTAVAIL:
-        host, port = "127.0.0.1", port - 1
+        host = "127.0.0.1"
+        port = port - 1
     return Address(host, find_free_port(port, addresses_for=lambda one: [Address(host, one)]))

@@ -202,7 +202,8 @@ def _listener_settings(node_id: int, node_count: int, own_ports: set[int]) -> li
         listen=given.pop("stream.listen", ()), tls_listen=given.pop("stream.tls_listen", ())
     )
     first_ports = sorted({at.port for addresses in given.values() for at in addresses} - {0})
-    taken, chosen = {*own_ports, *first_ports}, {0: 0}
+    taken = {*own_ports, *first_ports}
+    chosen = {0: 0}
     for section in map(streams.for_process, _node_ids(node_count)):
         taken.update(at.port for at in (*section.listen, *section.tls_listen))
     for first in first_ports:

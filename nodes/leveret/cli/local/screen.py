@@ -43,7 +43,8 @@ class Column(NamedTuple):
 
 
 def _state_cell(row: NodeRow) -> Text:
-    node, status = row.node, row.status
+    node = row.node
+    status = row.status
     if node.state is ProcessState.UP and status is None:
         return Text("silent", style="yellow")
     return Text(node.state.value, style=_COLORS[node.state])
@@ -51,7 +52,8 @@ def _state_cell(row: NodeRow) -> Text:
 
 def _terms_cell(status: NodeStatus) -> str:
     terms = [group.term for group in status.groups]
-    low, high = min(terms), max(terms)
+    low = min(terms)
+    high = max(terms)
     return str(high) if low == high else f"{low}-{high}"
 
 
@@ -120,7 +122,8 @@ class ClusterScreen(LiveTable):
     ) -> None:
         """Create the screen. `rows` and `footer` return the current content of the table."""
         super().__init__(has_table=has_table, console=console)
-        self._rows, self._footer = rows, footer
+        self._rows = rows
+        self._footer = footer
 
     def print_event(self, text: str) -> None:
         """Print one event, with the current time."""

@@ -46,9 +46,12 @@ class PerfScreen(LiveTable):
     def start_run(self, broker: str, plan: LoadPlan, slice_label: str) -> None:
         """Start showing a new run. `slice_label` is a text such as `slice 2 of 3`."""
         is_first = self._plan is None
-        self._broker, self._plan, self._slice_label = broker, plan, slice_label
+        self._broker = broker
+        self._plan = plan
+        self._slice_label = slice_label
         self._frames.clear()
-        self._message_totals, self._measured_s = [0, 0, 0], 0.0
+        self._message_totals = [0, 0, 0]
+        self._measured_s = 0.0
         if not self.is_live:
             if is_first:
                 self.print_text(describe_load(plan))

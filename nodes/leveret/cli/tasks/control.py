@@ -356,10 +356,8 @@ def call(
     """Call a task by its name, and print its ID."""
     from datetime import datetime  # noqa: PLC0415 - only needed here
 
-    args, kwargs = (
-        _parse_json_option(arguments, list, "--args"),
-        _parse_json_option(named, dict, "--kwargs"),
-    )
+    args = _parse_json_option(arguments, list, "--args")
+    kwargs = _parse_json_option(named, dict, "--kwargs")
     for option, given in (("eta", eta), ("expires", expires)):
         try:
             if given is not None and option == "expires" and given.replace(".", "", 1).isdecimal():

@@ -60,10 +60,8 @@ def start_daemon(name: str) -> tuple[Path | None, Path | None]:
     """
     options = click.get_current_context().params
     _drop_privileges(options["uid"], options["gid"], options["umask"])
-    pid_path, log_path = (
-        expand_worker_path(options["pidfile"], name),
-        expand_worker_path(options["logfile"], name),
-    )
+    pid_path = expand_worker_path(options["pidfile"], name)
+    log_path = expand_worker_path(options["logfile"], name)
     if options["detach"]:
         _detach(options["executable"] or sys.executable, pid_path, log_path)
         click.get_current_context().exit()

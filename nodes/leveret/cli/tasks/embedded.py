@@ -52,7 +52,8 @@ def main() -> None:
 
 def run_command(args: list[str], app: object) -> None:
     """Run the command line for `app`. Raise SystemExit if the command fails."""
-    pid, handlers = os.getpid(), {one: signal.getsignal(one) for one in FORWARDED_SIGNALS}
+    pid = os.getpid()
+    handlers = {one: signal.getsignal(one) for one in FORWARDED_SIGNALS}
     _flush_files()  # or both processes would write what is buffered
     outcome: Outcome[None] = capture(lambda: launcher.main(args=args, obj=app))
     if os.getpid() != pid:

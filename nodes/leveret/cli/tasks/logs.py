@@ -43,7 +43,8 @@ def setting_up_logging(level: str, file: Path | None, app: App) -> Iterator[None
 
 def set_up_worker_logging(level: str, file: Path | None, app: App | None = None) -> None:
     """Log to `file` or stderr, unless the app handles the `setup_logging` signal."""
-    number, root = _parse_level(level), logging.getLogger()
+    number = _parse_level(level)
+    root = logging.getLogger()
     details = {"loglevel": number, "logfile": file and str(file), "format": None, "colorize": False}
     if not signals.setup_logging.send(**details):
         with translate_project_errors():  # reading `app.conf` imports the project's settings

@@ -109,7 +109,8 @@ class _WorkerSupervisor:
         This returns only in the child process.
         """
         handlers = {one: signal.getsignal(one) for one in FORWARDED_SIGNALS}
-        crash_report, quick_crashes = CrashReport(), 0
+        crash_report = CrashReport()
+        quick_crashes = 0
         while True:
             signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)
             read_fd, self._signal_pipe = os.pipe()
@@ -200,7 +201,8 @@ class _WorkerSupervisor:
         if signal_number == signal.SIGHUP and not self._has_terminal and not self._is_stopping:
             self._is_restart_requested = True
         else:
-            self._is_stopping, self._is_restart_requested = True, False
+            self._is_stopping = True
+            self._is_restart_requested = False
         signal_number = signal.SIGTERM if signal_number == signal.SIGHUP else signal_number
         with suppress(OSError):  # the worker has just exited
             os.write(self._signal_pipe, bytes([signal_number]))

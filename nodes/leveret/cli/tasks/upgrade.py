@@ -53,7 +53,8 @@ def migrate(
     Example:
       leveret -A proj migrate -a amqp://old.example// amqp://127.0.0.1//
     """  # noqa: D301 - click's marker against rewrapping
-    wanted, count = split_names(tasks), 0
+    wanted = split_names(tasks)
+    count = 0
     with (
         translate_task_errors(),
         connect(broker_urls(source), name="leveret migrate") as old,

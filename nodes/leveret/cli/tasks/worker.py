@@ -408,7 +408,8 @@ async def run_until_signalled(
                 if worker is None or is_cold:
                     nursery.cancel_scope.cancel()
                     return
-                is_cold, is_stopping = is_stopping or number in cold_signals, True
+                is_cold = is_stopping or number in cold_signals
+                is_stopping = True
                 worker.shut_down(signal.Signals(number).name, is_cold=is_cold)
                 timeout_s = worker.app.conf.worker_soft_shutdown_timeout or 0
                 if is_cold:

@@ -62,7 +62,10 @@ def check_workflows(app: App, url: str | None, data_dir: Path | None) -> None:
         app.import_modules()
         vhost = parse_url(app.broker_urls()[0]).login.vhost
     call = _http_caller(url.strip()) if url else _socket_caller(data_dir)
-    checked, broken, changed, unknown = 0, 0, 0, set[str]()
+    checked = 0
+    broken = 0
+    changed = 0
+    unknown = set[str]()
     for run in call(list_runs, vhost=vhost, state=OPEN_STATE, count=0):
         workflow = app.workflows.get(run.workflow)
         if workflow is None:

@@ -70,7 +70,8 @@ class Channel(ChannelDeclarations):
             self._close()
 
     def _close(self) -> None:
-        core, connection = self._core, self._connection
+        core = self._core
+        connection = self._connection
         with connection._lock, connection._guard:
             if core.error is not None:
                 return
@@ -531,7 +532,8 @@ class Channel(ChannelDeclarations):
         resend: bool,
     ) -> Message:
         self._ensure_reply_consumer()
-        core, connection = self._core, self._connection
+        core = self._core
+        connection = self._connection
         while True:
             with connection._lock, connection._guard:
                 request_properties, reply = core.start_request(properties)
@@ -584,7 +586,8 @@ class Channel(ChannelDeclarations):
 
     def _ensure_reply_consumer(self) -> None:
         """Start the consumer for replies, unless it is already running."""
-        core, connection = self._core, self._connection
+        core = self._core
+        connection = self._connection
         if core.reply_consumer is None:
             reply_to = REPLY_QUEUE
             if not connection.capabilities.direct_reply_to:

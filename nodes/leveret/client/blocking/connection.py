@@ -240,7 +240,8 @@ class Connection(ConnectionIO):
 
     def _connect_loop(self) -> None:
         """Connect, and in robust mode keep reconnecting, until the connection is closed."""
-        core, policy = self._core, self._reconnect_policy
+        core = self._core
+        policy = self._reconnect_policy
         policy.reset(time.monotonic())
         while not core.is_closed:
             address = policy.next_address(time.monotonic())
@@ -357,7 +358,8 @@ class Connection(ConnectionIO):
         self._core.wire.lock = self._lock
         self._interruptible_sleep = threading.Event()
         self._thread = None
-        transport, self._transport = self._transport, None
+        transport = self._transport
+        self._transport = None
         if transport is not None:
             transport.close()
         self._is_flush_scheduled = False

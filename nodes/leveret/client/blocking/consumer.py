@@ -125,7 +125,8 @@ class Consumer(BaseConsumer[Connection, Handler]):
                 _join_all(handlers, deadline)
                 late_events = _take_all(self._events)  # only the first error is raised
                 self._release_retries(late_events)
-                self._is_stopping, self._awaiting_retry_count = False, 0
+                self._is_stopping = False
+                self._awaiting_retry_count = 0
                 run_blocking(self._fail_stream_retries(channel))
         if failure is not None:
             raise failure

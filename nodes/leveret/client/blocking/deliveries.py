@@ -203,7 +203,8 @@ class Deliveries:
             drain()
 
     def _wake_waiters(self) -> None:
-        waiters, self._waiters = self._waiters, []
+        waiters = self._waiters
+        self._waiters = []
         for woken in waiters:
             woken.release()
 

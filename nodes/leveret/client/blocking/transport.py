@@ -49,7 +49,8 @@ class SocketTransport:
                 sent += self._socket.send(data[sent:] if sent else data)
         except _WOULD_BLOCK_ERRORS:
             pass
-        had_unsent, self._unsent = bool(self._unsent), data[sent:]
+        had_unsent = bool(self._unsent)
+        self._unsent = data[sent:]
         if bool(self._unsent) != had_unsent:
             wanted = selectors.EVENT_READ | (selectors.EVENT_WRITE if self._unsent else 0)
             self._selector.modify(self._socket, wanted)

@@ -129,7 +129,8 @@ class ChannelCore:
             )
         self.consumers.restart_all(is_leveret=removes_duplicates)
         self.confirm_window.resend_all()
-        waiting, self._calls_awaiting_open = self._calls_awaiting_open, deque()
+        waiting = self._calls_awaiting_open
+        self._calls_awaiting_open = deque()
         for call in waiting:
             self._send_call(call)
 
@@ -541,7 +542,8 @@ class ChannelCore:
         """Fail all work that was in progress in the parent process."""
         self.publisher = self.sessions.name = publisher
         self.sessions.on_stale = None
-        calls, self._calls_awaiting_open = self._calls_awaiting_open, deque()
+        calls = self._calls_awaiting_open
+        self._calls_awaiting_open = deque()
         for call in calls:
             call.fail(copy_error(error))
         self.confirm_window.fail_all(error)
@@ -616,7 +618,8 @@ class ChannelCore:
             self._on_transaction_end()
         call.succeed(value)
         if self._calls_awaiting_cancel and not self._pending_calls.is_cancelling:
-            held, self._calls_awaiting_cancel = self._calls_awaiting_cancel, deque()
+            held = self._calls_awaiting_cancel
+            self._calls_awaiting_cancel = deque()
             for call in held:
                 self._send_call(call)
 

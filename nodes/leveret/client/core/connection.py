@@ -181,7 +181,8 @@ class ConnectionCore:
     def receive(self, data: bytes) -> None:
         """Process bytes from the transport. The caller must check `wire.failure` afterwards."""
         self.heartbeats.has_received = True
-        is_first, self._awaits_first_byte = self._awaits_first_byte, False
+        is_first = self._awaits_first_byte
+        self._awaits_first_byte = False
         if is_first and data[:1] not in {b"", _METHOD_FRAME_TYPE}:
             hints = (what for begin, what in _OTHER_PROTOCOL_HINTS if data.startswith(begin))
             hint = next(hints, f"it answers {data[:20]!r}")
@@ -281,7 +282,8 @@ class ConnectionCore:
                 channel.close_locally()
         self._unblock()
         if previous_state is State.READY:
-            interrupted, self.interrupted = self.interrupted, Future()
+            interrupted = self.interrupted
+            self.interrupted = Future()
             interrupted.succeed(None)
 
     def close_with_error(self, error: ClientError) -> None:
@@ -298,7 +300,8 @@ class ConnectionCore:
             self.ready = Future()
             self.ready.fail(error)
         self._unblock()
-        ended, self.close_waiters = self.close_waiters, []
+        ended = self.close_waiters
+        self.close_waiters = []
         for future in ended:
             future.succeed(None)
 
@@ -542,7 +545,8 @@ class ConnectionCore:
     def _on_connection_close(self, close: spec.ConnectionClose, login: Login) -> None:
         """Handle the broker's connection.close, and fail the call that caused it."""
         self.wire.write(0, spec.ConnectionCloseOk())
-        code, text = close.reply_code, close.reply_text
+        code = close.reply_code
+        text = close.reply_text
         is_refusal = self.state is State.SHAKING
         error = login.refusal_error(code, text) if is_refusal else connection_error(code, text)
         self.wire.failure = error
@@ -563,8 +567,10 @@ class ConnectionCore:
             channel.fail_call(call, error)
 
     def _unblock(self) -> None:
-        self.blocked, self.is_on_reserve = None, False
-        waiting, self.unblock_waiters = self.unblock_waiters, []
+        self.blocked = None
+        self.is_on_reserve = False
+        waiting = self.unblock_waiters
+        self.unblock_waiters = []
         for future in waiting:
             future.succeed(None)
 

@@ -395,7 +395,8 @@ class ChannelConsumers:
                 self._requeue_buffered(consumer)
             consumer.discard_buffered()
             consumer.finish(None)
-            deferred, self._waiting_for_tag = self._waiting_for_tag, []
+            deferred = self._waiting_for_tag
+            self._waiting_for_tag = []
             for waiting in deferred:
                 if not waiting.is_finished:
                     self.add(waiting)

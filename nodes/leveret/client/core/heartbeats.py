@@ -44,7 +44,8 @@ class Heartbeats:
         self._ticks += 1
         if self._ticks % self._ticks_per_heartbeat:
             return False
-        has_sent, self.has_sent = self.has_sent, False
+        has_sent = self.has_sent
+        self.has_sent = False
         return not has_sent
 
     @property

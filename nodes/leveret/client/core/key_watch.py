@@ -109,7 +109,8 @@ class WatchedKeys:
         elif number != self._number:
             return []
         self._awaits_marker = False
-        added, self._added = self._added, []
+        added = self._added
+        self._added = []
         return [key for key in added if key in self._offsets]
 
 

@@ -38,7 +38,8 @@ def send(channel: ChannelCore, message: BaseMessage, request: OutcomeRequest) ->
             message._epoch = epoch
 
     call = channel.call(method, spec.QueueDeclareOk, is_repeatable=False)
-    call.on_done, message._epoch = on_reply, None
+    call.on_done = on_reply
+    message._epoch = None
     return call
 
 
@@ -85,7 +86,8 @@ def _send_nowait(settlements: Settlements, channel: int, request: OutcomeRequest
 
 def send_after_ack(message: BaseMessage, request: OutcomeRequest) -> None:
     """Send a request about an acknowledged message, if its channel is open. It needs no answer."""
-    arguments, wire = request.to_arguments(), message._settlements.wire
+    arguments = request.to_arguments()
+    wire = message._settlements.wire
     method = spec.QueueDeclare(queue=OUTCOME_QUEUE, passive=True, nowait=True, arguments=arguments)
     with wire.lock, wire.guard:
         is_open = message.delivery_tag and not message._settlements.epoch.has_ended

@@ -46,7 +46,8 @@ class PendingRequests:
 
     def fail_all(self, error: ClientError) -> None:
         """Fail all pending requests with `error`."""
-        waiting, self._replies_by_correlation_id = self._replies_by_correlation_id, {}
+        waiting = self._replies_by_correlation_id
+        self._replies_by_correlation_id = {}
         for reply in waiting.values():
             reply.fail(copy_error(error))
 

@@ -121,7 +121,8 @@ class DeliveryEpoch:
         self.unsent_acks = []
         self.settled_count += len(acks)
         acks.sort()
-        number, low = self._channel_number, self._lowest_unsettled
+        number = self._channel_number
+        low = self._lowest_unsettled
         if not self._merges_acks:
             out += [_pack_ack(1, number, _ACK_SIZE, _ACK_ID, tag, 0, _FRAME_END) for tag in acks]
             return

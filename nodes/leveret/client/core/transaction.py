@@ -34,7 +34,8 @@ class Transaction:
 
     def pop_lost_flag(self) -> bool:
         """Return whether the broker has rolled the transaction back, and clear that flag."""
-        was_lost, self.is_lost = self.is_lost, False
+        was_lost = self.is_lost
+        self.is_lost = False
         return was_lost
 
     def check_not_lost(self) -> None:
@@ -70,5 +71,6 @@ class Transaction:
         """Clear the pending commit and all deferred work, and return the deferred calls."""
         self.pending_commit = None
         self.deferred_settlements.clear()
-        calls, self.deferred_calls = self.deferred_calls, []
+        calls = self.deferred_calls
+        self.deferred_calls = []
         return calls

@@ -92,7 +92,8 @@ class PendingPublish(Future[None]):
             return
         if can_check(self.owner, wire.capabilities):
             entry = encode_table({OWNER: to_wire(self.owner)})[4:]
-            self.header, self.names_owner = with_table_entry(self.header, entry), True
+            self.header = with_table_entry(self.header, entry)
+            self.names_owner = True
 
     def refuse_former_owner(self) -> None:
         """Fail the message, because its owner has lost its work."""
@@ -258,7 +259,8 @@ class ConfirmWindow:
     def add_header_to_all(self, name: str) -> None:
         """Set the header `name` to True in each unconfirmed message that lacks it and has room."""
         entry = encode_table({name: True})[4:]
-        key, size_max = entry[:-2], self._wire.payload_max - len(entry)
+        key = entry[:-2]
+        size_max = self._wire.payload_max - len(entry)
         for publish in self._unconfirmed:
             if key not in publish.header and len(publish.header) <= size_max:
                 publish.header = with_table_entry(publish.header, entry)
@@ -279,7 +281,8 @@ class ConfirmWindow:
     def fail_all(self, error: ClientError) -> None:
         """Fail all unconfirmed messages with `error`, and drop them."""
         self._number_unsent()
-        failed, self._unconfirmed = self._unconfirmed, deque()
+        failed = self._unconfirmed
+        self._unconfirmed = deque()
         self._first_sequence += len(failed)
         for publish in failed:
             publish.fail(copy_error(error))
@@ -365,8 +368,10 @@ class ConfirmWindow:
                 reply_code=method.reply_code,
                 reply_text=method.reply_text,
             )
-            error.exchange, error.routing_key = method.exchange, method.routing_key
-            error.body, error.properties = body, Properties.decode(header)
+            error.exchange = method.exchange
+            error.routing_key = method.routing_key
+            error.body = body
+            error.properties = Properties.decode(header)
             returned.return_error = error
 
     def find_close_causes(self, error: ChannelClosed) -> list[PendingPublish]:

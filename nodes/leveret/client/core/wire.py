@@ -102,7 +102,8 @@ class Wire:
         """Remove and return all buffered output, which may be empty."""
         self._is_writer_woken = False
         if self._flush_callbacks:
-            unflushed, self._flush_callbacks = self._flush_callbacks, {}
+            unflushed = self._flush_callbacks
+            self._flush_callbacks = {}
             for flush in unflushed.values():
                 flush()
         out = self.output

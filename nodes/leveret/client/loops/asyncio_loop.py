@@ -48,7 +48,8 @@ class _CancelScope:
         return self
 
     def __exit__(self, _: object, error: BaseException | None, __: object) -> bool:
-        task, self._task = self._task, None
+        task = self._task
+        self._task = None
         assert task is not None
         self._set_timer()
         if self._has_fired and task.uncancel() <= self._earlier_cancel_count:

@@ -82,7 +82,8 @@ def make_app(context: NodeContext, operations: OperationTable, nursery: trio.Nur
     """Return a node's ASGI application. Its background tasks run in `nursery`."""
     # Only the HTTP server offers these operations, so a node loads them when it starts that.
     register_operations(operations, context, operations_in(__package__).values())
-    logins, history = Authenticator(context), ClusterHistory(operations)
+    logins = Authenticator(context)
+    history = ClusterHistory(operations)
     app_state = {ClusterHistory: history, TaskWatches: TaskWatches(nursery)}
     nursery.start_soon(history.run)
 

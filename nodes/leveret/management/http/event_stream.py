@@ -153,7 +153,8 @@ class _ChangeEventIterator:
 
 async def _internal_get(api: ASGIApp, scope: Scope, path: str) -> tuple[int, object]:
     """Request a path with the credentials in `scope`; return the status and the JSON body."""
-    status, data = 0, bytearray()
+    status = 0
+    data = bytearray()
 
     async def receive() -> Message:
         return {"type": "http.request", "body": b""}

@@ -71,8 +71,10 @@ MetricValues = dict[str, tuple[float, str]]
 
 
 def _node_gauges(node: NodeDetails) -> MetricValues:
-    status, most = node.status, node.descriptors_max
-    ready, unacked = status.messages_ready, status.messages_unacked
+    status = node.status
+    most = node.descriptors_max
+    ready = status.messages_ready
+    unacked = status.messages_unacked
     has_memory_alarm, has_disk_alarm = (
         any(word in alarm for alarm in status.alarms) for word in ("memory", "disk")
     )
@@ -417,16 +419,20 @@ def _peer_metrics(call: ApiCall) -> Iterator[Metric]:
     context = call.context
     peers = [one for one in context.catalog.model.nodes() if one.id != context.identity.node]
     up = [([one.name], PEER_IS_UP) for one in peers if one.id in context.rpc.connected_peers]
-    name, description = "erlang_vm_dist_node_state", "3 for each node that this node reaches"
+    name = "erlang_vm_dist_node_state"
+    description = "3 for each node that this node reaches"
     yield _build_family(GaugeMetricFamily, name, description, up, ["peer"])
-    name, description = "rabbitmq_unreachable_cluster_peers_count", "Nodes that are unreachable"
+    name = "rabbitmq_unreachable_cluster_peers_count"
+    description = "Nodes that are unreachable"
     yield _build_family(GaugeMetricFamily, name, description, [((), len(peers) - len(up))])
 
 
 def _node_metrics(call: ApiCall, node: NodeDetails) -> Iterator[Metric]:
     yield from _info_metrics(call)
     yield _workflow_metric(call)
-    totals, counters, protocol = node.status.totals, call.context.counters, PROTOCOL_LABEL.values()
+    totals = node.status.totals
+    counters = call.context.counters
+    protocol = PROTOCOL_LABEL.values()
     for name, (value, description) in _node_gauges(node).items():
         yield _build_family(GaugeMetricFamily, name, description, [((), value)])
     for name, (value, description) in _node_counters(totals).items():
@@ -464,17 +470,16 @@ def _node_metrics(call: ApiCall, node: NodeDetails) -> Iterator[Metric]:
     sizes.add_metric(list(protocol), buckets, counters.body_bytes)
     yield sizes
     for reason in DEAD_LETTER_REASONS:
-        metric_name, description = (
-            f"rabbitmq_global_messages_dead_lettered_{reason}",
-            "Dead letters that arrived",
-        )
+        metric_name = f"rabbitmq_global_messages_dead_lettered_{reason}"
+        description = "Dead letters that arrived"
         rows: Samples = [(DEAD_LETTER_LABELS.values(), node.deaths.get(reason, 0))]
         yield _build_family(CounterMetricFamily, metric_name, description, rows, DEAD_LETTER_LABELS)
     for name, (description, of_group) in RAFT_METRICS.items():
         rows = [([str(group.group)], float(of_group(group))) for group in node.status.groups]
         yield _build_family(GaugeMetricFamily, name, description, rows, ["group"])
     # Otherwise an idle group would show the wait for its last election forever.
-    since_s, sync_s = trio.current_time() - 60, call.context.journal.sync_time_s
+    since_s = trio.current_time() - 60
+    sync_s = call.context.journal.sync_time_s
     rows = [
         ([str(one.group_id)], one.commit_latency_s(since_s, sync_s)) for one in call.context.groups
     ]
@@ -559,7 +564,8 @@ def _workflow_metric(call: ApiCall) -> Metric:
 
 
 async def _message_group_metrics(call: ApiCall) -> list[Metric]:
-    vhosts, model = call.request.query_params.getlist("vhost"), call.context.catalog.model
+    vhosts = call.request.query_params.getlist("vhost")
+    model = call.context.catalog.model
     rows = [
         ((queue.vhost, queue.name, group.group), group)
         for uid, groups in (await largest_local_groups(call.context)).items()
@@ -595,7 +601,8 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
     wanted = [QUEUE_FAMILIES[name] for name in families if name in QUEUE_FAMILIES]
     if not wanted:
         return []
-    vhosts, model = call.request.query_params.getlist("vhost"), call.context.catalog.model
+    vhosts = call.request.query_params.getlist("vhost")
+    model = call.context.catalog.model
 
     lasting = None
     if call.request.query_params.get("temporary") == "false":
@@ -628,7 +635,8 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
             async for label_values, report in paced(reports)
             if (queue := model.queue_by_uid(report.uid)) and holds_work(call.context, queue)
         ]
-        name, description = "leveret_work_queue_info", "1 for each queue that holds work"
+        name = "leveret_work_queue_info"
+        description = "1 for each queue that holds work"
         found.append(_build_family(GaugeMetricFamily, name, description, rows, QUEUE_LABELS))
     if "balance" in families:
         for field, (family, label, description) in BALANCE_METRICS.items():
@@ -643,7 +651,8 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
         rows = [
             (at, one.balance.retries) for at, one in reports if one.balance and one.balance.retries
         ]
-        name, description = "leveret_queue_retries", "Attempts that ended in a retry"
+        name = "leveret_queue_retries"
+        description = "Attempts that ended in a retry"
         found.append(_build_family(CounterMetricFamily, name, description, rows, QUEUE_LABELS))
         rows = [
             ((*key, outcome), getattr(routing.balance, outcome))
@@ -651,7 +660,8 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
             if not vhosts or routing.vhost in vhosts
             for outcome in ("routed", "returned", "dropped")
         ]
-        name, description = "leveret_exchange_messages", "Messages that the exchange has received"
+        name = "leveret_exchange_messages"
+        description = "Messages that the exchange has received"
         labels = "vhost", "exchange", "outcome"
         found.append(_build_family(CounterMetricFamily, name, description, rows, labels))
     if "queue_metrics" in families:
@@ -663,10 +673,8 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
         description = "How long the oldest ready message has waited"
         found.append(_build_family(GaugeMetricFamily, name, description, rows, QUEUE_LABELS))
     if "queue_delivery_metrics" in families:
-        name, description = (
-            f"{prefix}queue_messages_published",
-            "Messages that have arrived in the queue",
-        )
+        name = f"{prefix}queue_messages_published"
+        description = "Messages that have arrived in the queue"
         rows = [(label_values, report.arrived) for label_values, report in reports]
         found.append(_build_family(CounterMetricFamily, name, description, rows, QUEUE_LABELS))
         counts = with_labels(call.context.counters.queues)

@@ -126,7 +126,8 @@ class OAuthLogin:
                 given.code, flow.page_url + CALLBACK_PATH, flow.verifier
             )
             session = self._authenticator.new_outside_session("", tokens.access_token.encode())
-            session.refresh_token, session.page_url = tokens.refresh_token or "", flow.page_url
+            session.refresh_token = tokens.refresh_token or ""
+            session.page_url = flow.page_url
             response = await self._authenticator.open_outside_session(request, session)
         self._flow_cookie.delete(request, response)
         return response
@@ -141,7 +142,8 @@ class OAuthLogin:
             if self._authenticator.now_s() >= session.renew_at_s:
                 assert self._authenticator.code_flow is not None
                 tokens = await self._authenticator.code_flow.refresh(session.refresh_token)
-                session.secret, session.renew_at_s = tokens.access_token.encode(), 0
+                session.secret = tokens.access_token.encode()
+                session.renew_at_s = 0
                 session.refresh_token = tokens.refresh_token or session.refresh_token
             return await self._authenticator.open_outside_session(request, session)
 

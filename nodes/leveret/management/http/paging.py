@@ -32,8 +32,10 @@ async def list_response(query: Mapping[str, str], listing: Rows[Any]) -> Respons
         HttpError: the page doesn't exist, or the query is invalid.
     """
     columns = _parse_columns(query)
-    rows, total = await _filter_by_name(query, listing), len(listing.rows)
-    is_reversed, field = query.get("sort_reverse") == "true", query.get("sort")
+    rows = await _filter_by_name(query, listing)
+    total = len(listing.rows)
+    is_reversed = query.get("sort_reverse") == "true"
+    field = query.get("sort")
     if field and (getter := listing.cheap_fields.get(field)):
         rows = sorted(rows, key=lambda one: _sort_key(getter(one)), reverse=is_reversed)
     elif field and not listing.is_sorted:
@@ -68,7 +70,8 @@ def _select_page(query: Mapping[str, str], rows: Sequence[object], *, total: int
     Raises:
         HttpError: the page doesn't exist.
     """
-    page, size = _int_parameter(query, "page", 1), _int_parameter(query, "page_size", PAGE_SIZE)
+    page = _int_parameter(query, "page", 1)
+    size = _int_parameter(query, "page_size", PAGE_SIZE)
     if page < 1 or not 1 <= size <= PAGE_SIZE_MAX:
         raise HttpError(
             400,
@@ -164,7 +167,8 @@ def _pick_columns(row_json: JsonObject, columns: Sequence[str]) -> JsonObject:
     picked: JsonObject = {}
     for column in columns:
         *parents, name = column.split(".")
-        source, target = row_json, picked
+        source = row_json
+        target = picked
         for parent in parents:
             inner = source.get(parent)
             source = inner if isinstance(inner, dict) else {}

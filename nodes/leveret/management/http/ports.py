@@ -48,7 +48,8 @@ class ManagementSockets(NamedTuple):
 async def bind_management_ports(config: NodeConfig, exit_stack: ExitStack) -> ManagementSockets:
     """Bind the configured management ports; `exit_stack` closes them."""
     # A node's processes can share the ports, because sessions and cluster data are the same in all.
-    is_shared, management = config.node.processes > 1, config.management
+    is_shared = config.node.processes > 1
+    management = config.management
 
     async def listen(setting: str, addresses: Sequence[Address]) -> list[socket.socket]:
         bound = [

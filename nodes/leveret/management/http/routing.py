@@ -214,7 +214,8 @@ class OperationRoute(Route):
 
         This excludes fixed arguments, and parameters that appear only in another endpoint's path.
         """
-        variants, own = self._operation.variants, PATH_PARAMETER.findall(self.endpoints[0])
+        variants = self._operation.variants
+        own = PATH_PARAMETER.findall(self.endpoints[0])
         endpoints = " ".join(endpoint for variant in variants for endpoint in variant.http)
         known = {
             *PATH_PARAMETER.findall(endpoints),
@@ -233,7 +234,8 @@ def routes_of(operation: Operation[..., Any]) -> Iterator[Route]:
         for endpoint in variant.http:
             yield OperationRoute(operation, variant, endpoint)
     for handler, endpoints, fixed, own_max in operation.route_handlers:
-        description, size_max = inspect.getdoc(handler) or "", own_max or SMALL_BODY_BYTES_MAX
+        description = inspect.getdoc(handler) or ""
+        size_max = own_max or SMALL_BODY_BYTES_MAX
         yield Route(
             endpoints,
             handler,

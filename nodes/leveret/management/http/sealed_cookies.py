@@ -58,7 +58,8 @@ class SealedCookie(Generic[T]):
         Raises:
             CookieTooLarge: the value is too large, and `response` is unchanged.
         """
-        nonce, plain = self._random_bytes(_NONCE_BYTES), msgspec.msgpack.encode(value)
+        nonce = self._random_bytes(_NONCE_BYTES)
+        plain = msgspec.msgpack.encode(value)
         sealed = nonce + self._cipher.encrypt(nonce, zlib.compress(plain), None)
         text = base64.urlsafe_b64encode(sealed).decode().rstrip("=")
         if len(text) > PARTS_MAX * PART_BYTES:

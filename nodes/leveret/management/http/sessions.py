@@ -229,7 +229,8 @@ class Authenticator:
         return await self._check_credentials(request, name, password)
 
     async def _check_credentials(self, request: Request, name: str, password: bytes) -> Principal:
-        attempt, began_s = _make_attempt(request, name, password), trio.current_time()
+        attempt = _make_attempt(request, name, password)
+        began_s = trio.current_time()
         counted_name = name
         if self._has_outside_users:
             # A directory ignores the case of a name. Tokens are counted one by one, so that one
@@ -257,7 +258,8 @@ class Authenticator:
             raise
 
     def _record_refusal(self, request: Request, name: str, details: str = "") -> None:
-        audit, origin = self._context.services.audit, origin_of(request, name)
+        audit = self._context.services.audit
+        origin = origin_of(request, name)
         audit.record("refusals", audit.new_entry(origin, "refused_login", details=details))
 
     def open_session(self, principal: Principal) -> Session:
@@ -405,7 +407,8 @@ async def read_login_body(request: Request, kind: type[T], form: str) -> T:
 
 async def _handle_login(authenticator: Authenticator, request: Request) -> Response:
     given = await read_login_body(request, _Credentials, '{"username": …, "password": …}')
-    name, password = given.username, given.password.encode()
+    name = given.username
+    password = given.password.encode()
     principal = await authenticator.log_in(request, name, password)
     if principal.outside_user is not None:
         outside_session = authenticator.new_outside_session(name, password)
@@ -464,7 +467,8 @@ async def _end_session(context: NodeContext, cookie: str, *, expires_at_s: int) 
     Raises:
         OperationError: no majority replied, or some node doesn't support parameters yet.
     """
-    model, now_s = context.catalog.model, context.services.now_ms() // 1000
+    model = context.catalog.model
+    now_s = context.services.now_ms() // 1000
     expired = [
         ClearParameter(one.vhost, one.component, one.name)
         for one in model.parameters()

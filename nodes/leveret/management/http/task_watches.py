@@ -184,7 +184,8 @@ class TaskWatch:
         try:
             listed = await call.invoke(list_queues, vhost=vhost, names=[RESULT_STREAM])
             [stream] = listed.rows
-            arrived, stored = stream.arrived or 0, stream.messages or 0
+            arrived = stream.arrived or 0
+            stored = stream.messages or 0
             if call.context.services.supports_format(Format.STREAM_KEYS):
                 self._stream_counts = arrived - stored, stored
             since = (

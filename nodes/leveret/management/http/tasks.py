@@ -78,7 +78,8 @@ async def list_chords(context: NodeContext, vhost: str) -> list[JsonObject]:
     """
     model = await read_catalog_requiring(context, vhost=vhost)
     try:
-        user, check = current_principal.get().subject, context.access.check_resource
+        user = current_principal.get().subject
+        check = context.access.check_resource
         await settle(user, lambda: check(user, vhost, "exchange", EXCHANGE, "read"))
     except ResourceRefused as error:
         raise OperationError("forbidden", str(error)) from None
@@ -111,7 +112,8 @@ async def list_tasks(
     """
     watch = await call.app_state(TaskWatches).get_watch(call, vhost)
     await watch.read_results(call, vhost)
-    seen, wanted = watch.state, TaskFilter(state, text.lower())
+    seen = watch.state
+    wanted = TaskFilter(state, text.lower())
     everything = matching = await watch.scan_results(call, vhost, TaskFilter())
     if wanted != TaskFilter():
         matching = await watch.scan_results(call, vhost, wanted)
@@ -162,7 +164,8 @@ async def list_task_queues(call: ApiCall, vhost: str) -> JsonObject:
     replies, _ = await call_all_nodes(
         context, local_task_flows, timeout_s=RPC_TIMEOUT_S, vhost=vhost, names=watch.task_queues
     )
-    finished, failed = Counter[int](), Counter[int]()
+    finished = Counter[int]()
+    failed = Counter[int]()
     rows = []
     now_ms = context.services.now_ms()
     async for queue in paced(queues):

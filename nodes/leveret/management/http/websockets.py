@@ -58,7 +58,8 @@ class WebSocketStream:
     async def receive(self, size_max: int) -> bytes:
         """Return up to `size_max` received bytes, or empty bytes at the end of the stream."""
         while not self._unread:
-            message, self._first_message = self._first_message, None
+            message = self._first_message
+            self._first_message = None
             if message is None:
                 message = await self._websocket.receive()
             if message["type"] == "websocket.disconnect":
@@ -67,7 +68,8 @@ class WebSocketStream:
             if data is None:
                 return b""
             self._unread = memoryview(data)
-        part, rest = self._unread[:size_max], self._unread[size_max:]
+        part = self._unread[:size_max]
+        rest = self._unread[size_max:]
         self._unread = rest or memoryview(b"")  # an empty view would keep the message in memory
         return bytes(part)
 
@@ -111,7 +113,8 @@ def websocket_endpoint(
     """
 
     async def serve(websocket: WebSocket) -> None:
-        scope, http_connection = websocket.scope, http_connection_of(websocket)
+        scope = websocket.scope
+        http_connection = http_connection_of(websocket)
         certificate = None if http_connection is None else http_connection.certificate
         is_tls = scope["scheme"] == "wss"
         if is_tls and certificate is None and context.config.amqp.tls_verify == "required":

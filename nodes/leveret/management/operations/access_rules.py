@@ -118,7 +118,8 @@ async def may_read_topic(context: NodeContext, vhost: str, exchange: str, key: s
     known = context.catalog.model.exchange(vhost, exchange)
     if (principal := current_principal.get()) is SUPERUSER or (known and known.type != "topic"):
         return True
-    user, name = principal.subject, EVENT_EXCHANGE if exchange in EVENT_EXCHANGES else exchange
+    user = principal.subject
+    name = EVENT_EXCHANGE if exchange in EVENT_EXCHANGES else exchange
     try:
         await settle(user, partial(context.access.check_topic, user, vhost, name, key, "read"))
     except ResourceRefused:
@@ -264,7 +265,8 @@ class AmqpQueueAccess(AccessRule):
 
     def check(self, context: NodeContext, principal: Principal, arguments: Any) -> None:  # noqa: ANN401
         super().check(context, principal, arguments)
-        vhost, name = arguments.vhost, arguments.queue
+        vhost = arguments.vhost
+        name = arguments.queue
         try:
             context.access.check_vhost(principal.subject, vhost)
             context.access.check_resource(principal.subject, vhost, "queue", name, self._permission)

@@ -70,7 +70,8 @@ class Cursor(NamedTuple):
 
 async def repeat_through_failover(attempt: Callable[[], Awaitable[R]]) -> tuple[R, bool]:
     """Run an idempotent step, even if a leader fails. Also return whether it was repeated."""
-    deadline_s, was_repeated = trio.current_time() + FAILOVER_TIMEOUT_S, False
+    deadline_s = trio.current_time() + FAILOVER_TIMEOUT_S
+    was_repeated = False
     while True:
         try:
             return await attempt(), was_repeated

@@ -124,7 +124,8 @@ class CallIndex:
             self._task_queues.vhosts[queue.vhost].unindexed.discard(queue.uid)
         found = set()
         async for key in paced(keys):
-            key_hash, sequence = hash_key(key.encode()), 0
+            key_hash = hash_key(key.encode())
+            sequence = 0
             while sequence := index.keys.next_candidate(key_hash, sequence + 1) or 0:
                 found.add(sequence)
         return sorted(found)

@@ -96,7 +96,8 @@ async def direct_channel(
         ) from None
     except (errors.AmqpError, ChangeRefused, QueueFailed) as error:
         refusal = error if isinstance(error, errors.AmqpError) else requests.to_amqp_error(error)
-        kind, text = _ERROR_KINDS.get(refusal.reply_code, "refused"), refusal.reply_text
+        kind = _ERROR_KINDS.get(refusal.reply_code, "refused")
+        text = refusal.reply_text
         raise OperationError(kind, text.partition(" - ")[2] or text) from None
     except (TypeError, ValueError) as error:  # a name or a value that AMQP cannot represent
         raise OperationError("refused", str(error)) from None

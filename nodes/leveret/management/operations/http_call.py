@@ -220,7 +220,10 @@ async def check_json_size(text: bytes, values_max: int = JSON_VALUES_MAX) -> Non
     """
     if len(text) <= values_max:
         return
-    count, digits, is_in_string, rest = 0, 0, False, b""
+    count = 0
+    digits = 0
+    is_in_string = False
+    rest = b""
     async for start in paced(range(0, len(text), SCAN_CHUNK_BYTES)):
         part = (rest + text[start : start + SCAN_CHUNK_BYTES]).replace(b"\\\\", b"")
         rest = b"\\" if part.endswith(b"\\") else b""

@@ -315,10 +315,8 @@ def register_operations(
         if one.access is None:
             table.add(one.name, one.arguments_type, run)
         else:
-            check, seen = (
-                partial(one.access.check, context),
-                partial(one.access.filter_reply, context),
-            )
+            check = partial(one.access.check, context)
+            seen = partial(one.access.filter_reply, context)
             table.add(one.name, one.arguments_type, run, check_access=check, filter_reply=seen)
 
 

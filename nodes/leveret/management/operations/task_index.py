@@ -87,10 +87,8 @@ class StepTaskIndex:
         self._updated_s = -math.inf
 
     def _read_next(self, queue: Queue) -> None:
-        state, first = (
-            self._services.queue_state(queue.uid),
-            self._next_sequences.get(queue.uid, 1),
-        )
+        state = self._services.queue_state(queue.uid)
+        first = self._next_sequences.get(queue.uid, 1)
         if state is None or (found := next(state.live_from(first), None)) is None:
             return
         sequence, location = found

@@ -129,7 +129,8 @@ class TaskQueues:
 
     def begins_with_task(self, queue: Queue) -> bool:
         """Return whether the first message in this node's replica of a queue is a task."""
-        logs, uid = self._services.logs, queue.uid
+        logs = self._services.logs
+        uid = queue.uid
         state = logs.state(queue)
         if state is None or not state.live_count or is_stream(queue):
             return False

@@ -80,7 +80,8 @@ class CodeFlow:
         return found
 
     async def _request_tokens(self, fields: dict[str, str]) -> Tokens:
-        client_id, secret = self._settings.client_id, self._settings.client_secret
+        client_id = self._settings.client_id
+        secret = self._settings.client_secret
         response = await self._provider.client.request(
             (await self._endpoints()).token_endpoint,
             {**dict(self._settings.client_parameters), **fields, "client_id": client_id},

@@ -52,7 +52,8 @@ class HttpBackend(RemoteBackend):
         url = self._settings.resource_url
         fields = {"username": user.name, "vhost": question.vhost}
         if question.kind == "vhost":
-            url, fields["ip"] = self._settings.vhost_url, user.address
+            url = self._settings.vhost_url
+            fields["ip"] = user.address
         else:
             fields |= {"resource": question.kind, "name": question.name}
             fields["permission"] = question.right
@@ -60,7 +61,8 @@ class HttpBackend(RemoteBackend):
         client_id = user.client_id if question.client_id is None else question.client_id
         id_field = "client_id"
         if question.kind == "topic":
-            url, id_field = self._settings.topic_url, "variable_map.client_id"
+            url = self._settings.topic_url
+            id_field = "variable_map.client_id"
             fields["routing_key"] = question.routing_key
             fields |= {"variable_map.username": user.name, "variable_map.vhost": question.vhost}
         if not url:

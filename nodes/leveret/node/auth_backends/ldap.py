@@ -53,7 +53,8 @@ class LdapBackend(RemoteBackend):
 
     @asynccontextmanager
     async def _connect(self) -> AsyncIterator[LdapConnection]:
-        start_tls, timeout_s = self._settings.start_tls, self._settings.timeout_s
+        start_tls = self._settings.start_tls
+        timeout_s = self._settings.timeout_s
         async with connect(
             list(self._servers), self._tls.current(), start_tls=start_tls, timeout_s=timeout_s
         ) as connection:
@@ -69,7 +70,8 @@ class LdapBackend(RemoteBackend):
                 self._servers.sort(key=lambda url: (url == connection.url) != is_working)
 
     async def _request_login(self, attempt: LoginAttempt) -> Grant:
-        name, password = attempt.name, None
+        name = attempt.name
+        password = None
         if attempt.password is not None:
             password = attempt.password.decode(errors="replace")
             # A server takes a bind without a password for an anonymous one, and accepts it.
@@ -153,7 +155,8 @@ class LdapBackend(RemoteBackend):
         self, connection: LdapConnection, name: str, password: str | None
     ) -> tuple[str, _Account | None]:
         """Check the password, if there is one. Return the user's DN and account."""
-        settings, account = self._settings, None
+        settings = self._settings
+        account = None
         user_dn = fill_pattern(settings.user_dn_pattern, name)
         is_searched_first = bool(settings.user_attribute) and not settings.searches_as_user
         try:
@@ -189,7 +192,8 @@ class LdapBackend(RemoteBackend):
 
     async def _groups_of(self, connection: LdapConnection, name: str, user_dn: str) -> set[str]:
         """Return the normalized DNs of the user's groups, as far as they matter."""
-        settings, attribute = self._settings, self._settings.member_attribute
+        settings = self._settings
+        attribute = self._settings.member_attribute
         member = name if attribute.lower() == "memberuid" else user_dn
         groups = set()
         if settings.nested_groups_base and settings.group_scopes:

@@ -82,7 +82,8 @@ class LdapConnection:
 
     async def open(self, tls: ssl.SSLContext, *, start_tls: bool) -> None:
         parts = urlsplit(self.url)
-        host, is_ldaps = parts.hostname or "", parts.scheme == "ldaps"
+        host = parts.hostname or ""
+        is_ldaps = parts.scheme == "ldaps"
         self._stream = await trio.open_tcp_stream(host, parts.port or (636 if is_ldaps else 389))
         if start_tls and not is_ldaps:
             self._protocol.extended_request(sansldap.ExtendedOperations.LDAP_START_TLS.value)
@@ -126,7 +127,8 @@ class LdapConnection:
         self, base: str, attribute: str, member: str, *, is_one_level: bool = False
     ) -> set[str]:
         """Return the normalized DNs of the groups that contain `member`, also through others."""
-        groups, members = set[str](), [member]
+        groups = set[str]()
+        members = [member]
         while members:
             if len(groups) > NESTED_GROUPS_MAX:
                 raise ProviderError(f"a user is in more than {NESTED_GROUPS_MAX} groups")
@@ -164,7 +166,8 @@ class LdapConnection:
     async def _exchange(self) -> tuple[sansldap.LDAPResult, list[SearchResultEntry]]:
         """Send the prepared request, and return its result and the entries that preceded it."""
         assert self._stream is not None, "the connection is open"
-        entries, size_bytes = [], 0
+        entries = []
+        size_bytes = 0
         try:
             await self._stream.send_all(self._protocol.data_to_send())
             while data := await self._stream.receive_some(READ_BYTES):

@@ -94,7 +94,9 @@ class OAuth2Backend:
             raise LoginRefused("the token's claims are not a JSON object") from None
 
     def _check_issuer_and_audience(self, claims: Mapping[str, Any]) -> None:
-        settings, issuer, audience = self._settings, claims.get("iss"), claims.get("aud")
+        settings = self._settings
+        issuer = claims.get("iss")
+        audience = claims.get("aud")
         # A provider that is reached by an internal name may call itself by its public name.
         issuers = [settings.issuer, self.provider.endpoints.issuer, *settings.other_issuers]
         if any(issuers) and (not issuer or issuer not in issuers):
@@ -128,7 +130,8 @@ class OAuth2Backend:
 
     def _scopes(self, claims: Mapping[str, Any]) -> Iterator[str]:
         """Yield the token's scopes for this broker, without their prefix."""
-        settings, prefix = self._settings, self._settings.scope_prefix
+        settings = self._settings
+        prefix = self._settings.scope_prefix
         if prefix is None:
             prefix = f"{settings.resource_server_id}."
         for path in ("scope", _KEYCLOAK_SCOPES, *settings.scope_claims):

@@ -78,7 +78,8 @@ class OpenIdProvider:
                     )
                 self.problem = str(error)
             self._fetched.set()
-            self._wanted, self._fetched = trio.Event(), trio.Event()
+            self._wanted = trio.Event()
+            self._fetched = trio.Event()
             await trio.sleep(FETCH_INTERVAL_MIN_S)
             with trio.move_on_after(REFRESH_INTERVAL_S):
                 await self._wanted.wait()

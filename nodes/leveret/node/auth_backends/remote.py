@@ -67,9 +67,11 @@ class _Cache(Generic[T]):
         finally:
             del self._running[key]
             finished.set()
-        table, lifetime_s = self._grants, self._lifetime_s
+        table = self._grants
+        lifetime_s = self._lifetime_s
         if answer is False or isinstance(answer, str):
-            table, lifetime_s = self._refusals, REFUSAL_LIFETIME_S
+            table = self._refusals
+            lifetime_s = REFUSAL_LIFETIME_S
         table.pop(key, None)
         if len(table) >= CACHED_ANSWERS_MAX:
             del table[next(iter(table))]
@@ -110,7 +112,8 @@ class RemoteBackend:
         return None
 
     async def log_in(self, attempt: LoginAttempt) -> Grant:
-        name, password = attempt.name, attempt.password
+        name = attempt.name
+        password = attempt.password
         # Servers ignore spaces around a name, which would defeat the checks that compare names.
         is_plain = name.isprintable() and name == " ".join(name.split())
         if not is_plain or not 0 < len(name.encode()) <= NAME_BYTES_MAX:

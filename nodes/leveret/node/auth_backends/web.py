@@ -126,7 +126,8 @@ class WebClient:
         origin: str,
         connection: http.AsyncHTTPConnection,
     ) -> WebResponse:
-        body, is_reusable = bytearray(), False
+        body = bytearray()
+        is_reusable = False
         try:
             async with connection.stream(method, url, headers=headers, content=content) as reply:
                 async for chunk in reply.aiter_stream():

@@ -201,7 +201,8 @@ def _in_group(dn: str, attribute: str) -> Query:
 
 def _in_nested_group(dn: str, attribute: str, *, is_one_level: bool = False) -> Query:
     async def run(scope: Scope) -> bool:
-        connection, user_dn = await scope.connection(), scope.variables["user_dn"]
+        connection = await scope.connection()
+        user_dn = scope.variables["user_dn"]
         groups = await connection.nested_groups(
             scope.groups_base, attribute, user_dn, is_one_level=is_one_level
         )
@@ -215,7 +216,8 @@ def _in_nested_group(dn: str, attribute: str, *, is_one_level: bool = False) -> 
 
 def _compare(left: _Value, right: _Value, holds: Callable[[str, str], bool]) -> Query:
     async def run(scope: Scope) -> bool:
-        lefts, rights = await left(scope), await right(scope)
+        lefts = await left(scope)
+        rights = await right(scope)
         has_pair = any(holds(one, other) for one in lefts for other in rights)
         are_equal = lefts == rights and holds is str.__eq__
         if has_pair and len(lefts) > 1 and len(rights) > 1 and not are_equal:

@@ -80,7 +80,8 @@ class ScopeRules:
         if not others:
             return text == first
         *middle, last = others
-        position, end = len(first), len(text) - len(last)
+        position = len(first)
+        end = len(text) - len(last)
         if position > end or not (text.startswith(first) and text.endswith(last)):
             return False
         # The leftmost match is always good enough, so nothing has to be tried twice.

@@ -51,7 +51,8 @@ class BackendPair(NamedTuple):
 def is_protected_url(url: str) -> bool:
     """Return whether nobody on the network can read or change a request to `url`."""
     try:
-        scheme, host = urlsplit(url).scheme, urlsplit(url).hostname or ""
+        scheme = urlsplit(url).scheme
+        host = urlsplit(url).hostname or ""
         if scheme == "http":
             return host == "localhost" or is_loopback(host)
     except ValueError:
@@ -199,7 +200,8 @@ class ProviderSection:
         context = ssl.create_default_context(cafile=self.tls_ca)
         limit_context(context, self.tls_versions, self.tls_depth)
         if not self.tls_verify:
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+            context.check_hostname = False
+            context.verify_mode = ssl.CERT_NONE
         if self.tls_certificate is not None:
             context.load_cert_chain(self.tls_certificate, self.tls_key, password=b"")
         return context

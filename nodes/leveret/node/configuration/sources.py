@@ -401,7 +401,8 @@ def _read_token(builder: _ConfigBuilder) -> None:
         status = path.stat()
     except OSError:
         return  # `_check_files` has already reported this.
-    subject, origin = f"node.token_file = {path}", builder.origin("node.token_file")
+    subject = f"node.token_file = {path}"
+    origin = builder.origin("node.token_file")
     if others_may_read(status):
         advice = f"other users can read this secret; run: chmod 600 {path}"
         builder.problems.append(ConfigProblem(subject, origin, advice))
@@ -494,7 +495,8 @@ def _check_processes(config: NodeConfig, report: Callable[[str, str], None]) -> 
 
 
 def _check_tls(config: NodeConfig, report: Callable[[str, str], None]) -> None:
-    peers, amqp = config.peers, config.amqp
+    peers = config.peers
+    amqp = config.amqp
     files = {key: getattr(peers, key) for key in ("tls_ca", "tls_certificate", "tls_key")}
     missing = [key for key, path in files.items() if path is None]
     if 0 < len(missing) < 3:

@@ -17,7 +17,8 @@ _SESSIONS_MAX: Final = 20 * 1024
 def limit_context(context: ssl.SSLContext, versions: Sequence[str], depth: int) -> None:
     """Allow only `versions`, and `depth` authorities between a peer's certificate and the root."""
     allowed = [_VERSIONS[name] for name in versions]
-    context.minimum_version, context.maximum_version = min(allowed), max(allowed)
+    context.minimum_version = min(allowed)
+    context.maximum_version = max(allowed)
     if depth >= DEPTH_MAX:
         return
     # A resumed session has no chain, so its certificate must have passed before. Without tickets,
@@ -35,7 +36,8 @@ def limit_context(context: ssl.SSLContext, versions: Sequence[str], depth: int) 
             certificate = self.getpeercert(binary_form=True)
             if certificate is None or context.verify_mode is ssl.CERT_NONE:
                 return
-            digest, chain = hashlib.sha256(certificate).digest(), self._sslobj.get_verified_chain()
+            digest = hashlib.sha256(certificate).digest()
+            chain = self._sslobj.get_verified_chain()
             if not (len(chain) <= depth + 2 if chain else digest in passed):
                 raise ssl.SSLError(0, f"the certificate's chain is longer than tls_depth ({depth})")
             passed[digest] = passed.pop(digest, None)

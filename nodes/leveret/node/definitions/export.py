@@ -165,7 +165,8 @@ def _vhost_json(vhost: VirtualHost) -> dict[str, object]:
 
 def user_json(user: User) -> dict[str, object]:
     """Return a user as it appears in definitions."""
-    algorithm, encoded = ("rabbit_password_hashing_sha256", "")
+    algorithm = "rabbit_password_hashing_sha256"
+    encoded = ""
     if user.password is not None:
         algorithm, encoded = export_password_hash(user.password)
     return {

@@ -62,7 +62,8 @@ def read_definitions(
     Raises:
         DefinitionsError: a file is unreadable or malformed.
     """
-    merged, all_skipped = Definitions(), []
+    merged = Definitions()
+    all_skipped = []
     try:
         for file in sorted(filter(Path.is_file, path.iterdir())) if path.is_dir() else [path]:
             if file != path and file.suffix != ".json":
@@ -235,7 +236,8 @@ def split_into_batches(definitions: Definitions) -> Iterator[dict[str, list[Defi
             own_bytes = len(msgspec.json.encode(definition))
             if batch and (len(batch) == count_max or size_bytes + own_bytes > BATCH_BYTES_MAX):
                 yield {section: batch}
-                batch, size_bytes = [], 0
+                batch = []
+                size_bytes = 0
             batch.append(definition)
             size_bytes += own_bytes
         if batch:

@@ -136,7 +136,8 @@ class VirtualHostProperties:
         self.title = f"properties of {vhost.title}"
 
     def command(self, _: ImportContext) -> UpdateVirtualHost:
-        metadata, limits = self._vhost.metadata, self._vhost.limits
+        metadata = self._vhost.metadata
+        limits = self._vhost.limits
         command = UpdateVirtualHost(self._vhost.name)
         if metadata is not None:
             command = msgspec.structs.replace(

@@ -56,7 +56,10 @@ async def reclaim_disk_space(
     Raises:
         SyncFailed: the disk failed.
     """
-    next_snapshots_s, appended, idle_rounds, damaged_files = 0.0, -1, 0, 0
+    next_snapshots_s = 0.0
+    appended = -1
+    idle_rounds = 0
+    damaged_files = 0
     checked_segment = waited_rounds = 0
     is_wanted = is_urgent = False
     while True:
@@ -69,7 +72,8 @@ async def reclaim_disk_space(
         )
         appended = journal.appended_count
         if journal.damaged_file_count > damaged_files:
-            damaged_files, idle_rounds = journal.damaged_file_count, 0
+            damaged_files = journal.damaged_file_count
+            idle_rounds = 0
             is_urgent = True
         is_wanted |= idle_rounds < 3 or not idle_rounds % IDLE_INTERVALS_PER_CHECK
         if not (is_wanted and journal.sealed_segment_sizes):

@@ -73,7 +73,8 @@ async def run_collections(peers: Peers, count_things: Callable[[], Awaitable[int
 
 async def _run_short_collections(count_things: Callable[[], Awaitable[int]]) -> None:
     """Collect the objects that aren't frozen, until a full collection is due."""
-    first_blocks, first_things = sys.getallocatedblocks(), await count_things()
+    first_blocks = sys.getallocatedblocks()
+    first_things = await count_things()
     allowed_blocks = GROWTH_FACTOR * first_blocks
     new_count = old_count = frozen_count = 0
     while True:

@@ -161,9 +161,11 @@ def _cgroup_folders(root: Path, cgroups: str, controller: str) -> Iterator[tuple
     for line in cgroups.splitlines():
         _, controllers, path = line.split(":", 2)
         if not controllers:
-            version, base = 2, root
+            version = 2
+            base = root
         elif controller in controllers.split(","):
-            version, base = 1, root / controller
+            version = 1
+            base = root / controller
         else:
             continue
         # In a container, the path may be the host's. Then only the root folder exists.
@@ -212,7 +214,8 @@ class MemoryMonitor:
 
     def is_above_watermark(self) -> bool:
         """Return whether memory use is above the watermark."""
-        used_bytes, limit_bytes = self.used_bytes, self.limit_bytes
+        used_bytes = self.used_bytes
+        limit_bytes = self.limit_bytes
         return used_bytes is not None and limit_bytes is not None and used_bytes > limit_bytes
 
     def trim(self) -> None:

@@ -38,7 +38,8 @@ class _StallDetector(trio.abc.Instrument):
         self._thread_id = threading.get_ident()
         self._turn_started_s = time.monotonic()
         self._wake_by_s = math.inf
-        self._cpu_read_at_s, self._cpu_s = self._turn_started_s, time.process_time()
+        self._cpu_read_at_s = self._turn_started_s
+        self._cpu_s = time.process_time()
         self._is_in_turn = True
         self._samples: list[tuple[float, str]] = []
         """For each sample, the start of its turn and the stack."""
@@ -48,9 +49,11 @@ class _StallDetector(trio.abc.Instrument):
 
     def after_io_wait(self, timeout: float) -> None:
         now_s = time.monotonic()
-        self._turn_started_s, self._is_in_turn = now_s, True
+        self._turn_started_s = now_s
+        self._is_in_turn = True
         if now_s - self._cpu_read_at_s > POLL_INTERVAL_S:  # a system call, so not in each turn
-            self._cpu_read_at_s, self._cpu_s = now_s, time.process_time()
+            self._cpu_read_at_s = now_s
+            self._cpu_s = time.process_time()
             if now_s - self._wake_by_s > FREEZE_THRESHOLD_S:
                 self._report_freeze(now_s - self._wake_by_s)
         if self._is_sampler_sleeping:
@@ -60,7 +63,8 @@ class _StallDetector(trio.abc.Instrument):
     def before_io_wait(self, timeout: float) -> None:
         self._is_in_turn = False
         now_s = time.monotonic()
-        took_s, self._wake_by_s = now_s - self._turn_started_s, now_s + timeout
+        took_s = now_s - self._turn_started_s
+        self._wake_by_s = now_s + timeout
         if took_s > STALL_THRESHOLD_S:
             self._report(took_s)
         if self._samples:

@@ -158,7 +158,8 @@ class JoinHandler:
 
     def _default_name(self, request: JoinRequest) -> str:
         """Return the name that this node got in an earlier attempt, or else generate one."""
-        model, peer = self._catalog.model, str(request.address)
+        model = self._catalog.model
+        peer = str(request.address)
         for node in model.nodes():
             # Two nodes may have the same incarnation, but not also the same address.
             if (node.incarnation, node.peer) == (request.incarnation, peer):

@@ -52,7 +52,9 @@ class ClusterClock:
     """
 
     def __init__(self, me: Identity, peers: Peers, wall_clock_ms: Callable[[], int]) -> None:
-        self._me, self._peers, self._wall_clock_ms = me, peers, wall_clock_ms
+        self._me = me
+        self._peers = peers
+        self._wall_clock_ms = wall_clock_ms
         self._members: Callable[[], Collection[NodeId]] = tuple
         self._voters: Callable[[], Collection[NodeId]] = tuple
         self._logged_ms: Callable[[], int] = int
@@ -81,7 +83,9 @@ class ClusterClock:
 
         logged_ms: returns the latest timestamp in this node's logs.
         """
-        self._members, self._voters, self._logged_ms = members, voters, logged_ms
+        self._members = members
+        self._voters = voters
+        self._logged_ms = logged_ms
         self._poll()
 
     async def run(self) -> None:
@@ -121,8 +125,10 @@ class ClusterClock:
             fields = {"node": self._me.name, "seconds": round(jump_ms / 1000)}
             log.warning("the clock of this node has jumped", extra=fields)
         if is_new_round:
-            self._round_started_s, self._samples = now_s, {}
-        self._own_offset, self._samples[self._me.node] = own, Interval(own, own)
+            self._round_started_s = now_s
+            self._samples = {}
+        self._own_offset = own
+        self._samples[self._me.node] = Interval(own, own)
         for node in sorted({self._me.node, *self._peers.up_nodes}):
             if self._peers.newest_format(node) < Format.CLUSTER_CLOCK:
                 self._set(Interval(own, own))  # an older release would never answer
@@ -169,7 +175,8 @@ class ClusterClock:
         older_count = sum(0 < one < Format.CLUSTER_CLOCK for one in formats)
         if older_count and 2 * older_count >= len(members):
             members = [self._me.node]  # No majority can answer, so an error would stay.
-        samples, quorum = self._samples_of(members), len(members) // 2 + 1
+        samples = self._samples_of(members)
+        quorum = len(members) // 2 + 1
         if len(samples) < quorum:
             return
         earliest = sorted(one.low for one in samples)[-quorum]
@@ -186,12 +193,15 @@ class ClusterClock:
 
     def _seek_agreement(self, peer_time: Interval | None) -> None:
         """Take the voters' median time. While missing voters could move it, take the earliest."""
-        voters, now_s = self._voters(), trio.current_time()
-        samples, quorum = self._samples_of(voters), len(voters) // 2 + 1
+        voters = self._voters()
+        now_s = trio.current_time()
+        samples = self._samples_of(voters)
+        quorum = len(voters) // 2 + 1
         if len(samples) < quorum:
             return
         lows, highs = map(sorted, zip(*samples, strict=True))
-        earliest, latest = Interval(lows[-quorum], highs[-quorum]), highs[quorum - 1]
+        earliest = Interval(lows[-quorum], highs[-quorum])
+        latest = highs[quorum - 1]
         gap_ms = lows[quorum - 1] - earliest.high
         is_disputed = gap_ms > CLOCK_TOLERANCE_MS
         if is_disputed:
@@ -217,7 +227,9 @@ class ClusterClock:
             self._announce_step()
 
     def _step_to(self, offset: float) -> None:
-        size_ms, self._offset, self._target = int(offset - self._offset), offset, offset
+        size_ms = int(offset - self._offset)
+        self._offset = offset
+        self._target = offset
         if self.is_disputed:
             self.corrections.margin_ms = max(self.corrections.margin_ms - size_ms, 0)
         if size_ms > STEP_MIN_MS:

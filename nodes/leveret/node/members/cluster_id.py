@@ -43,7 +43,9 @@ class ClusterIdAgreement:
         *,
         is_new_cluster: bool,
     ) -> None:
-        self._disk, self._catalog, self._peers = disk, catalog, peers
+        self._disk = disk
+        self._catalog = catalog
+        self._peers = peers
         self._proposal = SetClusterId(1 + int.from_bytes(random_bytes(7)), is_new_cluster)
         if is_new_cluster and peers.cluster_id:
             peers.set_cluster_id(self._proposal.id)  # before a former member can connect
@@ -68,7 +70,8 @@ class ClusterIdAgreement:
         task_status.started()
 
     async def _agree(self) -> None:
-        model, proposal = self._catalog.model, self._proposal
+        model = self._catalog.model
+        proposal = self._proposal
         while True:
             with suppress(CatalogTimeout):
                 await self._catalog.barrier(TIMEOUT_S)

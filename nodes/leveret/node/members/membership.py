@@ -253,7 +253,8 @@ async def write_backup_membership(
         OSError, SyncFailed: the disk is full, or failed.
     """
     await disk.write_atomically(BOOT_FILE, [b"%d" % boot])
-    number, at = NodeId(node), PeersSection().listen
+    number = NodeId(node)
+    at = PeersSection().listen
     member = Membership(
         cluster=cluster,
         node=number,
@@ -362,7 +363,8 @@ def _initial_membership(config: NodeConfig, incarnation: int) -> Membership:
     Raises:
         MembershipError: other nodes couldn't connect to the configured address.
     """
-    node, static_members = NodeId(config.node.id), {m.id: m.address for m in config.node.cluster}
+    node = NodeId(config.node.id)
+    static_members = {m.id: m.address for m in config.node.cluster}
     accepts_peers = bool(static_members) or _is_configured(config, "peers.listen")
     listen = config.peers.listen if accepts_peers else None
     if listen is not None and not static_members and is_wildcard(listen.host):

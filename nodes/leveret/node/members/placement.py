@@ -94,7 +94,8 @@ class ReplicaPlacer:
 
     def _register_location(self) -> None:
         """Record this node's host and zone in the catalog, if they have changed."""
-        model, own_location = self._catalog.model, self._location
+        model = self._catalog.model
+        own_location = self._location
         known = model.location(self._node)
         if (
             model.format >= Format.PLACEMENT
@@ -107,7 +108,8 @@ class ReplicaPlacer:
 
     def _bootstrap_groups(self) -> None:
         """Bootstrap each new Raft group whose only planned replica is on this node."""
-        model, mine = self._catalog.model, (self._node,)
+        model = self._catalog.model
+        mine = (self._node,)
         for group in self._replicas.groups[(model.cluster.shards if model.cluster else 0) + 1 :]:
             if model.replica_nodes(group.group_id) == mine:
                 self._replicas.bootstrap_group(group.group_id)
@@ -225,7 +227,8 @@ class ReplicaPlacer:
         model = self._catalog.model
         if model.cluster is None or model.format < Format.PLACEMENT or model.is_placement_paused:
             return {}
-        eligible, low = set(self._eligible_nodes()), set(self._low_disk_nodes())
+        eligible = set(self._eligible_nodes())
+        low = set(self._low_disk_nodes())
         blocked: ReplicaPlacement = {}
         for group in range(model.cluster.shards + 1):
             members = set(self._current_placement(group))
@@ -239,10 +242,12 @@ class ReplicaPlacer:
 
         Only groups for which a replacement node is online are included.
         """
-        model, online = self._catalog.model, self._online_nodes()
+        model = self._catalog.model
+        online = self._online_nodes()
         if model.cluster is None or model.format < Format.PLACEMENT or model.is_placement_paused:
             return {}
-        now_s, down_nodes = trio.current_time(), set(self._eligible_nodes()) - online
+        now_s = trio.current_time()
+        down_nodes = set(self._eligible_nodes()) - online
         waiting: dict[int, dict[NodeId, float]] = {}
         for group in range(model.cluster.shards + 1):
             members = set(self._current_placement(group))
@@ -280,7 +285,8 @@ class ReplicaPlacer:
 
         This excludes nodes that are being drained or have been down for too long.
         """
-        now_s, leaving = trio.current_time(), self._replicas.draining_nodes
+        now_s = trio.current_time()
+        leaving = self._replicas.draining_nodes
         return [
             int(node)
             for node, seen_s in self._last_seen_s.items()

@@ -76,7 +76,8 @@ class FormatUpgrader:
             log.info("the cluster now uses a newer data format", extra={"format": command.format})
 
     def _next_upgrade(self) -> UpgradeFormat | None:
-        model, versions = self._catalog.model, []
+        model = self._catalog.model
+        versions = []
         for node in sorted({self._identity.node, *self._members()}):
             identity = self._identity if node == self._identity.node else self._links.identity(node)
             if identity is None:

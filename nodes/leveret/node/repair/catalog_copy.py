@@ -20,7 +20,8 @@ async def snapshot_catalog_after_changes(catalog: Catalog, replicas: Replicas) -
 
     Run until cancelled, or until another node joins the cluster.
     """
-    group, changed = replicas.groups[0], trio.Event()
+    group = replicas.groups[0]
+    changed = trio.Event()
     group.on_applied(lambda: changed.set())  # noqa: PLW0108 - the event is replaced
     while len(catalog.model.nodes()) < 2:
         if group.applied_index == group.snapshot_index:

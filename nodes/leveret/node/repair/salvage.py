@@ -70,9 +70,11 @@ class _GroupReplay:
     machine: CatalogMachine | shard.ShardMachine
 
     def __init__(self, group: GroupRecovery, journal: Journal) -> None:
-        self.group, self.log = group, group.log
+        self.group = group
+        self.log = group.log
         self._journal = journal
-        self.sessions, self.stamp_ms = SessionTable(), 0
+        self.sessions = SessionTable()
+        self.stamp_ms = 0
         self.gap_after_ms: int | None = None
         """The timestamp of the last entry before the first unreadable entry (a gap), or None if
         there was no gap."""
@@ -83,7 +85,8 @@ class _GroupReplay:
         snapshot = self.group.snapshot
         if snapshot is not None:
             manifest = SnapshotManifest.decode(snapshot.state)
-            self.sessions, self.stamp_ms = manifest.sessions, manifest.timestamp_ms
+            self.sessions = manifest.sessions
+            self.stamp_ms = manifest.timestamp_ms
             self.machine.restore(manifest.machine_state)
         last = self.group.snapshot_index
         for index in [index for index in self.log.table.indexes if index > last]:
@@ -272,7 +275,8 @@ class Salvage:
     async def _plan_shard(
         self, replay: _ShardReplay, catalog: _CatalogReplay, losses: Losses
     ) -> None:
-        machine, model = replay.machine, catalog.machine.model
+        machine = replay.machine
+        model = catalog.machine.model
         lost = await self._find_lost_entries(replay)
         losses.entries.extend((replay.log.group_id, index) for index in sorted(lost))
         for one in list(find_lost_messages(machine, model, lost, replay.read_entry)):
@@ -303,7 +307,8 @@ class Salvage:
 
     async def _find_lost_entries(self, replay: _ShardReplay) -> set[int]:
         """Return the indexes of damaged entries that are still needed and can't be repaired."""
-        live, group_log = set(replay.machine.live_entries()), replay.log
+        live = set(replay.machine.live_entries())
+        group_log = replay.log
         if not self._is_standalone:
             return live & replay.applied_damaged_indexes
         for index in sorted(live.intersection(group_log.damaged_entries)):
@@ -326,7 +331,8 @@ class Salvage:
             for _ in range(2):
                 group_log.append(NO_OP, group_log.last_index + 1, term)
             await self._journal.wait_durable(self._journal.appended_count)
-            live, state = array("Q", replay.machine.live_entries()), replay.machine.snapshot()
+            live = array("Q", replay.machine.live_entries())
+            state = replay.machine.snapshot()
             manifest = SnapshotManifest(replay.stamp_ms, members, replay.sessions, live, state)
             index = group_log.last_index
             await self._snapshots.save(group_log.group_id, index, term, term, manifest.encode())

@@ -57,7 +57,8 @@ DECLARE_ATTEMPTS_MAX: Final = 3
 """The maximum number of times that queue.declare creates a queue that is deleted again at once.
 After that, it fails with 404."""
 
-_record_of, _tag_of = attrgetter("record"), attrgetter("delivery_tag", "multiple")
+_record_of = attrgetter("record")
+_tag_of = attrgetter("delivery_tag", "multiple")
 
 
 class _MethodWriter(Connection, Protocol):
@@ -355,7 +356,8 @@ class Amqp091Channel(Channel):
         return kind in {"history", "chord"} or queue.name.startswith(KEY_QUEUE_PREFIX)
 
     async def _claim_or_release(self, method: spec.QueueDeclare) -> Method:
-        owner, wait_ms = parse_owner(method.arguments.get(OWNER)), 0
+        owner = parse_owner(method.arguments.get(OWNER))
+        wait_ms = 0
         if isinstance(owner, KeyClaim):
             wait_ms = await owners.claim_key(self, owner, owners.parse_grace(method.arguments))
         else:
@@ -423,7 +425,8 @@ class Amqp091Channel(Channel):
         self.delivery_handler.start_deliveries(tag)
 
     async def _cancel(self, method: spec.BasicCancel) -> ReplyWriter:
-        tag, reply_consumer = method.consumer_tag, self.delivery_handler.reply_consumer
+        tag = method.consumer_tag
+        reply_consumer = self.delivery_handler.reply_consumer
         if reply_consumer is not None and reply_consumer.tag == tag:
             self.delivery_handler.remove_reply_consumer()
         elif method.nowait:

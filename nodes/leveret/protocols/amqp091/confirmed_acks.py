@@ -32,7 +32,8 @@ into a queue name."""
 
 async def confirm_acks(channel: ChannelState, method: spec.QueueDeclare) -> Method | None:
     """Acknowledge deliveries, and reply once their queues have stored the acks."""
-    tags, services = _parse_delivery_tags(method), channel.services
+    tags = _parse_delivery_tags(method)
+    services = channel.services
     if channel.transaction.is_selected:
         raise errors.precondition_failed(f"'{ACK_QUEUE}' cannot be used in a transaction")
     if not services.accepts_confirmed_acks:

@@ -94,12 +94,14 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
             self._unsent_deletions.add(resource)
 
     def _write_deletions(self) -> None:
-        services, channel = self.services, self._channels.get(CONTROL_CHANNEL)
+        services = self.services
+        channel = self._channels.get(CONTROL_CHANNEL)
         if not self._is_running or channel is None or channel.is_closed:
             return
         if not self._protocol.has_channel(channel.number) or channel.is_close_requested:
             return
-        deleted, self._unsent_deletions = self._unsent_deletions, None
+        deleted = self._unsent_deletions
+        self._unsent_deletions = None
         if services.queue_context.is_draining or not services.catalog.model.vhost(channel.vhost):
             return  # The client should restore what goes with its node or virtual host.
         for resource in sorted(deleted or ()):
@@ -110,7 +112,8 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
 
     def _update_blocked(self) -> None:
         """Let a worker use the alarm reserve, and tell even a consumer if this node is cut off."""
-        flow, alarm = self.flow, self._blocked_reason
+        flow = self.flow
+        alarm = self._blocked_reason
         flow.set_alarm(is_active=alarm is not None)
         uses_reserve = self.session.client_properties.get(ALARM_RESERVE) is True
         if not (uses_reserve or self.session.failover_key):

@@ -45,7 +45,8 @@ def settle(channel: ChannelState, arguments: Table) -> Answer:
     except ValueError as error:
         text = f"invalid arg for queue '{outcomes.OUTCOME_QUEUE}': {error}"
         raise errors.precondition_failed(text) from None
-    tag, acks = request.delivery_tag, channel.ack_handler
+    tag = request.delivery_tag
+    acks = channel.ack_handler
     attempt = request.attempts, request.name[:255], request.error[:500]
     if request.outcome in ("replaced", "reported") and request.acknowledged_in:
         _count_after_ack(channel, request, attempt)
@@ -61,7 +62,8 @@ def settle(channel: ChannelState, arguments: Table) -> Answer:
             return Answer.DECLINED
         acks.settle([(tag, False)], "ack")
         return Answer.SETTLED
-    consumer, held = unacked.consumer.number, [unacked.sequence]
+    consumer = unacked.consumer.number
+    held = [unacked.sequence]
     match request.outcome:
         case "retry" if request.eta and unacked.uid == REVOKED_UID:
             return Answer.DECLINED  # Or a task that outlasts the timeout never uses up its retries.
@@ -104,7 +106,8 @@ def _count_after_ack(
 
 
 def _fail(channel: ChannelState, unacked: UnackedMessage, request: OutcomeRequest) -> Answer:
-    held, acks = (unacked.consumer.number, [unacked.sequence]), channel.ack_handler
+    held = (unacked.consumer.number, [unacked.sequence])
+    acks = channel.ack_handler
     if (features := _queue_features(channel, unacked)) is None:
         # After a consumer timeout, the next delivery decides. A deleted queue can't keep anything.
         if unacked.uid != REVOKED_UID:

@@ -23,7 +23,8 @@ async def declare_and_count(
     channel: ChannelState, method: spec.QueueDeclare
 ) -> tuple[Queue, QueueCounts | None]:
     """Handle queue.declare. The counts are None if the queue was deleted meanwhile."""
-    known, now_s = lookup_queue(channel, method.queue), current_turn().now_s
+    known = lookup_queue(channel, method.queue)
+    now_s = current_turn().now_s
     sent = None if known is None else _count_ahead(channel, known, method)
     fresh_until_s = now_s() + EARLY_COUNT_AGE_MAX_S if sent else 0
     try:
@@ -62,6 +63,7 @@ def _count_ahead(channel: ChannelState, queue: Queue, asked: spec.QueueDeclare) 
     current = queue.durable, False, queue.auto_delete, decode_arguments(queue.arguments)
     if queue.exclusive or (asked.arguments if asked.passive else wanted != current):
         return None
-    ref, request = channel.services.directory.queue(queue.uid), GetCounts(is_use=True)
+    ref = channel.services.directory.queue(queue.uid)
+    request = GetCounts(is_use=True)
     request.follows_publishes = channel.publish_handler.in_flight > 0
     return request if ref is not None and tell(ref, request) else None

@@ -113,14 +113,16 @@ async def attach_outgoing(channel: ChannelState, link: OutgoingLink, attach: Att
     # A message that is too large for the link must not count as delivered.
     link.acks_on_write = link.is_stream or (link.is_presettled and link.message_size_max > 0)
     # The reply lists the filters that are in effect.
-    requested_filters, now_ms = source.filter or {}, channel.services.now_ms
+    requested_filters = source.filter or {}
+    now_ms = channel.services.now_ms
     accepted_filters, selector = extract_selector(
         requested_filters, now_ms, is_stream=link.is_stream
     )
     if link.is_stream:
         accepted_filters |= extract_stream_filters(requested_filters, arguments)
         if selector is not None:
-            link.selector, selector = compile_selector(selector, now_ms), None
+            link.selector = compile_selector(selector, now_ms)
+            selector = None
     source.filter = accepted_filters or None
     no_ack = link.is_presettled and not link.acks_on_write
     channel.prefetch = STREAM_PREFETCH if link.is_stream else 0
@@ -158,7 +160,8 @@ async def _declare_temporary_queue(channel: ChannelState) -> str:
 
 def _set_dynamic_address(terminus: Source | Target, name: str) -> None:
     """Set the address of a newly created dynamic node on the terminus that is sent back."""
-    terminus.address, terminus.expiry_policy = queue_address(name), "link-detach"
+    terminus.address = queue_address(name)
+    terminus.expiry_policy = "link-detach"
     terminus.dynamic_node_properties = {
         Symbol("lifetime-policy"): Described(ULong(_DELETE_ON_CLOSE), [])
     }

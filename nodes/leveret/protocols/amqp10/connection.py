@@ -469,7 +469,8 @@ class Amqp10Connection(OneChannelConnection[None]):
         session = link.session
         assert isinstance(attach.target, Target), "checked by `attach_incoming`"
         link.address = None if attach.target.address is None else str(attach.target.address)
-        link.delivery_count, link.credit = attach.initial_delivery_count or 0, LINK_CREDIT
+        link.delivery_count = attach.initial_delivery_count or 0
+        link.credit = LINK_CREDIT
         self.send_frame(
             session,
             Attach(
@@ -492,7 +493,8 @@ class Amqp10Connection(OneChannelConnection[None]):
     def _reply_to_outgoing_attach(self, link: OutgoingLink, attach: Attach) -> None:
         source = attach.source
         assert isinstance(source, Source), "checked by `attach_outgoing`"
-        link.address, link.filters = str(source.address), describe_filters(source.filter or {})
+        link.address = str(source.address)
+        link.filters = describe_filters(source.filter or {})
         source.default_outcome = Released()
         if source.outcomes is None:
             source.outcomes = Array(Symbol(f"amqp:{name}:list") for name in OUTCOMES)

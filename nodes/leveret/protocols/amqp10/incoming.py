@@ -79,7 +79,8 @@ class IncomingHandler:
         Raises:
             Amqp10Error, AmqpError: the message is invalid or not permitted.
         """
-        transfer, converted = message.first_transfer, convert_from_amqp10(message.payload or b"")
+        transfer = message.first_transfer
+        converted = convert_from_amqp10(message.payload or b"")
         self._check_user_id(converted.user_id)
         route = link.route
         if route is None:
@@ -94,7 +95,8 @@ class IncomingHandler:
             self._host.target_watcher.add(
                 link, self._host.vhost, is_presettled=bool(transfer.settled)
             )
-        publish_handler, encoded_route = self._host.channel.publish_handler, encode_route(*route)
+        publish_handler = self._host.channel.publish_handler
+        encoded_route = encode_route(*route)
         record = encode_record(encoded_route, converted.header, converted.body)
         assert publish_handler.confirms is not None, "the channel is in confirm mode"
         if not transfer.settled:

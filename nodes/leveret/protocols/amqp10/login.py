@@ -82,7 +82,8 @@ class Amqp10Login(LoginBase[Amqp10Codec]):
 
     async def _run_sasl(self, init: SaslInit) -> str:
         """Authenticate a SASL init frame, and return the user's name."""
-        mechanism, response = str(init.mechanism), init.initial_response or b""
+        mechanism = str(init.mechanism)
+        response = init.initial_response or b""
         name = claimed_user_name(mechanism, response)
         try:
             return await self._log_in_as(

@@ -95,7 +95,8 @@ class ManagementLinks:
             link = RequestLink(session, attach.handle, attach.name)
             session.links[attach.handle] = link
             reply.max_message_size = REQUEST_BYTES_MAX
-            link.address, link.credit = MANAGEMENT_ADDRESS, REQUEST_CREDIT
+            link.address = MANAGEMENT_ADDRESS
+            link.credit = REQUEST_CREDIT
             link.delivery_count = attach.initial_delivery_count or 0
             self._host.send_frame(session, reply)
             self._host.out.append(session.encode_flow(link))
@@ -106,7 +107,8 @@ class ManagementLinks:
         Raises:
             Amqp10Error: the request is invalid, or no response can be sent.
         """
-        session, first = link.session, message.first_transfer
+        session = link.session
+        first = message.first_transfer
         link.delivery_count = (link.delivery_count + 1) & SERIAL_MASK
         link.credit -= 1
         if message.is_aborted:

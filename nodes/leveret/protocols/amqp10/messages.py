@@ -135,7 +135,9 @@ def convert_from_amqp10(payload: bytes) -> ConvertedMessage:
         Amqp10Error: it is malformed, or its headers are too large for other protocols.
     """
     body: list[bytes] = []
-    head_end, is_encoded, footer = 0, False, b""
+    head_end = 0
+    is_encoded = False
+    footer = b""
     for code, at, start, end in iter_sections(payload):
         if code < _DATA_SECTION:
             if body:
@@ -180,7 +182,8 @@ def iter_sections(payload: bytes) -> Iterator[tuple[int, int, int, int]]:
         if payload[at] or len(payload) < at + 3:
             raise decode_error("a message contains data that is not a valid section")
         if payload[at + 1] == 0x53:  # smallulong, the usual encoding of a descriptor
-            code, start = payload[at + 2], at + 3
+            code = payload[at + 2]
+            start = at + 3
         else:
             start = skip_value(payload, at + 1)
             descriptor = decode(payload[at + 1 : min(start, at + _DESCRIPTOR_BYTES)])[0]
@@ -221,7 +224,8 @@ def _convert_head(
     Return the encoded AMQP 0-9-1 properties, and the tuple (to, user_id, subject, route).
     """
     sections: dict[int, Any] = {}
-    encoded, reader = b"", ValueReader(head)
+    encoded = b""
+    reader = ValueReader(head)
     for code, at, start, end in iter_sections(head):
         sections[code] = value = reader.decode(start)[0]
         expected_type = list if code in {_HEADER_SECTION, PROPERTIES_SECTION} else dict
@@ -549,10 +553,8 @@ def _encode_head(
     values_left = VALUES_MAX
     for name, value in headers.items():
         if name.startswith(_EXACT_VALUE_PREFIX + "x-") and name.isascii() and values_left > 0:
-            plain, (exact, count) = (
-                Symbol(name.removeprefix(_EXACT_VALUE_PREFIX)),
-                _decode_header_value(value),
-            )
+            plain = Symbol(name.removeprefix(_EXACT_VALUE_PREFIX))
+            (exact, count) = _decode_header_value(value)
             values_left -= count
             # Use the exact value only if the ordinary header hasn't been changed since it was
             # stored.
@@ -574,7 +576,8 @@ def _encode_head(
         + encode_section(_ANNOTATIONS_SECTION, annotations)
         + encoded
     )
-    sizes, footer = _decode_header_value(headers.get(_SIZES_HEADER))[0], headers.get(_FOOTER_HEADER)
+    sizes = _decode_header_value(headers.get(_SIZES_HEADER))[0]
+    footer = headers.get(_FOOTER_HEADER)
     has_several_sections = (
         isinstance(sizes, Array) and sizes and all(isinstance(one, UInt) for one in sizes)
     )
@@ -652,10 +655,8 @@ def _original_values(
         sections = {code: reader.decode(start)[0] for code, _, start, _ in iter_sections(encoded)}
     except Amqp10Error:
         return None
-    property_values, application = (
-        sections.pop(PROPERTIES_SECTION, []),
-        sections.pop(_APPLICATION_PROPERTIES_SECTION, {}),
-    )
+    property_values = sections.pop(PROPERTIES_SECTION, [])
+    application = sections.pop(_APPLICATION_PROPERTIES_SECTION, {})
     if (
         sections
         or not encoded
@@ -687,10 +688,12 @@ def _encode_bare(properties: Properties, headers: Mapping[str, fields.Value]) ->
 def _bare_message_values(
     properties: Properties, headers: Mapping[str, fields.Value]
 ) -> _BareMessageValues:
-    reply_to, topic = properties.reply_to, headers.get(_RESPONSE_TOPIC_HEADER)
+    reply_to = properties.reply_to
+    topic = headers.get(_RESPONSE_TOPIC_HEADER)
     if isinstance(topic, str):
         reply_to = exchange_address("amq.topic", topic)
-    seconds, correlation = properties.timestamp, _to_message_id(properties.correlation_id)
+    seconds = properties.timestamp
+    correlation = _to_message_id(properties.correlation_id)
     if _MQTT_QOS_HEADER in headers:  # MQTT's correlation data is binary.
         if properties.correlation_id is not None:
             correlation = properties.correlation_id.encode(errors="surrogateescape")
@@ -751,12 +754,15 @@ def _convert_deaths(value: object) -> Array:
     for death in value[:DEATHS_MAX] if isinstance(value, list) else ():
         if not isinstance(death, dict):
             continue
-        time, count, keys = death.get("time"), death.get("count"), death.get("routing-keys")
+        time = death.get("time")
+        count = death.get("count")
+        keys = death.get("routing-keys")
         entry: dict[object, object] = {}
         expiration = death.get("original-expiration")
         if isinstance(expiration, str) and expiration.isdecimal():
             entry[Symbol("ttl")] = UInt(min(int(expiration), 0xFFFFFFFF))
-        timestamp, reason = from_table(time), str(death.get("reason", ""))
+        timestamp = from_table(time)
+        reason = str(death.get("reason", ""))
         if not isinstance(timestamp, Timestamp):
             timestamp = Timestamp(0)
         entry |= {

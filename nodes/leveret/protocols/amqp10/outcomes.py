@@ -56,10 +56,8 @@ def parse_outcome(state: object) -> Outcome:
         case Released():
             return RELEASED
         case Modified():
-            headers, failures = (
-                _encode_annotations(state.message_annotations or {}),
-                int(bool(state.delivery_failed)),
-            )
+            headers = _encode_annotations(state.message_annotations or {})
+            failures = int(bool(state.delivery_failed))
             if state.undeliverable_here:
                 return Outcome("reject", failures, headers)
             return Outcome("failed requeue" if failures else "requeue", failures - 1, headers)

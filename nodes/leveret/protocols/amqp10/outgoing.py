@@ -72,7 +72,8 @@ class OutgoingHandler:
         shared_prefetch = self._host.channel.ack_handler.shared_prefetch
         assert shared_prefetch is not None, "set by `open`"
         shared_prefetch.send_prefetch_updates()  # send the new credit before asking for the count
-        link.is_counting_available, link.is_draining = True, is_drain
+        link.is_counting_available = True
+        link.is_draining = is_drain
         self._host.start_background(self._count_available(link, is_drain=is_drain))
 
     def write_buffered(self, session: Amqp10Session) -> None:
@@ -127,7 +128,8 @@ class OutgoingHandler:
                 await trio.sleep(DRAIN_POLL_INTERVAL_S)
                 continue
             queue = self._host.services.catalog.model.queue_by_uid(entry.uid)
-            before, counts = (link.delivery_count, link.skipped_count), None
+            before = (link.delivery_count, link.skipped_count)
+            counts = None
             # A queue without a leader has nothing available.
             with suppress(AmqpError, QueueFailed):
                 if queue is not None:
@@ -154,7 +156,9 @@ class OutgoingHandler:
     def on_available_counted(self, message: AvailableCounted) -> None:
         """Answer the client's drain or echo, now that the available count is known."""
         link = message.link
-        flow, link.deferred_flow, link.is_counting_available = link.deferred_flow, None, False
+        flow = link.deferred_flow
+        link.deferred_flow = None
+        link.is_counting_available = False
         if link.is_detached or link.session.is_ended:
             return
         self._send_flow_reply(link, message)

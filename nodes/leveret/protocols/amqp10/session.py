@@ -90,8 +90,10 @@ class Amqp10Session:
             SERIAL_MASK,
         )
         if link is not None:
-            performative.handle, performative.delivery_count = link.handle, link.delivery_count
-            performative.link_credit, performative.available = link.credit, available
+            performative.handle = link.handle
+            performative.delivery_count = link.delivery_count
+            performative.link_credit = link.credit
+            performative.available = available
             performative.drain = drained or None
         return encode_frame(self.channel, performative)
 
@@ -202,10 +204,8 @@ class Amqp10Session:
 
         Frames that don't fit into the client's window are queued.
         """
-        delivery_id, self._next_delivery_id = (
-            self._next_delivery_id,
-            (self._next_delivery_id + 1) & SERIAL_MASK,
-        )
+        delivery_id = self._next_delivery_id
+        self._next_delivery_id = (self._next_delivery_id + 1) & SERIAL_MASK
         if not link.is_presettled:
             self.unsettled[delivery_id] = tag, link
         if link.acks_on_write:

@@ -119,12 +119,14 @@ def compile_sql(
 
 def _tokenize(text: str, *, is_jms: bool) -> list[_Token]:
     tokens: list[_Token] = []
-    at, text = 0, text.rstrip()
+    at = 0
+    text = text.rstrip()
     while at < len(text):
         match = _TOKEN_PATTERN.match(text, at)
         if match is None or match.lastgroup is None:
             raise SqlError(f"the SQL filter has a syntax error at {text[at : at + 20]!r}")
-        kind, word = match.lastgroup, match[match.lastgroup]
+        kind = match.lastgroup
+        word = match[match.lastgroup]
         tokens.append(_Token("word" if kind == "name" and word in _KEYWORDS else kind, word))
         at = match.end()
         if is_jms and kind in {"number", "binary"} and _JMS_NUMBER_SUFFIX.match(text, at):
@@ -145,7 +147,8 @@ def _from_jms(token: _Token, next_token: _Token) -> _Token:
     if text.startswith('"') and next_token.text.upper() in _TOKENS_AFTER_FIELD_NAME:
         # Qpid and Artemis put field names in double quotes. If we read the name as a string, `"a-b"
         # <> 'c'` would always be true.
-        kind, text = "name", _unquote(text)
+        kind = "name"
+        text = _unquote(text)
         if not text.startswith("JMS"):
             return _Token(kind, f"[{text}]")
     if kind == "binary":
@@ -226,7 +229,8 @@ class _Parser:
             return lambda fields: (left(fields) is None) is not bool(is_negated)
         is_negated = self._accept("NOT")
         if self._accept("LIKE"):
-            pattern, escape = self._parse_string(), ""
+            pattern = self._parse_string()
+            escape = ""
             if self._accept("ESCAPE"):
                 escape = self._parse_string()
                 if len(escape) != 1:
@@ -395,7 +399,8 @@ def _compile_comparison(symbol: str, left: Expression, right: Expression) -> Exp
     compare = _COMPARISON_OPERATORS[symbol]
 
     def evaluate(fields: Fields) -> bool | None:
-        one, other = left(fields), right(fields)
+        one = left(fields)
+        other = right(fields)
         if one is None or other is None:
             return None
         kind = _comparable_type(one)
@@ -451,7 +456,8 @@ def _compile_arithmetic(symbol: str, left: Expression, right: Expression) -> Exp
     compute = _ARITHMETIC_OPERATORS[symbol]
 
     def evaluate(fields: Fields) -> object:
-        one, other = left(fields), right(fields)
+        one = left(fields)
+        other = right(fields)
         if _comparable_type(one) is not float or _comparable_type(other) is not float:
             return None
         try:
@@ -511,7 +517,9 @@ def _split_like_pattern(pattern: str, escape: str) -> list[_LikeSegment]:
 
 
 def _compile_like(left: Expression, segments: list[_LikeSegment]) -> Expression:
-    first, inner, last = segments[0], segments[1:-1], segments[-1]
+    first = segments[0]
+    inner = segments[1:-1]
+    last = segments[-1]
 
     def evaluate(fields: Fields) -> bool | None:
         text = left(fields)
@@ -521,7 +529,8 @@ def _compile_like(left: Expression, segments: list[_LikeSegment]) -> Expression:
             return False
         if first is last:
             return len(text) == first.size and first.matches_at(text, 0)
-        at, stop = first.size, len(text) - last.size
+        at = first.size
+        stop = len(text) - last.size
         if at > stop or not first.matches_at(text, 0) or not last.matches_at(text, stop):
             return False
         for piece in inner:

@@ -66,7 +66,8 @@ def to_table(value: object) -> object:
     if isinstance(value, dict):
         table = {}
         for key, item in value.items():
-            name, one = str(key), to_table(item)
+            name = str(key)
+            one = to_table(item)
             if one is not OMITTED and len(name.encode()) <= _SHORTSTR_MAX:
                 table[name] = one
         return table

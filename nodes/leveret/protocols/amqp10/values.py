@@ -191,7 +191,8 @@ def skip_value(data: bytes, at: int) -> int:
         Amqp10Error: it is malformed.
     """
     try:
-        code, depth = data[at], 0
+        code = data[at]
+        depth = 0
         while code == 0:
             depth += 1
             if depth > DEPTH_MAX:
@@ -322,7 +323,8 @@ class ValueReader:
 
     def read_array(self, at: int, count: int, depth: int) -> tuple[Any, int]:
         """Decode an array of `count` elements at offset `at`. Return it with its end offset."""
-        descriptor, is_described = None, self._data[at] == 0
+        descriptor = None
+        is_described = self._data[at] == 0
         if is_described:
             self._count_nested_values(count, depth)
             descriptor, end = self._read(at + 1, depth - 1)

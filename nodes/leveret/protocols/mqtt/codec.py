@@ -160,7 +160,8 @@ class Decoder:
 
     def _decode_packets(self, data: bytes, packets: list[Packet | DecodeFailed]) -> int:
         """Append the complete packets in `data` to `packets`. Return the number of bytes used."""
-        at, end = 0, len(data)
+        at = 0
+        end = len(data)
         while end - at >= 2:
             first_byte = data[at]
             size = data[at + 1]
@@ -255,7 +256,8 @@ class Decoder:
         if packet_type == _CONNECT:
             packet = self._decode_connect(reader)
         elif packet_type in _ACKNOWLEDGEMENTS:
-            packet_id, reason = _read_packet_id(reader), 0
+            packet_id = _read_packet_id(reader)
+            reason = 0
             if is_v5 and reader.remaining:
                 reason = reader.read_int(1)
                 if reader.remaining:
@@ -289,7 +291,8 @@ class Decoder:
         elif packet_type == _PINGREQ:
             packet = _PING
         else:
-            reason, props = 0, {}
+            reason = 0
+            props = {}
             if is_v5 and reader.remaining:
                 reason = reader.read_int(1)
                 if reader.remaining:
@@ -301,7 +304,8 @@ class Decoder:
     def _decode_connect(self, reader: FieldReader) -> Connect:
         if self.protocol_level:
             raise MqttError(ReasonCode.PROTOCOL_ERROR, "the client sent CONNECT twice")
-        name, level = reader.read_binary(), reader.read_int(1)
+        name = reader.read_binary()
+        level = reader.read_int(1)
         if (name, level) not in {(b"MQIsdp", 3), (b"MQTT", 4), (b"MQTT", V5)}:
             raise MqttError(
                 ReasonCode.UNSUPPORTED_PROTOCOL_VERSION,
@@ -309,7 +313,8 @@ class Decoder:
                 f"{name[:16]!r}, version number {level}). Use MQTT 3.1, 3.1.1 or 5",
             )
         self.protocol_level = level
-        flags, keep_alive_s = reader.read_int(1), reader.read_int(2)
+        flags = reader.read_int(1)
+        keep_alive_s = reader.read_int(2)
         if flags & _RESERVED_FLAG:
             raise malformed_error("the reserved flag of CONNECT is set")
         props = reader.read_properties(_CONNECT_PROPERTIES) if level >= V5 else {}
@@ -320,7 +325,8 @@ class Decoder:
             if qos == 3:
                 raise malformed_error("a packet has QoS 3, but the highest QoS is 2")
             will_properties = reader.read_properties(_WILL_PROPERTIES) if level >= V5 else {}
-            topic, payload = reader.read_string(), reader.read_binary()
+            topic = reader.read_string()
+            payload = reader.read_binary()
             will = Will(topic, payload, qos, bool(flags & _WILL_RETAIN_FLAG), will_properties)
         elif flags & (_WILL_QOS_FLAGS | _WILL_RETAIN_FLAG):
             raise malformed_error("CONNECT sets Will QoS or Will Retain, but has no will message")
@@ -359,7 +365,8 @@ def _zero_packet_id_error() -> MqttError:
 def _parse_subscription_options(
     topic_filter: str, options: int, *, is_v5: bool
 ) -> SubscriptionRequest:
-    qos, handling = options & 3, options >> 4 & 3
+    qos = options & 3
+    handling = options >> 4 & 3
     if qos == 3 or handling == 3 or options & (0xC0 if is_v5 else 0xFC):
         raise malformed_error(f"SUBSCRIBE has the invalid subscription options 0x{options:02x}")
     return SubscriptionRequest(topic_filter, qos, options & 4 != 0, options & 8 != 0, handling)
@@ -380,7 +387,8 @@ class Encoder:
     def acknowledge(self, packet: Acknowledgement) -> bytes:
         """Encode a PUBACK, PUBREC, PUBREL or PUBCOMP packet."""
         packet_type = _PACKET_TYPES[type(packet)]
-        first_byte, packet_id = packet_type << 4 | _REQUIRED_FLAGS[packet_type], packet.packet_id
+        first_byte = packet_type << 4 | _REQUIRED_FLAGS[packet_type]
+        packet_id = packet.packet_id
         if packet.reason and self.is_v5:
             return bytes((first_byte, 3, packet_id >> 8, packet_id & 0xFF, packet.reason))
         return bytes((first_byte, 2, packet_id >> 8, packet_id & 0xFF))

@@ -161,10 +161,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         except MqttError as error:
             self._on_protocol_error(error)
         if self._is_channel_open and self._mqtt_session.deliveries.to_settle:
-            tags, self._mqtt_session.deliveries.to_settle = (
-                self._mqtt_session.deliveries.to_settle,
-                [],
-            )
+            tags = self._mqtt_session.deliveries.to_settle
+            self._mqtt_session.deliveries.to_settle = []
             for tag, outcome in tags:
                 self._settle_delivery(tag, outcome)
         session = self._mqtt_session
@@ -335,7 +333,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
 
     def _send_retained(self) -> None:
         """Send retained messages through the client's queues, as far as they have room."""
-        order, unsent = self._mqtt_session.deliveries.retained_order, self._unsent_retained
+        order = self._mqtt_session.deliveries.retained_order
+        unsent = self._unsent_retained
         count = self._mqtt_session.count_fitting(unsent[:RETAINED_BATCH_MAX])
         for queue, record in unsent[:count]:
             self._publish_to_queue(queue, order.on_queued(record))
@@ -378,7 +377,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
     # Publishing
 
     def _publish(self, packet: Publish) -> None:
-        packet_id, qos = packet.packet_id, packet.qos
+        packet_id = packet.packet_id
+        qos = packet.qos
         if packet.properties:
             packet = self._resolve_topic_alias(packet)
         topic = packet.topic
@@ -426,7 +426,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             return False
         if self._wills.is_outdated(self._will):
             return True  # The connection is about to close.
-        has_caught_up, self._has_caught_up = self._has_caught_up, False
+        has_caught_up = self._has_caught_up
+        self._has_caught_up = False
         if has_caught_up or (is_current := self.services.catalog_guard.renew()) is None:
             return False
 
@@ -516,7 +517,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             self._is_next_retained = False
             return []
         self.permissions.authorize_publish(self._exchange, key)
-        route, now_ms = _encode_route(self._exchange, key), self.services.latest_ms()
+        route = _encode_route(self._exchange, key)
+        now_ms = self.services.latest_ms()
         copy = encode_retained_copy(route, packet.payload, packet.qos, packet.properties, now_ms)
         if self._retained.is_ready(self.vhost, key):
             return [self._publish_to_queue(RETAINED_STREAM, encode_stream_record(key, *copy))]
@@ -621,7 +623,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             self._mqtt_session.delete()
         sent = self.channel.publish_handler if self._is_channel_open else None
         super()._release_resources()
-        will, self._will = self._will, None
+        will = self._will
+        self._will = None
         if will is not None:
             self._wills.on_closed(will, sent, expiry_s=self._mqtt_session.expiry_s)
 

@@ -262,7 +262,8 @@ def encode_properties(values: Properties) -> bytes:
         for one in value if isinstance(value, list) else (value,):
             parts.append(bytes((name,)))
             if isinstance(one, tuple):
-                key, text = one[0].encode(), one[1].encode()
+                key = one[0].encode()
+                text = one[1].encode()
                 parts += (len(key).to_bytes(2), key, len(text).to_bytes(2), text)
             elif isinstance(one, str):
                 parts.append(encode_binary(one.encode()))

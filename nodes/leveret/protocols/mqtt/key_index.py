@@ -81,7 +81,8 @@ class KeyIndex:
 
         The set may change meanwhile.
         """
-        terms, misses = _filter_terms(pattern), 0
+        terms = _filter_terms(pattern)
+        misses = 0
         if cached := self._cache.pop(pattern, None):
             self._cache[pattern] = cached
         while (key := self._next_key(pattern, terms, start)) is not None:

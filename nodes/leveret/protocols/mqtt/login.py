@@ -57,7 +57,8 @@ class MqttLogin(LoginBase[MqttCodec]):
             _check_connect(connect, needs_user_name=self._rules.needs_user_name)
             vhost, name = _split_vhost_and_user(connect.user, self._rules.vhost)
             vhost = self._apply_mappings(vhost, connect.user or "")
-            self._vhost, self._client_id = vhost, connect.client_id
+            self._vhost = vhost
+            self._client_id = connect.client_id
             try:
                 user = await self._authenticate(name, connect.password)
             except LoginRefused as error:

@@ -219,7 +219,8 @@ def _parse_properties(encoded_properties: bytes) -> MqttAttributes:
     qos = headers.get(QOS_HEADER)
     if not isinstance(qos, int) or not 0 <= qos <= 2:
         qos = 1 if properties.delivery_mode == 2 else 0
-    retain, publisher = headers.get(RETAIN_HEADER), headers.get(PUBLISHER_HEADER)
+    retain = headers.get(RETAIN_HEADER)
+    publisher = headers.get(PUBLISHER_HEADER)
     props: Properties = {}
     if properties.type == "amqp-1.0":  # The body is encoded in AMQP 1.0.
         props[Property.CONTENT_TYPE] = "message/vnd.rabbitmq.amqp"
@@ -274,7 +275,8 @@ def _to_user_properties(headers: Mapping[str, Value]) -> list[tuple[str, str]]:
     for name, value in headers.items():
         if name.startswith(_RESERVED_PREFIXES):
             continue
-        clean_name, name_size = _sanitize_string(name), len(name)
+        clean_name = _sanitize_string(name)
+        name_size = len(name)
         for one in value if isinstance(value, list) else [value]:
             count += 1
             text = _header_value_to_text(one)

@@ -160,7 +160,8 @@ class RetainedStore:
         self._start(self._answer, request, reply)
 
     async def _answer(self, request: FindRetained, reply: Callable[[Page | None], None]) -> None:
-        vhost, page = request.vhost, None
+        vhost = request.vhost
+        page = None
         try:
             with trio.move_on_after(REQUEST_TIMEOUT_S), suppress(DamagedEntry):
                 if stream := self._stream(vhost):
@@ -176,7 +177,8 @@ class RetainedStore:
 
     def _index(self, vhost: str) -> RetainedIndex | None:
         """Return the index of the stream, if this node leads it."""
-        stream, index = self._stream(vhost), self._indexes.pop(vhost, None)
+        stream = self._stream(vhost)
+        index = self._indexes.pop(vhost, None)
         if stream is None or not (shard := self._services.logs.shards[stream.shard]).is_leader:
             return None
         leader = self._services.directory.running_leader(stream.uid)

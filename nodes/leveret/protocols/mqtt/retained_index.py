@@ -90,9 +90,12 @@ class RetainedIndex:
             self.leader.indexer.release_entry()
 
     def _update_in_steps(self) -> Iterator[None]:
-        state, indexer = self.leader.state, self.leader.indexer
+        state = self.leader.state
+        indexer = self.leader.indexer
         if not state.live_count:  # It may have been purged.
-            self._keys, self._sequences, self._deadlines = KeyIndex(), {}, []
+            self._keys = KeyIndex()
+            self._sequences = {}
+            self._deadlines = []
         for sequence in indexer.sequences(self._next_sequence, state.next_sequence):
             self._add(sequence)
             self._next_sequence = sequence + 1
@@ -111,10 +114,8 @@ class RetainedIndex:
         message = self._read(sequence)
         if message is None or not message.key:
             return
-        key, deadline_ms = (
-            message.key.decode(errors="replace"),
-            message.headers.get(DEADLINE_HEADER),
-        )
+        key = message.key.decode(errors="replace")
+        deadline_ms = message.headers.get(DEADLINE_HEADER)
         if not isinstance(deadline_ms, int):
             self._discard(key)
             return
@@ -161,7 +162,8 @@ class RetainedIndex:
             self._discard(key)
             return None
         headers = message.headers
-        header, deadline_ms = headers.get(PROPERTIES_HEADER), headers[DEADLINE_HEADER]
+        header = headers.get(PROPERTIES_HEADER)
+        deadline_ms = headers[DEADLINE_HEADER]
         assert isinstance(deadline_ms, int), "only such messages are indexed"
         if not isinstance(header, bytes) or 0 < deadline_ms <= self._now_ms():
             return None

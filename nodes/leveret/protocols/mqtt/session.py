@@ -194,10 +194,8 @@ class MqttSession:
 
         As in RabbitMQ, a client without the permission is admitted without its will.
         """
-        channel, key = (
-            self._get_channel(),
-            topic_to_routing_key(will.topic, keeps_dots=self._keeps_dots),
-        )
+        channel = self._get_channel()
+        key = topic_to_routing_key(will.topic, keeps_dots=self._keeps_dots)
         try:
             permissions = channel.connection.permissions
             await permissions.settle(lambda: permissions.authorize_publish(self._exchange, key))
@@ -229,7 +227,8 @@ class MqttSession:
     def set_expiry(self, expiry_s: int) -> None:
         """Set how long the session outlives its connection, overriding any earlier value."""
         self.expiry_s = expiry_s
-        catalog, name = self._services.catalog, session_queue_name(self.client_id)
+        catalog = self._services.catalog
+        name = session_queue_name(self.client_id)
         queue = catalog.model.queue(self._vhost, name)
         wanted_ms = expiry_s * 1000
         if queue is None or effective_arguments(catalog.model, queue).get(EXPIRES) == wanted_ms:
@@ -264,7 +263,8 @@ class MqttSession:
         # Only a subscription proves that the user may read these topics.
         self.unfinished &= {one.filter.pattern for one in self.subscriptions.values()}
         order = self.deliveries.retained_order
-        order.replaced, order.token = frozenset(self.unfinished), self._connection_token
+        order.replaced = frozenset(self.unfinished)
+        order.token = self._connection_token
 
     async def find_unfinished(self) -> list[tuple[str, bytes]]:
         """Return the retained messages of subscriptions that were cut off while receiving them."""
@@ -281,7 +281,8 @@ class MqttSession:
             self._services.catalog.submit(self._unfinished_command(Unbind, pattern), lambda _: None)
 
     def _unfinished_command(self, command: type[Bind | Unbind], pattern: str) -> Bind | Unbind:
-        name, table = session_queue_name(self.client_id), encode_table({UNFINISHED_KEY: pattern})
+        name = session_queue_name(self.client_id)
+        table = encode_table({UNFINISHED_KEY: pattern})
         return command(self._vhost, GROUP_MEMBERSHIP_EXCHANGE, "queue", name, UNFINISHED_KEY, table)
 
     def delete(self) -> None:
@@ -310,7 +311,8 @@ class MqttSession:
             channel.ack_handler.set_global_prefetch(channel.prefetch)
         # Check this first, so that a 403 below can only mean that the queue is still in use.
         await names.check_permission(channel, "queue", name, "read")
-        no_ack, exclusive = tag == QOS0_TAG, tag == QOS1_TAG
+        no_ack = tag == QOS0_TAG
+        exclusive = tag == QOS1_TAG
         deadline_s = trio.current_time() + TAKEOVER_TIMEOUT_S
         while True:
             try:
@@ -459,7 +461,8 @@ class MqttSession:
         if queue is None:
             return len(retained)
         services = self._services
-        state, features = services.queue_state(queue.uid), services.queue_features(queue)
+        state = services.queue_state(queue.uid)
+        features = services.queue_features(queue)
         count, size_bytes = (0, 0) if state is None else (state.live_count, state.body_bytes)
         count_max = (features.max_length or math.inf) / 2
         bytes_max = (features.max_length_bytes or math.inf) / 2
@@ -573,7 +576,8 @@ class MqttSession:
                 raise
 
     async def _bind(self, queue: str, subscription: Subscription, *, is_bind: bool) -> None:
-        key, arguments = subscription.filter.binding_key, self._binding_arguments(subscription)
+        key = subscription.filter.binding_key
+        arguments = self._binding_arguments(subscription)
         await bindings.bind_queue(
             self._get_channel(), queue, self._exchange, key, arguments, unbind=not is_bind
         )

@@ -77,7 +77,8 @@ def parse_filter(topic_filter: str, *, keeps_dots: bool = False) -> TopicFilter:
     Raises:
         MqttError: it is invalid.
     """
-    group, pattern = "", topic_filter
+    group = ""
+    pattern = topic_filter
     if topic_filter.startswith(SHARED_PREFIX):
         group, _, pattern = topic_filter.removeprefix(SHARED_PREFIX).partition("/")
         if not group or "+" in group or "#" in group:
@@ -126,7 +127,8 @@ def matches(pattern: str, key: str) -> bool:
     """Return whether a `TopicFilter.pattern` matches a routing key."""
     if is_hidden_system_topic(pattern, key):
         return False
-    pattern_levels, levels = _split_levels(pattern), key.split(".")
+    pattern_levels = _split_levels(pattern)
+    levels = key.split(".")
     if pattern_levels[-1] == "#":
         pattern_levels = pattern_levels[:-1]
         if len(levels) < len(pattern_levels):

@@ -72,7 +72,8 @@ class WillMessage(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     def encode(self, now_ms: int) -> bytes:
         """Return the record for the current subscribers."""
-        size, props = len(self.payload), self._read_properties()
+        size = len(self.payload)
+        props = self._read_properties()
         header = encode_content_header(
             size, self.qos, int(self.retain), props, now_ms=now_ms, keeps_dots=self.keeps_dots
         )
@@ -222,7 +223,9 @@ class WillPublisher:
     async def _publish(self, will: StoredWill) -> None:
         await current_fair_queue().wait_for_step(Account(will.client[0]))
         message = msgspec.msgpack.decode(will.message, type=WillMessage)
-        vhost, key, now_ms = will.client[0], message.key, self._services.latest_ms()
+        vhost = will.client[0]
+        key = message.key
+        now_ms = self._services.latest_ms()
         # The retained copy is first, so that a client that subscribes meanwhile gets one of them.
         if message.retain:
             while self._is_due(will) and not self._retained.is_ready(vhost, key):
@@ -253,7 +256,8 @@ class WillPublisher:
             done = trio.Event()
             batch = _WillBatch(actor, exchange, key, done.set)
             fill_batch(batch, record)
-            batch.publisher_sequence, batch.needs_response = self._sequence(will), True
+            batch.publisher_sequence = self._sequence(will)
+            batch.needs_response = True
             # The queue of a newer subscriber wouldn't recognize a late copy as a repeat.
             batch.is_withdrawn = lambda: not self._is_due(will)
             if tell(actor, batch):

@@ -148,7 +148,8 @@ class WillRegistry:
                 await self._catalog.change(trigger, math.inf)
             elif local.message is not None:
                 # Otherwise, a client that is lost now would have neither will published.
-                local.is_submitted, local.is_armed = True, previous is not None
+                local.is_submitted = True
+                local.is_armed = previous is not None
                 await self._catalog.change(put_command(local, previous), math.inf)
             elif previous is not None:
                 discard = DeleteWill(local.client, previous.connection, is_published=False)
@@ -158,7 +159,8 @@ class WillRegistry:
 
     def _is_attended(self, will: StoredWill) -> bool:
         """Return whether a will's own node can be expected to end it."""
-        node, boot = will.connection.node, will.connection.boot
+        node = will.connection.node
+        boot = will.connection.boot
         overdue = self._links.verdicts.nodes_in(PeerState.OVERDUE)
         if overdue and (node in overdue or not overdue.isdisjoint(self._queues_to_probe(will))):
             return False
@@ -171,7 +173,8 @@ class WillRegistry:
         """
         if will.number or will.delay_s:
             return {}
-        message, own = msgspec.msgpack.decode(will.message, type=WillMessage), will.connection.node
+        message = msgspec.msgpack.decode(will.message, type=WillMessage)
+        own = will.connection.node
         queues = self._services.route(will.client[0], message.exchange, message.key)
         return {queue.home: queue for queue in queues if not queue.shard and queue.home != own}
 
@@ -202,7 +205,8 @@ class WillRegistry:
 
         sent: has the connection's last messages, which the will must follow.
         """
-        local.ref, local.delay_s = None, min(local.delay_s, expiry_s)
+        local.ref = None
+        local.delay_s = min(local.delay_s, expiry_s)
         stored = self._catalog.model.wills.of(local.client, local.connection)
         queues = self._queues_to_probe(stored) if stored and local.is_taken_over else {}
         sent = sent if sent and sent.in_flight else None

@@ -95,11 +95,9 @@ class Decoder:
         """Append the complete frames in `data` to `frames`. Return the number of bytes used."""
         at = 0
         while True:
-            self._needed_bytes, self._awaited_byte, self._buffer_bytes_max = (
-                0,
-                b"\n",
-                HEAD_BYTES_MAX,
-            )
+            self._needed_bytes = 0
+            self._awaited_byte = b"\n"
+            self._buffer_bytes_max = HEAD_BYTES_MAX
             found = _FRAME_START.search(data, at)
             if found is None:
                 return len(data)
@@ -174,7 +172,8 @@ class Decoder:
                 quoted = line[:100] if self.version else "…"
                 raise malformed_error(f"a header has no value: '{quoted}'\n")
             if has_escapes:
-                name, value = unescape(name), unescape(value)
+                name = unescape(name)
+                value = unescape(value)
             if name not in headers:
                 headers[name] = value
         if self.version == "1.0" or (self.version is None and "accept-version" not in headers):

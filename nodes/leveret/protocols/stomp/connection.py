@@ -192,7 +192,8 @@ class StompConnection(OneChannelConnection[str]):
             raise StompError(
                 "Invalid destination", f"'{text}' is not a valid destination for 'SEND'\n"
             )
-        reply_to, reply_queues = headers.get("reply-to", ""), self._subscriptions.reply_queues
+        reply_to = headers.get("reply-to", "")
+        reply_queues = self._subscriptions.reply_queues
         if not queues_declared and (
             self._subscriptions.must_declare(destination)
             or (reply_to.startswith(TEMP_QUEUE_PREFIX) and reply_to not in reply_queues)
@@ -276,7 +277,8 @@ class StompConnection(OneChannelConnection[str]):
 
     def _handle_ack_or_nack(self, frame: Frame) -> None:
         """Handle ACK or NACK. In `client` mode it covers all earlier messages, too."""
-        command, name = frame.command, "id" if self.version == "1.2" else "message-id"
+        command = frame.command
+        name = "id" if self.version == "1.2" else "message-id"
         text = frame.headers.get(name)
         if text is None:
             raise StompError("Missing header", f'"{command}" must include the "{name}" header\n')

@@ -53,7 +53,8 @@ class StompLogin(LoginBase[StompCodec]):
             raise StompError("Version mismatch", f"Supported versions are {supported}\n")
         headers = connect.headers
         _, heartbeat_s = parse_heartbeats(connect)
-        name, vhost = headers.get("login"), headers.get("host", self._rules.vhost)
+        name = headers.get("login")
+        vhost = headers.get("host", self._rules.vhost)
         has_token = "passcode" in headers and self._accepts_tokens()
         if not (name or has_token or self._certificate_user or self._rules.anonymous_user):
             raise StompError("Bad CONNECT", "Missing login or passcode header(s)")

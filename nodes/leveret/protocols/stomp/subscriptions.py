@@ -236,7 +236,8 @@ class Subscriptions:
             durable = frame.bool_header("persistent")
         if durable is None:
             durable = not is_private
-        exclusive, auto_delete = frame.bool_header("exclusive"), frame.bool_header("auto-delete")
+        exclusive = frame.bool_header("exclusive")
+        auto_delete = frame.bool_header("auto-delete")
         await queues.declare_queue(
             self._get_channel(),
             name,
@@ -259,7 +260,8 @@ class Subscriptions:
     async def _make_reply_queue(self, name: str) -> None:
         channel = self._get_channel()
         await queues.declare_queue(channel, exclusive=True, auto_delete=True)
-        queue, tag = channel.last_declared_queue, f"T_{name}"
+        queue = channel.last_declared_queue
+        tag = f"T_{name}"
         self.by_tag[tag] = Subscription(
             name, name, parse_destination(f"/amq/queue/{queue}"), "auto", deque()
         )
@@ -289,7 +291,8 @@ class Subscriptions:
         if prefetch < 0:
             raise invalid_header_error("header 'prefetch-count' must be 0 or more", str(prefetch))
         arguments = _consumer_arguments(frame)
-        channel, name = self._get_channel(), destination.key
+        channel = self._get_channel()
+        name = destination.key
         is_private = destination.kind in {"exchange", "topic"}
         if is_private:
             suffix = names.encode_name_suffix(self._services.random_bytes(16))

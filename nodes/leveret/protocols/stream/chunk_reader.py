@@ -120,13 +120,12 @@ def _convert_to_chunk(
     log: Shard, state: QueueState, first: int, chunk_filter: ChunkFilter | None
 ) -> tuple[StoredChunk, bytes | None]:
     """Make a chunk of consecutive messages that arrived in the same second."""
-    stamp_ms, stop = 0, state.next_sequence
+    stamp_ms = 0
+    stop = state.next_sequence
     if state.arrivals:
         second_end_ms = state.arrivals.latest_arrival_time_ms(first)
-        stamp_ms, stop = (
-            second_end_ms - SECOND_MS,
-            state.arrivals.first_since(second_end_ms) or stop,
-        )
+        stamp_ms = second_end_ms - SECOND_MS
+        stop = state.arrivals.first_since(second_end_ms) or stop
     records: list[memoryview] = []
     size = 0
     for sequence, location in state.live_from(first):
@@ -157,7 +156,8 @@ def _convert_to_chunk(
             break
         message = convert_to_amqp10(bytes(record), redelivered=False)
         parts.append(ENTRY_SIZE_STRUCT.pack(len(message)) + message)
-    count, data = len(parts), b"".join(parts)
+    count = len(parts)
+    data = b"".join(parts)
     chunk = StoredChunk(
         first,
         count,

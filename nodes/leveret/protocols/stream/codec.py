@@ -92,7 +92,8 @@ class _FieldReader:
             if start < OffsetType.OFFSET:
                 return OffsetSpec(start)
             return OffsetSpec(start, self.read(frames.U64 if start is OffsetType.OFFSET else int))
-        origin, parts = get_origin(field_type), get_args(field_type)
+        origin = get_origin(field_type)
+        parts = get_args(field_type)
         if origin is tuple:
             return tuple(map(self.read, parts))
         if origin is dict and self._position == len(self._data):
@@ -157,7 +158,8 @@ class Decoder:
             self._decode_frames(data, at, decoded)
         except RequestRefused as error:
             decoded.append(error)
-            self._has_failed, self.unfinished_bytes = True, 0
+            self._has_failed = True
+            self.unfinished_bytes = 0
             self._large_publish = None
         return decoded
 
@@ -208,7 +210,8 @@ class Decoder:
             self.unfinished_bytes += len(part)
         if not large.missing_bytes:
             decoded += large.parts
-            self._large_publish, self.unfinished_bytes = None, 0
+            self._large_publish = None
+            self.unfinished_bytes = 0
         return at
 
     def _decode_frame(self, data: bytes, at: int, end: int) -> Frame:
@@ -240,7 +243,8 @@ class Decoder:
         self, data: bytes, at: int, end: int, *, has_filter_values: bool
     ) -> Publish:
         publisher, count = _PUBLISH_HEADER.unpack_from(data, at)
-        size_bytes, size_max = end - at, self._message_size_max
+        size_bytes = end - at
+        size_max = self._message_size_max
         at += _PUBLISH_HEADER.size
         if take_entries is not None and not has_filter_values:
             taken = take_entries(data, at, end, count, size_max, UNCOMPRESSED_BYTES_MAX)
@@ -328,9 +332,14 @@ def _decode_entries(
     Raises:
         ValueError: a filter value isn't UTF-8.
     """
-    ids, entries, invalid = [], [], []
+    ids = []
+    entries = []
+    invalid = []
     values: list[str | None] = []
-    size_at, first, length, batched = ENTRY_SIZE_STRUCT.unpack_from, at, 0, 0
+    size_at = ENTRY_SIZE_STRUCT.unpack_from
+    first = at
+    length = 0
+    batched = 0
     with suppress(StructError):  # The data ends in the header of an entry.
         for _ in range(count):
             start = at + PUBLISHING_ID_BYTES
@@ -339,7 +348,8 @@ def _decode_entries(
                 (length,) = _LENGTH.unpack_from(data, start)
                 start += 2 + max(length, 0)
             (size,) = size_at(data, start)
-            stop, messages = start + 4 + size, 1
+            stop = start + 4 + size
+            messages = 1
             # This is also true for every batch, because a batch has its highest bit set.
             if size > size_max:
                 messages = 0

@@ -337,7 +337,8 @@ class StreamConnection(OneChannelConnection[None]):
             self._publishers_to_submit[publisher] = None
 
     def _submit_chunks(self) -> None:
-        publishers, self._publishers_to_submit = self._publishers_to_submit, {}
+        publishers = self._publishers_to_submit
+        self._publishers_to_submit = {}
         for publisher in publishers:
             publisher.submit_chunk()
 
@@ -356,7 +357,8 @@ class StreamConnection(OneChannelConnection[None]):
                 ResponseCode.PRECONDITION_FAILED,
                 "the properties of this connection's subscriptions exceed limits.in_flight_bytes",
             )
-        properties, partition = request.properties, None
+        properties = request.properties
+        partition = None
         if is_property_true(properties, "single-active-consumer"):
             if not properties.get("name"):
                 raise RequestRefused(
@@ -380,7 +382,8 @@ class StreamConnection(OneChannelConnection[None]):
         partition: for a single active consumer, the stream's index in its super stream (0 if it has
             none). Otherwise None.
         """
-        services, shard = self.services, self._hub.shard_of(queue)
+        services = self.services
+        shard = self._hub.shard_of(queue)
         consumer = LocalConsumer(
             number=services.next_consumer_number(),
             connection=self.ref,
@@ -519,7 +522,8 @@ class StreamConnection(OneChannelConnection[None]):
         *,
         is_published: bool = False,
     ) -> None:
-        ref, size_bytes = self.ref, MESSAGE_OVERHEAD_BYTES + len(command)
+        ref = self.ref
+        size_bytes = MESSAGE_OVERHEAD_BYTES + len(command)
 
         def on_applied(reply: object) -> None:
             tell(ref, CommandApplied(on_reply, size_bytes, reply))

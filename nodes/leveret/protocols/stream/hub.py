@@ -142,7 +142,8 @@ class StreamHub:
 
     def _evict_absent_members(self) -> None:
         """Remove consumer group members whose node was absent in two consecutive polls."""
-        previously_absent, self._absent_at_last_poll = self._absent_at_last_poll, set()
+        previously_absent = self._absent_at_last_poll
+        self._absent_at_last_poll = set()
         for shard in self.services.logs.shards.values():
             if shard.streams_with_groups and shard.is_leader:
                 for absent_member in self._absent_members(shard):

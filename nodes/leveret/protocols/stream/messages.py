@@ -75,7 +75,8 @@ def _convert_message(message: bytes) -> ConvertedMessage:
 
 def _without_user_id(message: bytes) -> bytes:
     """Return the message with `user-id` removed from its properties section."""
-    parts, reader = [], ValueReader(message)
+    parts = []
+    reader = ValueReader(message)
     for code, at, start, end in iter_sections(message):
         if code == PROPERTIES_SECTION:
             given = reader.decode(start)[0]
@@ -98,7 +99,9 @@ def _convert_body_only(
 
 def _repair_sections(message: bytes, sections: list[_Section]) -> bytes:
     """Make a message valid AMQP 1.0: sections in order, a body, and only `x-…` annotations."""
-    parts, has_body, reader = [], False, ValueReader(message)
+    parts = []
+    has_body = False
+    reader = ValueReader(message)
     for code, at, start, end in sections:
         has_body |= code in _BODY_SECTIONS
         if code == _ANNOTATIONS_SECTION and isinstance(given := reader.decode(start)[0], dict):

@@ -76,7 +76,8 @@ class StreamPublisher:
 
     def submit_chunk(self) -> None:
         """Append the buffered entries to the stream as one chunk."""
-        buffered, self._buffered_frames = self._buffered_frames, []
+        buffered = self._buffered_frames
+        self._buffered_frames = []
         self._buffered_bytes = self._buffered_entries = 0
         if not buffered:
             return
@@ -91,7 +92,9 @@ class StreamPublisher:
                 # duplicates only at the start of a chunk.
                 is_new = map(lt, accumulate(publishing_ids, max, initial=-1), publishing_ids)
                 new = _join_frames([*compress(_split_frame(_join_frames(buffered), 1), is_new)])
-                buffered, ids, messages = [new], new.ids, new.messages
+                buffered = [new]
+                ids = new.ids
+                messages = new.messages
         parts = [frame.entries for frame in buffered]
         command = commands.append_chunk(
             self.queue.uid,
@@ -126,14 +129,14 @@ class StreamPublisher:
 
 def _split_frame(frame: Publish, count: int) -> Iterator[Publish]:
     """Split a publish frame into frames of at most `count` entries each."""
-    entries, first = iter_chunk_entries(frame.entries), 0
+    entries = iter_chunk_entries(frame.entries)
+    first = 0
     while part := list(islice(entries, count)):
         stop = first + len(part)
-        ids, data = (
-            frame.ids[first * PUBLISHING_ID_BYTES : stop * PUBLISHING_ID_BYTES],
-            frame.entries[part[0][0] : part[-1][1]],
-        )
-        messages, values = sum(map(itemgetter(2), part)), frame.values[first:stop]
+        ids = frame.ids[first * PUBLISHING_ID_BYTES : stop * PUBLISHING_ID_BYTES]
+        data = frame.entries[part[0][0] : part[-1][1]]
+        messages = sum(map(itemgetter(2), part))
+        values = frame.values[first:stop]
         yield Publish(frame.publisher, ids, data, messages, values, b"", len(ids) + len(data))
         first = stop
 

@@ -90,7 +90,8 @@ class StreamRequestHandler:
     async def find_replica(self, name: str) -> Queue:
         """Return a stream to read, once the local replica has all confirmed messages."""
         queue = await self.find_stream(name, "read")
-        shard, is_current = self._hub.shard_of(queue), trio.Event()
+        shard = self._hub.shard_of(queue)
+        is_current = trio.Event()
         shard.barrier(is_current.set)
         with trio.move_on_after(REQUEST_TIMEOUT_S):
             await is_current.wait()

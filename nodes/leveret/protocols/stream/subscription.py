@@ -61,7 +61,8 @@ class StreamSubscription:
 
     def describe(self) -> SubscriptionInfo:
         """Return this subscription's statistics, for operators."""
-        state, position = self.shard.queue_state(self.queue.uid), self.position
+        state = self.shard.queue_state(self.queue.uid)
+        position = self.position
         lag = (
             0
             if state is None or position is None
@@ -188,7 +189,8 @@ class GroupMembership:
         if self.pending_update_id is None and group.active == self._member:
             should_be_active = group.preferred_member == self._member
             if should_be_active != self._is_active:
-                self._is_active, subscription.position = should_be_active, None
+                self._is_active = should_be_active
+                subscription.position = None
                 self._next_offset = state.next_sequence - 1
                 self.pending_update_id = self._host.send_consumer_update(
                     subscription.subscription_id, is_active=should_be_active

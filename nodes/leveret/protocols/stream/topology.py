@@ -129,7 +129,8 @@ class StreamTopology:
             self._build_arguments(one, requested_arguments) async for one in paced(partitions)
         ]
         await self.sync_catalog()
-        model, vhost = self._catalog.model, self._vhost
+        model = self._catalog.model
+        vhost = self._vhost
         for partition in partitions:
             if model.queue(vhost, partition) is not None:
                 raise RequestRefused(
@@ -224,7 +225,8 @@ class StreamTopology:
         count = None if state is None else state.live_count
         with ExitStack() as stack:
             if self._origin is not None:
-                audit, details = self._services.audit, f"queue={queue.name}"
+                audit = self._services.audit
+                details = f"queue={queue.name}"
                 entry = audit.new_entry(self._origin, "delete_queue", self._vhost, details, count)
                 stack.enter_context(audit.recording(section_for(queue, count), entry))
             await self._change_catalog(DeleteQueue(self._vhost, queue.name, queue.uid))

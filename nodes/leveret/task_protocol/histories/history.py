@@ -228,7 +228,8 @@ class History:
             self.forced_cancel = self.forced_cancel or record
         elif record.epoch and not record.format:
             # An earlier release let a run continue after a forced cancel.
-            self.has_old_records, self.forced_cancel = True, None
+            self.has_old_records = True
+            self.forced_cancel = None
 
     def _add_step(self, record: Record) -> bool:
         if self.start is None:
@@ -239,7 +240,8 @@ class History:
             begun = self._begun_by_step_key.get(record.request or "")
             if begun is None:
                 return False
-            record.place, record.name = begun.place, begun.name
+            record.place = begun.place
+            record.name = begun.name
         elif record.epoch != self.epoch:
             return False
         step_id = record.place
@@ -283,14 +285,17 @@ class History:
                     self.pending_requests.pop(record.key, None)
             case records.PAUSED:
                 record.position = self._event_count
-                self.pause_record, self.may_be_listed = record, True
+                self.pause_record = record
+                self.may_be_listed = True
                 self.recent_pauses.append(record)
             case records.RESUMED:
-                self.pause_record, self.may_be_listed = None, False
+                self.pause_record = None
+                self.may_be_listed = False
             case records.RELEASED:
                 self.released_position = int(max(self.last_begun_position(()), record.after - 1))
             case records.ENDED if self.end_record is None and record.after == self.reopen_count:
-                self.end_record, self.may_be_listed = record, True
+                self.end_record = record
+                self.may_be_listed = True
                 self.released_position = int(self.last_begun_position(()))
             case records.ID_FREED if self.is_about_end(record):
                 self.is_id_free = True
@@ -307,8 +312,11 @@ class History:
             self._consumed_ids = dict.fromkeys(json.loads(used))
         except (ValueError, TypeError, RecursionError):
             return False  # The record is malformed, so no worker wrote it.
-        self.latest_start, self.restart_count, self.retry_count = record, record.after, 0
-        self.reopen_count, self.has_timeout = 0, record.reason != records.REOPEN
+        self.latest_start = record
+        self.restart_count = record.after
+        self.retry_count = 0
+        self.reopen_count = 0
+        self.has_timeout = record.reason != records.REOPEN
         self.events = [
             event
             for event in self.events
@@ -321,10 +329,14 @@ class History:
             for id_, request in self.pending_requests.items()
             if request.kind != records.SIGNAL or id_ not in self._consumed_ids
         }
-        self._event_count, self.direct_sends = 0, {}
+        self._event_count = 0
+        self.direct_sends = {}
         self.set_aside = {}
-        self.has_old_records, self.delivered_position = not record.format, -1
-        self._key_renewals, self.stopped_steps, self.reopened_children = {}, set(), set()
+        self.has_old_records = not record.format
+        self.delivered_position = -1
+        self._key_renewals = {}
+        self.stopped_steps = set()
+        self.reopened_children = set()
         self._start_new_epoch()
         return True
 
@@ -413,7 +425,8 @@ class History:
 
     def _start_new_epoch(self) -> None:
         self.epoch = f"{self.restart_count}.{self.retry_count}"
-        self.warnings, self.released_position = {}, -1
+        self.warnings = {}
+        self.released_position = -1
         self._drop_forgotten_records()
 
     def _drop_forgotten_records(self) -> None:

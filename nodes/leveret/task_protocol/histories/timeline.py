@@ -96,10 +96,13 @@ def timeline(history: History) -> list[Event]:
         events.append(Event(kind="end", state=state, at_ms=history.end_record.at_ms))
         _add_result(events[-1], history.end_record)
         if history.state == records.CANCELLED:
-            events[-1].state, events[-1].error, events[-1].stack = "cancelled", "", ""
+            events[-1].state = "cancelled"
+            events[-1].error = ""
+            events[-1].stack = ""
         for event in events:
             if event.is_open:  # A forced cancel doesn't wait for the steps.
-                event.state, event.ended_ms = "cancelled", history.end_record.at_ms
+                event.state = "cancelled"
+                event.ended_ms = history.end_record.at_ms
     for event in events:
         # The names of these steps already contain their kind.
         has_kind = event.kind in {"sleep", "signal", "condition", "send", "answer"}

@@ -90,7 +90,8 @@ class AMQP:
             options[key] = message.shown_arguments(options.get(key), value)
         call = Signature(name, (), {}, options, task_id=task_id, serializer="json", app=self.app)
         request, outgoing = build_message(self.app, call, options.get("chain") or ())
-        request.args, request.kwargs = args or (), kwargs or {}
+        request.args = args or ()
+        request.kwargs = kwargs or {}
         headers = {**message.omitted_header_defaults(), **(outgoing.properties.headers or {})}
         headers.pop("compression", None)
         properties = {"correlation_id": request.id, "reply_to": request.reply_to or ""}

@@ -362,7 +362,8 @@ class App(Producer):
         A worker calls this after it has imported the task modules.
         """
         check_unused("App.finalize", unused, "auto")
-        was_finalized, self.finalized = self.finalized, True
+        was_finalized = self.finalized
+        self.finalized = True
         pending = {name for name, one in _shared_tasks.items() if type(one).__base__ is PendingTask}
         _ = self.Task  # imports it, and calls `on_bound` of the pending tasks
         for name in () if was_finalized else sorted(_shared_tasks.keys() - pending):

@@ -76,7 +76,8 @@ class Logging:
         If the `setup_logging` signal has a handler, call only that handler, and return True.
         """
         check_unused("Logging.setup_logging_subsystem", unused, "colorize")
-        conf, root = self.app.conf, logging.getLogger()
+        conf = self.app.conf
+        root = logging.getLogger()
         level = mlevel(loglevel) or logging.WARNING
         log_format = conf.worker_log_format or DEFAULT_LOG_FORMAT
         details = {"loglevel": level, "logfile": logfile, "colorize": False}

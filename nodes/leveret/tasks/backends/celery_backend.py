@@ -185,9 +185,11 @@ class LeveretBackend(KeyValueStoreBackend):
     def _broker_urls(self) -> tuple[str, ...]:
         conf = self.app.conf
         if (self.url or "").partition("://")[2].strip("/ "):
-            urls, tls = broker_urls(self.url.replace("leveret://", "amqp://")), None
+            urls = broker_urls(self.url.replace("leveret://", "amqp://"))
+            tls = None
         else:
-            urls, tls = configured_urls(conf, conf.broker_write_url), conf.broker_use_ssl
+            urls = configured_urls(conf, conf.broker_write_url)
+            tls = conf.broker_use_ssl
         # Celery's worker stores results through this connection, and must go on during an alarm.
         parameters = {"fallback_heartbeat": FALLBACK_HEARTBEAT_S, "alarm_reserve": 1}
         return tuple(add_url_parameters(url, tls, **parameters) for url in urls)
@@ -573,7 +575,8 @@ class LeveretBackend(KeyValueStoreBackend):
     def on_chord_part_return(self, request: Any, state: str, result: Any, **_: object) -> None:
         if not request.group or not request.id:
             return
-        queue, size = ChordQueue(self._transport, request.group), request.chord.get("chord_size")
+        queue = ChordQueue(self._transport, request.group)
+        size = request.chord.get("chord_size")
         has_failed = state in states.PROPAGATE_STATES
         if has_failed and size:  # as Leveret's workers do for the chords that Leveret starts
             fail = partial(self._fail_for_dependency, request, request.id, result)

@@ -252,10 +252,13 @@ class Beat:
 
     async def _follow_schedule_queue(self, transport: AsyncTransport, channel: Channel) -> None:
         """Load the dynamic entries, become active, and apply further changes."""
-        self._entries, self._entry_messages = dict(self._configured_entries), {}
-        self._last_sent, self._last_sent_messages = {}, {}
+        self._entries = dict(self._configured_entries)
+        self._entry_messages = {}
+        self._last_sent = {}
+        self._last_sent_messages = {}
         self._status.begin_term()
-        self._marker_message, marker = None, f"{self._id}.{new_id()}"
+        self._marker_message = None
+        marker = f"{self._id}.{new_id()}"
 
         async def publish_marker() -> None:
             await transport.send(schedule_batch(self.app, {"mark": marker}), channel)
@@ -313,7 +316,8 @@ class Beat:
 
     async def _on_marker(self, marker: str, message: Message, *, own_marker: str) -> None:
         """Hold the newest marker, and become active if it is this term's."""
-        previous, self._marker_message = self._marker_message, message
+        previous = self._marker_message
+        self._marker_message = message
         if not marker.startswith(self._id) or (marker == own_marker and previous is None):
             self._sender_scope.cancel()  # another scheduler may have sent ticks meanwhile
         if previous is not None:
@@ -336,7 +340,8 @@ class Beat:
         does. That lock comes before ours, so that two schedulers never hold one each.
         """
         service.load_class()  # its module may connect handlers
-        trio_token, initialized = trio.lowlevel.current_trio_token(), trio.Event()
+        trio_token = trio.lowlevel.current_trio_token()
+        initialized = trio.Event()
 
         def run() -> None:
             self.send_init_signals()
@@ -386,7 +391,8 @@ class Beat:
 
     async def _apply_change(self, payload: Mapping[str, Any], message: Message) -> None:
         """Add, replace or remove an entry, and hold the message that stores the change."""
-        name, definition = str(payload["name"]), payload["entry"]
+        name = str(payload["name"])
+        definition = payload["entry"]
         if definition is None:
             self._entries.pop(name, None)
         else:
@@ -455,7 +461,8 @@ class Beat:
             await self._wait_until_active()
             self._entries_changed = trio.Event()
             now = clock.now()
-            previous_offset_s, clock_offset_s = clock_offset_s, _clock_offset_s()
+            previous_offset_s = clock_offset_s
+            clock_offset_s = _clock_offset_s()
             has_clock_jumped = clock_offset_s - previous_offset_s > RESEND_WINDOW.total_seconds()
             due = {}
             for entry in self.entries:
@@ -661,7 +668,8 @@ class Beat:
             )
             return
         publisher = uuid5(NAMESPACE_OID, f"beat/{self.app.main}/{entry.name}").hex
-        notify_published, events = after_publish_notifier(batch), OutgoingBatch()
+        notify_published = after_publish_notifier(batch)
+        events = OutgoingBatch()
         events.messages = sent_events(self.app, batch.messages)
         async with transport.connection.channel(publisher=(publisher, sequence)) as channel:
             await transport.send(batch, channel)

@@ -101,8 +101,11 @@ class ScheduleEntry:
         app: App | None = None,
     ) -> None:
         self.app = app
-        self.name, self.task = name, task
-        self.args, self.kwargs, self.options = args, kwargs or {}, options or {}
+        self.name = name
+        self.task = task
+        self.args = args
+        self.kwargs = kwargs or {}
+        self.options = options or {}
         self.schedule = maybe_schedule(schedule, relative, app=app)
         self.last_run_at = last_run_at or self.default_now()
         self.total_run_count = total_run_count or 0
@@ -427,7 +430,8 @@ class Service:
         self.schedule_filename = schedule_filename or app.conf.beat_schedule_filename
         self.scheduler_cls = scheduler_cls or self.scheduler_cls
         self._scheduler: Scheduler | None = None
-        self._is_shutdown, self._is_stopped = threading.Event(), threading.Event()
+        self._is_shutdown = threading.Event()
+        self._is_stopped = threading.Event()
 
     def get_scheduler(self, lazy: bool = False) -> Scheduler:  # noqa: FBT001, FBT002 - as in Celery
         """Create a scheduler."""

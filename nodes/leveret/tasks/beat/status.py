@@ -49,7 +49,8 @@ class StatusReporter:
     async def hold(self, message: Message) -> None:
         """Keep a delivered status in place of the entry's previous one."""
         status = msgspec.json.decode(str(message.headers[STATUS_HEADER]), type=PeriodicStatus)
-        previous, self._stored[status.name] = self._stored.get(status.name), (status, message)
+        previous = self._stored.get(status.name)
+        self._stored[status.name] = (status, message)
         if status.last_run_ms and status.last_run_ms > self.last_runs_ms.get(status.name, 0):
             self.last_runs_ms[status.name] = status.last_run_ms
         if previous is not None:

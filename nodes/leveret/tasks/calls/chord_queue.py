@@ -234,7 +234,8 @@ class ChordQueue:
         self, channel: OperationChannel, length: int
     ) -> tuple[AnyDeliveries, list[AnyMessage]]:
         """Lock the queue, and return the consumer and the messages. They stay unacknowledged."""
-        deliveries, messages = await self._lock(channel, prefetch=0), list[AnyMessage]()
+        deliveries = await self._lock(channel, prefetch=0)
+        messages = list[AnyMessage]()
         while len(messages) < length:
             message = await channel.receive(deliveries, PART_TIMEOUT_S)
             if message is None:
@@ -334,7 +335,8 @@ class ChordQueue:
             if count is None:
                 return
             if count > read_count:
-                read_count, checks = count, 0
+                read_count = count
+                checks = 0
             else:
                 await channel.sleep(RETRY_DELAY_S)
             length = await self._length(channel)
@@ -363,7 +365,8 @@ class ChordQueue:
             return None
         except _LOCK_ERRORS:
             return 0
-        size, parts = layout["size"], dict[object, Part]()
+        size = layout["size"]
+        parts = dict[object, Part]()
         for message in messages:
             part = Part(message.properties, message.body)
             if ADDED_HEADER in part.headers:

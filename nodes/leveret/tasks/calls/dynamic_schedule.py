@@ -50,7 +50,8 @@ def schedule_batch(
     properties = Properties(
         content_type=content_type, content_encoding=encoding, delivery_mode=2, expiration=expiration
     )
-    queue, batch = schedule_queue(app), OutgoingBatch()
+    queue = schedule_queue(app)
+    batch = OutgoingBatch()
     batch.messages.append(OutgoingMessage("", queue.name, properties, body, queue))
     return batch
 

@@ -39,11 +39,15 @@ FIRST_CHUNK_S: Final = 0.05
 
 def timed_chunks(tasks: Iterator[Any]) -> Iterator[tuple[list[Signature], bool]]:
     """Group generated tasks into chunks by time, and yield (chunk, whether more follow)."""
-    wait_s, chunk, started_at = FIRST_CHUNK_S, list[Signature](), time.monotonic()
+    wait_s = FIRST_CHUNK_S
+    chunk = list[Signature]()
+    started_at = time.monotonic()
     for task in tasks:
         if chunk and time.monotonic() - started_at > wait_s:
             yield chunk, True
-            wait_s, chunk, started_at = 2 * wait_s, [], time.monotonic()
+            wait_s = 2 * wait_s
+            chunk = []
+            started_at = time.monotonic()
         chunk += flatten_group([maybe_signature(task, clone=True)])
     yield chunk, False
 
@@ -66,10 +70,8 @@ def send_lazy_chord(
     root_result(result).parent = header
     for chunk, has_more in timed_chunks(tasks):
         header.results += [require_result(freeze(one, app, reply_to)) for one in chunk]
-        part, batch = (
-            chord(chunk, body, kwargs={"group_id": id_}, app=app),
-            OutgoingBatch(),
-        )
+        part = chord(chunk, body, kwargs={"group_id": id_}, app=app)
+        batch = OutgoingBatch()
         run_to_end(
             plan_chord(batch, part, app, args, kwargs, others, (), extra_parts=int(has_more))
         )

@@ -100,8 +100,10 @@ def build_message(
     Raises:
         TypeError, ValueError: an argument can't be serialized, or an option is invalid.
     """
-    conf, registered_task = app.conf, app.tasks.find(task.task)
-    args, kwargs = task.args, task.kwargs
+    conf = app.conf
+    registered_task = app.tasks.find(task.task)
+    args = task.args
+    kwargs = task.kwargs
     routes = app.routes
     options = _merge_options(app, task, registered_task, routes)
     mode = options.get("delivery_mode") or parse_delivery_mode(conf.task_default_delivery_mode)
@@ -151,7 +153,9 @@ def build_message(
 
 def _merge_options(app: SignatureApp, call: Signature, task: Any, routes: Routes) -> dict[str, Any]:
     """Return the valid options of a call: its own, or else its task's, or else its route's."""
-    options, args, kwargs = dict(call.options), call.args, call.kwargs
+    options = dict(call.options)
+    args = call.args
+    kwargs = call.kwargs
     if task is not None:
         if routes.dialect.checks_only_own_time_limits and not call.is_from_send_task:
             check_time_limits(task.time_limit, task.soft_time_limit)
@@ -182,7 +186,8 @@ def _merge_options(app: SignatureApp, call: Signature, task: Any, routes: Routes
 def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: datetime) -> None:
     """Copy the less common options, such as time limits, ETA and callbacks, into `request`."""
     request.timelimit = options.get("time_limit"), options.get("soft_time_limit")
-    countdown, eta = options.get("countdown"), options.get("eta")
+    countdown = options.get("countdown")
+    eta = options.get("eta")
     unset = None, 0, ""
     due = ("countdown", countdown)
     if countdown in unset:
@@ -229,7 +234,8 @@ def apply_before_publish(request: Request, outgoing: OutgoingMessage) -> Outgoin
         for name in _EDITABLE_PROPERTIES
         if (value := getattr(message_properties, name)) is not None
     }
-    properties, body = _SignalProperties(before), message.body_of(request)
+    properties = _SignalProperties(before)
+    body = message.body_of(request)
     # A tracer opens a span here and closes it in `after_task_publish`. The messages of a batch
     # overlap, so each needs a context of its own.
     context = copy_context()

@@ -144,7 +144,8 @@ def freeze_incrementally(
 
 def freeze_single_task(task: Signature, app: SignatureApp) -> AnyResult:
     """Assign an ID to the signature of a single task, and return its result object."""
-    options, registered_task = task.options, app.tasks.find(task.task)
+    options = task.options
+    registered_task = app.tasks.find(task.task)
     if not options.get("task_id"):
         options["task_id"] = new_id()
     result = app.AsyncResult(options["task_id"])
@@ -277,7 +278,8 @@ def plan_single_task(
     next_steps: Sequence[Mapping[str, Any]] = (),
 ) -> None:
     """Add the message for a single task to `batch`. Its arguments and options must be complete."""
-    options, registered_task = call.options, app.tasks.find(call.task)
+    options = call.options
+    registered_task = app.tasks.find(call.task)
     next_steps = [*next_steps, *as_list(options.pop("chain", None))]
     if not call.is_through and (send := _find_override(app, call.task)):
         token = capturing_batch.set(batch)
@@ -354,7 +356,8 @@ def plan_chord(
     extra_parts: int = 0,
 ) -> Resumable[None]:
     """Add the messages that start a chord. `extra_parts` counts parts that are sent later."""
-    members, body = list(flatten_group(task.tasks)), task.body
+    members = list(flatten_group(task.tasks))
+    body = task.body
     for_last, others = split_options(options, LAST_STEP_OPTIONS)
     for_all, for_first = split_options(others, EVERY_STEP_OPTIONS)
     if app.routes.dialect.chord_options_reach_body:

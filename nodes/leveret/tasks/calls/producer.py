@@ -218,7 +218,8 @@ class Producer(SignatureApp):
         if not options.keys().isdisjoint(CONNECTION_OPTIONS):
             require_own_broker(self, options)
             options = _without_connection(options)
-        outer_batch, key = capturing_batch.get(), None
+        outer_batch = capturing_batch.get()
+        key = None
         batch = OutgoingBatch() if outer_batch is None else outer_batch
         if not task.is_through:  # otherwise the signature is already a private copy
             task = deepcopy(task.group() if isinstance(task, chunks) else task)
@@ -287,7 +288,8 @@ class Producer(SignatureApp):
             return self._call_once(guard, body, send)
         require_own_broker(self, options)
         options = _without_connection(options)
-        options, parent = validate_options(reject_misspelled(options)), _parent_request()
+        options = validate_options(reject_misspelled(options))
+        parent = _parent_request()
         reply_to = None if options.get("ignore_result") else self.reply_to()
         inherited = {} if parent is None else self._inherited_options(parent, options)
         merged = {**options, **inherited}

@@ -116,7 +116,8 @@ class _Claim:
     """One call's hold on its key. If the call is cancelled, the key is freed in the background."""
 
     def __init__(self, app: SignatureApp, key: UniqueKey) -> None:
-        self._app, self._key = app, key
+        self._app = app
+        self._key = key
         self._is_held: Future[bool] = Future()
         """Cancelled if the caller leaves while the key is still being acquired."""
         self.is_sent = False
@@ -206,7 +207,8 @@ def attach_key(app: SignatureApp, batch: OutgoingBatch, task: Signature) -> Uniq
         raise ImproperlyConfigured(
             "unique_key works only for single tasks, not for chains or groups"
         )
-    registered_task, value = app.tasks.find(task.task), task.options.get("unique_key")
+    registered_task = app.tasks.find(task.task)
+    value = task.options.get("unique_key")
     headers: Any = batch.messages[-1].properties.headers
     if value is None:
         if registered_task is None or not registered_task.unique:

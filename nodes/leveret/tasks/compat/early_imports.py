@@ -35,7 +35,8 @@ def take_over(modules: Mapping[str, Any]) -> None:
 
 def _redirect_signal(original: Any, ours: signals.Signal) -> int:
     """Connect the present and future handlers of `original` to `ours`. Count the present ones."""
-    original.connect, original.disconnect = ours.connect, ours.disconnect
+    original.connect = ours.connect
+    original.disconnect = ours.disconnect
     count = 0
     for (uid, sender), receiver in original.receivers:
         is_weak = isinstance(receiver, weakref.ref)

@@ -362,7 +362,8 @@ def import_by_name(name: str) -> Any:
         parent, _, last = module.rpartition(".")
         if not parent or not module.startswith(error.name or "\0"):
             raise ImportError(f"there is no module {name!r}: {error}") from error
-        found, attribute = importlib.import_module(parent), last
+        found = importlib.import_module(parent)
+        attribute = last
     for part in attribute.split(".") if attribute else ():
         try:
             found = getattr(found, part)

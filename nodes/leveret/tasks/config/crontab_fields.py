@@ -63,7 +63,8 @@ class crontab_parser:  # noqa: N801 - Celery's name
     ParseException = ParseException
 
     def __init__(self, max_: int = 60, min_: int = 0) -> None:
-        self.min_, self.max_ = min_, max_
+        self.min_ = min_
+        self.max_ = max_
 
     def parse(self, spec: str) -> set[int]:
         """Return the set of values that a crontab field matches.

@@ -227,7 +227,8 @@ class LeveretBackend(BaseTaskBackend):
 def run_django_task(self: Any, path: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Run a function that is decorated with Django's `@task`. Workers call this task."""
     task = import_string(path)
-    backend, request = task.get_backend(), self.request
+    backend = task.get_backend()
+    request = self.request
     meta = TaskMeta(request.id, states.STARTED, history=[(states.STARTED, _now())])
     meta.extended = {"worker": request.hostname}
     result = backend._to_task_result(task, request.id, args, kwargs, meta=meta)

@@ -82,7 +82,9 @@ def guard_transactions(connection: Any, **_: object) -> None:
         return
     from leveret.tasks.calls.outbox.sqlite import enter_gate  # noqa: PLC0415 - needs SQLite
 
-    file, kind, gate = _sqlite_file(connection), type(connection), ExitStack()
+    file = _sqlite_file(connection)
+    kind = type(connection)
+    gate = ExitStack()
 
     def set_autocommit(autocommit: bool, *args: Any, **options: Any) -> None:  # noqa: FBT001 - Django's signature
         gate.close()

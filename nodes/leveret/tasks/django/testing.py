@@ -56,7 +56,8 @@ def shared_databases(*, always_stores_results: bool) -> Generator[None]:
     own = {connection.alias: connection for connection in connections.all()}
     others: dict[Any, object] = {}
     execute = CursorWrapper._execute_with_wrappers
-    get, run_result = AsyncResult.get, Run.result
+    get = AsyncResult.get
+    run_result = Run.result
     store_state = _ResultTableWriter._store_state
 
     def execute_with_lock_timeout(cursor: Any, *args: Any, **kwargs: Any) -> Any:

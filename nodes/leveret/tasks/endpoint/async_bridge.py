@@ -66,7 +66,8 @@ async def await_future(future: Future[T]) -> T:
 
 async def _await_future_on_asyncio(future: Future[T]) -> T:
     if not future.done():
-        loop, thread_id = current_loop(), threading.get_ident()
+        loop = current_loop()
+        thread_id = threading.get_ident()
         spot = loop.parking_spot()
 
         def on_done(_: Future[T]) -> None:

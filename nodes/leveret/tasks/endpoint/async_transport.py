@@ -350,8 +350,10 @@ class AsyncTransport:
         Raises:
             ClientError: the broker refused the consumer.
         """
-        name, options = result_queue.queue.name, dict(result_queue.consume_options)
-        receiver, started = DirectReplyReceiver(on_result), Future[None]()
+        name = result_queue.queue.name
+        options = dict(result_queue.consume_options)
+        receiver = DirectReplyReceiver(on_result)
+        started = Future[None]()
 
         async def consume() -> None:
             async with self.connection.channel() as channel, AsyncExitStack() as stack:

@@ -237,12 +237,14 @@ class BlockingTransport:
     def _borrow_channel(self) -> Generator[Channel]:
         """Lend an open channel. It is closed if the block fails, which cancels its consumers."""
         self._check_connection()
-        channel, idle = None, self._idle_channels
+        channel = None
+        idle = self._idle_channels
         if self._pid == os.getpid():
             with suppress(IndexError):
                 channel = idle.pop()
         if channel is None:
-            channel, idle = self.channel(), self._idle_channels
+            channel = self.channel()
+            idle = self._idle_channels
         try:
             yield channel
         except GeneratorExit:  # a generator that has borrowed the channel is no longer needed
@@ -497,10 +499,12 @@ class BlockingTransport:
         `on_closed` is called with the reason when the consumer ends. Both callbacks run in the
         connection's thread, so they must not block.
         """
-        channel, receiver = self.channel(), DirectReplyReceiver(on_result)
+        channel = self.channel()
+        receiver = DirectReplyReceiver(on_result)
         try:
             self._declare(channel, partial(declare_result_queue, result_queue=result_queue))
-            name, options = result_queue.queue.name, result_queue.consume_options
+            name = result_queue.queue.name
+            options = result_queue.consume_options
             deliveries = self._retry_until_quorum(
                 lambda: channel.consume(name, prefetch=RESULT_PREFETCH, **options)
             )

@@ -102,7 +102,8 @@ class DirectReplyReceiver:
 
     def track_confirm(self, task: OutgoingMessage, confirm: Future[None]) -> None:
         """Register a task's pending publisher confirm, so that a direct reply can complete it."""
-        headers, id_ = task.properties.headers, task.properties.correlation_id
+        headers = task.properties.headers
+        id_ = task.properties.correlation_id
         if headers is not None and DIRECT_REPLY_HEADER in headers:
             self._pending_confirms[id_] = confirm
             confirm.add_done_callback(lambda _: self._pending_confirms.pop(id_, None))

@@ -120,7 +120,8 @@ class Endpoint:
 
     def close(self) -> None:
         """Close the connection to the broker. The next call opens a new one."""
-        transport, self._blocking_transport = self._blocking_transport, None
+        transport = self._blocking_transport
+        self._blocking_transport = None
         if transport is not None:
             transport.close()
             self._watchers.pop(transport, None)
@@ -148,7 +149,8 @@ class Endpoint:
 
     def broker_urls(self, preferred: object = None) -> list[str]:
         """Return the broker URLs from `preferred`, or else from the setting `broker_url`."""
-        conf, given = self.conf, dict[str, object]()
+        conf = self.conf
+        given = dict[str, object]()
         if conf.is_set("broker_heartbeat"):
             given["heartbeat"] = conf.broker_heartbeat or 0
         if conf.is_set("broker_connection_timeout") and conf.broker_connection_timeout:

@@ -42,7 +42,8 @@ class OperationChannel:
 
     def __init__(self, channel: Channel | blocking.Channel, owner: Owner | None = None) -> None:
         assert owner is None or isinstance(channel, Channel)
-        self._channel, self._owner = channel, owner
+        self._channel = channel
+        self._owner = owner
 
     @property
     def capabilities(self) -> Capabilities:

@@ -112,7 +112,8 @@ def describe_run(task: str | None, worker: str | None, runtime_s: float | None) 
 
 def pending_state_message(task: Mapping[str, Any], serializer: str) -> OutgoingMessage:
     """Return the PENDING state message for the signature `task`, which was just called."""
-    id_, reply_to = task["options"]["task_id"], task["options"]["reply_to"]
+    id_ = task["options"]["task_id"]
+    reply_to = task["options"]["reply_to"]
     call = {"name": task["task"], "args": task["args"], "kwargs": task["kwargs"]}
     return state_message(TaskMeta(id_, extended=call), reply_to, id_, serializer)
 
@@ -190,7 +191,8 @@ class ResultCache:
     def mark_gap(self) -> None:
         """Note that the results of all earlier calls may never arrive by themselves."""
         with self._lock:
-            self._newest_evicted_id, self._last_gap = id_upper_bound(), object()
+            self._newest_evicted_id = id_upper_bound()
+            self._last_gap = object()
 
     def record(self, meta: TaskMeta, timestamp: object = None) -> None:
         """Record a reported state, if it replaces the cached one.
@@ -216,7 +218,8 @@ class ResultCache:
                 elif old.history[-1:] != [entry]:
                     return  # each lookup of another process's task replays all its states
                 meta.extended = meta.extended or old.extended
-                meta.history, meta.history_index = old.history, known
+                meta.history = old.history
+                meta.history_index = known
             is_ready = meta.is_ready
             if is_ready:
                 meta.date_done = now

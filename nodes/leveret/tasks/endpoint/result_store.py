@@ -115,7 +115,8 @@ async def read_stored(
         NotFound: the stream doesn't exist.
         TimedOut: the broker stopped sending.
     """
-    stored, keys = StoredMessages(), list(filter(is_valid_key, keys))
+    stored = StoredMessages()
+    keys = list(filter(is_valid_key, keys))
     for start in range(0, len(keys), KEYS_PER_CONSUMER_MAX):
         chunk = list(keys[start : start + KEYS_PER_CONSUMER_MAX])
         if has_index:

@@ -145,7 +145,8 @@ class _Dispatcher:
         self._submitted.append(job)
 
     async def _send_submitted(self) -> None:
-        jobs, self._submitted = self._submitted, []
+        jobs = self._submitted
+        self._submitted = []
         self._loop.call_soon_threadsafe(self._start, jobs)
 
     def cancel(self, job: _Job, may_cancel: Callable[[], bool] | None) -> None:
@@ -182,7 +183,8 @@ class _Dispatcher:
         self._finished.append(job)
 
     def _send_finished(self) -> None:
-        jobs, self._finished = self._finished, []
+        jobs = self._finished
+        self._finished = []
         with suppress(trio.RunFinishedError):
             self._trio_token.run_sync_soon(self._wake_callers, jobs)
 

@@ -50,7 +50,8 @@ async def acquire_key(
 
     idle_ms: how long the broker keeps a key that nobody uses.
     """
-    waited_s, stale_holder = 0.0, None
+    waited_s = 0.0
+    stale_holder = None
     while True:
         if await declare_key_queue(channel, key, id_, idle_ms):
             return None

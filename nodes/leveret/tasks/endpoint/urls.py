@@ -159,7 +159,8 @@ def urls_with_login(
 def _normalize_url(url: str) -> str:
     scheme, separator, rest = url.partition("://")
     if not separator:
-        scheme, rest = "amqp", url
+        scheme = "amqp"
+        rest = url
     amqp_scheme = _SCHEMES.get(scheme.lower())
     if amqp_scheme is None:
         raise ImproperlyConfigured(

@@ -105,7 +105,8 @@ class GroupedConsumers:
     def _on_end(self, group: _Group, reading: Future[Any]) -> None:
         error = None if reading.cancelled() else reading.exception()
         with self._lock:
-            task_ids, group.task_ids = list(group.task_ids), set()
+            task_ids = list(group.task_ids)
+            group.task_ids = set()
             self._groups.discard(group)
             for task_id in task_ids:
                 del self._group_of[task_id]

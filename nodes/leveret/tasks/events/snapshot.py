@@ -44,7 +44,9 @@ class Polaroid:
         app: App | None = None,
     ) -> None:
         check_unused("Polaroid", {"maxrate": maxrate, "timer": timer}, "timer")
-        self.state, self.freq, self.app = state, freq, app
+        self.state = state
+        self.freq = freq
+        self.app = app
         self.cleanup_freq = cleanup_freq
         self._stopped = threading.Event()
         self._threads: list[threading.Thread] = []

@@ -23,13 +23,15 @@ def call_blocking(task: RunnableTask[..., Any, Any], *args: Any, **kwargs: Any) 
 
 def _map(self: Any, task: Any, it: Iterable[Any]) -> list[Any]:
     run = self.app.tasks[task["task"]]
-    args, kwargs = task["args"], task["kwargs"]
+    args = task["args"]
+    kwargs = task["kwargs"]
     return [call_blocking(run, value, *args, **kwargs) for value in it]
 
 
 def _starmap(self: Any, task: Any, it: Iterable[Sequence[Any]]) -> list[Any]:
     run = self.app.tasks[task["task"]]
-    args, kwargs = task["args"], task["kwargs"]
+    args = task["args"]
+    kwargs = task["kwargs"]
     return [call_blocking(run, *values, *args, **kwargs) for values in it]
 
 

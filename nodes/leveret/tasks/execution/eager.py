@@ -103,7 +103,8 @@ def _apply_group(
 def _apply_chain(
     task: chain, args: Sequence[Any], kwargs: Mapping[str, Any] | None
 ) -> AnyResult | None:
-    steps, previous = task.steps(), cast("AnyResult | None", None)
+    steps = task.steps()
+    previous = cast("AnyResult | None", None)
     if steps:
         distribute_options(steps, task.options)
     for step in steps:
@@ -114,7 +115,8 @@ def _apply_chain(
         else:
             result = apply(step, (previous.get(),))
         assert result is not None, "a step is never itself a chain"
-        _root_result(result).parent, previous = previous, result
+        _root_result(result).parent = previous
+        previous = result
     return previous
 
 
@@ -299,7 +301,8 @@ def stop_lifespan(lifespan: Lifespan) -> None:
 
 def _run_in_new_trio_loop(function: Callable[[], Awaitable[T]]) -> T:
     """Run an async function and wait for it. Its asyncio code still runs on the shared loop."""
-    is_loop_blocked, is_in_hook = shared_loop.holds_up_loop(), _is_in_startup_hook.get()
+    is_loop_blocked = shared_loop.holds_up_loop()
+    is_in_hook = _is_in_startup_hook.get()
     outcomes: list[Outcome[T]] = []
 
     def run() -> None:

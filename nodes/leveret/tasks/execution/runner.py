@@ -61,7 +61,8 @@ class Replaced(Ignore):
 
     def __init__(self, sig: Signature, batch: Any = None) -> None:
         super().__init__(sig)
-        self.sig, self.batch = sig, batch
+        self.sig = sig
+        self.batch = batch
 
     def hide_arguments(self) -> None:
         """Leave only the task's name in this exception's text, which logs show."""
@@ -132,7 +133,8 @@ class _CurrentTaskScope:
     __slots__ = ("_call_token", "_join_guard_token", "_request", "_task")
 
     def __init__(self, task: RunnableTask[..., Any, Any], request: Request) -> None:
-        self._task, self._request = task, request
+        self._task = task
+        self._request = request
 
     def __enter__(self) -> None:
         self._call_token = current_call.set((self._task, self._request))
@@ -199,7 +201,8 @@ def run_untraced(
     task: RunnableTask[..., Any, Any], request: Request, blocking: BlockingTask | None = None
 ) -> TaskResult:
     """Run a task in the current thread without any tracer. An async one needs `blocking`."""
-    started_at, has_begun = time.perf_counter(), False
+    started_at = time.perf_counter()
+    has_begun = False
     context = request.task_context
     with _CurrentTaskScope(task, request):
         try:
@@ -270,7 +273,8 @@ async def _run_in_current_loop(
     if not request.is_eager and hook_thread.is_needed(task, library, is_traced=is_traced):
         run = run_task if is_traced else partial(run_untraced, blocking=BlockingTask(task))
         return await hook_thread.run(partial(run, task, request))
-    started_at, has_begun = time.perf_counter(), False
+    started_at = time.perf_counter()
+    has_begun = False
     with _CurrentTaskScope(task, request):
         try:
             _before_run(task, request)
@@ -300,7 +304,8 @@ async def run_with_time_limits(
     """
     if limits == (None, None):
         return await run_async_task(task, request, on_start)
-    scope, trio_token = trio.CancelScope(), trio.lowlevel.current_trio_token()
+    scope = trio.CancelScope()
+    trio_token = trio.lowlevel.current_trio_token()
 
     def set_deadline() -> None:
         scope.deadline = trio.current_time() + min(one for one in limits if one is not None)
@@ -384,7 +389,8 @@ def unstorable_result_error(error: Exception, reply_to: str | None) -> Exception
 def _handle_return(task: AnyTask, request: Request, value: object, started_at: float) -> TaskResult:
     """Wrap a task's return value in a `TaskResult`, and call its hooks and signal handlers."""
     if request._batch_calls:  # the hooks run later, for each call
-        outcomes, runtime_s = request._batch_outcome or {}, time.perf_counter() - started_at
+        outcomes = request._batch_outcome or {}
+        runtime_s = time.perf_counter() - started_at
         result = TaskResult(states.SUCCESS, outcomes, None, runtime_s)
         return _finish(task, request, result, states.IGNORED)
     if type(value) not in _SCALAR_TYPES:
@@ -491,7 +497,8 @@ def _handle_exception(
         return result
     if result.is_snooze:
         return _finish(task, request, result, states.SNOOZED)
-    info, call = ExceptionInfo(error, text), (request.id, request.args, request.kwargs)
+    info = ExceptionInfo(error, text)
+    call = (request.id, request.args, request.kwargs)
     if isinstance(error, Retry):
         finishing_tasks[request.id] = states.RETRY, error.exc or error, text
         text += _call_hook(request, task.on_retry, error.exc, *call, info)

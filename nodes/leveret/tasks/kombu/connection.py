@@ -132,8 +132,10 @@ class Connection:
     def release(self) -> None:
         """Close the connection."""
         self._is_ensured = False
-        channel, self._channel = self._channel, None
-        owned, self._own_connection = self._own_connection, None
+        channel = self._channel
+        self._channel = None
+        owned = self._own_connection
+        self._own_connection = None
         if channel is not None:
             channel.close()
         if owned is not None:
@@ -341,7 +343,9 @@ class Producer:
     ) -> None:
         check_unused("Producer", unused)
         self.connection: Connection = getattr(channel, "connection", None) or channel
-        self._exchange, self._routing_key, self._serializer = exchange, routing_key, serializer
+        self._exchange = exchange
+        self._routing_key = routing_key
+        self._serializer = serializer
 
     def __enter__(self) -> Self:
         return self

@@ -341,7 +341,8 @@ def _look_alike(name: tuple[str, str], bases: tuple[type, ...], text: str) -> An
 
 
 def _unpack_error(state: dict[str, Any]) -> Exception:
-    names, text = state["classes"], state["text"]
+    names = state["classes"]
+    text = state["text"]
     kind = _find_class(*names[0], base=Exception)
     if kind is None:
         known = [one for name in names[1:] if (one := _find_class(*name, base=Exception))]

@@ -195,7 +195,8 @@ def response_fields(value: object, text: str) -> tuple[int, dict[str, Any], str,
 
 def request_fields(value: object, text: str) -> tuple[str, str] | None:
     """Return the method and URL of an HTTP request, or None for other objects."""
-    method, url = peek(value, "method"), peek(value, "url")
+    method = peek(value, "method")
+    url = peek(value, "url")
     return (method, _url(url, text)) if type(method) is str and url is not None else None
 
 

@@ -301,14 +301,16 @@ class Request:
 
     def add_next_attempt(self, predicate: BaseException) -> None:
         """Record a call of `retry` or `replace`."""
-        previous, self.next_attempt = self.next_attempt, predicate
+        previous = self.next_attempt
+        self.next_attempt = predicate
         if isinstance(previous, Retry) and previous.is_separate and previous is not predicate:
             self.earlier_retries = self.earlier_retries or []
             self.earlier_retries.append(previous)
 
     def _hide_arguments(self) -> None:
         """Replace the texts that headers, events and logs show for the arguments."""
-        self.argsrepr, self.kwargsrepr = "(...)", "{...}"
+        self.argsrepr = "(...)"
+        self.kwargsrepr = "{...}"
         self._hides_arguments = True
 
     def __repr__(self) -> str:
@@ -388,7 +390,8 @@ class Request:
     @classmethod
     def from_values(cls, values: Sequence[Any]) -> Self:
         """Return the request whose `to_values` these are."""
-        request, (portable, properties) = cls.__new__(cls), values
+        request = cls.__new__(cls)
+        (portable, properties) = values
         vars(request).update(zip(_PORTABLE_NAMES, portable, strict=True))
         is_encoded = isinstance(properties, bytes)
         request.message_properties = Properties.decode(properties) if is_encoded else properties
@@ -514,7 +517,8 @@ def decode(properties: Properties, body: bytes, accept: frozenset[str]) -> Reque
         return _decode_protocol_1(properties, decoded)
     if not isinstance(decoded, (list, tuple)) or len(decoded) not in {2, 3}:
         raise InvalidTaskError("the body of a task must be [args, kwargs, embed]")
-    args, kwargs = decoded[0], decoded[1]
+    args = decoded[0]
+    kwargs = decoded[1]
     embed = (decoded[2] if len(decoded) == 3 else None) or {}
     if not isinstance(args, (list, tuple)) or not isinstance(kwargs, dict):
         raise InvalidTaskError("a task's args must be a list, and its kwargs must be a dictionary")
@@ -535,8 +539,10 @@ def decode(properties: Properties, body: bytes, accept: frozenset[str]) -> Reque
         retries = retry_count(headers)
         request._snoozes = request.retries - retries
         request.retries = retries
-    request.callbacks, request.errbacks = embed.get("callbacks"), embed.get("errbacks")
-    request.chain, request.chord = embed.get("chain"), embed.get("chord")
+    request.callbacks = embed.get("callbacks")
+    request.errbacks = embed.get("errbacks")
+    request.chain = embed.get("chain")
+    request.chord = embed.get("chord")
     return _apply_properties(request, properties)
 
 
@@ -544,7 +550,8 @@ def _decode_protocol_1(properties: Properties, decoded: object) -> Request:
     """Decode a message from Celery 3 or earlier, which has all fields in the body."""
     if not isinstance(decoded, dict) or "task" not in decoded or "id" not in decoded:
         raise InvalidTaskError("the message does not contain the name of a task")
-    args, kwargs = decoded.get("args") or [], decoded.get("kwargs") or {}
+    args = decoded.get("args") or []
+    kwargs = decoded.get("kwargs") or {}
     if not isinstance(args, list | tuple) or not isinstance(kwargs, dict):
         raise InvalidTaskError("a task's args must be a list, and its kwargs must be a dictionary")
     request = Request(

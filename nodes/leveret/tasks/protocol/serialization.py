@@ -90,15 +90,19 @@ def json_default(value: object) -> object:
         type_name = type(value).__name__ if type(value) in {datetime, date, time} else "datetime"
         encoded = value.isoformat()
     elif isinstance(value, Decimal):
-        type_name, encoded = "decimal", str(value)
+        type_name = "decimal"
+        encoded = str(value)
     elif isinstance(value, UUID):
-        type_name, encoded = "uuid", {"hex": value.hex}
+        type_name = "uuid"
+        encoded = {"hex": value.hex}
     elif isinstance(value, bytes | bytearray | memoryview):
         data = bytes(value)
         try:
-            type_name, encoded = "bytes", data.decode()
+            type_name = "bytes"
+            encoded = data.decode()
         except UnicodeDecodeError:
-            type_name, encoded = "base64", base64.b64encode(data).decode()
+            type_name = "base64"
+            encoded = base64.b64encode(data).decode()
     elif isinstance(value, set | frozenset | range):
         return list(value)
     elif hasattr(value, "__json__"):
@@ -109,7 +113,8 @@ def json_default(value: object) -> object:
         marker, encoder = _CUSTOM_ENCODERS[custom_type]
         if marker is None:
             return encoder(value)
-        type_name, encoded = marker, encoder(value)
+        type_name = marker
+        encoded = encoder(value)
     elif is_typed_class(type(value)):
         return to_plain(value)
     else:

@@ -150,7 +150,9 @@ def _names_in_code(code: CodeType) -> Iterator[str]:
 def _library_of_module(name: str) -> str | None:
     """Return the library that a module uses, also through the modules that it imports."""
     project = name.partition(".")[0]
-    pending, seen, found = [name], {name}, set[str | None]()
+    pending = [name]
+    seen = {name}
+    found = set[str | None]()
     while pending:
         name = pending.pop()
         if _is_in_project(name, project):
@@ -199,7 +201,8 @@ def _package_of(value: object) -> str:
 
 def _is_in_project(name: str, project: str) -> bool:
     """Return whether a module is the user's own: in the package `project`, or not installed."""
-    package, module = name.partition(".")[0], sys.modules.get(name)
+    package = name.partition(".")[0]
+    module = sys.modules.get(name)
     if package == "leveret" or type(module) is not ModuleType:
         return False
     path = vars(module).get("__file__") or ""

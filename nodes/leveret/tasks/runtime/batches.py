@@ -52,7 +52,8 @@ def enable_batches(task: RunnableTask[..., Any, Any], options: Mapping[str, Any]
     Raises:
         ImproperlyConfigured: the options don't suit batches.
     """
-    size, wait_s = options["batch_size"], options["batch_wait"]
+    size = options["batch_size"]
+    wait_s = options["batch_wait"]
     code = getattr(inspect.unwrap(task.run), "__code__", None)
     if not _takes_one_list(task.run) or _reads_wait_option(code):
         log.warning(  # no error, because Celery lets a program have its own options of these names
@@ -155,7 +156,8 @@ def _distribute(request: Request, items: Mapping[int, Any], returned: object) ->
     if items:
         value = values[0]
     else:
-        outcome, request._batch_outcome = request._batch_outcome, None
+        outcome = request._batch_outcome
+        request._batch_outcome = None
         value = pickle.loads(outcome.value) if outcome.is_pickled else outcome.value  # noqa: S301 - our own
     if isinstance(value, type) and issubclass(value, BaseException):
         raise value

@@ -532,7 +532,8 @@ class RunnableTask(Generic[P, R, T]):
             Snooze: it tells the worker to send the call again, even if the task catches it.
             MaxRetriesExceededError: an eager call, which never waits, has snoozed 1,000 times.
         """
-        request, now = self.request, clock.now()
+        request = self.request
+        now = clock.now()
         if (due := parse_time_option("the delay of a snooze", delay, now)) is None:
             raise ValueError("the delay of a snooze must be a number of seconds, not None")
         if request.is_eager and request._snoozes >= _EAGER_SNOOZES_MAX:

@@ -117,7 +117,8 @@ class TypeConverter:
             return value if on_misfit is None else on_misfit(value, error)
 
     def _convert(self, name: str, value: object) -> object:
-        convert, (value, tag) = self._converters.get(name), untag(value)
+        convert = self._converters.get(name)
+        (value, tag) = untag(value)
         if convert is None or (tag is None and self._only_sent_types):
             return value
         try:
@@ -134,9 +135,11 @@ _method_converters: Final = WeakKeyDictionary[object, TypeConverter]()
 
 
 def _converter_for(function: Callable[..., Any]) -> TypeConverter:
-    cache, key = _function_converters, function
+    cache = _function_converters
+    key = function
     if isinstance(function, MethodType):
-        cache, key = _method_converters, function.__func__
+        cache = _method_converters
+        key = function.__func__
     try:
         return cache[key]
     except TypeError:  # it has no hash, or allows no weak reference
@@ -208,7 +211,8 @@ def _find_typed_change(sent: Any, received: Any, path: str) -> str:
         is_converted = isinstance(sent, SERIALIZED_WITH_TYPE) or _is_plain(received)
         return "" if is_converted else find_change(sent, received, path)
     if isinstance(sent, dict) and isinstance(received, dict):
-        sent, received = list(sent.items()), list(received.items())
+        sent = list(sent.items())
+        received = list(received.items())
     if isinstance(sent, list | tuple) and isinstance(received, list | tuple):
         changes = map(
             functools.partial(_find_typed_change, path=f"an item of {path}"), sent, received
@@ -228,7 +232,8 @@ def _needs_conversion(annotation: object) -> bool:
 
 
 def _has_typed_keys(annotation: object) -> bool:
-    origin, parts = typing.get_origin(annotation), typing.get_args(annotation)
+    origin = typing.get_origin(annotation)
+    parts = typing.get_args(annotation)
     is_mapping = isinstance(origin, type) and issubclass(origin, Mapping)
     return (is_mapping and any(map(typed_values.is_typed, parts[:1]))) or any(
         map(_has_typed_keys, parts)
@@ -286,7 +291,8 @@ def with_pydantic_validation(
         }
         bound = signature.bind(*args, **kwargs)
         for name in models().keys() & bound.arguments.keys():
-            value, (model, may_be_none) = bound.arguments[name], models()[name]
+            value = bound.arguments[name]
+            (model, may_be_none) = models()[name]
             if value is not None or not may_be_none:
                 bound.arguments[name] = model.model_validate(
                     value, strict=bool(options.get("pydantic_strict")), context=context

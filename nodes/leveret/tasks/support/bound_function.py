@@ -25,7 +25,8 @@ class BoundFunction:
         return hash(MethodType(self.__func__, self.__self__))
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        function, task = self.__func__, self.__self__
+        function = self.__func__
+        task = self.__self__
 
         def fits(*positional: object) -> bool:
             try:

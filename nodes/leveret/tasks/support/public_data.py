@@ -97,7 +97,8 @@ def attributes(value: object) -> dict[str, Any]:
 
 def public_attributes(value: object) -> tuple[dict[str, Any], list[str]]:
     """Return the public attributes of an exception or a data class, and the names of the others."""
-    everything, kind = attributes(value), type(value)
+    everything = attributes(value)
+    kind = type(value)
     hidden = {name for name in everything if str(name).startswith("_")} - {"__notes__"}
     if hidden:
         for name in dir(kind):

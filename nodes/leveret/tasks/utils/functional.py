@@ -120,7 +120,9 @@ class lazy:  # noqa: N801 - Celery's name
     """
 
     def __init__(self, fun: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
-        self._fun, self._args, self._kwargs = fun, args, kwargs
+        self._fun = fun
+        self._args = args
+        self._kwargs = kwargs
 
     def __call__(self) -> Any:
         return self.evaluate()
@@ -150,7 +152,8 @@ class mlazy(lazy):  # noqa: N801 - Celery's name
     def evaluate(self) -> Any:
         """Return the call's value, making the call only the first time."""
         if not self.evaluated:
-            self._value, self.evaluated = super().evaluate(), True
+            self._value = super().evaluate()
+            self.evaluated = True
         return self._value
 
 

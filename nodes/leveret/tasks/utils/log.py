@@ -45,7 +45,8 @@ class _TaskContextFilter(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         call = current_call.get()
         if call is not None:
-            record.task_name, record.task_id = call[1].task, call[1].id
+            record.task_name = call[1].task
+            record.task_id = call[1].id
         return True
 
 
@@ -81,7 +82,8 @@ class ColorFormatter(logging.Formatter):
         self.use_color = use_color
 
     def format(self, record: logging.LogRecord) -> str:
-        text, color = super().format(record), self.COLORS.get(record.levelname)
+        text = super().format(record)
+        color = self.COLORS.get(record.levelname)
         return f"\x1b[1;{color}m{text}\x1b[0m" if color and self.use_color else text
 
 

@@ -208,7 +208,8 @@ class ffwd:  # noqa: N801 - Celery's name
 
     def __radd__(self, moment: date) -> date:
         fields = {"day": moment.day, **self.fields}
-        year, month = fields.get("year", moment.year), fields.get("month", moment.month)
+        year = fields.get("year", moment.year)
+        month = fields.get("month", moment.month)
         fields["day"] = min(fields["day"], monthrange(year, month)[1])
         found = moment.replace(**fields)
         if self.weekday is not None:

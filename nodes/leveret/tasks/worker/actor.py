@@ -76,7 +76,8 @@ class WorkerActor(Actor[WorkerMessage]):
         journal: CrashJournal | None,
     ) -> None:
         self.ref = WorkerMailbox(worker.hostname)
-        self._worker, self._attempts = worker, worker.registry
+        self._worker = worker
+        self._attempts = worker.registry
         self._duplicates = duplicates
         self._journal = journal
 
@@ -132,7 +133,8 @@ class WorkerActor(Actor[WorkerMessage]):
             self._decide(attempt)
 
     def _decide(self, attempt: Attempt) -> None:
-        delivery, queue = attempt.delivery, attempt.queue
+        delivery = attempt.delivery
+        queue = attempt.queue
         try:
             action = self.pipeline.admission.decide(attempt)
         except Exception as error:  # noqa: BLE001 - one message must not stop the worker

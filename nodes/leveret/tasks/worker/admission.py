@@ -59,7 +59,8 @@ class Admission:
         cluster_limiter: ClusterLimiter,
         journal: CrashJournal | None,
     ) -> None:
-        self._worker, self._app = worker, worker.app
+        self._worker = worker
+        self._app = worker.app
         self._transport = transport
         self._ownership = ownership
         self._cluster_limiter = cluster_limiter
@@ -118,7 +119,9 @@ class Admission:
         Raises:
             RequeueMessage: the worker is shutting down.
         """
-        request, facts, registry = attempt.request, attempt.facts, self._worker.registry
+        request = attempt.request
+        facts = attempt.facts
+        registry = self._worker.registry
         if facts.is_redelivered:
             facts.unfinished_runs = registry.crash_counts.unfinished_runs(attempt_key(request))
         if self._can_isolate:
@@ -144,7 +147,9 @@ class Admission:
         Raises:
             RequeueMessage: the worker is shutting down.
         """
-        request, delivery, facts = attempt.request, attempt.delivery, copy(attempt.facts)
+        request = attempt.request
+        delivery = attempt.delivery
+        facts = copy(attempt.facts)
         scheme = self._ownership.previous_scheme(delivery)
         if action is Action.WAIT:
             await scheme.wait_for_news(request, facts)

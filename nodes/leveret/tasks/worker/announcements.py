@@ -69,7 +69,8 @@ class Announcer:
 
     async def _poll(self) -> None:
         while True:
-            self._pause, request_count = trio.CancelScope(), len(self._requests)
+            self._pause = trio.CancelScope()
+            request_count = len(self._requests)
             if self._long_attempts:
                 self._long_attempts.intersection_update(self._registry)
             if self._long_attempts:

@@ -109,7 +109,8 @@ class Attempt:
 
         A function that has started runs on, except with `terminate`.
         """
-        claim, context = self.claim, self.request.task_context
+        claim = self.claim
+        context = self.request.task_context
         is_waiting = claim.close(only_if_waiting=True) or claim.started_at is None
         is_running = not (is_waiting or claim.has_stopped)
         # A run needs the result of a step that has begun, to undo it.
@@ -149,7 +150,8 @@ class Attempt:
 
     def describe(self) -> dict[str, Any]:
         """Return the attempt in the format of `inspect`."""
-        request, started_at = self.request, self.claim.started_at
+        request = self.request
+        started_at = self.claim.started_at
         is_hidden = request._hides_arguments
         return {
             "id": request.id,

@@ -73,8 +73,11 @@ class Autoscaler:
         maximum, minimum = self.bounds
         self._peak_running = max(self._peak_running, running)
         if self._window_start is None or running >= slots:
-            self._window_start, self._peak_running = now, running
+            self._window_start = now
+            self._peak_running = running
             slots = 2 * slots if running >= slots else slots
         elif now - self._window_start >= SCALE_DOWN_DELAY_S:
-            slots, self._window_start, self._peak_running = self._peak_running, now, running
+            slots = self._peak_running
+            self._window_start = now
+            self._peak_running = running
         return min(max(slots, minimum), maximum)

@@ -53,7 +53,8 @@ class _Call:
     def __init__(
         self, attempt: Attempt, limits: TimeLimits, on_start: OnStart, *, in_child: bool
     ) -> None:
-        self.attempt, self.on_start = attempt, on_start
+        self.attempt = attempt
+        self.on_start = on_start
         self.kind = tenants.from_headers(attempt.request.headers), limits, in_child
         """Only calls of the same kind share a batch."""
         self.arrived_at = trio.current_time()
@@ -67,7 +68,9 @@ class Batcher:
     def __init__(
         self, pools: ExecutionPools, held_messages: HeldMessages, nursery: trio.Nursery
     ) -> None:
-        self._pools, self._held_messages, self._nursery = pools, held_messages, nursery
+        self._pools = pools
+        self._held_messages = held_messages
+        self._nursery = nursery
         self._waiting: dict[str, dict[_Call, None]] = {}
         """By the task's name, oldest first."""
         self._filling: dict[str, trio.CancelScope] = {}
@@ -89,7 +92,8 @@ class Batcher:
 
         on_start: gets the ID of the batch's process.
         """
-        task, call = attempt.task, _Call(attempt, limits, on_start, in_child=in_child)
+        task = attempt.task
+        call = _Call(attempt, limits, on_start, in_child=in_child)
         if task.name not in self._waiting:
             self._waiting[task.name] = {}
             self._nursery.start_soon(self._start_batches, task)
@@ -155,7 +159,8 @@ class Batcher:
         self, task: Task[..., Any, Any], calls: list[_Call], batch: Batch
     ) -> None:
         """Run the function, and give each call its outcome, if there is one."""
-        (tenant, limits, in_child), attempts = calls[0].kind, [call.attempt for call in calls]
+        (tenant, limits, in_child) = calls[0].kind
+        attempts = [call.attempt for call in calls]
         request = Request(
             task.name,
             new_id(),

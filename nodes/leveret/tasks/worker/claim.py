@@ -40,7 +40,9 @@ class StartClaim:
     """The right to start one attempt, and to end it with its function's outcome."""
 
     def __init__(self, request: Request, delivery: Message, journal: CrashJournal | None) -> None:
-        self._request, self._delivery, self._journal = request, delivery, journal
+        self._request = request
+        self._delivery = delivery
+        self._journal = journal
         self._lock = threading.Lock()
         self.waits_for: Resource | None = Resource.ITS_TURN
         self.is_closed = False
@@ -130,5 +132,6 @@ class StartClaim:
         with self._lock:
             if only_if_waiting and self.waits_for is None:
                 return False
-            self.waits_for, self.is_closed = None, True
+            self.waits_for = None
+            self.is_closed = True
         return True

@@ -200,7 +200,8 @@ async def _handle_request(
         reply: object = {"error": f"no such command: {request['method']!r}"}
     else:
         try:
-            name, arguments = request["method"], request.get("arguments") or {}
+            name = request["method"]
+            arguments = request.get("arguments") or {}
             if (
                 request.get("destination") or request.get("pattern")
             ) and name not in CUSTOM_COMMANDS:
@@ -498,7 +499,8 @@ def pool_shrink(worker: WorkerState, arguments: dict[str, Any]) -> object:
 @remote_command
 def autoscale(worker: WorkerState, arguments: dict[str, Any]) -> object:
     """Set the limits for autoscaling: MAX MIN."""
-    most, least = arguments.get("max"), arguments.get("min") or 1
+    most = arguments.get("max")
+    least = arguments.get("min") or 1
     worker.set_autoscale(most, least)
     return {"ok": f"autoscale now max={most} min={least}"}
 

@@ -94,7 +94,8 @@ async def republish(
     """
     if delivery.is_stale:
         return  # the broker has taken it back
-    count, queue = _next_postpone_count(delivery), request.delivery_info["queue"]
+    count = _next_postpone_count(delivery)
+    queue = request.delivery_info["queue"]
     properties = copy(delivery.properties)
     properties.user_id = None
     properties.headers = {

@@ -85,7 +85,8 @@ class DirectReplySender:
         While other tasks are waiting, results are only stored: storing in batches is cheaper than
         sending each result twice.
         """
-        address, channel = request.direct_reply_to, self._channel
+        address = request.direct_reply_to
+        channel = self._channel
         if (
             channel is None
             or not isinstance(address, str)
@@ -122,7 +123,8 @@ class DirectReplySender:
 
     async def trace_result(self, request: Request, task_result: TaskResult) -> None:
         """Record a task's failure in a Leveret broker's traces, when no result is stored."""
-        channel, connection = self._channel, self._transport.connection
+        channel = self._channel
+        connection = self._transport.connection
         if channel is None or not connection.capabilities.is_leveret or connection.blocked:
             return
         is_error = isinstance(task_result.value, BaseException)

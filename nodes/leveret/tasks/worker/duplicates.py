@@ -98,7 +98,8 @@ class DuplicateFilter:
         while any(map(is_same_call, self._running.get(request.id, ()))):
             await self._stop_events.setdefault(request.id, trio.Event()).wait()
         attempt = attempt_number(request)
-        marks, key = [FINISHED_ATTEMPT_HEADER], request.id + _branch(request)
+        marks = [FINISHED_ATTEMPT_HEADER]
+        key = request.id + _branch(request)
         headers = request.properties.get("application_headers", {})
         if RESENT_HEADER in headers and POSTPONED_HEADER not in headers:  # not a worker's copy
             marks.append(RETRIED_ATTEMPT_HEADER)

@@ -67,7 +67,8 @@ class EarlyAckBatcher:
         is_urgent: the task waits for the answer before it starts.
         spare_prefetch: how many acknowledgements may be collected even if no task waits for a slot.
         """
-        batch, index = self._next_batch, len(self._next_batch.messages)
+        batch = self._next_batch
+        index = len(self._next_batch.messages)
         batch.messages.append(message)
         if not index:
             batch.began_s = trio.current_time()

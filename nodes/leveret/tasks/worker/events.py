@@ -87,7 +87,8 @@ class EventSender:
         self._registry = registry
         self._heartbeat_s = 0.0
         self._pending_events: list[dict[str, Any]] = []
-        self._has_pending, self._batch_full = trio.Event(), trio.Event()
+        self._has_pending = trio.Event()
+        self._batch_full = trio.Event()
 
     def add_task_event(self, kind: str, request: Request, **fields: object) -> None:
         """Queue a task event, if events are enabled for the task."""
@@ -197,8 +198,10 @@ class EventSender:
             await self._has_pending.wait()
             with trio.move_on_after(BATCH_DELAY_S):
                 await self._batch_full.wait()
-            batch, self._pending_events = self._pending_events, []
-            self._has_pending, self._batch_full = trio.Event(), trio.Event()
+            batch = self._pending_events
+            self._pending_events = []
+            self._has_pending = trio.Event()
+            self._batch_full = trio.Event()
             await self._send(channel, "task.multi", batch)
 
     async def _send(self, channel: Channel, routing_key: str, body: object) -> None:

@@ -84,8 +84,10 @@ class TaskExecutor:
         early_acks: EarlyAckBatcher,
         journal: CrashJournal | None,
     ) -> None:
-        self._worker, self._app = worker, worker.app
-        self._pools, self._events = worker.pools, worker.events
+        self._worker = worker
+        self._app = worker.app
+        self._pools = worker.pools
+        self._events = worker.events
         self._transport = transport
         self._nursery = nursery
         self._trio_token = trio.lowlevel.current_trio_token()
@@ -112,10 +114,13 @@ class TaskExecutor:
         Raises:
             RequeueMessage: the message must go back to the broker.
         """
-        task, request, claim = attempt.task, attempt.request, attempt.claim
+        task = attempt.task
+        request = attempt.request
+        claim = attempt.claim
         progress = ProgressReporter(attempt, self._finalizer, self._worker, self._nursery)
         attempt.report_revoked = progress.report_revoked
-        result, runs = None, attempt.facts.unfinished_runs
+        result = None
+        runs = attempt.facts.unfinished_runs
         try:
             trace.log_received(request)
             signals.task_received.send(task, request=request)
@@ -215,7 +220,9 @@ class TaskExecutor:
         self, attempt: Attempt, progress: ProgressReporter, *, is_isolated: bool
     ) -> TaskResult:
         """Wait for the permit of a task with cluster-wide limits, then run the task."""
-        request, remaining_s, permit = attempt.request, float("inf"), None
+        request = attempt.request
+        remaining_s = float("inf")
+        permit = None
         if request.expires is not None:
             remaining_s = max((request.expires - clock.now()).total_seconds(), 0)
         try:
@@ -267,7 +274,9 @@ class TaskExecutor:
         batch: Batch | None = None,
     ) -> TaskResult:
         """Run a task as soon as a slot is free."""
-        task, request, facts = attempt.task, attempt.request, attempt.facts
+        task = attempt.task
+        request = attempt.request
+        facts = attempt.facts
         request.report_state = progress.report
         prepare = partial(self._prepare_follow_ups, attempt, progress)
         request.task_context = TaskContext(
@@ -330,7 +339,8 @@ class TaskExecutor:
         return result
 
     def _run_in_thread(self, attempt: Attempt) -> TaskResult:
-        task, request = attempt.task, attempt.request
+        task = attempt.task
+        request = attempt.request
         _start(attempt, in_child=False)
         result = run_task(task, request)
         if request.direct_reply_to is not None:
@@ -369,8 +379,11 @@ class TaskExecutor:
         reports_start: bool,
     ) -> TaskResult:
         """Run a task that holds a slot, and report its start."""
-        task, request, hooks = attempt.task, attempt.request, None
-        claim, facts = attempt.claim, attempt.facts
+        task = attempt.task
+        request = attempt.request
+        hooks = None
+        claim = attempt.claim
+        facts = attempt.facts
         # Until its function is called, a task can go back, unless that would lose it.
         is_on_loop = task.is_async and not in_child
         can_go_back = facts.acks_late or is_on_loop
@@ -451,7 +464,8 @@ class TaskExecutor:
         Leveret brokers delay messages themselves. Other brokers deliver at once, so the task waits
         here.
         """
-        request, rate_limiters = attempt.request, self._worker.rate_limiters
+        request = attempt.request
+        rate_limiters = self._worker.rate_limiters
         if request.eta is not None and request.eta > (now := clock.now()):
             attempt.claim.wait_for(Resource.ETA)
             await self._held_messages.hold_for((request.eta - now).total_seconds())

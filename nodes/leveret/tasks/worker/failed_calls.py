@@ -53,7 +53,8 @@ class FailedCallKeeper:
         self, app: App, task_channel: Channel, held_messages: HeldMessages, ownership: TaskOwnership
     ) -> None:
         self._app = app
-        self._task_channel, self._connection = task_channel, lowlevel.connection_of(task_channel)
+        self._task_channel = task_channel
+        self._connection = lowlevel.connection_of(task_channel)
         self._held_messages = held_messages
         self._ownership = ownership
         self._channels = trio.Semaphore(CHANNELS_MAX)
@@ -81,7 +82,8 @@ class FailedCallKeeper:
         # A workflow's history has its steps, and other brokers have no tools for kept calls.
         if not is_wanted or is_step(request) or (is_reported and not self._deduplicates):
             return False
-        queue, delay_s = request.delivery_info["queue"], RETRY_DELAY_MIN_S
+        queue = request.delivery_info["queue"]
+        delay_s = RETRY_DELAY_MIN_S
         while refusal := await self._try_to_store(request, result, delivery):
             stays = (
                 delivery is not None
@@ -135,7 +137,8 @@ class FailedCallKeeper:
         """Return the error if a requeue wouldn't help, or else raise it."""
         try:
             if delivery is not None and ("task" in delivery.headers or request.task == NOT_A_TASK):
-                properties, body = delivery.properties, delivery.body
+                properties = delivery.properties
+                body = delivery.body
             else:  # the message was lost with its process, or has protocol 1
                 task = self._app.tasks.find(request.task)
                 serializer = (task and task.serializer) or self._app.conf.task_serializer

@@ -190,7 +190,8 @@ class TaskFinalizer:
         headers: dict[str, Any] = dict(properties.headers or {})
         if properties.reply_to and headers.get("id"):
             request = message.Request(task=str(headers.get("task")), id=str(headers["id"]))
-            request.reply_to, request.correlation_id = properties.reply_to, request.id
+            request.reply_to = properties.reply_to
+            request.correlation_id = request.id
             batch = OutgoingBatch()
             self._add_result(batch, request, None, states.FAILURE, exception_to_dict(error))
             await self._transport.send(batch)
@@ -299,7 +300,8 @@ class TaskFinalizer:
                 )
             ):
                 ending.is_retried_in_place = True
-                batch.queues, batch.messages = [], sent_events(self._app, batch.messages)
+                batch.queues = []
+                batch.messages = sent_events(self._app, batch.messages)
                 add_final_state(*details, ends_attempt=False, is_retried_in_place=True)
             else:
                 add_final_state(*details)
@@ -415,7 +417,8 @@ class TaskFinalizer:
             ClientError: publishing failed for another reason.
             RequeueMessage: the worker began to shut down first.
         """
-        wait_s, waited_s = RETRY_DELAY_S, 0.0
+        wait_s = RETRY_DELAY_S
+        waited_s = 0.0
         while True:
             unsent = batch.messages  # an error leaves only one chunk in the batch
             try:
@@ -562,7 +565,8 @@ class TaskFinalizer:
         called_errbacks: list[Any],
     ) -> None:
         """Fail a chord because a header task failed or won't run."""
-        reason, task = result.value, signature(body, app=self._app)
+        reason = result.value
+        task = signature(body, app=self._app)
         # If the body is a group, its results have no link to the header, so give them the original
         # error.
         if not isinstance(reason, ChordError) and not isinstance(task, group):
@@ -629,7 +633,8 @@ class TaskFinalizer:
     async def _call_errback(
         self, call: Signature, request: Request, result: TaskResult, chord_body: Request | None
     ) -> OutgoingBatch:
-        task, context = self._app.tasks.find(call.task), request.task_context
+        task = self._app.tasks.find(call.task)
+        context = request.task_context
         is_inline = task is not None and task.takes_failure(call)
         tenant = tenants.is_used() and tenants.from_headers(request.headers)
         if task is not None and is_inline and task.is_async and not tenant:
@@ -710,7 +715,8 @@ class TaskFinalizer:
             if is_explicit:
                 raise
             # The task ran, but its value can't be serialized, so report that error instead.
-            meta.status, meta.result = states.FAILURE, exception_to_dict(error)
+            meta.status = states.FAILURE
+            meta.result = exception_to_dict(error)
             meta.extended = {}
             outgoing = state_message(
                 meta, *addressing, finished_attempt=attempt, run_headers=run_headers

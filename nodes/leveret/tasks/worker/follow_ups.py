@@ -134,7 +134,8 @@ def _add_successors(app: App, batch: OutgoingBatch, request: Request, value: obj
     """Add the callbacks, and the next task of the chain."""
     callback_results: list[Any] = []
     inherited = {**_lineage(request), **_inherited_priority(app, request, "priority")}
-    callbacks, group_id = request.callbacks or (), new_id()
+    callbacks = request.callbacks or ()
+    group_id = new_id()
     for index, callback in enumerate(callbacks):
         linked = signature(callback, app=app)
         freeze(linked, app, request.reply_to)
@@ -188,7 +189,8 @@ def call_errback(
             freeze(call, app, None)
             plan_messages(batch, call, app, (request.id,), {}, {"root_id": request.root_id})
         else:
-            token, traceback = within_task.set(False), result.value.__traceback__
+            token = within_task.set(False)
+            traceback = result.value.__traceback__
             try:
                 raise result.value  # noqa: TRY301 - makes it the current exception
             except BaseException as error:  # noqa: BLE001
@@ -236,8 +238,10 @@ def _add_retry(app: App, batch: OutgoingBatch, request: Request, retry: Retry) -
     """Add the message for a retry. It goes to the same queue unless the options differ."""
     retry_request = retry.sig
     assert isinstance(retry_request, Request)
-    task, queue = app.tasks[request.task], request.delivery_info["queue"]
-    eta, order_headers = retry_request.eta, retry_headers(request)
+    task = app.tasks[request.task]
+    queue = request.delivery_info["queue"]
+    eta = retry_request.eta
+    order_headers = retry_headers(request)
     if order_headers and eta is not None and retry_request.expires is not None:
         eta = min(eta, retry_request.expires)  # An expired retry must not hold up its key.
     headers = retry_request.headers
@@ -297,7 +301,8 @@ def _set_last_id(sig: Signature, id_: str) -> None:
     if isinstance(sig, chord):
         _set_last_id(sig.body, id_)
     elif isinstance(sig, chain) and sig.id is None and (steps := sig.steps()):
-        sig.tasks, steps[-1].id = steps, id_
+        sig.tasks = steps
+        steps[-1].id = id_
         _set_last_id(steps[-1], id_)
 
 

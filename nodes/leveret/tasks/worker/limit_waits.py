@@ -29,7 +29,8 @@ class LimitWaits:
     @contextmanager
     def measure(self, limit: WorkReport, *, shortest_s: float = ROUND_TRIP_MAX_S) -> Iterator[None]:
         """Count the block as a wait for `limit`."""
-        wait, start_s = object(), trio.current_time()
+        wait = object()
+        start_s = trio.current_time()
         if not self._has_waits.is_set():
             self._has_waits.set()
             self._window_start_s = start_s

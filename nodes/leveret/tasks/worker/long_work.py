@@ -88,7 +88,8 @@ class LongWorkReporter:
 
     def _poll(self) -> set[WorkReport]:
         """Return the current reports. The oldest hanging call stands for all of its name."""
-        now_s, reports = trio.current_time(), set()
+        now_s = trio.current_time()
+        reports = set()
         self._update_watches(now_s)
         hanging: dict[tuple[str, str], WorkReport] = {}
         for watch in self._watches.values():
@@ -108,7 +109,8 @@ class LongWorkReporter:
         running = {work.attempt: work for source in self.sources for work in source()}
         silences = self._longest_silence_s
         for attempt, watch in list(self._watches.items()):
-            work, name = running.pop(attempt, None), watch.work.if_hanging.name
+            work = running.pop(attempt, None)
+            name = watch.work.if_hanging.name
             if work == watch.work:
                 continue
             has_gone_on = work is not None or attempt.has_succeeded
@@ -117,7 +119,8 @@ class LongWorkReporter:
             if work is None:
                 del self._watches[attempt]
             else:
-                watch.work, watch.progressed_s = work, now_s
+                watch.work = work
+                watch.progressed_s = now_s
         self._watches.update((key, _Watch(work, now_s, now_s)) for key, work in running.items())
 
 

@@ -214,7 +214,8 @@ class ClusterLimiter:
             RequeueMessage: the message must go back to the broker.
             InvalidTaskError: `limit_by` failed to compute a key.
         """
-        task, request = attempt.task, attempt.request
+        task = attempt.task
+        request = attempt.request
         try:
             pools = list(_pools_of(task, request, attempt.queue))
         except Exception as error:
@@ -357,7 +358,8 @@ class ClusterLimiter:
 
     async def _reset_pool(self, pool: PermitPool) -> None:
         """Release the key of a deleted permit queue, so that the queue is created again."""
-        queue, pool.queue = pool.queue, ""
+        queue = pool.queue
+        pool.queue = ""
         await self._transport.run_operation(
             lambda channel: release_key(channel, pool.name, queue, pool.idle_expiry_ms)
         )
@@ -432,7 +434,8 @@ async def _spend_held_permit(held: HeldPermit) -> None:
 
 async def _find_or_create_permit_queue(opened: Channel, pool: PermitPool) -> str:
     name = pool.name
-    channel, marker = OperationChannel(opened), None
+    channel = OperationChannel(opened)
+    marker = None
     with suppress(NotFound):
         marker = await channel.get(name)
     if marker is not None:

@@ -44,7 +44,9 @@ class ProgressReporter:
         worker: WorkerState,
         nursery: trio.Nursery,
     ) -> None:
-        self._attempt, self._task, self._request = attempt, attempt.task, attempt.request
+        self._attempt = attempt
+        self._task = attempt.task
+        self._request = attempt.request
         self._finalizer = finalizer
         self._worker = worker
         self._events = worker.events

@@ -81,7 +81,9 @@ class ResultReporter:
         unique_keys: UniqueKeyManager,
         ownership: TaskOwnership,
     ) -> None:
-        self._app, self._registry, self._events = worker.app, worker.registry, worker.events
+        self._app = worker.app
+        self._registry = worker.registry
+        self._events = worker.events
         self._worker = worker
         self._finalizer = finalizer
         self._held_messages = held_messages
@@ -190,7 +192,9 @@ class ResultReporter:
 
     async def report_and_settle(self, attempt: Attempt, result: TaskResult) -> Ending:
         """Report an attempt's result, and then settle its message."""
-        task, request, delivery = attempt.task, attempt.request, attempt.delivery
+        task = attempt.task
+        request = attempt.request
+        delivery = attempt.delivery
         settlement = Settlement.ACK
         ending = Ending()
         if result.state != states.SUCCESS:  # spares the common case from reading the options

@@ -61,7 +61,8 @@ async def retry_in_place(
 
 
 def _is_same_call(attempt: Attempt, successor: OutgoingMessage) -> bool:
-    delivery, properties = attempt.delivery, successor.properties
+    delivery = attempt.delivery
+    properties = successor.properties
     return (
         (successor.exchange, successor.routing_key) == ("", attempt.queue)
         and "task" in delivery.headers  # protocol 1 counts its retries in the body
@@ -80,6 +81,7 @@ def _normalize(properties: Properties, body: bytes) -> tuple[Properties, bytes]:
     """Encode a call afresh, without what each retry changes. Senders differ in their encodings."""
     content_type = properties.content_type or ""
     request = message.decode(properties, body, frozenset({content_type}))
-    request.eta, request.retries = None, 0
+    request.eta = None
+    request.retries = 0
     request.headers.pop(GROUP_FIRST_HEADER, None)
     return message.encode(request, serializer=content_type, now=clock.now())

@@ -108,7 +108,8 @@ async def publish_marker(channel: Channel, marker: str) -> None:
 
 def apply(worker: WorkerState, message: Message) -> list[trio.Event]:
     """Apply an announcement, and return the events that its acknowledgement must wait for."""
-    registry, headers = worker.registry, message.headers
+    registry = worker.registry
+    headers = message.headers
     signal = str(headers.get(SIGNAL_HEADER) or "")
     termination: dict[str, Any] = (
         {"terminate": True, "signum": parse_signal(signal)} if signal else {}

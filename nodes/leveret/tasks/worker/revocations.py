@@ -229,7 +229,8 @@ class StoredRevocations:
         while True:
             await self._has_ended.wait()
             self._has_ended = trio.Event()
-            parents, self._ended = self._ended, {}
+            parents = self._ended
+            self._ended = {}
             for wait_s in CLOSE_WAITS_S:
                 if parents:
                     await trio.sleep(wait_s)

@@ -53,9 +53,11 @@ class LoopProbe:
 
     def check(self) -> None:
         """Probe the loop, or note that it hasn't answered the previous probe."""
-        since, was_blocked = self._unanswered_since, self.is_blocked
+        since = self._unanswered_since
+        was_blocked = self.is_blocked
         if since is None:
-            self._unanswered_since, self._blocked_s = time.monotonic(), 0.0
+            self._unanswered_since = time.monotonic()
+            self._blocked_s = 0.0
             if not shared_loop.call_soon(self._answer):
                 self._answer()
             return
@@ -108,7 +110,8 @@ async def watch_slots(
     Moving tasks only helps if another worker has room. So they go back in batches, which grow as
     long as others take them.
     """
-    stalled_s, batch_size = 0.0, prefetch.concurrency
+    stalled_s = 0.0
+    batch_size = prefetch.concurrency
     slot = Resource.SLOT  # Looking it up would be most of the work for each attempt.
     while True:
         await attempts.wait_for_any()
@@ -119,7 +122,8 @@ async def watch_slots(
         started_count = len(waiting) - left_count
         waiting.clear()  # An idle worker must not keep their arguments in memory.
         if left_count * interval_s <= started_count * BACKLOG_MAX_S:
-            stalled_s, batch_size = 0.0, prefetch.concurrency
+            stalled_s = 0.0
+            batch_size = prefetch.concurrency
             continue
         stalled_s += interval_s
         prefetch.record_stall(interval_s / max(started_count, 1))

@@ -24,7 +24,8 @@ def hybrid_to_proto2(message: Any, body: Mapping[str, Any]) -> Protocol2Parts:
     Raises:
         InvalidTaskError: its arguments aren't a list and a dictionary.
     """
-    args, kwargs = body.get("args", ()), body.get("kwargs", {})
+    args = body.get("args", ())
+    kwargs = body.get("kwargs", {})
     if not isinstance(args, list | tuple) or not isinstance(kwargs, Mapping):
         raise InvalidTaskError("a task's args must be a list, and its kwargs must be a dictionary")
     defaults = {"retries": 0, "timelimit": (None, None), "group": body.get("taskset")}

@@ -58,7 +58,9 @@ class TaskContext:
         commit: Callable[[TaskResult | None], bool],
         is_interrupted: bool,
     ) -> None:
-        self._prepare, self._nursery, self._trio_token = prepare, nursery, trio_token
+        self._prepare = prepare
+        self._nursery = nursery
+        self._trio_token = trio_token
         self._commit: Callable[[TaskResult | None], bool] | None = commit
         self._is_interrupted = is_interrupted
 
@@ -127,7 +129,9 @@ class TaskContext:
         if self.is_closed:
             return None
         if not self.has_paused:
-            self._state, self.has_paused, self._done = reply.state, True, trio.Event()
+            self._state = reply.state
+            self.has_paused = True
+            self._done = trio.Event()
             self._calls, self._next_calls = trio.open_memory_channel[Any](1)
             self._replies, self._next_replies = trio.open_memory_channel[Any](1)
             self._nursery.start_soon(self._run, partial(self._prepare, reply))

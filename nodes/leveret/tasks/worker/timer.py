@@ -94,7 +94,8 @@ class Timer:
 
     async def run(self, call: Callable[[TimerEntry], Awaitable[None]]) -> None:
         """Pass the entries to `call` when they are due, one at a time, until cancelled."""
-        token, lock = trio.lowlevel.current_trio_token(), trio.Lock()
+        token = trio.lowlevel.current_trio_token()
+        lock = trio.Lock()
 
         async def serve(entry: TimerEntry) -> None:
             while not entry.canceled:

@@ -73,7 +73,8 @@ class UniqueKeyManager:
         Raises:
             RequeueMessage: the message must go back to the broker.
         """
-        key, wait_s = str(request.headers[KEY_HEADER]), RETRY_DELAY_S
+        key = str(request.headers[KEY_HEADER])
+        wait_s = RETRY_DELAY_S
         try:
             while (
                 holder := await self._transport.run_operation(

@@ -95,7 +95,8 @@ class UnknownTasks:
             return False
         missing = self._find(request.delivery_info["queue"], request.task)
         await self._count_consumers(missing)
-        now, now_s = clock.now(), trio.current_time()
+        now = clock.now()
+        now_s = trio.current_time()
         since_ms = delivery.headers.get(UNKNOWN_SINCE_HEADER)
         if not isinstance(since_ms, int):
             since_ms = int(max(now, request.eta or now).timestamp() * 1000)

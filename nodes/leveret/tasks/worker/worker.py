@@ -431,10 +431,8 @@ class Worker(WorkerState):
     ) -> None:
         """Execute workflow runs until the worker stops. Their steps have their own threads."""
         async with trio.open_nursery() as nursery:
-            slots, limit = (
-                trio.CapacityLimiter(STEP_THREADS_MAX),
-                trio.CapacityLimiter(STEP_THREADS_MAX + ABANDONED_THREADS_MAX),
-            )
+            slots = trio.CapacityLimiter(STEP_THREADS_MAX)
+            limit = trio.CapacityLimiter(STEP_THREADS_MAX + ABANDONED_THREADS_MAX)
             threads = thread_pool.ThreadPool(nursery, slots, limit)
             await serve_workflows(
                 self.app.workflows.values(),
@@ -585,7 +583,8 @@ class Worker(WorkerState):
             consuming.start_soon(self._adapt_prefetch, channel)
             consuming.start_soon(self._update_prefetch_on_resize, channel)
             consuming.start_soon(self._autoscale, mailbox)
-            connection, lower = transport.connection, partial(self._lower_prefetch, channel)
+            connection = transport.connection
+            lower = partial(self._lower_prefetch, channel)
             consuming.start_soon(
                 watch_asyncio_loop, self.registry, mailbox, connection, self.asyncio_loop
             )

@@ -157,7 +157,8 @@ class WorkflowActivation:
             AccessRefused: another worker has the run. NotFound: the run doesn't exist.
             ClientError: a request to the broker failed.
         """
-        reader, handled_wakeups = self.reader, None
+        reader = self.reader
+        handled_wakeups = None
         async with reader.lock_run():
             try:
                 is_loaded = await reader.load(self._writer, self._wakeups)
@@ -175,7 +176,8 @@ class WorkflowActivation:
     @property
     def key_check_delay_ms(self) -> int | None:
         """For how long the run keeps its `ordered_by` key, or None if the next run may start."""
-        history, now_ms = self._history, messages.now_ms()
+        history = self._history
+        now_ms = messages.now_ms()
         if history.latest_start is None or history.end_record is not None:
             return None
         open_steps = self._replay.scheduler.open_steps.values()
@@ -200,7 +202,8 @@ class WorkflowActivation:
 
     async def _release(self) -> None:
         """Release the run, unless the next worker must assume that a worker has died."""
-        reader, history = self.reader, self._history
+        reader = self.reader
+        history = self._history
         if not reader.is_loaded:
             if not self._lock.takeovers:
                 self._lock.release()
@@ -219,7 +222,8 @@ class WorkflowActivation:
 
         `flow.version` needs to know, because old code may have passed its line there.
         """
-        reader, begun = self.reader, self._history.last_begun_position()
+        reader = self.reader
+        begun = self._history.last_begun_position()
         if reader.has_unrecorded_work:
             begun = self._replay.scheduler.record_number
         if begun != self._history.released_position:
@@ -269,7 +273,8 @@ class WorkflowActivation:
 
     def _is_still_stuck(self) -> bool:
         """Return whether a node has paused the run, and callers have only looked at it since."""
-        pause, events = self._history.pause_record, self._history.events
+        pause = self._history.pause_record
+        events = self._history.events
         if pause is None or pause.name != records.STUCK_PAUSE_NAME:
             return False
         is_unchanged = bool(self._history.steps) and events[-1].position <= pause.position
@@ -367,7 +372,8 @@ class WorkflowActivation:
         try:
             handled_wakeups = await self._step_loop(steps)
         except ClientError as error:
-            reader.error, handled_wakeups = error, []
+            reader.error = error
+            handled_wakeups = []
         is_ending = handled_wakeups is None and self._pause_error is None
         while True:
             if is_ending and not reader.must_release_run:
@@ -392,7 +398,8 @@ class WorkflowActivation:
             await reader.wait()
 
     async def _step_loop(self, steps: StepExecutor) -> list[DeliveredRecord] | None:
-        reader, replay = self.reader, self._replay
+        reader = self.reader
+        replay = self._replay
         started_s = last_active_s = trio.current_time()
         is_large = False
         while not reader.must_release_run:
@@ -481,7 +488,8 @@ class WorkflowActivation:
 
     def _plain_end(self) -> Record | None:
         """Return the record of a successful end that needs no other record and misses no signal."""
-        replay, result = self._replay, self._replay.scheduler.result
+        replay = self._replay
+        result = self._replay.scheduler.result
         has_records = (
             replay.unstored_versions
             or replay.direct_sends.unstored
@@ -495,8 +503,10 @@ class WorkflowActivation:
         return None
 
     async def _store_direct_sends(self) -> None:
-        sends, self._workflow.has_sent_directly = self._replay.direct_sends, True
-        unstored, sends.unstored = sends.unstored, []
+        sends = self._replay.direct_sends
+        self._workflow.has_sent_directly = True
+        unstored = sends.unstored
+        sends.unstored = []
         await self._writer.write(*unstored)
 
     async def _send_progress(self) -> None:
@@ -530,7 +540,8 @@ class WorkflowActivation:
 
     async def _store_refusals(self) -> None:
         """Record the signals that were set aside, after their senders have got the reasons."""
-        refusals, self._replay.unstored_refusals = self._replay.unstored_refusals, []
+        refusals = self._replay.unstored_refusals
+        self._replay.unstored_refusals = []
         for report, error in refusals:
             log.warning(
                 "the workflow run %s has ignored the signal %s. Reason: %s",
@@ -560,7 +571,8 @@ class WorkflowActivation:
 
     async def _apply_new_records(self) -> bool:
         """Apply the history records that have arrived. Return False if a new replay is needed."""
-        reader, has_progressed = self.reader, False
+        reader = self.reader
+        has_progressed = False
         while not reader.must_release_run and (reader.unread_messages or reader.is_behind):
             if reader.unread_messages:
                 has_progressed |= reader.read_next().kind in _PROGRESS_RECORD_KINDS
@@ -582,7 +594,8 @@ class WorkflowActivation:
 
     def _stays_as_large_run(self, steps: StepExecutor) -> bool:
         """Return whether the run gets one of the places that it need not give up for a backlog."""
-        reader, large_runs = self.reader, self._worker.large_runs
+        reader = self.reader
+        large_runs = self._worker.large_runs
         if not self._has_large_history:
             return False
         needs_release = (
@@ -656,12 +669,14 @@ class WorkflowActivation:
 
     async def _answer_queries(self) -> None:
         while self.reader.queries:
-            query, self._was_queried = self.reader.queries.pop(0), True
+            query = self.reader.queries.pop(0)
+            self._was_queried = True
             await self._answer_query(query.record)
             await query.ack()
 
     async def _answer_query(self, query: Record) -> None:
-        handlers, end = self._replay.query_handlers, self._history.end_record
+        handlers = self._replay.query_handlers
+        end = self._history.end_record
         if not query.name:
             is_paused = self._pause_error is not None or self._is_still_stuck()
             is_paused |= self._history.awaits_lost_task
@@ -698,11 +713,9 @@ class WorkflowActivation:
 
     async def _pause(self, error: BaseException) -> list[DeliveredRecord]:
         """Pause the run, record why, and schedule a retry in case the code gets fixed."""
-        handled_wakeups, pause, self._pause_error = (
-            list(self._wakeups),
-            self._history.pause_record,
-            error,
-        )
+        handled_wakeups = list(self._wakeups)
+        pause = self._history.pause_record
+        self._pause_error = error
         # Record a pause only if its error type is new. Workers with different code give different
         # reasons, which would fill the history.
         is_new = pause is None or pause.name != type(error).__name__
@@ -750,10 +763,12 @@ class WorkflowActivation:
 
     async def _finish_run(self, result: Outcome[Any]) -> list[DeliveredRecord]:
         """Write the run's result to the history, and send it to the waiting callers."""
-        handled_wakeups, self._is_end_reported = list(self._wakeups), False
+        handled_wakeups = list(self._wakeups)
+        self._is_end_reported = False
         if self._end_with_step is not None and self.reader.error is not None:
             raise self.reader.error  # the end may not be stored
-        history, forced = self._history, self._history.forced_cancel
+        history = self._history
+        forced = self._history.forced_cancel
         if history.pause_record is not None:
             await self._remove_from_lists(records.STATE_PAUSED)
         if self._replay.unsent_progress:
@@ -762,7 +777,8 @@ class WorkflowActivation:
             await self._stop_abandoned_work(forced)
         is_cancelled = isinstance(result, Error) and isinstance(result.error, Cancelled)
         if is_cancelled and forced is not None and forced.step == records.TIMEOUT:
-            result, is_cancelled = Error(TimedOut("the run has reached its time-out")), False
+            result = Error(TimedOut("the run has reached its time-out"))
+            is_cancelled = False
         if isinstance(result, Error):
             meta = to_task_meta(result.error)
         else:
@@ -812,9 +828,12 @@ class WorkflowActivation:
         self._history.add(end)
 
     async def _report_end(self, meta: TaskMeta) -> None:
-        history, start, end = self._history, self._history.start, self._history.end_record
+        history = self._history
+        start = self._history.start
+        end = self._history.end_record
         assert start is not None
-        first, is_small = self._wakeups[0], end and len(end.body) <= SMALL_RESULT_BYTES_MAX
+        first = self._wakeups[0]
+        is_small = end and len(end.body) <= SMALL_RESULT_BYTES_MAX
         if first.record.id == start.id and is_small and self._worker.has_lone_run():
             self._writer.reply_directly(first, meta)
             self._worker.leave_batch(self._history_queue)  # the caller may start its next run now
@@ -864,7 +883,8 @@ class WorkflowActivation:
 
     async def _handle_finished_run(self, end: Record) -> list[DeliveredRecord]:
         """Answer late requests, and delete the history when it has expired."""
-        handled_wakeups, history = list(self._wakeups), self._history
+        handled_wakeups = list(self._wakeups)
+        history = self._history
         expiries = self._wakeups_of_kind(records.EXPIRE)
         try:
             meta = TaskMeta.from_wire(self._replay.decode_body(end))

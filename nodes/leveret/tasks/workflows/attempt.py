@@ -190,7 +190,9 @@ class Attempt:
         Django's clean-up and log formats rely on these. The block adds its result to the list.
         """
         self._begin()
-        options, context, call = self._step.options, self._context, self._call
+        options = self._step.options
+        context = self._context
+        call = self._call
         if options.timeout_s is not None or options.heartbeat_timeout_s is not None:
             self._call_on_trio(self._start_timeouts)
         task = task_for_step(self._app, self._step.name)
@@ -200,14 +202,16 @@ class Attempt:
         request.retries = self._step.failed_attempts
         request.headers = tenants.to_headers(self._tenant)
         fields = {"task": task, "task_id": context.key, "args": call.args, "kwargs": call.keywords}
-        call_token, step_token = current_call.set((task, request)), running_function.set(context)
+        call_token = current_call.set((task, request))
+        step_token = running_function.set(context)
         results: list[object] = []
         state = states.SUCCESS
         try:
             signals.task_prerun.send(task, **fields)
             yield results
         except BaseException as error:
-            state, results = states.FAILURE, [error]
+            state = states.FAILURE
+            results = [error]
             raise
         finally:
             signals.task_postrun.send(task, **fields, retval=results[0], state=state)

@@ -48,7 +48,8 @@ def snapshot(function: object, args: Any, kwargs: Mapping[str, Any]) -> partial[
     if not callable(function):
         raise TypeError(f"flow.call takes a function, a task or a workflow, not {function!r}")
     while isinstance(function, partial):
-        args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
+        args = (*function.args, *args)
+        kwargs = {**function.keywords, **kwargs}
         function = function.func
     return partial(
         function, *map(copied, args), **{name: copied(one) for name, one in kwargs.items()}
@@ -109,7 +110,8 @@ def qualified_name(function: Callable[..., object], workflow: Callable[..., obje
     module = getattr(named, "__module__", None)
     if module and module != workflow.__module__:
         return f"{_public_module(module)}.{name}"
-    scopes, own_scopes = name.split(_LOCALS), workflow.__qualname__.split(_LOCALS)
+    scopes = name.split(_LOCALS)
+    own_scopes = workflow.__qualname__.split(_LOCALS)
     while len(scopes) > 1 and own_scopes and scopes[0] == own_scopes.pop(0):
         del scopes[0]
     return ".".join(scopes)

@@ -68,7 +68,8 @@ def current_step() -> StepContext:
             "current_step() works only in a function or a task that flow.call has started"
         )
     task: Any = call[0]
-    request, app = call[1], task.app
+    request = call[1]
+    app = task.app
     workflow, run_id = records.split_history_queue_name(request.reply_to or "")
 
     def is_aborted() -> bool:

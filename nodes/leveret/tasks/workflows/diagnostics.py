@@ -71,7 +71,8 @@ def watch_for_blocking() -> Iterator[None]:
 
 
 def _watch(thread_id: int, stop: threading.Event) -> None:
-    previous, count = None, 0
+    previous = None
+    count = 0
     while not stop.wait(SAMPLE_INTERVAL_S):
         progress = running_code.get(thread_id)
         point = None if progress is None else progress()

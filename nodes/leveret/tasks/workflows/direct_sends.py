@@ -57,7 +57,8 @@ class DirectSends:
 
     def _next_key(self, name: str) -> str:
         """Identify a call. After a retried step, it has a new position, and so is sent again."""
-        position, branch = self._scheduler.record_number, self._scheduler.current_branch
+        position = self._scheduler.record_number
+        branch = self._scheduler.current_branch
         point = calls.digest(repr((position, branch and branch.peek_step_id(), name)))
         count = self._counts[point] = self._counts.get(point, 0) + 1
         return f"{point}.{count}"

@@ -67,7 +67,8 @@ def pause_reason(error: BaseException) -> str:
 def cancelled_despite(failure: BaseException, clean_up_error: Exception | None) -> Cancelled:
     """Return the exception of branches that were cancelled and have failed, too."""
     cancelled = Cancelled(CANCELLED_MESSAGE)
-    cancelled.__cause__, cancelled._clean_up_error = failure, clean_up_error
+    cancelled.__cause__ = failure
+    cancelled._clean_up_error = clean_up_error
     return cancelled
 
 

@@ -154,7 +154,8 @@ class StepCaller:
             raise TypeError(f"flow.start takes a workflow, not {workflow!r}")
         workflow.check(args, kwargs)
         call = calls.snapshot(workflow, args, kwargs)
-        name, arguments = f"start {workflow.name}", calls.arguments_text(call)
+        name = f"start {workflow.name}"
+        arguments = calls.arguments_text(call)
         self._check_keys(name, arguments)
         digest = calls.digest(arguments)
         return workflow.run(await self._await_step("send", name, call=call, arguments=digest))
@@ -170,9 +171,11 @@ class StepCaller:
         qualname = ""
         if isinstance(target, RunnableTask | WorkflowDefinition):
             target.check(call.args, call.keywords)
-            kind, name = "task" if isinstance(target, RunnableTask) else "workflow", target.name
+            kind = "task" if isinstance(target, RunnableTask) else "workflow"
+            name = target.name
         elif isinstance(target, Signature) and target.subtask_type is None:
-            kind, name = "task", target.task
+            kind = "task"
+            name = target.task
         else:
             qualname = self._options.name or calls.qualified_name(target, self._workflow.function)
             name = qualname.rpartition(".")[2] if self._options.name else calls.short_name(target)
@@ -251,7 +254,8 @@ class StepCaller:
         if not is_usual and not (key_name and self._replay.uses_own_keys()):
             key_name = self._key_name()
         step = Step(self._scheduler.next_step_id(), kind, name, key_name=key_name, **fields)
-        step.options, step.opened_ms = self._options, self._replay.now_ms
+        step.options = self._options
+        step.opened_ms = self._replay.now_ms
         return step
 
     def _await_step(
@@ -281,7 +285,8 @@ class Flow(StepCaller):
         If the step is a task or a workflow, this is its ID. Read it in the call of that step,
         because reads in different places before one step return the same key.
         """
-        branch, caller = self._scheduler.running_branch, sys._getframe(1)
+        branch = self._scheduler.running_branch
+        caller = sys._getframe(1)
         reader = caller.f_code, _source_position(caller.f_code, caller.f_lasti)
         before = branch.key
         is_next_pass = reader in before.readers  # a loop collects keys for several steps
@@ -388,7 +393,8 @@ class Flow(StepCaller):
         If the signal has arrived before, this returns at once. `as_type` converts the payload.
         A signal that doesn't fit is set aside, unless the workflow catches the `ValidationError`.
         """
-        name, seconds = f"wait for {signal}", to_seconds(timeout)
+        name = f"wait for {signal}"
+        seconds = to_seconds(timeout)
         step = self._new_step("signal", name, signal=signal, seconds=seconds)
         location = None if as_type is Any else self._location()
         step.signal_filter = SignalFilter(self._replay, as_type, location)
@@ -492,7 +498,8 @@ class Flow(StepCaller):
         returned a plain signal, the reply is discarded.
         """
         branch = self._scheduler.running_branch
-        update, branch.unanswered_signal = branch.unanswered_signal, None
+        update = branch.unanswered_signal
+        branch.unanswered_signal = None
         call = partial(
             lambda one: one, value if isinstance(value, Exception) else calls.copied(value)
         )
@@ -547,7 +554,8 @@ class Flow(StepCaller):
         call = calls.snapshot(self._workflow, args, kwargs)
         scheduler = self._scheduler
         # Later signals belong to the restarted function.
-        handlers, scheduler.signal_handlers = scheduler.signal_handlers, {}
+        handlers = scheduler.signal_handlers
+        scheduler.signal_handlers = {}
         try:
             if scheduler.handler_branches:  # they still send their answers
                 await self.wait_until(lambda: not scheduler.handler_branches)

@@ -87,7 +87,8 @@ class RunLock(ABC):
 
         def take(message: Message) -> None:
             if self.ownership is not self._deliveries.ownership:
-                self.ownership, self.first_delivery = self._deliveries.ownership, None
+                self.ownership = self._deliveries.ownership
+                self.first_delivery = None
                 on_resumed()
             self.first_delivery = self.first_delivery or message
             on_message(message)

@@ -99,5 +99,6 @@ def convert_result_for_destination(
     record.types = str((result.properties.headers or {}).get(TYPES_HEADER, ""))
     if kind == records.ATTEMPT_FAILED:
         return [history_message(record, run)]
-    record.id, record.reason = key, records.CANCEL if state == states.REVOKED else ""
+    record.id = key
+    record.reason = records.CANCEL if state == states.REVOKED else ""
     return [history_and_wakeup_message(record, run)]

@@ -86,7 +86,8 @@ class Nursery:
             self._scheduler.cancel_branch(branch)
 
     async def __aenter__(self) -> Self:
-        self._parent, self._step_id = self._scheduler.running_branch, self._scheduler.next_step_id()
+        self._parent = self._scheduler.running_branch
+        self._step_id = self._scheduler.next_step_id()
         self._earlier_interrupt_count = (
             self._parent.interrupt_count - self._parent.is_cancel_pending
         )
@@ -114,7 +115,8 @@ class Nursery:
         if self._join.branches:
             await suspend_branch(self._join)
         elif self._has_cancelled_branch and self._parent.is_cancel_pending:
-            self._parent.is_cancel_pending, self._join.is_cancelled = False, True
+            self._parent.is_cancel_pending = False
+            self._join.is_cancelled = True
         self._is_closed = True
         self._parent.interrupt_count -= self._own_interrupt_count
         if (failure := _group_of(self._errors)) is not None:
@@ -222,7 +224,8 @@ class BranchGroup:
 
     async def _run(self, limit: int, on_done: Callable[[Branch, Outcome[Any]], None]) -> None:
         try:
-            self._parent, self._on_done = self._scheduler.running_branch, on_done
+            self._parent = self._scheduler.running_branch
+            self._on_done = on_done
             self._check(limit)
             self._step_id = self._scheduler.next_step_id()
             for _ in range(min(limit, self._count)):

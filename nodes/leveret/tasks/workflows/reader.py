@@ -184,7 +184,8 @@ class HistoryReader:
     def read_next(self) -> Record:
         """Return the next record that has arrived. If it is new, add it to the history."""
         delivered = DeliveredRecord.from_message(self.unread_messages.popleft())
-        record, expected = delivered.record, self.expected_record
+        record = delivered.record
+        expected = self.expected_record
         if record.kind == records.WORKER_MARKER:
             self.markers.delivered[record.id] = delivered
         if self._repeats and self._repeats[_identity(record)]:
@@ -235,7 +236,8 @@ class HistoryReader:
         These are expired requests for the result, old results that belong to no step, and records
         from before a restart.
         """
-        history, now_ms = self.history, messages.now_ms()
+        history = self.history
+        now_ms = messages.now_ms()
         needed = history.needed_records() if history.restart_count else None
         for one in self._read_records:
             record = one.record

@@ -91,7 +91,8 @@ class Replay:
     def start_workflow(self, function: Callable[..., Coroutine[Any, Any, Any]]) -> None:
         """Call a function with this replay and the run's arguments, once the history is read."""
         self._function = function
-        start_record, events = self.history.latest_start, self.history.events
+        start_record = self.history.latest_start
+        events = self.history.events
         assert start_record is not None
         self.now_ms = start_record.at_ms
         self._key_version = histories.KeyVersion(self.history, self._store_version)
@@ -122,7 +123,8 @@ class Replay:
 
     def _run_code(self, function: Callable[..., None], *args: object) -> None:
         """Call a function that executes the workflow's code."""
-        token, thread_id = send_guard.set(self.direct_sends), get_ident()
+        token = send_guard.set(self.direct_sends)
+        thread_id = get_ident()
         running_code[thread_id] = self._progress
         try:
             function(*args)
@@ -254,7 +256,8 @@ class Replay:
             self.scheduler.deliver_signal(signal, payload)
 
     def _apply_record(self, record: Record) -> None:
-        scheduler, kind = self.scheduler, record.kind
+        scheduler = self.scheduler
+        kind = record.kind
         if kind == records.SIGNAL:
             self._apply_signal(record)
         elif kind == records.CANCEL:
@@ -309,7 +312,8 @@ class Replay:
             step.is_sent |= kind != records.STEP_STARTED
         elif kind == records.ATTEMPT_FAILED:
             step.failed_attempts += 1
-            step.retry_at_ms, step.is_sent = record.due_ms, False
+            step.retry_at_ms = record.due_ms
+            step.is_sent = False
         else:
             step.is_sent |= record.due_ms == step.retry_at_ms  # the timer for the next attempt
         self.scheduler.changed_steps[step] = None

@@ -48,7 +48,8 @@ class ResultWaiter:
 
     def get(self, deadline: Deadline) -> Any:
         """Block until the run ends. Return its value, or raise its exception."""
-        began_s, check_after_s = time.monotonic(), FIRST_CHECK_S
+        began_s = time.monotonic()
+        check_after_s = FIRST_CHECK_S
 
         def check_if_due() -> None:
             nonlocal check_after_s
@@ -73,7 +74,8 @@ class ResultWaiter:
 
     async def wait(self) -> Any:
         """Like `get`, for trio and asyncio."""
-        loop, delay_s = current_loop(), FIRST_CHECK_S
+        loop = current_loop()
+        delay_s = FIRST_CHECK_S
         while True:
             with loop.cancel_scope(loop.now() + delay_s):
                 return await self._answer

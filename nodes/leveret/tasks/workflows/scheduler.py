@@ -275,7 +275,8 @@ class BranchScheduler:
 
     def add_signal_handler(self, name: str, handler: SignalHandler) -> None:
         """Handle each signal of this name in a branch of its own, starting with the unread ones."""
-        self.signal_handlers[name], self.has_had_handlers = handler, True
+        self.signal_handlers[name] = handler
+        self.has_had_handlers = True
         unread = self.unread_signals
         if 0 < unread.count(name) < len(unread) and self.follows_rule(SIGNAL_RULE):
             self._deferred_names.add(name)
@@ -489,7 +490,8 @@ class BranchScheduler:
                 self._signal_waiters.setdefault(awaited.signal, {})[awaited] = None
             if awaited.condition is not None:
                 self._conditions[awaited] = awaited.condition
-            branch.waiting_for, awaited.after_record_number = awaited, self.record_number
+            branch.waiting_for = awaited
+            awaited.after_record_number = self.record_number
         elif isinstance(awaited, NurseryJoin):
             branch.waiting_for = awaited
         else:

@@ -85,7 +85,8 @@ async def _forward_message(
             signal = Record(records.SIGNAL, signal_id, name=source.name)
             messages.set_record_value(signal, payload, app.conf.task_serializer)
     except Exception as error:  # noqa: BLE001 - raised by the user's function
-        translated, problem = None, error
+        translated = None
+        problem = error
     if translated is not None:
         with suppress(OperationalError):  # if the run is unknown then, the message is kept
             await PendingStart(app, run).wait_async()

@@ -98,7 +98,8 @@ def decode_end(stored: StoredState, conf: Configuration) -> TaskMeta | None:
 
 
 async def _read(run: str, channel: OperationChannel, part_bytes: int) -> StoredState:
-    header, body = b"", bytearray()
+    header = b""
+    body = bytearray()
     while True:
         reply = await channel.request(GetRunState(run, len(body), part_bytes), RunState)
         if body and reply.end_header != header:  # the run was retried meanwhile

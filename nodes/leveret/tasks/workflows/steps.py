@@ -148,7 +148,8 @@ class StepExecutor:
 
     def start_next_actions(self) -> None:
         """Start the next action of each changed or due step."""
-        changed, open_ = self._scheduler.changed_steps, self._scheduler.open_steps
+        changed = self._scheduler.changed_steps
+        open_ = self._scheduler.open_steps
         while (due_ms := self.next_timer_ms) is not None and due_ms <= messages.now_ms():
             changed[open_[heappop(self._timers)[1]]] = None
         self._notify_attempts()
@@ -192,7 +193,8 @@ class StepExecutor:
         return step.is_cancelled and self._history.terminating_cancel is not None
 
     def _close(self, step: Step) -> None:
-        history, step_id = self._history, step.step_id
+        history = self._history
+        step_id = step.step_id
         self._busy_steps.discard(step)
         last_action, _ = self._last_action.pop(step, (None, 0))
         is_recorded = last_action == self._record_begun or step_id in history.steps
@@ -246,7 +248,8 @@ class StepExecutor:
 
     def _next_remote_action(self, step: Step) -> StepAction | None:
         self.has_awaited_child |= step.kind == "workflow"
-        begun, (last_action, _) = step.begun_record, self._last_action.get(step, (None, 0))
+        begun = step.begun_record
+        (last_action, _) = self._last_action.get(step, (None, 0))
         if last_action == self._record_cancelled:
             return self._record_cancelled
         may_be_sent = step.is_sent or last_action == self._send_task_or_child
@@ -278,7 +281,8 @@ class StepExecutor:
         try:
             await action(step)
         except ClientError as error:
-            self.reader.error, self.reader.has_unrecorded_work = error, True
+            self.reader.error = error
+            self.reader.has_unrecorded_work = True
         finally:
             self.running_action_count -= 1
             if self._acting_steps.pop(step):
@@ -304,7 +308,8 @@ class StepExecutor:
     # Steps that execute in this worker
 
     def _new_attempt(self, step: Step) -> Attempt:
-        key, may_skip = self._key(step), step not in self._interrupted_steps
+        key = self._key(step)
+        may_skip = step not in self._interrupted_steps
         return Attempt(
             step,
             key,
@@ -354,7 +359,8 @@ class StepExecutor:
 
     async def _record_failed_attempt(self, step: Step, error: BaseException) -> None:
         self._interrupted_steps.discard(step)
-        count, retry_at_ms = step.failed_attempts + 1, self._retry_time_ms(step, error)
+        count = step.failed_attempts + 1
+        retry_at_ms = self._retry_time_ms(step, error)
         await self._record_failure(step, error, retry_at_ms)
         if retry_at_ms:
             self._on_retry(count, error)
@@ -485,7 +491,8 @@ class StepExecutor:
 
     async def _send_call(self, step: Step) -> None:
         assert step.call is not None
-        call, key = step.call, self._key(step)
+        call = step.call
+        key = self._key(step)
         if isinstance(call.func, Workflow):
             reply_to = None if step.kind == "send" else self._writer.run
             run_id = step.begun_record.child if step.begun_record else step.options.run_id
@@ -508,7 +515,8 @@ class StepExecutor:
 
     def _task_message(self, step: Step) -> OutgoingMessage:
         assert step.call is not None
-        call, app = step.call, self._writer.app
+        call = step.call
+        app = self._writer.app
         options = dict(call.func.options) if isinstance(call.func, Signature) else {}
         options |= {
             "task_id": self._key(step),
@@ -553,7 +561,8 @@ class StepExecutor:
             kind, place=step.step_id, name=step.name, step=step.kind, after=step.after_record_number
         )
         if step.step_id not in self._history.steps:  # only a step's first record needs these
-            record.qualname, record.arguments = step.qualname, step.arguments
+            record.qualname = step.qualname
+            record.arguments = step.arguments
             record.key = "" if step.key_name == step.step_id else step.key_name
             record.child = step.options.run_id
         return record

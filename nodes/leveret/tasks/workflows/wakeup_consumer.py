@@ -165,7 +165,8 @@ class WakeupConsumer:
     async def consume(self) -> None:
         """Continue runs until the worker stops."""
         self._wakeups.clear()
-        self._next_batch, self._is_batching = [], False
+        self._next_batch = []
+        self._is_batching = False
         async with (
             self._transport.connection.channel() as channel,
             trio.open_nursery() as self._nursery,
@@ -201,7 +202,8 @@ class WakeupConsumer:
         except Exception:  # noqa: BLE001 - anybody may write anything into a queue
             wakeup = DeliveredRecord(records.Record(""), message)
         record = wakeup.record
-        run, early_ms = record.run, record.due_ms - messages.now_ms()
+        run = record.run
+        early_ms = record.due_ms - messages.now_ms()
         if not run.startswith(f"{self.queue.name}/") or len(run.encode()) > records.NAME_BYTES_MAX:
             log.warning(
                 "dropped a message from queue %s, because it does not belong to any workflow run",
@@ -228,7 +230,8 @@ class WakeupConsumer:
         the other work of a short run.
         """
         while self._next_batch:
-            runs, self._next_batch = self._next_batch, []
+            runs = self._next_batch
+            self._next_batch = []
             self._current_batch = set(runs)
             for run in runs:
                 self._nursery.start_soon(self._process_wakeups, run, self._wakeups[run])

@@ -118,7 +118,8 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
                 f"the workflow {name} has ordered_until_end, but no key to order its runs by. Add "
                 "ordered_by"
             )
-        self.fair_by, self.ordered_by = fair_by, ordered_by
+        self.fair_by = fair_by
+        self.ordered_by = ordered_by
         self.is_ordered_until_end = ordered_until_end
         if keep is not None and keep != math.inf and not 0 <= keep <= WAIT_MAX_S:
             raise ValueError(
@@ -199,13 +200,15 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         """
         if (guard := send_guard.get()) is not None:
             return self._start_once(guard, id, partial(self.start_on_commit, id, *args, **kwargs))
-        run, start_id = self.run(id), new_id()
+        run = self.run(id)
+        start_id = new_id()
         parameters = getfullargspec(unwrap(self.function))
         takes_using = parameters.varkw or "using" in (*parameters.args, *parameters.kwonlyargs)
         using = None if takes_using else kwargs.pop("using", None)
         call = self.s(*args, **kwargs).set(task_id=start_id, headers={RUN_ID_HEADER: run.id})
         send_on_commit(self.app, call, partial(self.app.call, call), using=using)
-        run._result, run._may_start_later = self.app.AsyncResult(start_id), True
+        run._result = self.app.AsyncResult(start_id)
+        run._may_start_later = True
         return run
 
     def run(self, id: RunId) -> Run[T]:  # noqa: A002 - as above
@@ -265,7 +268,8 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         # Also a check: a worker would pause the run, because there the class may have changed.
         args, kwargs = convert_arguments(self.function, (None, *arguments[0]), arguments[1])
         start = Record(records.START, start_id, reply_to=reply_to, traceparent=traceparent())
-        start.format, start.tenant = records.RECORD_FORMAT, tenant
+        start.format = records.RECORD_FORMAT
+        start.tenant = tenant
         if self.timeout_s is not None:
             start.due_ms = messages.now_ms() + round(self.timeout_s * 1000)
         messages.set_record_value(start, list(arguments), self.app.conf.task_serializer)
@@ -321,7 +325,9 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     def _prepare_start(self, id_: RunId, args: Any, kwargs: Any) -> tuple[Run[T], OutgoingBatch]:
         self.check(args, kwargs)
-        run, start_id, batch = self.run(id_), new_id(), OutgoingBatch()
+        run = self.run(id_)
+        start_id = new_id()
+        batch = OutgoingBatch()
         batch.messages.append(
             self.start_message(
                 start_id, run.id, (args, kwargs), self.app.reply_to(), tenant=tenants.for_call({})
@@ -356,7 +362,8 @@ class Run(Generic[T]):
     def result(self, timeout: float | None = None) -> T:
         """Wait for the end of the run. Return its value, or raise its exception."""
         deadline = self._start_deadline(timeout)
-        answer, watch = self._result, self._make_record(records.WATCH)
+        answer = self._result
+        watch = self._make_record(records.WATCH)
         if answer is None:
             stored = deadline.run(partial(self._look_up, self._read_with_end, deadline, math.inf))
             if stored and (end := decode_end(stored, self._app.conf)):
@@ -374,7 +381,8 @@ class Run(Generic[T]):
         return self._await_result().__await__()
 
     async def _await_result(self) -> T:
-        answer, watch = self._result, self._make_record(records.WATCH)
+        answer = self._result
+        watch = self._make_record(records.WATCH)
         if answer is None:
             stored = await self._look_up_async(self._read_with_end, math.inf)
             if stored and (end := decode_end(stored, self._app.conf)):
@@ -432,7 +440,8 @@ class Run(Generic[T]):
         return Update(meta.status, self._typed(info) if meta.status == records.SUCCESS else info)
 
     def _waiter(self, answer: AsyncResult[Any], watch: Record) -> ResultWaiter:
-        watch.id, answer._keeps_tags = answer.id, True
+        watch.id = answer.id
+        answer._keeps_tags = True
         return ResultWaiter(
             self._app, self._history_queue, answer, None if self._may_start_later else watch
         )

@@ -140,8 +140,10 @@ class RunWriter:
     def stamp(self, record: Record) -> Record:
         """Fill in the fields that say when, and by which code, a record was written."""
         if not record.at_ms:
-            record.at_ms, record.epoch = messages.now_ms(), self.epoch
-            record.format, record.versions = records.RECORD_FORMAT, self.versions
+            record.at_ms = messages.now_ms()
+            record.epoch = self.epoch
+            record.format = records.RECORD_FORMAT
+            record.versions = self.versions
         return record
 
     def _properties(self, record: Record) -> Properties:

@@ -32,7 +32,8 @@ async def audited(
 
     change: returns the number of deleted messages, or None if there was nothing to change.
     """
-    services, session = channel.services, channel.connection.session
+    services = channel.services
+    session = channel.connection.session
     kind = None if queue is None else declared_kind(queue)
     if not session.protocol or kind in _ROUTINE_KINDS:  # an operation has its own entry
         return await change()
@@ -42,7 +43,8 @@ async def audited(
             return "topology"
         return "temporary" if kind == "history" else section_for(queue, messages)
 
-    audit, writes_ahead = services.audit, section(0) != "temporary"
+    audit = services.audit
+    writes_ahead = section(0) != "temporary"
     entry = audit.new_entry(session.origin, action, channel.vhost, details)
     if queue and action != "unbind" and (state := services.queue_state(queue.uid)) is not None:
         entry.messages = state.live_count

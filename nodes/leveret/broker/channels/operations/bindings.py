@@ -60,7 +60,8 @@ async def bind_exchange(
     unbind: bool = False,
 ) -> None:
     """Bind the exchange `destination` to the exchange `source`, or remove that binding."""
-    source, destination = strip_newlines(source), strip_newlines(destination)
+    source = strip_newlines(source)
+    destination = strip_newlines(destination)
     check_not_default_exchange(source)
     check_not_default_exchange(destination)
     await check_permission(channel, "exchange", destination, "write")
@@ -87,7 +88,8 @@ async def bind_queue(
 ) -> None:
     """Bind a queue to an exchange, or remove that binding."""
     is_default_key = not name and not routing_key
-    name, source = strip_newlines(resolve_queue_name(channel, name)), strip_newlines(exchange)
+    name = strip_newlines(resolve_queue_name(channel, name))
+    source = strip_newlines(exchange)
     if is_default_key:
         # AMQP specifies that the queue's name is then also used as the routing key.
         routing_key = name

@@ -80,7 +80,8 @@ async def declare_exchange(
     arguments: Mapping[str, Value] = NO_ARGUMENTS,
 ) -> None:
     """Create an exchange, or check that the existing one has the same properties."""
-    vhost, name = channel.vhost, strip_newlines(name)
+    vhost = channel.vhost
+    name = strip_newlines(name)
     await ensure_event_exchange(channel, name)
     check_exchange_type(type)
     services = channel.services
@@ -159,7 +160,8 @@ def _unreachable_bound_queue(channel: ChannelState, exchange: Exchange) -> Queue
     Without this check, a client could redeclare the exchange just after that node died, and then
     find the exchange deleted when it binds a queue.
     """
-    services, found = channel.services, None
+    services = channel.services
+    found = None
     if exchange.auto_delete:
         model = services.catalog.model
         for binding in model.bindings_from(exchange.vhost, exchange.name):
@@ -173,7 +175,8 @@ def _unreachable_bound_queue(channel: ChannelState, exchange: Exchange) -> Queue
 
 async def delete_exchange(channel: ChannelState, name: str, *, if_unused: bool = False) -> None:
     """Delete an exchange, if it exists."""
-    vhost, name = channel.vhost, strip_newlines(name)
+    vhost = channel.vhost
+    name = strip_newlines(name)
     check_not_default_exchange(name)
     await check_permission(channel, "exchange", name, "configure")
     if name.startswith(RESERVED_PREFIX):

@@ -93,7 +93,8 @@ def locked_queue_error(queue: Queue) -> errors.AmqpError:
 
 def owns_queue(channel: ChannelState, queue: Queue) -> bool:
     """Return whether the channel's connection declared the exclusive `queue`."""
-    services, owner = channel.services, channel.connection.session.queue_owner
+    services = channel.services
+    owner = channel.connection.session.queue_owner
     return (queue.home, queue.boot, queue.owner) == (services.node, services.boot, owner)
 
 

@@ -113,7 +113,8 @@ async def attach_as_owner(
 async def _take(
     channel: ChannelState, queue: Queue, claim: QueueClaim, attach: Callable[[], Awaitable[None]]
 ) -> _Answer:
-    state, answer = channel.services.queue_state(queue.uid), _Answer()
+    state = channel.services.queue_state(queue.uid)
+    answer = _Answer()
     if state is None or state.delivery_watermark == 1:
         # A queue's first consumer waits for the watermark, so let the claim share that sync.
         # Without a grace period, it can't disturb an owner.

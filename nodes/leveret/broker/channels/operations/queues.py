@@ -106,7 +106,8 @@ async def declare_queue(
 
     Returns the queue, and whether it is new. If `name` is empty, the broker chooses one.
     """
-    vhost, name = channel.vhost, strip_newlines(name)
+    vhost = channel.vhost
+    name = strip_newlines(name)
     if name.startswith(RESERVED_PREFIX):
         raise errors.access_refused(f"queue name '{name}' contains reserved prefix 'amq.*'")
     current = await find_existing(channel, lambda: lookup_queue(channel, name))
@@ -212,7 +213,8 @@ async def handle_queue_delete(
     channel: ChannelState, name: str, *, if_unused: bool = False, if_empty: bool = False
 ) -> int:
     """Delete a queue, if it exists, and return the number of ready messages that it had."""
-    vhost, name = channel.vhost, strip_newlines(resolve_queue_name(channel, name))
+    vhost = channel.vhost
+    name = strip_newlines(resolve_queue_name(channel, name))
     await check_permission(channel, "queue", name, "configure")
     await sync_catalog(channel)
     queue = lookup_queue(channel, name)

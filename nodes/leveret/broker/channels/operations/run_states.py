@@ -24,7 +24,8 @@ RETRY_DELAY_S: Final = 0.1
 
 async def handle_request(channel: ChannelState, request: GetRunState) -> Callable[[], RunState]:
     """Ask the leader of the run's history, and wait through an election."""
-    services, name = channel.services, request.queue
+    services = channel.services
+    name = request.queue
     await check_permission(channel, "queue", name, "read")
     if services.read_run_state is None or not services.supports_format(Format.RUN_STATES):
         raise errors.precondition_failed(

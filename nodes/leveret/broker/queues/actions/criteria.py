@@ -77,7 +77,8 @@ class CriteriaMatcher:
             if not any(map(lower.__contains__, self._text_spellings)):
                 return False
         header_at, body_at = record_offsets(record)
-        criteria, size = self._criteria, len(record) - body_at
+        criteria = self._criteria
+        size = len(record) - body_at
         if self._has_size_criteria and not (
             criteria.bytes_min <= size
             and (criteria.bytes_max is None or size <= criteria.bytes_max)
@@ -100,7 +101,8 @@ class CriteriaMatcher:
             if timestamp is None:
                 return False
             arrived_ms = timestamp * 1000
-        before_ms, since_ms = self._criteria.before_ms, self._criteria.since_ms
+        before_ms = self._criteria.before_ms
+        since_ms = self._criteria.since_ms
         return (before_ms is None or arrived_ms <= before_ms) and arrived_ms >= (since_ms or 0)
 
     def _has_header(self, header: bytes) -> bool:

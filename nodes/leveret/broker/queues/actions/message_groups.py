@@ -56,7 +56,8 @@ class ListGroups(LeaderAction[list[GroupObservation]]):
 
 
 def _observe(groups: GroupScheduler, name: bytes) -> GroupObservation:
-    group, is_paused = groups.by_name.get(name), groups.is_paused(name)
+    group = groups.by_name.get(name)
+    is_paused = groups.is_paused(name)
     if group is None:
         return GroupObservation(name, messages=0, in_progress=0, waited_ms=0, is_paused=is_paused)
     return GroupObservation(name, group.count, group.occupied, groups.waited_ms(group), is_paused)
@@ -72,7 +73,8 @@ class FindGroups(LeaderAction[list[bytes]]):
     def execute(self, leader: QueueLeader) -> None:
         """Reply at once, or fail with `NoGroups`."""
         leader.scan_new_messages()
-        groups, suffix = leader.messages.groups, b":" + self._name
+        groups = leader.messages.groups
+        suffix = b":" + self._name
         if groups is None:
             self.fail(NoGroups())
         elif (own := _observe(groups, self._name)).messages or own.is_paused:
@@ -87,7 +89,8 @@ class SetGroupPaused(LeaderAction[bool]):
 
     def __init__(self, name: bytes, *, is_paused: bool) -> None:
         super().__init__()
-        self._name, self._is_paused = name, is_paused
+        self._name = name
+        self._is_paused = is_paused
 
     def execute(self, leader: QueueLeader) -> None:
         """Reply when the log has applied the change, or fail with `NoGroups`."""

@@ -186,7 +186,8 @@ class _MoveTask:
         self._removal_trace = leader.settler.prepare_removal_trace(chosen, to=destination.uid)
 
     def start(self, random_bytes: Callable[[int], bytes]) -> None:
-        leader, destination = self._leader, self._destination
+        leader = self._leader
+        destination = self._destination
         self._delayed = withdraw_messages(leader, self._sequences)
         changes_messages = _restores_routes(leader, destination) or any(
             sequence in leader.state.retries
@@ -206,7 +207,8 @@ class _MoveTask:
         self._action.fail(error if isinstance(error, QueueGone) else MoveInterrupted())
 
     def _move_within_shard(self, fencing_token: int, _: int) -> None:
-        leader, features = self._leader, self._destination.features
+        leader = self._leader
+        features = self._destination.features
         located = [
             location for s in self._sequences if (location := leader.state.locate(s)) is not None
         ]

@@ -58,7 +58,9 @@ class QueueObservation(NamedTuple):
 
 def observe(leader: QueueLeader) -> QueueObservation:
     """Describe a queue without changing it."""
-    state, dispatcher, messages = leader.state, leader.dispatcher, leader.messages
+    state = leader.state
+    dispatcher = leader.dispatcher
+    messages = leader.messages
     consumers = dispatcher.consumers.values()
     full = [one for one in consumers if not one.available_credit()]
     at_limit = [one for one in full if one.paused or 0 < one.prefetch <= len(one.held_messages)]

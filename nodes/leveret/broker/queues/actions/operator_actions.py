@@ -171,7 +171,8 @@ class DeliverFirst(LeaderAction[None]):
 def select_ready_or_delayed(leader: QueueLeader, sequences: Iterable[int]) -> list[int]:
     """Return the given sequence numbers that are ready or delayed, in ascending order."""
     leader.scan_new_messages()
-    messages, state = leader.messages, leader.state
+    messages = leader.messages
+    state = leader.state
     return [
         sequence
         for sequence in sorted(set(sequences))

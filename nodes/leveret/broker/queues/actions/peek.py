@@ -138,7 +138,8 @@ def peek_message(
     leader: QueueLeader, position: int, sequence: int, body_bytes: int
 ) -> PeekedMessage | None:
     """Return a message with its delivery state, or None if it has left the queue."""
-    state, messages = leader.state, leader.messages
+    state = leader.state
+    messages = leader.messages
     location = state.locate(sequence)
     if location is None:
         return None

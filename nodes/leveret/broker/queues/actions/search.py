@@ -70,10 +70,13 @@ class SearchStep(LeaderAction[SearchStepResult]):
 
         def messages() -> _MessageIterator:
             entry: EntryView
-            index, entry, arrived_ms = -1, memoryview(b""), None
+            index = -1
+            entry = memoryview(b"")
+            arrived_ms = None
             for sequence, (at, offset, size) in state.live_from(self._after + 1):
                 if at != index:
-                    index, entry = at, leader.read_entry(at)
+                    index = at
+                    entry = leader.read_entry(at)
                     arrived_ms = (
                         leader.dates.date_of(payload_timestamp(entry))
                         if self._is_replicated
@@ -92,7 +95,8 @@ class SearchStep(LeaderAction[SearchStepResult]):
 
     def execute_on_stream(self, leader: StreamLeader) -> None:
         """Run one step of the search on a stream, and reply at once."""
-        state, first = leader.state, leader.state.first_sequence
+        state = leader.state
+        first = leader.state.first_sequence
         arrivals = state.arrivals
 
         def describe_match(sequence: int, record: memoryview) -> PeekedMessage:

@@ -70,7 +70,8 @@ class AutoDeleter:
 
     def on_consumers_changed(self) -> None:
         """Restart the idle time, and look at the consumers at the next flush."""
-        self.last_used_ms, self.deadline_ms = self._log.now_ms(), 0
+        self.last_used_ms = self._log.now_ms()
+        self.deadline_ms = 0
 
     @contextmanager
     def defer_auto_delete(self) -> Iterator[None]:
@@ -86,7 +87,8 @@ class AutoDeleter:
 
     def start_grace_period(self) -> None:
         """Delete the queue soon, unless it has a consumer by then."""
-        self._grace_started_ms, self.deadline_ms = self._log.now_ms(), 0
+        self._grace_started_ms = self._log.now_ms()
+        self.deadline_ms = 0
 
     def on_consumer_left(
         self, subscribed_before: int, on_done: Callable[[object], None] | None = None
@@ -112,7 +114,8 @@ class AutoDeleter:
             self._check_delay_queue(now_ms)
             return
         planned_ms = self.deadline_ms
-        self.deadline_ms, end_of_wait = math.inf, self._context.clock_corrections.end_of_wait
+        self.deadline_ms = math.inf
+        end_of_wait = self._context.clock_corrections.end_of_wait
         if self._dispatcher.subscribed_count:
             self._grace_started_ms = None
             return

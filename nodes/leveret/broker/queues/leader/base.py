@@ -70,7 +70,8 @@ class Leader(ABC):
         self._timer = WakeTimer(context, ref)
         self._submitted = SubmittedMessages(log)
         self.rule_check = RuleCheck(uid, features, context, ref)
-        self.leader_epoch, self.term = log.leader_epoch, log.term
+        self.leader_epoch = log.leader_epoch
+        self.term = log.term
         self.trusted_handoff_term: int | None = None
         """The Raft term whose leader's handoff report this leader may trust, or None."""
         self._create_parts()

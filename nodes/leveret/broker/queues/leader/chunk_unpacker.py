@@ -157,14 +157,16 @@ class ChunkUnpacker:
         data = log_entry[chunk.offset : chunk.offset + chunk.size]
         sender, values = chunk.user_id_and_filter_values(log_entry)
         if cursor.chunk != chunk or cursor.sequence > start:
-            cursor.chunk, cursor.batch = chunk, None
+            cursor.chunk = chunk
+            cursor.batch = None
             cursor.entry_index = 0
             cursor.entry_offset = 0
             cursor.entry_first_sequence = chunk.first_sequence
         cursor.sequence = start
         rest = data[cursor.entry_offset :]
         for begin, end, count in iter_chunk_entries(rest):
-            entry, value = rest[begin:end], values[cursor.entry_index]
+            entry = rest[begin:end]
+            value = values[cursor.entry_index]
             while (sequence := cursor.sequence) < cursor.entry_first_sequence + count:
                 message = self._unpack_next(entry, cursor, count)
                 if message is None:
@@ -178,11 +180,10 @@ class ChunkUnpacker:
                 # Free the message now, because it may be large and the generator may pause here.
                 del message
                 yield sequence, Location(~sequence, 0, len(record))
-            cursor.entry_index, cursor.entry_offset = (
-                cursor.entry_index + 1,
-                cursor.entry_offset + len(entry),
-            )
-            cursor.entry_first_sequence, cursor.batch = cursor.entry_first_sequence + count, None
+            cursor.entry_index = cursor.entry_index + 1
+            cursor.entry_offset = cursor.entry_offset + len(entry)
+            cursor.entry_first_sequence = cursor.entry_first_sequence + count
+            cursor.batch = None
 
     def _unpack_next(self, entry: memoryview, cursor: ChunkCursor, count: int) -> bytes | None:
         """Do one step of unpacking.
@@ -199,14 +200,13 @@ class ChunkUnpacker:
                 if cursor.entry_first_sequence + batch.messages_read > cursor.sequence:
                     # Count the cost of converting the message, which happens next.
                     self.unpacked_bytes += len(message)
-                    cursor.sequence, cursor.unpacking_since_s = cursor.sequence + 1, None
+                    cursor.sequence = cursor.sequence + 1
+                    cursor.unpacking_since_s = None
                     return message
         except UnreadableBatch:
-            cursor.sequence, cursor.batch, cursor.unpacking_since_s = (
-                cursor.entry_first_sequence + count,
-                None,
-                None,
-            )
+            cursor.sequence = cursor.entry_first_sequence + count
+            cursor.batch = None
+            cursor.unpacking_since_s = None
             return None
         self.unpacked_bytes += min(UNPACK_STEP_BYTES, max(len(entry), batch.unpacked_bytes))
         if cursor.unpacking_since_s is None:

@@ -114,7 +114,8 @@ class Consumer:
         is an upper bound."""
         self.unwritten_count = 0
         self.unwritten_bytes = 0
-        self.window_messages, self.window_bytes = WINDOW_MESSAGES, WINDOW_BYTES
+        self.window_messages = WINDOW_MESSAGES
+        self.window_bytes = WINDOW_BYTES
         self._window_scaler: WindowScaler | None = None
         self.paused = False
         """Whether the consumer's channel has reached its own prefetch limit."""

@@ -51,7 +51,9 @@ class ConsumerTimeouts:
     def set_queue_timeout(self, queue_timeout_ms: int | None, now_ms: int) -> None:
         """Change the queue's default timeout."""
         if queue_timeout_ms != self._queue_timeout_ms:
-            self._queue_timeout_ms, self._unchecked, self.deadline_ms = queue_timeout_ms, [], now_ms
+            self._queue_timeout_ms = queue_timeout_ms
+            self._unchecked = []
+            self.deadline_ms = now_ms
 
     def add_consumer(self, consumer: Consumer, now_ms: int) -> None:
         """Schedule a check for a new consumer."""
@@ -71,7 +73,8 @@ class ConsumerTimeouts:
             return []
         late: list[tuple[Consumer, list[int]]] = []
         if not self._unchecked:
-            self._unchecked, self._next_scan_ms = list(consumers), math.inf
+            self._unchecked = list(consumers)
+            self._next_scan_ms = math.inf
         for consumer in self._unchecked[:STEP_MESSAGES_MAX]:
             if timeout_ms := self._timeout_of(consumer):
                 held = consumer.held_messages  # They are in the order of their delivery.

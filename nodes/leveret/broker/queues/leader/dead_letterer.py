@@ -175,7 +175,8 @@ class DeadLetterer:
     def dead_letter(self, sequences: Iterable[int], reason: DeadLetterReason) -> None:
         """Dead-letter messages that were taken out of delivery, as the in-flight limit allows."""
         if self._to_publish is _UNUSED:
-            self._to_publish, self._lines = deque(), WaitingLines()
+            self._to_publish = deque()
+            self._lines = WaitingLines()
         for sequence in sequences:
             deadline = self._state.attribute("deadline", sequence) if reason == "expired" else 0
             self._to_publish.append((sequence, REASON_BY_DEADLINE.get(deadline, reason)))
@@ -188,9 +189,12 @@ class DeadLetterer:
             self._to_publish = deque(
                 one for one in self._to_publish if one[0] not in self._retrying
             )
-            self._waiting, self._waiting_bytes = {}, 0
-            self._lines, self._sweep = WaitingLines(), _UNUSED
-            self._retrying, self._stored_in_queues = set(), {}
+            self._waiting = {}
+            self._waiting_bytes = 0
+            self._lines = WaitingLines()
+            self._sweep = _UNUSED
+            self._retrying = set()
+            self._stored_in_queues = {}
         return sequences
 
     def has_no_room_for(self, letter: DeadLetter) -> bool:
@@ -198,7 +202,8 @@ class DeadLetterer:
 
         Otherwise the limit would bound nothing. One that has begun to wait is never dropped.
         """
-        sequence, limit = letter.sequence, self._features.limit or (None, None)
+        sequence = letter.sequence
+        limit = self._features.limit or (None, None)
         if (
             sequence is None
             or letter.owner is not self
@@ -255,7 +260,8 @@ class DeadLetterer:
         if not self._waiting:
             self._next_retry_ms = math.inf
         self.deadline_ms = self._next_retry_ms
-        unmarked, self._unmarked = self._unmarked, {}
+        unmarked = self._unmarked
+        self._unmarked = {}
         for time_ms, reason in REASON_BY_DEADLINE.items():
             if ranges := to_ranges(one for one, why in unmarked.items() if why == reason):
                 command = commands.SetDeadline(
@@ -286,7 +292,8 @@ class DeadLetterer:
         # it has a route now, the others follow in order.
         count = 2 if has_found_route else 0
         if sequence == self._probe:
-            self._probe, count = None, RETRY_MESSAGES_MAX
+            self._probe = None
+            count = RETRY_MESSAGES_MAX
             if has_found_route or not self._sweep:
                 self._sweep = deque(lines.by_queue.get(NO_QUEUE, ()))
         if count:
@@ -320,7 +327,8 @@ class DeadLetterer:
             and self._state.attribute("deadline", sequence) not in REASON_BY_DEADLINE
             and self._context.format.can_set_deadline
         ):
-            self._unmarked[sequence], self.deadline_ms = reason, 0
+            self._unmarked[sequence] = reason
+            self.deadline_ms = 0
         if is_refused and (
             self._last_warning_ms is None or now_ms - self._last_warning_ms >= WARNING_INTERVAL_MS
         ):
@@ -337,7 +345,8 @@ class DeadLetterer:
             )
 
     def _resume(self) -> None:
-        self._is_resumed, self.deadline_ms = True, 0
+        self._is_resumed = True
+        self.deadline_ms = 0
         tell(self._ref, ResumeWork())
 
     def _publish_pending(self) -> None:
@@ -348,7 +357,8 @@ class DeadLetterer:
         """
         if not self._to_publish or self._is_deferred:
             return
-        features, context = self._features, self._context
+        features = self._features
+        context = self._context
         name = features.dead_letter_exchange
         exchange = None if name is None else context.exchange(features.vhost, name)
         lost: dict[DeadLetterReason, list[int]] = {}

@@ -43,7 +43,8 @@ if TYPE_CHECKING:
 
 DELIVERY_COUNT_HEADER: Final = "x-delivery-count"
 
-_sequence_of, _redelivered_of = attrgetter("sequence"), attrgetter("redelivered")
+_sequence_of = attrgetter("sequence")
+_redelivered_of = attrgetter("redelivered")
 
 
 class Deliverer:
@@ -60,8 +61,10 @@ class Deliverer:
         context: QueueContext,
         ref: Ref[LeaderEvent],
     ) -> None:
-        self._dispatcher, self._messages = dispatcher, dispatcher.messages
-        self._settler, self._annotations = settler, settler.annotations
+        self._dispatcher = dispatcher
+        self._messages = dispatcher.messages
+        self._settler = settler
+        self._annotations = settler.annotations
         self._sender = sender
         self._read_ahead = read_ahead
         self._log = log
@@ -77,7 +80,8 @@ class Deliverer:
 
     def dispatch(self) -> None:
         """Send ready messages to the consumers that have room, unless the queue is paused."""
-        messages, dispatcher = self._messages, self._dispatcher
+        messages = self._messages
+        dispatcher = self._dispatcher
         if messages.state.is_paused:
             self._read_ahead.recall()
             return
@@ -162,7 +166,8 @@ class Deliverer:
 
         stamps: a list whose contents are replaced with the messages' stamps.
         """
-        state, records = self._messages.state, read_records(self._log, deliveries)
+        state = self._messages.state
+        records = read_records(self._log, deliveries)
         if stamps is not None:
             assert state.sessions is not None, "a session is stored before its first delivery"
             shared_below = state.sessions.shared_below

@@ -86,7 +86,8 @@ class DeliverySender:
                 make_message(number, consumer.attachment, *make_batch(deliveries))
             )
             return
-        start, totals = 0, list(accumulate(map(_size_of, deliveries), initial=0))
+        start = 0
+        totals = list(accumulate(map(_size_of, deliveries), initial=0))
         while start < len(deliveries):
             stop = bisect_left(totals, totals[start] + REMOTE_DELIVER_BYTES_MAX)
             sequences, redelivered, records = make_batch(deliveries[start:stop])
@@ -110,9 +111,11 @@ def read_records(log: EntryReader, deliveries: Iterable[Delivery]) -> list[bytes
     """Return the messages of `deliveries` as they are stored, without copying them."""
     records: list[bytes | memoryview] = []
     entry: EntryView
-    last, entry = -1, _NO_ENTRY
+    last = -1
+    entry = _NO_ENTRY
     for _, (index, offset, size), _ in deliveries:
         if index != last:
-            last, entry = index, log.read(index)
+            last = index
+            entry = log.read(index)
         records.append(entry[offset : offset + size])
     return records

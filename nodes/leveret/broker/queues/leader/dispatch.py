@@ -149,7 +149,8 @@ class Dispatcher:
 
     def idle_credit(self, enough: int | None = None, *, without: Consumer | None = None) -> int:
         """Return how many messages the consumers would take now, up to `enough` or `BURST_MAX`."""
-        credit, enough = 0, enough or BURST_MAX
+        credit = 0
+        enough = enough or BURST_MAX
         for consumers in () if self.messages.state.is_paused else self._eligible_consumers():
             for one in filter(Consumer.available_credit, consumers):
                 if one is without:
@@ -190,7 +191,8 @@ class Dispatcher:
 
         can_send_to: returns whether a node may be sent deliveries now.
         """
-        messages, ready = self.messages, self.messages.ready
+        messages = self.messages
+        ready = self.messages.ready
         self.has_more_to_dispatch = False
         is_in_order = not messages.selections and messages.groups is None
         ready_max = messages.state.next_sequence - ready.cursor + len(ready.returned_heap)
@@ -220,7 +222,8 @@ class Dispatcher:
         for consumers in self._eligible_consumers():
             credits_left: dict[Consumer, int] = {}
             busy: list[Consumer] = []
-            consumer_count, wanted = len(consumers), ready_max
+            consumer_count = len(consumers)
+            wanted = ready_max
             if not is_in_order:
                 is_countable = consumer_count >= PARKING_CONSUMERS_MIN and not messages.selections
                 wanted = messages.ready_count if is_countable else consumer_count
@@ -238,7 +241,8 @@ class Dispatcher:
                 for consumer in busy[: consumer_count - 1]:  # A round robin is never empty.
                     consumer.is_parked = True
                     del self._round_robins[consumer.priority][consumer]
-            rotation, last = deque(credits_left), None
+            rotation = deque(credits_left)
+            last = None
             if not messages.selections:
                 last = self._deal_batches(rotation, credits_left, assigned)
             has_more = (
@@ -269,11 +273,15 @@ class Dispatcher:
         assigned: dict[Consumer, list[Delivery]],
     ) -> Consumer | None:
         """Deal out fresh messages like cards, many rounds at once. Return who got the last one."""
-        messages, ready, last = self.messages, self.messages.ready, None
+        messages = self.messages
+        ready = self.messages.ready
+        last = None
         while rotation and self._left_bytes > 0 and ready.cursor < messages.state.next_sequence:
             # The batch is so small that nobody can exceed a limit before its last message.
-            step, half_bytes = len(rotation), self._left_bytes // 2
-            count_max, bytes_max = half_bytes // MESSAGE_COST_BYTES or 1, half_bytes
+            step = len(rotation)
+            half_bytes = self._left_bytes // 2
+            count_max = half_bytes // MESSAGE_COST_BYTES or 1
+            bytes_max = half_bytes
             for consumer in rotation:
                 if (count := step * credits_left[consumer]) < count_max:
                     count_max = count
@@ -309,7 +317,8 @@ class Dispatcher:
         assigned: dict[Consumer, list[Delivery]],
     ) -> Consumer | None:
         """Deal out messages that have to be chosen one by one. Return who got the last one."""
-        messages, last = self.messages, None
+        messages = self.messages
+        last = None
         deliverable = messages.order.iter_deliverable()
         while credits_left and self._left_bytes > 0:
             selection = rotation[0].selection

@@ -61,7 +61,8 @@ class FilterValueCache:
         if (values := self._cache.get(sequence)) is not None:
             return values
         if header != self._last_header:
-            self._last_header, self._last_values = header, _values_in(header)
+            self._last_header = header
+            self._last_values = _values_in(header)
         values = self._last_values
         if len(values) <= 4 and sum(map(len, values)) <= CACHED_CHARACTERS_MAX:
             self._cache[sequence] = values

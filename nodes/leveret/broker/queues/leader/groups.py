@@ -149,13 +149,19 @@ class GroupScheduler:
 
     def scan(self, stop: int) -> None:
         """Add the next messages below `stop` to their groups, up to one step's worth."""
-        messages, group_by, by_name = self._messages, self._group_by, self.by_name
+        messages = self._messages
+        group_by = self._group_by
+        by_name = self.by_name
         entry: EntryView
-        last, entry, read_bytes = -1, memoryview(b""), 0
-        limit, rate = self._settings.limit, self._settings.rate
+        last = -1
+        entry = memoryview(b"")
+        read_bytes = 0
+        limit = self._settings.limit
+        rate = self._settings.rate
         interval_ms = 1000 / rate if rate else 0.0
         changed: dict[MessageGroup, None] = {}
-        position, has_ranks = stop, messages.features.max_priority > 0
+        position = stop
+        has_ranks = messages.features.max_priority > 0
         self._arrivals.record(self.scanned_until, messages.now_ms)
         self._arrivals.forget_before(messages.state.first_sequence)
         live = messages.state.live_from(self.scanned_until)
@@ -169,7 +175,8 @@ class GroupScheduler:
                 break
             if index != last:
                 read_bytes += len(entry)
-                last, entry = index, read_heads(self._log, index, size)
+                last = index
+                entry = read_heads(self._log, index, size)
                 if type(entry) is RecordHeads and self.unverified_since is None:
                     self.unverified_since = self._log.repair_count()
             head = entry[offset : offset + size]
@@ -201,7 +208,8 @@ class GroupScheduler:
 
     def _set_options(self, group: MessageGroup, options: GroupOptions) -> None:
         """Apply the stricter of the queue's and the message's limits."""
-        limit, rate = self._settings.limit, self._settings.rate
+        limit = self._settings.limit
+        rate = self._settings.rate
         group.options = options
         group.limit = min(limit, options.limit) or limit or options.limit
         rate = min(rate, options.rate) or rate or options.rate
@@ -249,7 +257,8 @@ class GroupScheduler:
                 and (ungrouped.line is turns.new or ungrouped.line is turns.old)
                 and ungrouped.heap[0] & SEQUENCE_MASK < sequence
             ):
-                group, sequence = ungrouped, ungrouped.heap[0] & SEQUENCE_MASK
+                group = ungrouped
+                sequence = ungrouped.heap[0] & SEQUENCE_MASK
             if messages.is_ready(sequence) and messages.state.is_live(sequence):
                 return sequence
             heappop(group.heap)
@@ -298,7 +307,9 @@ class GroupScheduler:
                 share = min(share, UPCOMING_ROUNDS * group.limit)
             if group.interval_ms:
                 share = min(share, math.ceil(UPCOMING_ROUNDS * 1000 / group.interval_ms))
-            heap, keys, stop = group.heap, [], len(sequences) + share
+            heap = group.heap
+            keys = []
+            stop = len(sequences) + share
             while heap and len(sequences) < stop:
                 keys.append(heappop(heap))
                 if self._is_waiting(sequence := keys[-1] & SEQUENCE_MASK):
@@ -334,7 +345,9 @@ class GroupScheduler:
 
     def _schedule(self, group: MessageGroup) -> None:
         """Put a group into the right line, or take it out if it may not be served now."""
-        messages, heap, line = self._messages, group.heap, None
+        messages = self._messages
+        heap = group.heap
+        line = None
         if group.next_start_ms > messages.now_ms and (
             self._settings.rate or group.occupied >= group.options.rate_threshold
         ):
@@ -436,7 +449,9 @@ class GroupScheduler:
             turns.new_turns_left -= 1
         assert group.line is not None
         del group.line[group]
-        group.line, group.is_new, group.served_in_turn = None, False, 0
+        group.line = None
+        group.is_new = False
+        group.served_in_turn = 0
 
     def on_taken(self, sequence: int) -> None:
         """Let a message that an earlier leader may have delivered occupy a place again."""
@@ -512,10 +527,12 @@ class GroupScheduler:
 
     def check_invariants(self, ready: set[int], delivered: set[int]) -> None:
         """Raise `AssertionError` if the groups disagree with the states of their messages."""
-        group_of, occupying = self._group_of, self._occupying
+        group_of = self._group_of
+        occupying = self._occupying
         assert delivered & group_of.keys() <= occupying, "a delivered message occupies no place"
         assert ready.isdisjoint(occupying), "a ready message occupies a place in its group"
-        counts, occupied = Counter(group_of.values()), Counter(map(group_of.get, occupying))
+        counts = Counter(group_of.values())
+        occupied = Counter(map(group_of.get, occupying))
         delayed = filter(self._messages.is_delayed, occupying)
         assert all(group_of[one].name for one in delayed), "a retry occupies an unordered group"
         waiting = ready & group_of.keys()
@@ -576,7 +593,8 @@ class GroupScheduler:
 
     def verify_some(self, candidates: list[int]) -> None:
         """Remove a step's worth of purge candidates. Raise `DamagedEntry` if one is damaged."""
-        last, read_bytes = -1, 0
+        last = -1
+        read_bytes = 0
         for _ in range(min(len(candidates), STEP_MESSAGES_MAX)):
             location = self._messages.state.locate(candidates.pop() & SEQUENCE_MASK)
             if location is not None and location.entry != last:
@@ -588,7 +606,8 @@ class GroupScheduler:
     def select_purged(self, candidates: Iterable[int]) -> list[int]:
         """Return the candidates that are ready, or are delayed retries that hold up their group."""
         sequences = sorted({key & SEQUENCE_MASK for key in candidates})
-        is_delayed, occupying = self._messages.is_delayed, self._occupying
+        is_delayed = self._messages.is_delayed
+        occupying = self._occupying
         return [s for s in sequences if self._is_waiting(s) or (s in occupying and is_delayed(s))]
 
     def waited_ms(self, group: MessageGroup) -> int:

@@ -31,7 +31,9 @@ class RecordHeads:
     """An `EntryView` whose slices are records, but may end before their bodies."""
 
     def __init__(self, log: QueueLog, index: int, unverified: EntryView) -> None:
-        self._log, self._index, self._unverified = log, index, unverified
+        self._log = log
+        self._index = index
+        self._unverified = unverified
         self._read_bytes = 0
 
     def __len__(self) -> int:
@@ -40,7 +42,8 @@ class RecordHeads:
 
     def __getitem__(self, record: slice) -> memoryview:
         self._read_bytes += READ_COST_BYTES
-        offset, size = record.start, record.stop - record.start
+        offset = record.start
+        size = record.stop - record.start
         with suppress(struct.error, DamagedEntry):
             head = self._unverified[offset : offset + min(size, HEAD_BYTES)]
             header_at, body_at = record_offsets(head)

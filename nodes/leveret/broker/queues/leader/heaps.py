@@ -45,7 +45,8 @@ def prune(heap: list[int], needed_max: int, is_needed: Callable[[int], bool]) ->
             # Lift the entry to the top, from where `heappop` can remove it.
             while at:
                 parent = (at - 1) // 2
-                heap[at], at = heap[parent], parent
+                heap[at] = heap[parent]
+                at = parent
             heappop(heap)
             if len(heap) <= length_max:
                 break
@@ -53,7 +54,8 @@ def prune(heap: list[int], needed_max: int, is_needed: Callable[[int], bool]) ->
 
 def in_order(heap: Sequence[int]) -> Iterator[int]:
     """Yield a heap's distinct entries in ascending order. The heap must not change meanwhile."""
-    ahead, last = [(heap[0], 0)] if heap else [], None
+    ahead = [(heap[0], 0)] if heap else []
+    last = None
     while ahead:
         entry, at = heappop(ahead)
         for below in range(2 * at + 1, min(2 * at + 3, len(heap))):

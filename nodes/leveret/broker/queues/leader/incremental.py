@@ -139,4 +139,5 @@ class WakeTimer:
         """Cancel the timer."""
         if self._timer is not None:
             self._timer.cancel()
-            self._timer, self.due_ms = None, math.inf
+            self._timer = None
+            self.due_ms = math.inf

@@ -211,12 +211,14 @@ class KeyIndexer:
     def configure(self, *, compacts: bool, tombstone_ms: int | None) -> None:
         """Apply the stream's settings. Compaction also covers the messages that are indexed."""
         if compacts != self.compacts:
-            self.compacts, self._is_caught_up = compacts, False
+            self.compacts = compacts
+            self._is_caught_up = False
             self._buckets_to_compact = [*range(BUCKET_COUNT)] if compacts else []
             for added in self._unapplied_batches():
                 self._hashes_to_compact.update(added)
         if tombstone_ms != self._tombstone_ms:
-            self._tombstone_ms, self._next_tombstone_ms = tombstone_ms, 0
+            self._tombstone_ms = tombstone_ms
+            self._next_tombstone_ms = 0
 
     def include_filter_values(self) -> None:
         """Index the filter values of all further messages, also under later leaders."""
@@ -338,7 +340,8 @@ class KeyIndexer:
         if not self._pending:
             self._close_removals()
         self._submit_committed()
-        hashes, self._new_hashes = self._new_hashes, set()
+        hashes = self._new_hashes
+        self._new_hashes = set()
         return hashes
 
     def _run_time_slice(self, size_bytes: int) -> None:
@@ -418,7 +421,8 @@ class KeyIndexer:
             yield
 
     def _index_message(self, sequence: int, message: KeyedMessage) -> Iterator[None]:
-        key_hash, is_tombstone = hash_key(message.key), message.is_tombstone
+        key_hash = hash_key(message.key)
+        is_tombstone = message.is_tombstone
         is_kept = not is_tombstone or self._tombstone_ms is not None
         if is_tombstone:
             # Index it last, so that the next leader can finish an interrupted deletion.
@@ -495,14 +499,16 @@ class KeyIndexer:
         for sequence in self.candidates(key_hash, 0, self.next_sequence):
             message = self.read(sequence)
             if message is not None and hash_key(message.key) == key_hash:
-                earlier, newest[message.key] = newest.get(message.key), sequence
+                earlier = newest.get(message.key)
+                newest[message.key] = sequence
                 if earlier is not None and not self._spare(key_hash, earlier, sequence):
                     self._remove(key_hash, earlier)
             yield
 
     def _expire_tombstones(self) -> Iterator[None]:
         """Remove the tombstones whose time is over, and note when the next one's is."""
-        now_ms, arrivals = self._log.now_ms(), self._state.arrivals
+        now_ms = self._log.now_ms()
+        arrivals = self._state.arrivals
         if self._next_tombstone_ms > now_ms:
             return
         start = self._tombstones_checked_until
@@ -545,7 +551,9 @@ class KeyIndexer:
 
     def _close_removals(self) -> None:
         if self._removed:
-            removed, self._removed, self._removed_count = self._removed, {}, 0
+            removed = self._removed
+            self._removed = {}
+            self._removed_count = 0
             command = commands.RemoveKeyed(
                 self._state.uid,
                 [(key_hash, sorted(sequences)) for key_hash, sequences in removed.items()],
@@ -562,7 +570,9 @@ class KeyIndexer:
             self._state.uid, self.next_sequence, [pair for pair in self._added.items() if pair[1]]
         ).encode()
         self._pending.append(_PendingCommand(command, self._last_entry, self._added, []))
-        self._added, self._batch_count, self._batch_bytes = {}, 0, 0
+        self._added = {}
+        self._batch_count = 0
+        self._batch_bytes = 0
 
     def _submit_committed(self) -> None:
         """Submit the commands whose messages are committed.

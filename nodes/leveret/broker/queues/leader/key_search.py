@@ -132,8 +132,11 @@ class KeySearch:
 
     def _search_round(self, *, is_first: bool = False) -> Iterator[Delivery | None]:
         """Yield the matches among the messages that are indexed now."""
-        indexer, start, stop = self._indexer, self._position, self._indexer.next_sequence
-        starts, self._changed_hashes = dict.fromkeys(self._changed_hashes, start), set()
+        indexer = self._indexer
+        start = self._position
+        stop = self._indexer.next_sequence
+        starts = dict.fromkeys(self._changed_hashes, start)
+        self._changed_hashes = set()
         if is_first and self._query.only_newest and self._keys:
             starts = yield from self._skip_histories(start, stop)
         sequences = (
@@ -141,7 +144,8 @@ class KeySearch:
             if self._keys
             else indexer.sequences(start, stop)
         )
-        last_entry, only_newest = 0, self._query.only_newest or indexer.has_replaced_messages
+        last_entry = 0
+        only_newest = self._query.only_newest or indexer.has_replaced_messages
         for sequence in sequences:
             if self._pin is not None:
                 self._pin.start = sequence

@@ -143,8 +143,10 @@ class KeyWatch:
             self._is_idle = False
             marker = None
             if self._is_marker_due:
-                marker, self._next_marker = self._next_marker, None
-            changed, self._changed = self._changed, {}
+                marker = self._next_marker
+                self._next_marker = None
+            changed = self._changed
+            self._changed = {}
             for watched in changed:
                 if watched.offset < 0:
                     yield from self._skip_to_recent(watched)

@@ -69,7 +69,8 @@ class BodySizeMeasurer:
 
     def start(self, state: QueueState) -> None:
         """Schedule all messages now in the queue to be measured by `step`."""
-        self._next_sequence, self._end_sequence = 1, state.next_sequence
+        self._next_sequence = 1
+        self._end_sequence = state.next_sequence
 
     def step(self, state: QueueState) -> None:
         """Measure the body sizes of the next messages, and submit them to the log.
@@ -78,7 +79,8 @@ class BodySizeMeasurer:
         """
         if self._is_command_pending or self._next_sequence >= self._end_sequence:
             return
-        first, sizes = 0, array("I")
+        first = 0
+        sizes = array("I")
         for sequence, location in state.iter_without_body_size(self._next_sequence):
             first = first or sequence
             if sequence >= self._end_sequence or sequence - first >= STEP_MESSAGES_MAX:
@@ -149,7 +151,8 @@ class LimitExemption:
             known = known._replace(body_bytes=-1)  # An earlier leader's report must be replaced.
         removed = len(self.being_removed)
         if self._pending_update is not None:
-            known, removed = self._pending_update, self._removed_since_update
+            known = self._pending_update
+            removed = self._removed_since_update
         # Predict the replicated values. Removals lower the exempt count, and presumptions raise it.
         since = Presumed(*map(sub, seen, known.seen))
         known_credit = max(known.credit - since.credit, 0)
@@ -158,7 +161,8 @@ class LimitExemption:
             or report.body_bytes != known.body_bytes + since.body_bytes
             or (report.credit != known_credit and min(report.credit, known_credit) < BURST_MAX // 2)
         ):
-            self._pending_update, self._removed_since_update = report, 0
+            self._pending_update = report
+            self._removed_since_update = 0
             command = (
                 commands.Exempt(self._uid, report.exempt_count, body_bytes).encode()
                 if credit is None

@@ -56,7 +56,8 @@ class ArrivalOrder:
 
     def iter_deliverable(self) -> Iterator[Delivery]:
         """Yield the next messages. Each stays ready until the tracker has assigned it."""
-        ready, state = self._ready, self._ready.state
+        ready = self._ready
+        state = self._ready.state
         if ready.urgent:
             yield from self._iter_urgent()
         while ready.returned_heap and (sequence := ready.first_returned()) is not None:
@@ -133,7 +134,8 @@ class ArrivalOrder:
 
     def due_to_clear(self, due_soon: Iterable[int]) -> list[int]:
         """Return the delayed messages to clear: the awaited one, and those that may follow it."""
-        ready, step = self._ready, self.watermark_scale * WATERMARK_STEP // 2
+        ready = self._ready
+        step = self.watermark_scale * WATERMARK_STEP // 2
         upcoming = [self.awaited, *self._upcoming(step)]
         if ready.selections:
             upcoming += range(self.awaited, self.awaited + step)
@@ -208,7 +210,8 @@ class PriorityOrder(ArrivalOrder):
 
     def _clear(self, upcoming: Iterable[int]) -> tuple[int, list[int]]:
         state = self._ready.state
-        watermark, cleared = state.delivery_watermark, state.cleared
+        watermark = state.delivery_watermark
+        cleared = state.cleared
         uncleared = [one for one in upcoming if one >= watermark and one not in cleared]
         return state.first_sequence + 1, uncleared
 
@@ -242,7 +245,8 @@ class GroupOrder(PriorityOrder):
 
     def _may_deliver_any(self) -> bool:
         """Return False if it is certain that all ready messages have to wait for the log."""
-        ready, state = self._ready, self._ready.state
+        ready = self._ready
+        state = self._ready.state
         is_any_covered = bool(ready.returned) or ready.cursor < state.delivery_watermark
         return is_any_covered or not state.cleared <= ready.taken_after_cursor
 
@@ -260,7 +264,8 @@ class GroupOrder(PriorityOrder):
 
     def take_fresh_batch(self, count_max: int, bytes_max: int) -> list[Delivery]:
         """Take the groups' next messages, as long as they were never delivered."""
-        ready, groups = self._ready, self._groups
+        ready = self._ready
+        groups = self._groups
         batch: list[Delivery] = []
         for _ in range(0 if ready.urgent else count_max):
             sequence = groups.next_sequence()
@@ -279,7 +284,8 @@ class GroupOrder(PriorityOrder):
     def should_advance_watermark(self, *, soon: bool = False) -> bool:
         """Return whether deliveries are about to reach the watermark or an uncleared message."""
         del soon
-        ready, groups = self._ready, self._groups
+        ready = self._ready
+        groups = self._groups
         if groups.has_skipped:
             return True
         if self._clears_messages(GROUPS_WATERMARK_STEP):

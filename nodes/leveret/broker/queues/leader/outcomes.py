@@ -178,7 +178,8 @@ class OutcomeHandler:
 
     def _keep(self, sequence: int, outcome: protocol.Fail) -> None:
         """Send a copy of a failed message to the queue that keeps it."""
-        state, vhost = self._messages.state, self._messages.features.vhost
+        state = self._messages.state
+        vhost = self._messages.features.vhost
         if (location := state.locate(sequence)) is None:
             return
         stored = read_record(self._log, location)

@@ -22,7 +22,8 @@ class Overflow:
     __slots__ = ("_limited_until", "_messages", "has_more_excess")
 
     def __init__(self, messages: MessageTracker) -> None:
-        self._messages, state = messages, messages.state
+        self._messages = messages
+        state = messages.state
         self._limited_until = state.next_sequence
         """The messages from this number on have arrived since the length limit was applied."""
         if state.first_sequence >= state.delivery_watermark and not state.may_have_delays:
@@ -33,7 +34,8 @@ class Overflow:
 
     def restart(self) -> None:
         """Treat all messages as older than the limit, which may have changed."""
-        self._limited_until, self.has_more_excess = self._messages.state.next_sequence, False
+        self._limited_until = self._messages.state.next_sequence
+        self.has_more_excess = False
 
     def withdraw_excess(self) -> list[int]:
         """Take the oldest ready messages over the length limit out of delivery, and return them.
@@ -41,14 +43,16 @@ class Overflow:
         At most `STEP_MESSAGES_MAX` are taken per call.
         """
         messages = self._messages
-        count_max, bytes_max = messages.features.max_length, messages.features.max_length_bytes
+        count_max = messages.features.max_length
+        bytes_max = messages.features.max_length_bytes
         retries = messages.exempt_retries()
         count = -math.inf if count_max is None else messages.ready_count - len(retries) - count_max
         size = -math.inf if bytes_max is None else messages.ready_bytes - bytes_max
         if size > 0:
             size -= sum(messages.state.attribute("body", one) for one in retries)
         arrived = range(self._limited_until, messages.state.next_sequence)
-        self._limited_until, self.has_more_excess = arrived.stop, False
+        self._limited_until = arrived.stop
+        self.has_more_excess = False
         if count <= 0 and size <= 0:
             return []
         excess = list(islice(self._find_excess(count, size, arrived, retries), STEP_MESSAGES_MAX))
@@ -72,7 +76,8 @@ class Overflow:
         late: list[int] = []
         if messages.features.max_priority:
             late = [one for one in messages.ready.among(arrived) if one not in retries]
-        count, size = count - len(late), size - sum(map(size_of, late))
+        count = count - len(late)
+        size = size - sum(map(size_of, late))
         skipped = {*late, *retries}
         old = (one for one in messages.ready.in_order() if one not in skipped)
         heads = list(map(messages.ready.heap_entry, islice(old, 1)))
@@ -81,9 +86,11 @@ class Overflow:
             while heads and (count > 0 or size > 0):
                 sequence = heappop(heads) & SEQUENCE_MASK
                 yield sequence
-                count, size = count - 1, size - size_of(sequence)
+                count = count - 1
+                size = size - size_of(sequence)
                 if sequence not in skipped and (following := next(old, None)):
                     heappush(heads, messages.ready.heap_entry(following))
             if newcomer:
                 heappush(heads, messages.ready.heap_entry(newcomer))
-                count, size = count + 1, size + size_of(newcomer)
+                count = count + 1
+                size = size + size_of(newcomer)

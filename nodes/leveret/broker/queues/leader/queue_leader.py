@@ -122,8 +122,12 @@ class QueueLeader(Leader):
     dead_letterer: DeadLetterer
 
     def _create_parts(self) -> None:
-        uid, features, log, context = self.uid, self._features, self._log, self._context
-        ref, state = self._ref, log.queue_state(uid)
+        uid = self.uid
+        features = self._features
+        log = self._log
+        context = self._context
+        ref = self._ref
+        state = log.queue_state(uid)
         self._has_replicated_state = state is not None
         self._state = QueueState(uid) if state is None else state
         self.messages = MessageTracker(self._state, features, log, context.format)
@@ -140,7 +144,8 @@ class QueueLeader(Leader):
         """Whether any remote consumer has asked for read-ahead. If not, its bookkeeping is
         skipped."""
         self.settler = Settler(self.messages, log, context, ref, self.rule_check)
-        self.dead_letterer, self._annotations = self.settler.dead_letterer, self.settler.annotations
+        self.dead_letterer = self.settler.dead_letterer
+        self._annotations = self.settler.annotations
         self._expects_consumers_until_ms = log.now_ms() + GRACE_PERIOD_MS
         """Until then, the consumers of an earlier leader may be on their way to this one."""
         self.outcomes: OutcomeHandler | None = None
@@ -339,7 +344,8 @@ class QueueLeader(Leader):
 
     @property
     def _delayed_count(self) -> int:
-        timers, retries = self.messages.timers, self.messages.waiting_retries
+        timers = self.messages.timers
+        retries = self.messages.waiting_retries
         return len(timers.delayed) - len(timers.reserved) - retries.stored_unacknowledged_count
 
     @property
@@ -412,7 +418,9 @@ class QueueLeader(Leader):
 
     def flush(self, *, is_paced: bool = False) -> None:
         """Deliver ready messages, and remove those that expired or exceed a limit."""
-        features, dispatcher, messages = self._features, self.dispatcher, self.messages
+        features = self._features
+        dispatcher = self.dispatcher
+        messages = self.messages
         if (self.incremental_work.pending_jobs or messages.is_catching_up) and not is_paced:
             if self._step_pacer is None:
                 self._step_pacer = StepPacer(partial(tell, self._ref, ResumeWork()))
@@ -491,7 +499,8 @@ class QueueLeader(Leader):
                 self._is_finalizing = True
                 self.rule_check.run_later(partial(self._finalize_deadlines, list(provisional)))
             if (first_ms := min(one.time_ms for one in provisional.values())) <= now_ms:
-                self._is_expiry_unknown, now_ms = True, first_ms - 1
+                self._is_expiry_unknown = True
+                now_ms = first_ms - 1
         self.settler.dead_letter_or_drop(self.messages.fire_timers(now_ms), "expired")
 
     def _finalize_deadlines(self, ids: list[bytes]) -> None:
@@ -504,7 +513,9 @@ class QueueLeader(Leader):
 
     def _enforce_limits(self, now_ms: int) -> None:
         """Apply TTLs and length limits to the messages that the consumers haven't taken."""
-        features, messages, settler = self._features, self.messages, self.settler
+        features = self._features
+        messages = self.messages
+        settler = self.settler
         is_behind = self._is_behind_consumers()
         if messages.has_attributes:
             messages.timers.start_new_timers(now_ms, is_behind=is_behind)
@@ -642,7 +653,8 @@ class QueueLeader(Leader):
             self.messages.requeue(consumer, sequences, delivered=delivered)
 
     def _requeue_deferred(self, consumer: Consumer) -> None:
-        sequences, consumer.deferred_requeues = consumer.deferred_requeues, []
+        sequences = consumer.deferred_requeues
+        consumer.deferred_requeues = []
         if sequences:
             self.incremental_work.run(partial(self.requeue, consumer, delivered=True), sequences)
 
@@ -833,7 +845,8 @@ class QueueLeader(Leader):
                 claimed = self._claimed_sequences.setdefault((node, message.consumer), [])
                 claimed += message.sequences
             case protocol.AdjustPrefetch() if consumer:
-                consumer.prefetch, consumer.paused = message.prefetch, message.paused
+                consumer.prefetch = message.prefetch
+                consumer.paused = message.paused
                 self.dispatcher.unpark(consumer)
                 # The channel now has a channel-wide prefetch limit, which rules out read-ahead.
                 consumer.reads_ahead = False
@@ -951,10 +964,8 @@ class QueueLeader(Leader):
             default_timeout_ms=message.default_timeout_ms,
         )
         if isinstance(message, protocol.AttachWithSelector) and message.is_subscribed:
-            wants, selections = (
-                self._context.compile_selector(message.selector),
-                self.messages.selections,
-            )
+            wants = self._context.compile_selector(message.selector)
+            selections = self.messages.selections
             consumer.selection = selections.acquire(message.selector, wants, self._log.read)
         self._timeouts.add_consumer(consumer, self.messages.now_ms)
         self.dispatcher.add_consumer(consumer, is_subscribed=message.is_subscribed)
@@ -1020,7 +1031,8 @@ class QueueLeader(Leader):
         if is_in_doubt or self._is_count_outdated:
             self._waiting.add(Kind.NEXT_STEP, partial(self._handle_count, node, message))
             return
-        ready, unacked = self.messages.ready_count, self.unacked
+        ready = self.messages.ready_count
+        unacked = self.unacked
         if self._may_read_ahead:
             ready += self._read_ahead.buffered_count
         if type(message) is not protocol.PeekCounts:  # Monitoring must agree with the balance.
@@ -1051,7 +1063,8 @@ class QueueLeader(Leader):
 
     def _add_get_consumer(self, node: int, get: protocol.Get) -> Consumer:
         """Add the pseudo-consumer that holds a channel's basic.get messages."""
-        key, no_ack = (node, get.consumer), get.no_ack
+        key = (node, get.consumer)
+        no_ack = get.no_ack
         holder = Consumer(key, prefetch=0, no_ack=no_ack, exclusive=False, attachment=get.request)
         self.dispatcher.add_consumer(holder, is_subscribed=False)
         if not no_ack:
@@ -1059,7 +1072,8 @@ class QueueLeader(Leader):
         return holder
 
     def _handle_get(self, holder: Consumer, request: int, *, is_final: bool = False) -> None:
-        key, no_ack = holder.key, holder.no_ack
+        key = holder.key
+        no_ack = holder.no_ack
         if self.dispatcher.consumers.get(key) is not holder:
             return  # The channel closed or reattached while this request was waiting.
         if not (is_drained := self.is_drained):
@@ -1139,7 +1153,8 @@ class QueueLeader(Leader):
             subscribed_before = self.dispatcher.subscribed_count
             self.dispatcher.remove_consumer(consumer)
             requeue = partial(self.requeue, consumer, delivered=True, failed=True)
-            held, seen = list(consumer.held_messages), consumer.seen_by_client
+            held = list(consumer.held_messages)
+            seen = consumer.seen_by_client
             if seen is None:
                 # It is unknown which messages reached the client, but read-ahead messages beyond
                 # its prefetch didn't. Those aren't counted as requeues.

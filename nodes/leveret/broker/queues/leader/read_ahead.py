@@ -72,12 +72,15 @@ class ReadAhead:
             reader = None
         if reader is not self._consumer:
             self.recall()
-            self._consumer, self._interval_start_ms, self._settled_in_interval = reader, now_ms, 0
+            self._consumer = reader
+            self._interval_start_ms = now_ms
+            self._settled_in_interval = 0
         passed_ms = now_ms - self._interval_start_ms
         if reader is None or 0 <= passed_ms < READ_AHEAD_INTERVAL_MS:
             return
         reader.read_ahead_limit = min(self._acks_per_interval(passed_ms), READ_AHEAD_MAX)
-        self._interval_start_ms, self._settled_in_interval = now_ms, 0
+        self._interval_start_ms = now_ms
+        self._settled_in_interval = 0
         self.deadline_ms = now_ms + READ_AHEAD_INTERVAL_MS
         if not reader.read_ahead_limit:
             self.recall()
@@ -93,7 +96,8 @@ class ReadAhead:
 
         Return whether some haven't come back yet.
         """
-        reader, self.deadline_ms = self._consumer, math.inf
+        reader = self._consumer
+        self.deadline_ms = math.inf
         if reader is not None:
             reader.read_ahead_limit = 0
             if reader.read_ahead_count and reader is not self._recalled_consumer:

@@ -223,7 +223,8 @@ class ReadyMessages:
 
     def take_fresh_batch(self, count_max: int, bytes_max: int) -> list[Delivery]:
         """Take the messages at the cursor, as long as they are next and were never delivered."""
-        first, state = self.cursor, self.state
+        first = self.cursor
+        state = self.state
         if (
             self._returned_heap
             or self._taken_after_cursor
@@ -366,7 +367,8 @@ class ReadyMessages:
 
     def check_invariants(self) -> None:
         """Raise `AssertionError` if the tables disagree."""
-        cursor, in_heap = self.cursor, {entry & SEQUENCE_MASK for entry in self._returned_heap}
+        cursor = self.cursor
+        in_heap = {entry & SEQUENCE_MASK for entry in self._returned_heap}
         assert max(self._returned, default=0) < cursor, "a returned message is after the cursor"
         assert min(self._taken_after_cursor, default=cursor) >= cursor, "the cursor left a message"
         missing = (self._returned.keys() | self._taken_in_heap) - in_heap

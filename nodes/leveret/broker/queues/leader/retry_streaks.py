@@ -59,7 +59,9 @@ class RetryStreaks:
         if len(self._by_name) > NAMES_MAX:
             del self._by_name[next(iter(self._by_name))]
         if streak.acknowledged < (acknowledged := self._finished_count(state)):
-            streak.acknowledged, streak.in_a_row, streak.in_a_row_since_ms = acknowledged, 0, now_ms
+            streak.acknowledged = acknowledged
+            streak.in_a_row = 0
+            streak.in_a_row_since_ms = now_ms
         if not retry.sequences:
             self._acknowledged_retries += 1
         streak.count += len(retry.sequences) or 1

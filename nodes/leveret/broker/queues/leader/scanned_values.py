@@ -62,7 +62,8 @@ class ScannedValues:
         segment = self._segments.get(position // SCANNED_SEGMENT_MESSAGES)
         if segment is None or not segment.start <= position < segment.stop:
             return position
-        found, entries = segment.stop, segment.entries
+        found = segment.stop
+        entries = segment.entries
         for value_hash in hashes_of_filter(stream_filter):
             base = value_hash << 32
             at = bisect_left(entries, base | position - segment.start)

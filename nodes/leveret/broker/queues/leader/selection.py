@@ -72,8 +72,10 @@ class SelectorMatches:
 
     def restart(self) -> None:
         """Search again, because matches that had to wait may be deliverable now."""
-        self._position, self._search_until = self.bookmark, 0
-        self.matches, self._match_heap = {}, []
+        self._position = self.bookmark
+        self._search_until = 0
+        self.matches = {}
+        self._match_heap = []
 
     def on_ready(self, sequence: int, rank: int) -> None:
         """Make a matching message deliverable again, because it has become ready."""
@@ -110,15 +112,18 @@ class SelectorMatches:
         """Test messages until the budget is used up."""
         weight = 1 + len(self.source) // SELECTOR_BYTES_PER_COST
         entry: EntryView
-        last, entry = -1, memoryview(b"")
+        last = -1
+        entry = memoryview(b"")
         for sequence, (index, offset, size) in state.live_from(self._position):
             if self.budget_bytes <= 0 or self.search_round.spent_bytes >= ROUND_BYTES_MAX:
-                self._position, self.budget_bytes = sequence, 0
+                self._position = sequence
+                self.budget_bytes = 0
                 return
             self.budget_bytes -= weight * (size + MESSAGE_COST_BYTES)
             self.search_round.spent_bytes += weight * (size + MESSAGE_COST_BYTES)
             if index != last:
-                last, entry = index, self._read(index)
+                last = index
+                entry = self._read(index)
             if self._predicate(entry[offset : offset + size]):
                 self.matches[sequence] = False
                 self.on_ready(sequence, -state.attribute("priority", sequence) if is_ranked else 0)

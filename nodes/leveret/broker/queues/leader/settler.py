@@ -144,7 +144,8 @@ class Settler:
         if removal_code in DROP_CODES:
             self.report_drop(removal_code, sequences[0], len(sequences))
         self._is_counting = self._is_counting or self._context.format.has_balances
-        ranges, features = to_ranges(sequences), self._messages.features
+        ranges = to_ranges(sequences)
+        features = self._messages.features
         command = commands.settle(
             self._uid, ranges, purge_id, removal_code if self._is_counting else 0
         )
@@ -208,7 +209,8 @@ class Settler:
 
     def finish_requeue(self, sequences: Sequence[int]) -> None:
         """Make requeued messages ready, or dead-letter those over the delivery limit."""
-        state, limit = self._messages.state, self._messages.features.delivery_limit
+        state = self._messages.state
+        limit = self._messages.features.delivery_limit
         if marks := self._messages.purge_marks:
             self.drop_purged(self._messages.withdraw_settling(marks.intersection(sequences)))
         over_limit: list[int] = []
@@ -226,11 +228,9 @@ class Settler:
 
     def update_limit_exemption(self, credit: int) -> None:
         """Tell all replicas what is exempt from the length limit, and what consumers would take."""
-        state, messages, being_removed = (
-            self._messages.state,
-            self._messages,
-            self.limit_exemption.being_removed,
-        )
+        state = self._messages.state
+        messages = self._messages
+        being_removed = self.limit_exemption.being_removed
         kept, kept_bytes = self.dead_letterer.retained_size
         kept += len(messages.waiting_retries.sizes)
         kept_bytes += messages.waiting_retries.body_bytes

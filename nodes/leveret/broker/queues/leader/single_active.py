@@ -70,12 +70,14 @@ class SingleActiveConsumer:
 
     def take_changes(self) -> list[Consumer]:
         """Return the consumers that became active or inactive since the last call."""
-        changed, self._changed_consumers = self._changed_consumers, []
+        changed = self._changed_consumers
+        self._changed_consumers = []
         return changed
 
     def take_activation(self) -> bool:
         """Return whether a consumer has become active since the last call."""
-        has_activated, self._has_activated = self._has_activated, False
+        has_activated = self._has_activated
+        self._has_activated = False
         return has_activated
 
     def _activate(self, consumer: Consumer, now_ms: int) -> Consumer:

@@ -175,7 +175,9 @@ class StreamLeader(Leader):
         Raises:
             UnpackingUnfinished: call `retry_action`, and use the same cursor again.
         """
-        state, skipped, has_yielded = self.state, 0, False
+        state = self.state
+        skipped = 0
+        has_yielded = False
         if state.stream is not None and cursor.pacer.must_wait(UNPACK_STEP_BYTES):
             raise UnpackingUnfinished(cursor)
         start = max(start, state.first_sequence, cursor.sequence)
@@ -207,7 +209,8 @@ class StreamLeader(Leader):
     def set_features(self, features: QueueFeatures) -> None:
         """Apply new retention limits. The caller flushes afterwards."""
         assert features.stream is not None
-        old, new = self._retention, features.stream
+        old = self._retention
+        new = features.stream
         stops_compacting = old.compacts and not new.compacts
         keeps_more = stops_compacting or old.tombstone_ms < new.tombstone_ms
         if keeps_more and self._indexer is not None and self._indexer.removing:
@@ -248,7 +251,9 @@ class StreamLeader(Leader):
     def _deliver(self, state: QueueState) -> None:
         """Deliver one round of messages to the readers that have credit, round-robin."""
         # Each message and each KiB counts as one unit.
-        left, served, active = 2 * STEP_MESSAGES_MAX, [], self._active_readers
+        left = 2 * STEP_MESSAGES_MAX
+        served = []
+        active = self._active_readers
         if self._awaited_sequence != state.next_sequence:
             self._awaited_sequence = state.next_sequence
             active |= self._caught_up_readers
@@ -466,7 +471,9 @@ class StreamLeader(Leader):
         self, reader: StreamReader, state: QueueState, room: int
     ) -> list[Delivery]:
         deliveries: list[Delivery] = []
-        skipped, stream_filter, messages = 0, reader.stream_filter, self._unpacker
+        skipped = 0
+        stream_filter = reader.stream_filter
+        messages = self._unpacker
         for sequence, location in messages.messages_from(state, reader.position, reader.cursor):
             if stream_filter is None or self._scanned is None:
                 reader.position = sequence + 1

@@ -118,7 +118,9 @@ class MessageTimers:
 
         Yield each message that has expired or become due, and whether it has expired.
         """
-        delays, expiries, stop = self._delays, self._expiries, (now_ms + 1) << RANK_SHIFT
+        delays = self._delays
+        expiries = self._expiries
+        stop = (now_ms + 1) << RANK_SHIFT
         self.is_overdue = False
         for _ in range(count_max):
             is_expiry_next = not delays or (expiries and expiries[0] < delays[0])

@@ -202,7 +202,8 @@ class MessageTracker:
             self.groups = None  # the next scan starts over
             for selection in self.selections.values():
                 selection.restart()
-        self.features, self.ready.has_priorities = features, features.max_priority > 0
+        self.features = features
+        self.ready.has_priorities = features.max_priority > 0
         self.order = self._choose_order()
         self._update_catching_up()
         if features.max_length_bytes is not None:
@@ -340,7 +341,8 @@ class MessageTracker:
     @property
     def has_attributes(self) -> bool:
         """Whether a message may expire, be delayed, or have a priority or a group."""
-        state, features = self.state, self.features
+        state = self.state
+        features = self.features
         has_groups = features.groups or state.paused_groups is not None
         has_retries = self.timers.delayed or self.is_catching_up
         return bool(state.attribute_names or features.max_priority or has_groups or has_retries)
@@ -359,13 +361,16 @@ class MessageTracker:
 
     def scan_new_messages(self, now_ms: int) -> None:
         """Register the delays, expiry times, priorities and groups of newly arrived messages."""
-        state, features, ready = self.state, self.features, self.ready
+        state = self.state
+        features = self.features
+        ready = self.ready
         scan_end = state.next_sequence
         has_old_retries = state.retries and self._scanned_until < self._first_new
         if self._scanned_until < scan_end and (
             state.attribute_names or features.max_priority or has_old_retries
         ):
-            rows, deadlines = state.times_from(self._scanned_until), []
+            rows = state.times_from(self._scanned_until)
+            deadlines = []
             for count, (sequence, deadline, due) in enumerate(rows):
                 if count == STEP_MESSAGES_MAX:
                     scan_end = sequence
@@ -387,7 +392,8 @@ class MessageTracker:
 
     def _scan_delayed(self, sequence: int, due_ms: int, now_ms: int) -> bool:
         """Register a message that has a due time. Return False if it is due already."""
-        ready, timers = self.ready, self.timers
+        ready = self.ready
+        timers = self.timers
         is_retry = sequence in self.state.requeue_counts
         if sequence < self._first_new and due_ms >= self._never_due_from_ms and not is_retry:
             ready.note_never_delivered(sequence)
@@ -446,7 +452,8 @@ class MessageTracker:
 
         Take expired ones out of delivery and return them.
         """
-        expired, timers = [], self.timers
+        expired = []
+        timers = self.timers
         has_timers = self.state.attribute_names or timers.delayed or timers.is_overdue
         fired = timers.fire(now_ms, STEP_MESSAGES_MAX) if has_timers else ()
         for sequence, has_expired in fired:
@@ -480,7 +487,8 @@ class MessageTracker:
 
     def _may_retries_overflow(self) -> bool:
         """Return whether due retries might escape the length limit by waiting for their turn."""
-        features, waiting = self.features, self.waiting_retries
+        features = self.features
+        waiting = self.waiting_retries
         if not (waiting.sizes and features.drops_head and features.limit):
             return False
         size = 0 if features.max_length_bytes is None else self.ready_bytes + waiting.body_bytes
@@ -523,8 +531,11 @@ class MessageTracker:
 
     def assign_fresh_batch(self, consumer: Consumer, deliveries: list[Delivery]) -> int:
         """Assign a consumer its share of a fresh batch. Return the share's size in bytes."""
-        size_bytes, newest = 0, consumer.newest_delivered
-        holders, held, now_ms = self._holders, consumer.held_messages, self.now_ms
+        size_bytes = 0
+        newest = consumer.newest_delivered
+        holders = self._holders
+        held = consumer.held_messages
+        now_ms = self.now_ms
         needs_acks = not consumer.no_ack
         for sequence, location, _ in deliveries:
             size_bytes += location[2]
@@ -546,7 +557,9 @@ class MessageTracker:
 
     def assign(self, consumer: Consumer, delivery: Delivery) -> Delivery:
         """Assign the next message to a consumer. Return the delivery with its final flag."""
-        sequence, was_delivered, ready = delivery.sequence, delivery.redelivered, self.ready
+        sequence = delivery.sequence
+        was_delivered = delivery.redelivered
+        ready = self.ready
         ready.take(sequence, moves_cursor=consumer.selection is None and self.groups is None)
         if self.groups is not None:
             self.groups.on_assigned(sequence)
@@ -654,7 +667,8 @@ class MessageTracker:
 
     def mark_acked(self, sequences: Iterable[int]) -> None:
         """Mark acknowledged messages as awaiting removal, and free their prefetch slots."""
-        holders, acked = self._holders, {}
+        holders = self._holders
+        acked = {}
         for sequence in sequences:
             if sequence in holders:
                 acked[sequence] = holders[sequence]
@@ -763,7 +777,8 @@ class MessageTracker:
 
     def _take_pending(self, sequences: Iterable[int]) -> list[int]:
         """Take and return the settling and withdrawn messages among these."""
-        settling, withdrawn = self._settling, self._withdrawn
+        settling = self._settling
+        withdrawn = self._withdrawn
         taken = [one for one in sequences if one in settling or one in withdrawn]
         if taken:
             withdrawn.difference_update(taken)
@@ -826,7 +841,8 @@ class MessageTracker:
 
         has_all: False if removed consumers may still hold messages.
         """
-        state, states = self.state, dict[int, MessageState]()
+        state = self.state
+        states = dict[int, MessageState]()
         rows = list(state.times_from(0))
         live = {sequence for sequence, _, _ in rows}
         ready = set(filter(self.is_ready, live))

@@ -24,14 +24,16 @@ class WatermarkScaler:
     __slots__ = ("_position", "_round_trips_ms", "_submitted_ms")
 
     def __init__(self) -> None:
-        self._position, self._submitted_ms = 0.0, 0
+        self._position = 0.0
+        self._submitted_ms = 0
         self._round_trips_ms = 0, 0
         """The two latest, because one slow commit says nothing about the distance."""
 
     def on_submitted(self, position: float, now_ms: int) -> int:
         """Return the scale for a new command. `position` is that of the deliveries, in steps."""
         steps_per_ms = (position - self._position) / max(now_ms - self._submitted_ms, 1)
-        self._position, self._submitted_ms = position, now_ms
+        self._position = position
+        self._submitted_ms = now_ms
         round_trip_ms = min(self._round_trips_ms)
         # The command is sent when half is left, and that half should last for two round trips.
         return _scale(4 * steps_per_ms * round_trip_ms, round_trip_ms)
@@ -53,7 +55,9 @@ class WindowScaler:
     def __init__(self, unwritten_count: int, now_ms: int) -> None:
         self.scale = 1
         self._round_trip_ms = math.inf
-        self._awaited_count, self._started_ms, self._written = unwritten_count, now_ms, 0.0
+        self._awaited_count = unwritten_count
+        self._started_ms = now_ms
+        self._written = 0.0
 
     def on_written(self, count: int, windows: float, unwritten_count: int, now_ms: int) -> None:
         """Record a report of `count` messages, which fill so many unscaled `windows`."""
@@ -63,4 +67,6 @@ class WindowScaler:
             took_ms = max(now_ms - self._started_ms, 1)
             self._round_trip_ms = shortest_ms = min(self._round_trip_ms, took_ms)
             self.scale = _scale(2 * self._written * shortest_ms / took_ms, shortest_ms)
-            self._awaited_count, self._started_ms, self._written = unwritten_count, now_ms, 0.0
+            self._awaited_count = unwritten_count
+            self._started_ms = now_ms
+            self._written = 0.0

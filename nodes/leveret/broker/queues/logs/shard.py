@@ -135,9 +135,11 @@ class Shard:
         """
         self._group = group
         # These are called for every message, so avoid a wrapper method.
-        self.now_ms, self.submit = group.now_ms, group.submit
+        self.now_ms = group.now_ms
+        self.submit = group.submit
         self.dates = group.dates
-        self.next_batch, self.last_applied_batch = group.next_batch, group.last_applied_batch
+        self.next_batch = group.next_batch
+        self.last_applied_batch = group.last_applied_batch
         self.send_deferred = group.send_deferred
         self.send_now = group.send_now
         self.order = order

@@ -106,7 +106,8 @@ class SpillStore:
 
     def read(self, file: _SpillFile, position: int) -> bytes | None:
         """Return an entry from a file; None if it is damaged or missing. May raise `OSError`."""
-        number, (start, stop) = file.number, file.offsets[position : position + 2]
+        number = file.number
+        (start, stop) = file.offsets[position : position + 2]
         if (entry := self._cache.get(number, start)) is None:
             try:
                 with closing(self._disk.open_for_read(f"{FOLDER}/{number}")) as opened:
@@ -187,8 +188,10 @@ class SpilledEntries:
 
     def reclaim(self) -> None:
         """Free the space of removed messages. Call it after each command."""
-        state, files = self._state, self._files
-        removed_bytes, self._live_bytes = self._live_bytes - state.size_bytes, state.size_bytes
+        state = self._state
+        files = self._files
+        removed_bytes = self._live_bytes - state.size_bytes
+        self._live_bytes = state.size_bytes
         if removed_bytes <= 0 or not files:
             return
         self._drop(0, bisect_right(files, state.first_sequence, key=_stop_of))
@@ -212,8 +215,10 @@ class SpilledEntries:
         for index, group in groupby(self._live_in(sequences), key=lambda one: one[1].entry):
             messages = list(group)
             layout = SparseLayout((offset, size, 0) for _, (_, offset, size) in messages)
-            entries[index], stop = layout.encode(read(index)), messages[-1][0] + 1
-            size_bytes, message_count = size_bytes + layout.size, message_count + len(messages)
+            entries[index] = layout.encode(read(index))
+            stop = messages[-1][0] + 1
+            size_bytes = size_bytes + layout.size
+            message_count = message_count + len(messages)
             if size_bytes >= FILE_BYTES or message_count >= FILE_MESSAGES:
                 break
         if not entries:

@@ -174,10 +174,15 @@ class LocalTransientLog:
     def _is_sweep_worth_it(self) -> bool:
         """Return whether enough messages were removed to make a sweep worthwhile."""
         state = self._machine.queues.get(self._uid)
-        live_bytes, live, settled = 0, 0, 0
+        live_bytes = 0
+        live = 0
+        settled = 0
         if state is not None:
-            live_bytes, live, settled = state.size_bytes, state.live_count, _settled_count(state)
-        dead_bytes, worth_bytes = self.entry_bytes - live_bytes, live_bytes + SWEEP_SLACK_BYTES
+            live_bytes = state.size_bytes
+            live = state.live_count
+            settled = _settled_count(state)
+        dead_bytes = self.entry_bytes - live_bytes
+        worth_bytes = live_bytes + SWEEP_SLACK_BYTES
         return dead_bytes >= worth_bytes and (
             dead_bytes - self._unfreeable_bytes >= worth_bytes
             or settled - self._settled_at_sweep >= max(live, 1)
@@ -285,11 +290,9 @@ class RemoteTransientLog:
         if self._early_confirmed_bytes < EARLY_CONFIRMED_BYTES_MAX:
             size = len(pending.command)
             self._early_confirmed_bytes += size
-            done, pending.done, pending.is_confirmed_early = (
-                pending.done,
-                partial(self._on_early_confirmed_applied, size),
-                True,
-            )
+            done = pending.done
+            pending.done = partial(self._on_early_confirmed_applied, size)
+            pending.is_confirmed_early = True
             done(OK)
 
     def _on_early_confirmed_applied(self, size: int, _reply: object) -> None:
@@ -316,17 +319,20 @@ class RemoteTransientLog:
         self._to_resend |= {
             n: pending for n, pending in self._sent.items() if pending.is_confirmed_early
         }
-        sent, self._sent = [w for w in self._sent.values() if not w.is_confirmed_early], {}
+        sent = [w for w in self._sent.values() if not w.is_confirmed_early]
+        self._sent = {}
         self._in_doubt_callbacks += [pending.done for pending in sent if pending.is_urgent]
         unsent = [pending for pending in sent if not pending.is_urgent] + self._unsent
         self._unsent = [] if is_up else unsent
         if not is_up:
             return
-        self._sent, self._to_resend = self._to_resend, {}
+        self._sent = self._to_resend
+        self._to_resend = {}
         for command_id, pending in self._sent.items():
             self._send(self.home, ApplyCommand(command_id, pending.command))
         if self._in_doubt_callbacks:
-            in_doubt, self._in_doubt_callbacks = self._in_doubt_callbacks, []
+            in_doubt = self._in_doubt_callbacks
+            self._in_doubt_callbacks = []
             self.submit(self._probe_command, partial(_resolve_in_doubt, in_doubt))
         for pending in unsent:
             self._submit(pending)
@@ -335,7 +341,9 @@ class RemoteTransientLog:
         """Complete all pending commands with `GONE`, because the queue was deleted."""
         waiting = [*self._sent.values(), *self._unsent]
         pending = [*self._in_doubt_callbacks, *(one.done for one in waiting)]
-        self._in_doubt_callbacks, self._sent, self._unsent = [], {}, []
+        self._in_doubt_callbacks = []
+        self._sent = {}
+        self._unsent = []
         for done in pending:
             done(GONE)
 

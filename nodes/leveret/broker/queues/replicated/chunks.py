@@ -87,7 +87,8 @@ def iter_chunk_entries(data: bytes | memoryview) -> Iterator[tuple[int, int, int
             _, count, _, size = BATCH_HEADER.unpack_from(data, at)
             end = at + BATCH_HEADER.size + size
         else:
-            count, end = 1, at + ENTRY_SIZE_STRUCT.size + ENTRY_SIZE_STRUCT.unpack_from(data, at)[0]
+            count = 1
+            end = at + ENTRY_SIZE_STRUCT.size + ENTRY_SIZE_STRUCT.unpack_from(data, at)[0]
         yield at, end, count
         at = end
 
@@ -138,10 +139,8 @@ class ChunkIndex:
 
     def remove(self, low: int, high: int) -> list[StoredChunk]:
         """Remove and return the chunks whose first message is between `low` and `high`."""
-        start, stop = (
-            bisect_left(self._first_sequences, low),
-            bisect_right(self._first_sequences, high),
-        )
+        start = bisect_left(self._first_sequences, low)
+        stop = bisect_right(self._first_sequences, high)
         removed = [self[index] for index in range(start, stop)]
         del (
             self._first_sequences[start:stop],

@@ -69,7 +69,8 @@ class StoredSequenceRanges:
                 del bounds[1:3]
             return [(first, stop)]
         # A bound at an even index starts a range, so a number just before it is in no range.
-        begin, end = bisect_left(bounds, first), bisect_right(bounds, stop)
+        begin = bisect_left(bounds, first)
+        end = bisect_right(bounds, stop)
         new_start = [first] if begin % 2 == 0 else []
         new_stop = [stop] if end % 2 == 0 else []
         cuts = new_start + bounds[begin:end].tolist() + new_stop

@@ -136,7 +136,8 @@ class IncomingMessages:
                 continue  # It will be ready.
             queue.exempt_count += 1
             queue.exempt_bytes += bodies[at]
-            presumed_count, presumed_bytes = presumed_count + 1, presumed_bytes + bodies[at]
+            presumed_count = presumed_count + 1
+            presumed_bytes = presumed_bytes + bodies[at]
         queue.presumed = Presumed(presumed_count, presumed_bytes, used_credit)
         return refused
 
@@ -156,7 +157,8 @@ class IncomingMessages:
             position += range_stop - first
 
     def _append_spans(self, queue: QueueState, spans: Iterable[Iterable[int]]) -> None:
-        offset, passed = self._offset, 0
+        offset = self._offset
+        passed = 0
         for start, stop in spans:
             offset += sum(self._sizes[passed:start])
             queue.append(

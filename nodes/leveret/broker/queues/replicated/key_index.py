@@ -65,7 +65,8 @@ class KeyIndex:
 
     def extend(self, stop: int, added: SequencesByHash, *, has_filter_values: bool = False) -> None:
         """Index the messages before `stop`, except those that an earlier leader has indexed."""
-        start, buckets = self.next_sequence, self._buckets
+        start = self.next_sequence
+        buckets = self._buckets
         if has_filter_values:
             self.filter_values_from = self.filter_values_from or start
         elif stop > start:

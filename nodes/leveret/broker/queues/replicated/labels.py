@@ -31,12 +31,14 @@ class LabelMaker:
     """Makes random labels, and uses each for a while."""
 
     def __init__(self) -> None:
-        self._label, self._made_ms = "", 0
+        self._label = ""
+        self._made_ms = 0
 
     def current(self, now_ms: int, random_bytes: Callable[[int], bytes]) -> str:
         """Return the label to use now."""
         if not (self._label and 0 <= now_ms - self._made_ms < LABEL_LIFETIME_MS):
-            self._label, self._made_ms = f"{now_ms:x}{random_bytes(8).hex()}", now_ms
+            self._label = f"{now_ms:x}{random_bytes(8).hex()}"
+            self._made_ms = now_ms
         return self._label
 
 

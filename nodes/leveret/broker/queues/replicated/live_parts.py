@@ -30,7 +30,9 @@ LivePart = tuple[int, int, int, int]
 
 def live_parts(queue: QueueState) -> Iterator[list[LivePart]]:
     """Yield the parts that hold a queue's messages, a few at a time. It may change in between."""
-    sequence, stop, tag = 1, queue.next_sequence, queue.uid * len(_KINDS)
+    sequence = 1
+    stop = queue.next_sequence
+    tag = queue.uid * len(_KINDS)
     kind = _MESSAGE if queue.arrivals is None else _STREAM_MESSAGE
     count = STEP_MESSAGES_MAX // STEPS_BETWEEN_CLOCK_READS or 1
     while sequence < stop:

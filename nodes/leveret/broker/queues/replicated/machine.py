@@ -282,7 +282,8 @@ class ShardMachine:
         if queue.intake == Intake.SEALED:
             return GONE
         index, offset, timestamp_ms = origin
-        sizes, first = unpack_sizes(command.sizes), queue.next_sequence
+        sizes = unpack_sizes(command.sizes)
+        first = queue.next_sequence
         if sum(flat[2::3]) != len(sizes):
             return INVALID
         ranges = [
@@ -309,7 +310,8 @@ class ShardMachine:
             if taken < len(sizes):
                 reply = full_reply(taken)
         elif refused := incoming.admit(queue, ranges, command.limit, command.kinds, command.term):
-            reply, taken = ("refused", tuple(refused)), taken - len(refused)
+            reply = ("refused", tuple(refused))
+            taken = taken - len(refused)
         queue.duplicate_count += taken - (queue.next_sequence - first)
         if queue.next_sequence > first:
             self._effects.append(Enqueued(queue.uid, first, queue.next_sequence - first))
@@ -325,7 +327,8 @@ class ShardMachine:
     ) -> object:
         queue.skip_lost_sequences(self.term)
         speculation = queue.speculation = queue.speculation or Speculation(self.term)
-        first, queue.transient_entry = queue.next_sequence, origin[0]
+        first = queue.next_sequence
+        queue.transient_entry = origin[0]
         if command.publishers is not UNSET:
             reply = self._enqueue_checked(queue, origin, command)
         else:
@@ -352,7 +355,8 @@ class ShardMachine:
         self, queue: QueueState, origin: _Origin, command: commands.AdvanceWatermark
     ) -> object:
         queue.changed_entry = max(queue.changed_entry, queue.watermark_entry)
-        queue.watermark_entry, queue.previous_watermark = origin[0], queue.delivery_watermark
+        queue.watermark_entry = origin[0]
+        queue.previous_watermark = queue.delivery_watermark
         queue.delivery_watermark = max(queue.delivery_watermark, command.sequence)
         if command.cleared is not None:
             queue.changed_entry = origin[0]
@@ -473,7 +477,8 @@ class ShardMachine:
     # Length limits
 
     def _exempt(self, queue: QueueState, _: _Origin, command: commands.Exempt) -> object:
-        queue.exempt_count, queue.exempt_bytes = command.count, command.body_bytes
+        queue.exempt_count = command.count
+        queue.exempt_bytes = command.body_bytes
         return OK
 
     def _report_room(self, queue: QueueState, _: _Origin, command: commands.ReportRoom) -> object:
@@ -481,7 +486,8 @@ class ShardMachine:
         unseen = Presumed(*map(sub, queue.presumed, command.seen))
         queue.exempt_count = command.count + unseen.messages
         queue.exempt_bytes = command.body_bytes + unseen.body_bytes
-        queue.credit, queue.credit_term = max(command.credit - unseen.credit, 0), command.term
+        queue.credit = max(command.credit - unseen.credit, 0)
+        queue.credit_term = command.term
         return OK
 
     def _set_intake(self, queue: QueueState, _: _Origin, command: commands.SetIntake) -> object:
@@ -524,7 +530,8 @@ class ShardMachine:
     def _unfence(self, queue: QueueState, _: _Origin, command: commands.Unfence) -> object:
         if command.token != queue.fencing_token:
             return STALE
-        queue.fencing_token, queue.move_intent = 0, None
+        queue.fencing_token = 0
+        queue.move_intent = None
         return OK
 
     def _cancel(self, queue: QueueState, _: _Origin, command: commands.Cancel) -> object:
@@ -748,7 +755,8 @@ class ShardMachine:
 
     def take_effects(self) -> list[Effect]:
         """Return the effects since the last call, in order."""
-        effects, self._effects = self._effects, []
+        effects = self._effects
+        self._effects = []
         return effects
 
     def live_entries(self) -> list[int]:
@@ -775,7 +783,8 @@ class ShardMachine:
         Raises:
             StateChanged: a message may have moved to a queue that was already listed.
         """
-        queues, move_count = self.queues, self._move_count
+        queues = self.queues
+        move_count = self._move_count
         for queue in list(queues.values()):
             yield from live_parts(queue)
             if queues is not self.queues or move_count != self._move_count:
@@ -848,8 +857,10 @@ class ShardMachine:
 
         def restore() -> None:
             self.deleted = new.deleted
-            self.tombstones, self._tombstone_heap = new.tombstones, new._tombstone_heap
-            self.queues, self.streams_with_groups = new.queues, new.streams_with_groups
+            self.tombstones = new.tombstones
+            self._tombstone_heap = new._tombstone_heap
+            self.queues = new.queues
+            self.streams_with_groups = new.streams_with_groups
             self._effects = []
 
         return restore

@@ -121,7 +121,9 @@ def read_attributes(
         header_at, body_at = record_offsets(data)
         header = data[header_at:body_at]
         present = flags(header)
-        ttl, delay, priority = features.message_ttl_ms, None, 0
+        ttl = features.message_ttl_ms
+        delay = None
+        priority = 0
         if ttl is not None and (exemption := features.traits.ttl_exemption) and exemption in header:
             ttl = None
         if DELAY_HEADER_ENCODED in header:

@@ -53,7 +53,9 @@ class Owner(msgspec.Struct, gc=False):
                 return self.contested_ms + grace_ms - now_ms
             self.evict()
         if not self.name:
-            self.name, self.number, self.claimed_sequence = name, self.number + 1, sequence
+            self.name = name
+            self.number = self.number + 1
+            self.claimed_sequence = sequence
             self.claimed_ms = now_ms
             if claims_ms := self.replaced_claims_ms[-RECENT_TAKEOVERS_MAX:]:
                 self.replaced_claims_ms = tuple(at for at in claims_ms if at > now_ms - RECENT_MS)
@@ -73,7 +75,9 @@ class Owner(msgspec.Struct, gc=False):
 
     def release(self) -> None:
         """End the ownership at the owner's request."""
-        self.name, self.takeovers, self.replaced_claims_ms = "", 0, ()
+        self.name = ""
+        self.takeovers = 0
+        self.replaced_claims_ms = ()
 
     def evict(self) -> None:
         """End the ownership, if there is one, because somebody else takes over."""
@@ -81,7 +85,8 @@ class Owner(msgspec.Struct, gc=False):
             assert self.claimed_ms is not None
             self.takeovers += 1
             self.replaced_claims_ms = *self.replaced_claims_ms, self.claimed_ms
-        self.name, self.claimed_ms = "", None
+        self.name = ""
+        self.claimed_ms = None
 
 
 class Owners(msgspec.Struct):

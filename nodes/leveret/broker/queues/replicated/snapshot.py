@@ -55,7 +55,8 @@ class SnapshotWriter:
             if self._encodes:
                 self._version = max(self._version, queue.required_version())
                 wire = queue.to_wire()
-                pack, header = self._packer.pack, self._packer.pack_array_header
+                pack = self._packer.pack
+                header = self._packer.pack_array_header
                 blocks = cast("list[object]", wire[3])
                 before = b"".join((header(len(wire)), *map(pack, wire[:3]), header(len(blocks))))
                 self._encoded[uid] = before, blocks[::-1], b"".join(map(pack, wire[4:]))
@@ -63,7 +64,8 @@ class SnapshotWriter:
 
     def encode(self) -> Steps[bytes]:
         """Return the whole state; equal states give equal bytes."""
-        packer, parts = self._packer, []
+        packer = self._packer
+        parts = []
         for uid in self._uids:
             yield
             self.save_queue(uid)
@@ -91,7 +93,8 @@ class SnapshotWriter:
         buckets: defaultdict[int, array[int]] = defaultdict(partial(array, "Q"))
         while self._entry_runs:
             yield
-            run, start = sorted(set(self._entry_runs.pop())), 0
+            run = sorted(set(self._entry_runs.pop()))
+            start = 0
             while start < len(run):
                 bucket = run[start] // ENTRIES_PER_BUCKET
                 stop = bisect_left(run, (bucket + 1) * ENTRIES_PER_BUCKET, start)

@@ -210,12 +210,12 @@ class MessageBlock:
 
     def copy_range(self, low: int, high: int) -> MessageBlock:
         """Return a block of the messages from `low` to `high` (included), which must be live."""
-        block, rows = (
-            MessageBlock(low),
-            slice(low - self.first_sequence, high - self.first_sequence + 1),
-        )
-        block.entries, block.offsets = self.entries[rows], self.offsets[rows]
-        block.sizes, block.live_count = self.sizes[rows], high - low + 1
+        block = MessageBlock(low)
+        rows = slice(low - self.first_sequence, high - self.first_sequence + 1)
+        block.entries = self.entries[rows]
+        block.offsets = self.offsets[rows]
+        block.sizes = self.sizes[rows]
+        block.live_count = high - low + 1
         block.attributes = {name: column[rows] for name, column in self.attributes.items()}
         return block
 
@@ -399,7 +399,8 @@ class QueueState:
                 or count >= MESSAGES_PER_BLOCK
                 or block.first_sequence + count != self.next_sequence
             ):
-                block, count = MessageBlock(self.next_sequence), 0
+                block = MessageBlock(self.next_sequence)
+                count = 0
                 self._blocks.append(block)
                 self._block_first_sequences.append(self.next_sequence)
             if count + total <= MESSAGES_PER_BLOCK and not done:
@@ -511,7 +512,8 @@ class QueueState:
             position = (bisect_right(self._block_first_sequences, low) or 1) - 1
             while position < len(self._blocks):
                 block = self._blocks[position]
-                first, length = block.first_sequence, len(block.sizes)
+                first = block.first_sequence
+                length = len(block.sizes)
                 if first > high:
                     break
                 start = low - first if low > first else 0
@@ -533,10 +535,8 @@ class QueueState:
                 if block.live_count == 0:
                     del self._blocks[position], self._block_first_sequences[position]
                 elif block.live_count * ROWS_PER_SURVIVOR_MAX <= length:
-                    live, at = (
-                        self.live_ranges(first, first + length - 1),
-                        slice(position, position + 1),
-                    )
+                    live = self.live_ranges(first, first + length - 1)
+                    at = slice(position, position + 1)
                     self._blocks[at] = starmap(block.copy_range, live)
                     self._block_first_sequences[at] = map(itemgetter(0), live)
                     position += len(live)
@@ -731,7 +731,8 @@ class QueueState:
         if not position or stop <= start:
             return []
         block = self._blocks[position - 1]
-        low, high = start - block.first_sequence, stop - block.first_sequence
+        low = start - block.first_sequence
+        high = stop - block.first_sequence
         if block.removed_flags and (removed := block.removed_flags.find(1, low, high)) >= 0:
             high = removed
         if low + 1 == high <= len(block.sizes):
@@ -767,8 +768,10 @@ class QueueState:
         position = max(bisect_right(self._block_first_sequences, sequence) - 1, 0)
         for block_index in range(position, len(self._blocks)):
             block = self._blocks[block_index]
-            first, removed = block.first_sequence, block.removed_flags
-            deadlines, dues = block.attributes.get("deadline"), block.attributes.get("due")
+            first = block.first_sequence
+            removed = block.removed_flags
+            deadlines = block.attributes.get("deadline")
+            dues = block.attributes.get("due")
             for at in range(max(sequence - first, 0), len(block.sizes)):
                 if not (removed and removed[at]):
                     yield first + at, deadlines[at] if deadlines else 0, dues[at] if dues else 0
@@ -846,10 +849,8 @@ class QueueState:
             block = self._blocks[block_index]
             if block.first_sequence > high:
                 break
-            at, stop = (
-                max(low - block.first_sequence, 0),
-                min(high - block.first_sequence + 1, len(block.sizes)),
-            )
+            at = max(low - block.first_sequence, 0)
+            stop = min(high - block.first_sequence + 1, len(block.sizes))
             while at < stop:
                 end = stop
                 if block.removed_flags is not None:

@@ -42,7 +42,8 @@ def apply_append(
     size = command.size
     crc = command.crc
     ids = command.ids
-    stream, (log_entry, offset) = queue.get_or_create_stream_state(), position
+    stream = queue.get_or_create_stream_state()
+    (log_entry, offset) = position
     values_size = len(raw) - size
     if reference := command.reference:
         last = stream.publishing_ids.get(reference, -1)
@@ -56,7 +57,9 @@ def apply_append(
             start = skipped[-1][1]
             crc = zlib.crc32(raw[start:size])
             messages -= sum(count for _, _, count in skipped)
-            entries, offset, size = entries - duplicate_count, offset + start, size - start
+            entries = entries - duplicate_count
+            offset = offset + start
+            size = size - start
         store_reference(
             stream.publishing_ids, reference, _PUBLISHING_ID.unpack_from(ids, len(ids) - 8)[0]
         )

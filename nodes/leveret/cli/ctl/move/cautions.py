@@ -59,7 +59,8 @@ def find_cautions(
                 "federate it"
             )
     for one in queues:
-        title, arguments = f"{one['name']!r} in {one['vhost']!r}", dict(one.get("arguments") or {})
+        title = f"{one['name']!r} in {one['vhost']!r}"
+        arguments = dict(one.get("arguments") or {})
         if one.get("exclusive") or _PRIVATE_QUEUE_NAME.search(one["name"]):
             continue
         if one.get("auto_delete"):

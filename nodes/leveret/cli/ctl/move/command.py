@@ -66,7 +66,8 @@ class Move:
 
     def _read(self) -> None:
         self._definitions.read()
-        queues, bindings = self._rabbitmq.get("queues"), self._rabbitmq.get("bindings")
+        queues = self._rabbitmq.get("queues")
+        bindings = self._rabbitmq.get("bindings")
         self._mover.follow(self._definitions, queues)
         if self._is_eager:
             self._mover.order(self._mover.queues)
@@ -171,7 +172,8 @@ class Move:
 
     def _watch(self, *, keeps_waiting: bool) -> list[QueueProgress]:
         """Show the progress until RabbitMQ is empty and unused."""
-        target, console = self._target, new_console()
+        target = self._target
+        console = new_console()
         polls = unused_polls = done_polls = 0
         queues: list[QueueProgress] = []
         shown: set[str] = set()
@@ -196,7 +198,9 @@ class Move:
                     is_used = bool(clients) or _has_been_used(before, queues)
                     is_done = queues == before and not delayed and all(q.is_done for q in queues)
                 except RabbitMqUnavailable as error:
-                    summary, is_used, is_done = str(error), True, False
+                    summary = str(error)
+                    is_used = True
+                    is_done = False
                 unused_polls = 0 if is_used else unused_polls + 1
                 done_polls = done_polls + 1 if is_done and is_unused and not is_used else 0
                 if is_unused and any(one.is_waiting and not one.is_done for one in queues):

@@ -112,7 +112,9 @@ class DefinitionCopier:
 
     def compare(self) -> tuple[list[Entry], list[Entry]]:
         """Return the entries to copy, and those that have changed at both brokers."""
-        due, conflicts, policies = [], [], self.section("policies")
+        due = []
+        conflicts = []
+        policies = self.section("policies")
         expired = set()  # nobody has deleted these queues here; they just had no user yet
         for one in self.entries:
             fields = one.fields

@@ -57,7 +57,8 @@ class Plan:
     def save(self) -> None:
         """Store the changes."""
         while self._changed:
-            parts, size = {}, 0
+            parts = {}
+            size = 0
             while self._changed and size < REQUEST_ENTRIES:
                 name = self._changed.pop()
                 parts[name] = self._parts[name]

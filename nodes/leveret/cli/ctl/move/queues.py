@@ -181,8 +181,10 @@ class QueueMover:
 
         is_unused: RabbitMQ has had no clients for a while.
         """
-        links, queues = list_shovels(self._target), self.queues
-        rows, polled = self._list_here(), self._find_polled_here()
+        links = list_shovels(self._target)
+        queues = self.queues
+        rows = self._list_here()
+        polled = self._find_polled_here()
         here = {key: one.consumers or key in polled for key, one in rows.items()}
         there = {key: self._count(key) for key in queues}
         for key, counts in there.items():
@@ -268,7 +270,8 @@ class QueueMover:
         """Return the queues that clients poll with basic.get. A single look doesn't count."""
         self._poll_count += 1
         for one in self._target.invoke(list_traffic):
-            key, count = (one.vhost, one.name), one.counts.got + one.counts.got_empty
+            key = (one.vhost, one.name)
+            count = one.counts.got + one.counts.got_empty
             before, polls = self._gets_here.get(key, (0, []))
             self._gets_here[key] = (
                 count,

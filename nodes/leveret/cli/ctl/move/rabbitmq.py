@@ -43,7 +43,8 @@ class RabbitMq:
     def __init__(self, url: str, amqp_address: str | None) -> None:
         try:
             parts = urlsplit(url.strip())
-            host, self._port = parts.hostname, parts.port
+            host = parts.hostname
+            self._port = parts.port
         except ValueError:
             host = None
         if not host or parts.scheme not in {"http", "https"} or "@" in parts.path:
@@ -51,7 +52,8 @@ class RabbitMq:
                 "write the address of RabbitMQ's management API as http://USER@HOST:15672. In a "
                 "password, write / as %2F and @ as %40"
             )
-        self._host, self._is_secure = host, parts.scheme == "https"
+        self._host = host
+        self._is_secure = parts.scheme == "https"
         self._prefix = parts.path.rstrip("/").removesuffix("/api")
         user = unquote(parts.username or "guest")
         password = unquote(parts.password or "") or click.prompt(

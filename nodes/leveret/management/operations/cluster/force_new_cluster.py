@@ -73,7 +73,8 @@ async def _force_new_groups(
     context: NodeContext, groups: tuple[int, ...], *, is_confirmed: bool
 ) -> ForceNewClusterResult:
     """Make this node the only member of some groups that have lost their quorum."""
-    me, model = context.identity, context.catalog.model
+    me = context.identity
+    model = context.catalog.model
     lost: set[str] = set()
     for number in groups:
         group = find_group(context, number)
@@ -81,15 +82,11 @@ async def _force_new_groups(
         named = {node: known.name if (known := model.node(node)) else str(node) for node in others}
         up = sorted(named[node] for node in others & set(context.rpc.connected_peers))
         if group.leader in {me.node, *context.rpc.connected_peers}:
-            why, remedy = (
-                f"group {number} has a leader",
-                "the group works, so you do not have to do anything",
-            )
+            why = f"group {number} has a leader"
+            remedy = "the group works, so you do not have to do anything"
         elif group.is_remote or not number:
-            why, remedy = (
-                f"{me.name} has no complete replica of group {number}",
-                "run the command on another node",
-            )
+            why = f"{me.name} has no complete replica of group {number}"
+            remedy = "run the command on another node"
         elif up:
             why = f"{' and '.join(up)} can be reached and may have newer data of group {number}"
             remedy = (

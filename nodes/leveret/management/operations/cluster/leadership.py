@@ -59,7 +59,8 @@ async def cluster_transfer(context: NodeContext, group: int, node: str) -> Trans
       leveret ctl cluster transfer 3 node-2
       leveret ctl cluster transfer 0 1
     """
-    number, member = find_group(context, group), find_member(context, node)
+    number = find_group(context, group)
+    member = find_member(context, node)
     leader = number.leader
     if leader is None:
         raise OperationError(
@@ -92,7 +93,8 @@ async def move_leader(call: ApiCall, group: str, node: str) -> TransferResult:
 @operation(name="cluster copies")
 async def list_replica_moves(context: NodeContext) -> list[ReplicaMove]:
     """Return the groups whose replicas still have to move, or that lack a replica."""
-    wanted, low = context.placer.pending_moves(), context.placer.blocked_by_full_disks()
+    wanted = context.placer.pending_moves()
+    low = context.placer.blocked_by_full_disks()
     awaited = context.placer.waiting_for_down_nodes()
 
     def waits_for(group: int) -> str:
@@ -261,7 +263,8 @@ async def set_preferred_leader(context: NodeContext, groups: list[int], node: in
 @operation(name="node transfer")
 async def transfer_local_leadership(context: NodeContext, group: int, node: int) -> None:
     """Transfer the leadership of a group from this node to another."""
-    led, member = find_group(context, group), NodeId(node)
+    led = find_group(context, group)
+    member = NodeId(node)
     if led.leader == member:
         return
     if not led.is_leader:

@@ -24,7 +24,8 @@ async def cluster_leave(context: NodeContext) -> LeavingNode:
       leveret ctl cluster leave --node node-3 --yes
     """
     # A shrinking cluster loses its newest nodes, so the oldest one is the most likely to stay.
-    other, name = min(context.rpc.connected_peers, default=None), context.identity.name
+    other = min(context.rpc.connected_peers, default=None)
+    name = context.identity.name
     if other is None:
         raise OperationError(
             "unavailable", f"{name} cannot leave, because it is connected to no other node"

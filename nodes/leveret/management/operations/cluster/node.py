@@ -72,7 +72,9 @@ async def ask_brief_status(rpc: ClusterRpc, node: NodeId, timeout_s: float) -> N
 @operation(name="node brief_status")
 async def brief_status(context: NodeContext) -> NodeStatus:
     """Return the status without the numbers of messages, which take a look at every queue."""
-    config, endpoints, model = context.config, context.endpoints, context.catalog.model
+    config = context.config
+    endpoints = context.endpoints
+    model = context.catalog.model
     me = context.identity
     totals = context.rates.totals()
     return NodeStatus(

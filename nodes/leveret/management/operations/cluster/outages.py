@@ -50,7 +50,8 @@ def critical_groups(context: NodeContext, voters: Voters, node: int) -> list[int
     machine = next((nodes for nodes in machines if node in nodes), {node})
     if len(machines) == 1:
         # Nothing survives the only machine, so ask whether one process can restart.
-        machine, voters = {node}, {group: of for group, of in voters.items() if len(of) > 1}
+        machine = {node}
+        voters = {group: of for group, of in voters.items() if len(of) > 1}
     return [group for group in stopped_groups(voters, machine) if machine & voters[group].keys()]
 
 

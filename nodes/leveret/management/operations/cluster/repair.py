@@ -73,7 +73,8 @@ async def scrub_local_node(context: NodeContext, *, start: bool) -> ScrubStatus:
 
 def scrub_status(context: NodeContext) -> ScrubStatus:
     """Return this node's scrub progress, and the damage that it has found."""
-    scrubber, repairer = context.scrubber, context.replicas.repairer
+    scrubber = context.scrubber
+    repairer = context.replicas.repairer
     return ScrubStatus(
         context.identity.name,
         scrubber.is_running,

@@ -80,9 +80,11 @@ def _node_info(
     is_disk_full: bool,
     led_groups: list[int],
 ) -> NodeInfo:
-    version, newest_format = None, None
+    version = None
+    newest_format = None
     if node_status is not None:
-        version, newest_format = node_status.version, node_status.newest_format
+        version = node_status.version
+        newest_format = node_status.newest_format
     elif recorded_version is not None:
         version = recorded_version.software.removeprefix("leveret ")
         newest_format = recorded_version.newest_format

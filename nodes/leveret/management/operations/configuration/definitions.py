@@ -146,7 +146,8 @@ async def upload_definitions(call: ApiCall, vhost: str | None = None) -> None:
     Send the file as the body, or in a form: `curl -F file=@definitions.json`. Your user
     gets all permissions in each new virtual host, unless the file gives it others.
     """
-    data, kind = await read_body(call.request), call.request.headers.get("content-type", "")
+    data = await read_body(call.request)
+    kind = call.request.headers.get("content-type", "")
     if kind.lower().startswith("multipart/form-data"):
         data = await call.context.in_thread(partial(_extract_uploaded_file, kind, data))
     await check_json_size(data, max(JSON_VALUES_MAX, len(data) // VALUE_BYTES_MIN))
@@ -161,7 +162,8 @@ async def upload_definitions(call: ApiCall, vhost: str | None = None) -> None:
             "some uploaded definitions were not imported, because Leveret does not support them",
             extra={"what": truncate_list(left_out)},
         )
-    model, user = await read_catalog(call.context), call.principal.user
+    model = await read_catalog(call.context)
+    user = call.principal.user
     new_vhosts = {one.name for one in definitions.vhosts if model.vhost(one.name) is None}
     new_vhosts -= {one.vhost for one in definitions.permissions if one.user == user}
     refused: list[str] = []

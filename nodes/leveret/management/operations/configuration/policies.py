@@ -250,9 +250,11 @@ async def clear_policy(
     await read_catalog_requiring(context, vhost=vhost)
     done = await change_catalog(context, ClearPolicy(vhost, is_operator, name))
     if done.outcome == "absent":
-        kind, verb = "policy", "list_policies"
+        kind = "policy"
+        verb = "list_policies"
         if is_operator:
-            kind, verb = "operator policy", "list_operator_policies"
+            kind = "operator policy"
+            verb = "list_operator_policies"
         raise OperationError(
             "not_found",
             f'{kind} "{name}" does not exist in virtual host "{vhost}"',

@@ -307,9 +307,11 @@ async def show_vhost(call: ApiCall, reply: list[VirtualHostInfo], vhost: str) ->
 def _vhost_json(
     call: ApiCall, vhost: VirtualHostInfo, counts: VirtualHostCounts | None
 ) -> JsonObject:
-    ready, unacknowledged = 0, 0
+    ready = 0
+    unacknowledged = 0
     if counts is not None:
-        ready, unacknowledged = counts.messages_ready, counts.messages_unacknowledged
+        ready = counts.messages_ready
+        unacknowledged = counts.messages_unacknowledged
     up = {*call.context.peers.up_nodes, call.context.identity.node}
     metadata = {
         "description": vhost.description,

@@ -72,7 +72,8 @@ async def find_client_rows(
                 found += await context.rpc.call(
                     node, find_local_client_rows, timeout_s=RPC_TIMEOUT_S, kind=kind, **part
                 )
-        start, stop = start - count, stop - count
+        start = start - count
+        stop = stop - count
     return found
 
 

@@ -364,7 +364,8 @@ async def list_local_clients(
     context: NodeContext, uid: int | None = None, pids: list[str] | None = None
 ) -> list[ClientInfo]:
     """Return this node's clients, or those that consume from a queue, or those with these IDs."""
-    rate_tracker, listener = context.client_rates, context.listener
+    rate_tracker = context.client_rates
+    listener = context.listener
     rate_tracker.prune_if_grown(lambda key: listener.client(key[0]) is not None)
     if pids is not None:
         parts = [pid.rpartition(".") for pid in pids]
@@ -404,9 +405,11 @@ async def _client_info(
     client: ConnectedClient,
     description: ConnectionDescription | None,
 ) -> ClientInfo:
-    session, node = client.session, context.identity.name
+    session = client.session
+    node = context.identity.name
     pid = f"{node}.{session.number}"
-    received, sent = client.flow.received_bytes, session.sent_bytes
+    received = client.flow.received_bytes
+    sent = session.sent_bytes
     receiving, sending = rate_tracker.sample((session.number, 0), received, sent)
     channels = description.channels if description is not None else []
     return ClientInfo(
@@ -477,7 +480,8 @@ async def _client_info(
 
 
 def _consumer_state(consumer: LocalConsumer, features: QueueFeatures) -> JsonObject:
-    status, timeout_ms = "up", consumer.timeout_ms
+    status = "up"
+    timeout_ms = consumer.timeout_ms
     if features.single_active_consumer:
         status = "single_active" if consumer.activation_stamp else "waiting"
     if timeout_ms is None:
@@ -639,7 +643,8 @@ async def show_sessions(call: ApiCall, name: str) -> object:
     sessions: dict[int, dict[str, Any]] = {}
     for link in (await _find_client(call, name)).links:
         link_json = msgspec.structs.asdict(link)
-        number, is_outgoing = link_json.pop("channel_number"), link_json.pop("is_outgoing")
+        number = link_json.pop("channel_number")
+        is_outgoing = link_json.pop("is_outgoing")
         link_json["source_address" if is_outgoing else "target_address"] = link_json.pop("address")
         empty = {"channel_number": number, "incoming_links": [], "outgoing_links": []}
         session = sessions.setdefault(number, empty)
@@ -660,7 +665,8 @@ async def close_connections(call: ApiCall, name: str | None = None) -> None:
     _require_tag_for_other_user(call, "administrator")
     reason = call.request.headers.get("x-reason") or DEFAULT_CLOSE_REASON
     for client in [await _find_key(call, name)] if name else await _list_clients(call):
-        pid, user = client.pid, client.user
+        pid = client.pid
+        user = client.user
         with ignore_not_found():
             await call.invoke(close_connection, pid=pid, reason=reason, user=user)
 
@@ -741,11 +747,13 @@ class _RowsByPosition(Rows[int]):
 
     def __init__(self, call: ApiCall, kind: ClientList, counts: list[RowCount]) -> None:
         super().__init__(range(sum(count.rows for count in counts)))
-        self._call, self._counts = call, counts
+        self._call = call
+        self._counts = counts
         self._kind: ClientList = kind
 
     async def render(self, rows: Sequence[int]) -> list[JsonObject]:
-        start, stop = min(rows, default=0), max(rows, default=-1) + 1
+        start = min(rows, default=0)
+        stop = max(rows, default=-1) + 1
         found = await self._call.invoke(
             find_client_rows, kind=self._kind, counts=self._counts, start=start, stop=stop
         )
@@ -822,7 +830,8 @@ async def _list_clients(
     Raises:
         HttpError: the virtual host doesn't exist.
     """
-    path_vhost, user = call.path_params.get("vhost"), call.path_params.get("user")
+    path_vhost = call.path_params.get("vhost")
+    user = call.path_params.get("user")
     if path_vhost is not None and call.context.catalog.model.vhost(path_vhost) is None:
         raise not_found()
     if hint is None and user is not None:

@@ -85,8 +85,12 @@ def _check_end(
     end: Mapping[str, Any],
     right: TopicAccessRight,
 ) -> None:
-    access, model, user = context.access, context.catalog.model, author.subject
-    queue, exchange, key = end.get("queue"), end.get("exchange"), end.get("exchange-key")
+    access = context.access
+    model = context.catalog.model
+    user = author.subject
+    queue = end.get("queue")
+    exchange = end.get("exchange")
+    key = end.get("exchange-key")
     if queue and right == "read":
         access.check_resource(user, vhost, "queue", queue, right)
     elif queue:

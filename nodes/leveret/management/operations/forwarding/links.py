@@ -198,7 +198,8 @@ def link_info(link: PlannedLink, running: RunningLink | None, *, is_supported: b
     def shown(uris: str | list[str]) -> str:
         return " ".join(map(public_uri, uri_list(uris)))
 
-    key, definition = link.key, link.definition
+    key = link.key
+    definition = link.definition
     problem = link.problem or ("" if is_supported else "links need all nodes to be upgraded")
     problem = problem or (HOLD_REASON if link.is_held else "")
     status = LinkStatus(state="terminated" if problem else "starting", reason=problem)
@@ -213,13 +214,16 @@ def link_info(link: PlannedLink, running: RunningLink | None, *, is_supported: b
         target = definition.dest_queue or definition.dest_exchange or ""
         destination = f"{ends['dest_uri']} {target}".strip()
     elif key.kind == "shovel":
-        ends, source, destination = {}, "", ""
+        ends = {}
+        source = ""
+        destination = ""
     else:
         uri = "" if definition is None else shown(definition.uri)
         ends = {"uri": uri, key.kind: key.name, f"upstream_{key.kind}": key.upstream_name}
         if key.kind == "queue" and definition is not None:
             ends["consumer_tag"] = definition.consumer_tag or f"federation-link-{key.upstream}"
-        source, destination = f"{uri} {key.upstream_name}".strip(), key.name
+        source = f"{uri} {key.upstream_name}".strip()
+        destination = key.name
     return LinkInfo(
         vhost=key.vhost,
         id=key.id,

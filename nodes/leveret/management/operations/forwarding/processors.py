@@ -220,9 +220,11 @@ def processor_info(
     try:
         definition = decode_stored_definition(parameter.value)
     except ValueError as error:
-        source, state = "", f"cannot start: its definition is invalid: {error}"
+        source = ""
+        state = f"cannot start: its definition is invalid: {error}"
     else:
-        source, name = source_queue_name(parameter.name, definition), definition.src_exchange
+        source = source_queue_name(parameter.name, definition)
+        name = definition.src_exchange
         exchange = None if name is None else model.exchange(parameter.vhost, name)
         if name is not None and exchange is None:
             state = f"waits: there is no exchange {name!r}"

@@ -83,7 +83,8 @@ class OperationAuditor:
         self, name: str, given: Mapping[str, Any], run: Callable[[], Awaitable[object]]
     ) -> object:
         """Run an operation, and return its reply."""
-        origin, condition = current_origin.get(), _RECORDED_IF.get(name)
+        origin = current_origin.get()
+        condition = _RECORDED_IF.get(name)
         is_recorded = condition(given) if condition else name.startswith(_RECORDED_PREFIXES)
         if origin is None or not is_recorded or _is_nested.get():
             return await run()
@@ -112,7 +113,8 @@ async def _run_recorded(
     given: Mapping[str, Any],
     run: Callable[[], Awaitable[object]],
 ) -> object:
-    audit, vhost = context.services.audit, given.get("vhost") or ""
+    audit = context.services.audit
+    vhost = given.get("vhost") or ""
     queue = context.catalog.model.queue(vhost, given.get("queue") or given.get("source") or "")
     entry = audit.new_entry(origin, action, vhost, details)
     with trio.move_on_after(WAIT_S), suppress(OperationError):
@@ -184,7 +186,8 @@ async def list_audit(
       leveret ctl list_audit --text queue=orders
       leveret ctl list_audit --text refused_login --json
     """
-    trail, wanted = context.services.audit, text.strip().lower()
+    trail = context.services.audit
+    wanted = text.strip().lower()
     if await trail.wait_committed():
         with trio.move_on_after(WAIT_S), suppress(OperationError):
             await read_catalog(context)

@@ -186,7 +186,8 @@ async def select_local_failures(
             matcher, after=after, until=until, count=0, body_bytes=0, is_replicated=True
         )
         step = await run_as_leader(context, uid, search)
-        after, until = step.last, step.until
+        after = step.last
+        until = step.until
         sequences += step.sequences
         if 0 < limit <= len(sequences):
             del sequences[limit:]
@@ -200,7 +201,8 @@ async def select_local_failures(
     Cursor(after, until, now_ms).describe(batch, after)
     if limit:
         return batch, sequences
-    batch.groups, batch.calls = list(matcher.groups.values()), matcher.calls
+    batch.groups = list(matcher.groups.values())
+    batch.calls = matcher.calls
     return batch, []
 
 

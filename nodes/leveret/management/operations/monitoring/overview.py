@@ -226,7 +226,8 @@ async def history(context: NodeContext, after: int = 0) -> list[ClusterSample]:
 async def describe_local_node(context: NodeContext) -> NodeDetails:
     """Return this node's status and resource use."""
     tasks = trio.lowlevel.current_statistics()
-    model, groups = context.catalog.model, context.groups
+    model = context.catalog.model
+    groups = context.groups
     led = [group.group_id for group in groups if group.group_id and group.is_leader]
     return NodeDetails(
         status=await status(context),
@@ -595,7 +596,8 @@ def _disk_limits_confirms(node: NodeDetails) -> bool:
 
     Each of them gets at most one confirm per sync. One more allows for inexact rates.
     """
-    syncs, confirms = node.status.rates.journal_syncs, node.status.rates.confirmed
+    syncs = node.status.rates.journal_syncs
+    confirms = node.status.rates.confirmed
     confirms_max = syncs * (node.status.connections + 1)
     return syncs * node.sync_time_s > 1 / 2 and syncs / 3 <= confirms <= confirms_max
 

@@ -64,13 +64,16 @@ async def list_periodic_tasks(context: NodeContext, vhost: VhostArgument) -> lis
 @operation(name="node periodic_statuses")
 async def read_local_statuses(context: NodeContext, uid: int) -> list[PeriodicStatus]:
     """Return the statuses in a schedule's queue that this node leads."""
-    collector, after, until = _StatusCollector(), 0, None
+    collector = _StatusCollector()
+    after = 0
+    until = None
     while until is None or after < until:
         search = SearchStep(
             collector, after=after, until=until, count=0, body_bytes=0, is_replicated=True
         )
         step = await run_as_leader(context, uid, search)
-        after, until = step.last, step.until
+        after = step.last
+        until = step.until
         await trio.lowlevel.checkpoint()
     return list(collector.latest.values())
 

@@ -136,7 +136,8 @@ def _task_limit_bottleneck(limit: WorkReport) -> Bottleneck:
 
 def _group_bottleneck(waiting: str, group: BlockedGroup) -> Bottleneck:
     if group.is_paused:
-        reason, remedy = "is paused", "Resume the group."
+        reason = "is paused"
+        remedy = "Resume the group."
     elif group.reached_limit == 1:
         reason = "is ordered, so each message waits for the previous one"
         remedy = (
@@ -193,7 +194,8 @@ def length_limit_bottlenecks(context: NodeContext, queue: Queue) -> Iterator[Bot
     state = context.services.queue_state(queue.uid)
     count_max, bytes_max = context.services.queue_features(queue).publish_limit or (None, None)
     if state is not None and state.live_count > state.exempt_count:
-        count, size = state.live_count - state.exempt_count, state.body_bytes - state.exempt_bytes
+        count = state.live_count - state.exempt_count
+        size = state.body_bytes - state.exempt_bytes
         if (count_max is not None and count >= count_max) or (
             bytes_max is not None and size + size / count > bytes_max
         ):

@@ -104,17 +104,21 @@ def note_queue_drops(context: NodeContext, queue: Queue, before: Balance, now: B
 
 
 def _note_dropped_calls(context: NodeContext, queue: Queue, count: int) -> None:
-    vhost, name = queue.vhost, queue.name.removeprefix(FAILED_QUEUE_PREFIX)
+    vhost = queue.vhost
+    name = queue.name.removeprefix(FAILED_QUEUE_PREFIX)
     context.problems.dropped[vhost, name] += count
     _note(context, ("failed_calls_dropped", vhost, name), count, "")
-    audit, origin = context.services.audit, Origin("", context.identity.name)
+    audit = context.services.audit
+    origin = Origin("", context.identity.name)
     entry = audit.new_entry(origin, "drop_failed_calls", vhost, f"queue={name}", count)
     audit.record("batches", entry)
 
 
 async def drop_problems(context: NodeContext) -> list[Problem]:
     """Return the queues and exchanges that have recently dropped messages on this node."""
-    services, drops, found = context.services, context.problems.drops, []
+    services = context.services
+    drops = context.problems.drops
+    found = []
     while services.drops.unreported:
         (queue, cause), count = services.drops.unreported.popitem()
         is_lasting = queue.durable and not (queue.exclusive or queue.auto_delete)

@@ -62,7 +62,10 @@ class FailureMatcher(CriteriaMatcher):
 
     def __init__(self, queue: str, wanted: FailureFilter, now_ms: int, details: int = 0) -> None:
         super().__init__(SearchCriteria(text=wanted.text))
-        self._queue, self._wanted, self._now_ms, self._details = queue, wanted, now_ms, details
+        self._queue = queue
+        self._wanted = wanted
+        self._now_ms = now_ms
+        self._details = details
         self.groups: dict[tuple[str, str], FailureGroup] = {}
         self.calls: list[FailedCall] = []
 
@@ -70,7 +73,8 @@ class FailureMatcher(CriteriaMatcher):
         """Return whether a stored call matches, and if so, count it."""
         if not super().matches(record, arrived_ms):
             return False
-        header, wanted = Record(record).header, self._wanted
+        header = Record(record).header
+        wanted = self._wanted
         self.work_done += _DECODING_WORK_UNITS + (len(header) >> 8)
         try:
             call = msgspec.json.decode(header_text(header, FAILURE_HEADER), type=FailedCall)
@@ -86,7 +90,9 @@ class FailureMatcher(CriteriaMatcher):
             return False
         key = call.task, call.error
         group = self.groups.setdefault(key, FailureGroup(self._queue, *key, call.at_ms))
-        group.count, group.last_ms, group.message = group.count + 1, call.at_ms, call.message
+        group.count = group.count + 1
+        group.last_ms = call.at_ms
+        group.message = call.message
         if len(self.calls) < self._details:
             call.id, call.args, call.kwargs = (
                 header_text(header, name)[:REPR_LENGTH_MAX]

@@ -146,7 +146,8 @@ async def _vhost_problems(context: NodeContext) -> list[Problem]:
         found += await check(context)
     async for vhost in paced(list(context.catalog.model.vhosts())):
         found += run_problems(context, vhost.name)
-    counts, shown = Counter[tuple[str, str]](), []
+    counts = Counter[tuple[str, str]]()
+    shown = []
     for one in sorted(found, key=lambda one: (one.level == "low", one.since_ms)):
         counts[one.kind, one.vhost] += 1
         if counts[one.kind, one.vhost] <= PER_KIND_MAX:
@@ -161,7 +162,8 @@ async def _vhost_problems(context: NodeContext) -> list[Problem]:
 
 async def watch_problems(context: NodeContext) -> None:
     """Search regularly, so that a problem's start is known even if nobody is looking."""
-    lost_tasks, subscriptions = LostTaskFinder(context), StalledSubscriptionFinder(context)
+    lost_tasks = LostTaskFinder(context)
+    subscriptions = StalledSubscriptionFinder(context)
     while True:
         try:
             await local_problems(context)

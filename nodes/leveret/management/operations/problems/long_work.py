@@ -27,7 +27,9 @@ EXAMPLES_MAX: Final = 3
 
 async def long_work_problems(context: NodeContext) -> list[Problem]:
     """Return the hanging tasks and steps, and note the queues whose long work makes progress."""
-    model, memory, now_ms = context.catalog.model, context.problems, context.services.now_ms()
+    model = context.catalog.model
+    memory = context.problems
+    now_ms = context.services.now_ms()
     reports = {}
     for vhost in [one.name for one in model.vhosts()]:
         async for binding in paced(list(model.bindings_from(vhost, LEASE_EXCHANGE))):

@@ -64,7 +64,8 @@ class LostTaskFinder:
 
     async def search(self) -> dict[int, Problem]:
         """Return the problems by the uid of their queue. This asks the other nodes."""
-        context, now_ms = self._context, self._context.services.now_ms()
+        context = self._context
+        now_ms = self._context.services.now_ms()
         waits = await self._suspects(await self._lasting_queues(now_ms))
         ids = [wait.id for wait in waits]
         missing = await missing_tasks(context, [*ids, ANY_GROUP]) if ids else set()
@@ -82,7 +83,8 @@ class LostTaskFinder:
 
     async def _lasting_queues(self, now_ms: int) -> list[Queue]:
         """Return the locks and chords that the previous search has seen too."""
-        services, known = self._context.services, self._first_seen_ms
+        services = self._context.services
+        known = self._first_seen_ms
         queues = [
             queue
             async for queue in paced(list(services.queues_without_histories.values()))
@@ -95,7 +97,8 @@ class LostTaskFinder:
     async def _suspects(self, queues: list[Queue]) -> list[_Wait]:
         if not queues:
             return []
-        vhosts, waits = sorted({one.vhost for one in queues}), []
+        vhosts = sorted({one.vhost for one in queues})
+        waits = []
         replies, silent = await call_all_nodes(
             self._context, latest_local_drops, timeout_s=RPC_TIMEOUT_S, vhosts=vhosts
         )
@@ -126,7 +129,8 @@ class LostTaskFinder:
 
 
 def _describe(wait: _Wait, since_ms: int) -> Problem:
-    name, vhost = wait.queue.name, wait.queue.vhost
+    name = wait.queue.name
+    vhost = wait.queue.vhost
     delete = f"`leveret ctl delete_queue -p {shlex.quote(vhost)} {shlex.quote(name)}`"
     # A slow or disconnected worker reports nothing, so only its own answer proves a loss.
     if wait.is_chord:

@@ -38,7 +38,8 @@ _ALARM_REMEDIES: Final = {
 
 def cluster_problems(context: NodeContext) -> Iterator[Problem]:
     """Yield the problems with other nodes, as this node sees them."""
-    me, peers = context.identity, context.peers
+    me = context.identity
+    peers = context.peers
     up = {me.node, *peers.up_nodes} - peers.verdicts.nodes_in(PeerState.SILENT)
     voters = voters_by_reach(context, up)
     stuck = stopped_groups(voters)
@@ -107,7 +108,8 @@ def cluster_problems(context: NodeContext) -> Iterator[Problem]:
 
 def network_problems(context: NodeContext) -> Iterator[Problem]:
     """Yield the slow and the relayed links."""
-    me, peers = context.identity, context.peers
+    me = context.identity
+    peers = context.peers
     for node in sorted(peers.link_health.slow_nodes):
         name = node_name(context, node)
         yield Problem(
@@ -133,7 +135,8 @@ def network_problems(context: NodeContext) -> Iterator[Problem]:
 
 def placement_problems(context: NodeContext) -> Iterator[Problem]:
     """Yield the machines and zones that a group depends on, unless a move will correct that."""
-    locations, listen = context.placer.locations(), context.endpoints.peers
+    locations = context.placer.locations()
+    listen = context.endpoints.peers
     voters = voters_by_reach(context, locations)
     is_local = listen is None or is_loopback(listen.host)
     for kind in DOMAIN_KINDS:
@@ -184,8 +187,10 @@ def resource_problems(context: NodeContext) -> Iterator[Problem]:
 
 def _disk_forecast(context: NodeContext) -> str:
     """Say why the disk alarm is near, or return ""."""
-    samples, now_s = context.problems.free_disk, trio.current_time()
-    limit, free = context.config.storage.disk_free_limit_bytes, context.disk.free_bytes()
+    samples = context.problems.free_disk
+    now_s = trio.current_time()
+    limit = context.config.storage.disk_free_limit_bytes
+    free = context.disk.free_bytes()
     if not samples or now_s - samples[-1][0] >= DISK_SAMPLE_INTERVAL_S:
         samples.append((now_s, free))
         if len(samples) > DISK_SAMPLES_MAX:
@@ -203,7 +208,8 @@ def _disk_forecast(context: NodeContext) -> str:
 
 def certificate_problems(context: NodeContext) -> Iterator[Problem]:
     """Yield this node's certificates that expire soon, or can't be loaded."""
-    me, now_ms = context.identity.name, context.services.now_ms()
+    me = context.identity.name
+    now_ms = context.services.now_ms()
     for one in context.certificate_watcher.in_use:
         since_ms = int(one.warn_at.timestamp() * 1000)
         left_ms = one.expires_at.timestamp() * 1000 - now_ms

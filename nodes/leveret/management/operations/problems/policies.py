@@ -22,7 +22,8 @@ async def policy_problems(context: NodeContext) -> list[Problem]:
 
 async def problems_by_policy(context: NodeContext, vhost: str) -> dict[Policy, Problem]:
     """Return the problems of the policies in one virtual host."""
-    model, resolver = context.catalog.model, context.services.policies
+    model = context.catalog.model
+    resolver = context.services.policies
     if not resolver.may_have_conflicts(vhost):
         return {}
     examples: dict[Policy, dict[Conflict, str]] = defaultdict(dict)

@@ -43,21 +43,27 @@ TASK_NAMES_MAX: Final = 1_000
 
 async def queue_problems(context: NodeContext) -> list[Problem]:
     """Return the problems, and update the ages and the counts of failures for the metrics."""
-    services, memory = context.services, context.problems
+    services = context.services
+    memory = context.problems
     found = await _full_system_queues(context)
     oldest: dict[int, OldestMessage] = {}
-    counted_until, progress = {}, {}
+    counted_until = {}
+    progress = {}
     balances: dict[int, Balance | None] = {}
-    unused, no_removals, totals_before = QueueState(0), Balance(), services.drops.totals_before
+    unused = QueueState(0)
+    no_removals = Balance()
+    totals_before = services.drops.totals_before
     # Balances are durable, so a restarted node first has to see what was dropped before.
     is_starting = context.has_run_before and memory.searched_s == float("-inf")
     async for queue in paced(list(services.queues_without_histories.values())):
-        uid, kind = queue.uid, services.system_queues.get(queue.uid)
+        uid = queue.uid
+        kind = services.system_queues.get(queue.uid)
         is_scheduler = kind is not None and queue.name.startswith(SCHEDULER_PREFIXES)
         if kind not in {None, "failed", "timers", "delayed"} and not is_scheduler:
             continue
         state = services.logs.state(queue) or unused
-        is_led, unseen = services.logs.is_leader_of(queue), totals_before.pop(uid, None)
+        is_led = services.logs.is_leader_of(queue)
+        unseen = totals_before.pop(uid, None)
         is_needed = (is_led or unseen) and state.received_count > state.live_count
         balance = state.totals().to_balance() if is_needed else no_removals
         if not is_led or balance.dropped:
@@ -90,7 +96,9 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
             await sample_contents(context, queue, state, 1)
         if kind == "failed":
             counted_until[uid] = await _count_failures(context, queue, state)
-    memory.oldest, memory.counted_until, memory.progress = oldest, counted_until, progress
+    memory.oldest = oldest
+    memory.counted_until = counted_until
+    memory.progress = progress
     memory.balances = balances
     memory.contents = {uid: one for uid, one in memory.contents.items() if uid in progress}
     return found
@@ -117,7 +125,8 @@ def _wait_problems(context: NodeContext, queue: Queue) -> Iterator[Problem]:
 
 
 def _state_problems(context: NodeContext, queue: Queue, state: QueueState) -> Iterator[Problem]:
-    name, vhost = queue.name, queue.vhost
+    name = queue.name
+    vhost = queue.vhost
     if context.directory.quarantine_reason(queue.uid) is not None:
         text = f'Queue "{name}" keeps crashing, and is quarantined.'
         remedy = f"The log of {context.identity.name} has the error."
@@ -144,7 +153,8 @@ def _bound_problems(context: NodeContext, queue: Queue) -> Iterator[Problem]:
 
 def _observe(context: NodeContext, queue: Queue, state: QueueState) -> QueueObservation:
     """Describe a queue without waking its actor. Leave out the holding that is meant to last."""
-    leader, arrived = context.directory.running_leader(queue.uid), state.received_count
+    leader = context.directory.running_leader(queue.uid)
+    arrived = state.received_count
     if not isinstance(leader, QueueLeader):
         return QueueObservation(
             arrived, arrived - state.live_count, state.is_paused, state.live_count
@@ -170,7 +180,8 @@ def _observe(context: NodeContext, queue: Queue, state: QueueState) -> QueueObse
 def _failure_problems(
     context: NodeContext, queue: Queue, state: QueueState, head: OldestMessage
 ) -> Iterator[Problem]:
-    name, count = queue.name.removeprefix(FAILED_QUEUE_PREFIX), state.live_count
+    name = queue.name.removeprefix(FAILED_QUEUE_PREFIX)
+    count = state.live_count
     text = f'Queue "{name}" has {count:,} failed message{"s" * (count > 1)}.'
     remedy = (
         "See the errors under Tasks, or with `leveret ctl list_failed_calls`. Fix the cause, and "
@@ -195,7 +206,8 @@ def _failure_problems(
 
 async def _count_failures(context: NodeContext, queue: Queue, state: QueueState) -> int:
     """Count the new failed calls by task, and return the last sequence number that is done."""
-    memory, end = context.problems, state.next_sequence - 1
+    memory = context.problems
+    end = state.next_sequence - 1
     is_from_before_start = context.has_run_before and memory.searched_s == float("-inf")
     if is_from_before_start or not context.services.logs.is_leader_of(queue):
         return end

@@ -16,7 +16,8 @@ from .stalls import STALL_MAX_MS, format_duration
 
 def reader_problems(context: NodeContext, queue: Queue, progress: Progress) -> Iterator[Problem]:
     """Yield a problem if a reader that the stream's leader serves has stalled."""
-    leader, now_ms = context.directory.running_leader(queue.uid), progress.latest.at_ms
+    leader = context.directory.running_leader(queue.uid)
+    now_ms = progress.latest.at_ms
     blocked = leader.blocked_readers() if isinstance(leader, StreamLeader) else []
     known = progress.blocked_readers or {}
     progress.blocked_readers = {one: known.get(one, now_ms) for one in blocked}
@@ -34,9 +35,12 @@ class StalledSubscriptionFinder:
 
     async def search(self) -> dict[int, Problem]:
         """Return the problems by the uid of their stream. This asks the connections."""
-        context, found = self._context, {}
-        clients, now_ms = await list_local_stream_clients(context), context.services.now_ms()
-        known, self._blocked_since_ms = self._blocked_since_ms, {}
+        context = self._context
+        found = {}
+        clients = await list_local_stream_clients(context)
+        now_ms = context.services.now_ms()
+        known = self._blocked_since_ms
+        self._blocked_since_ms = {}
         async for one in paced(clients.consumers):
             if one.offset_lag <= 0 or one.credits > 0:
                 continue

@@ -91,7 +91,10 @@ def stall_problems(
     head: OldestMessage | None,
 ) -> Iterator[Problem]:
     """Yield the problems of a queue whose messages are meant to be consumed."""
-    name, vhost, first, now = queue.name, queue.vhost, progress.samples[0], progress.latest
+    name = queue.name
+    vhost = queue.vhost
+    first = progress.samples[0]
+    now = progress.latest
     # Most queues have no rules, and working out their features is slow.
     has_rules = queue.arguments != EMPTY_TABLE or context.services.policies.queue_definition(queue)
     for full in length_limit_bottlenecks(context, queue) if has_rules else ():
@@ -137,13 +140,12 @@ def stall_problems(
         return
     span_s = max(now.at_ms - first.at_ms, 1000) / 1000
     rates = (now.arrived - first.arrived) / span_s, (now.finished - first.finished) / span_s
-    why, remedy = (
-        f"Unfinished messages: {now.pending:,}.",
-        "Check its consumers and message groups.",
-    )
+    why = f"Unfinished messages: {now.pending:,}."
+    remedy = "Check its consumers and message groups."
     limits = context.problems.reached_limits.get((vhost, name), ())
     if cause := next(consumer_bottlenecks([seen], *rates, now.at_ms, limits), None):
-        why, remedy = cause.text, cause.remedy
+        why = cause.text
+        remedy = cause.remedy
     if cause and not limits and _is_overtaken(seen, progress):
         remedy = f"Check whether one consumer hangs. {remedy}"
     if not seen.consumers and name.startswith(SUBSCRIPTION_PREFIXES):
@@ -195,7 +197,8 @@ def _patience_ms(
 
 def _symptom(seen: QueueObservation, progress: Progress, since_ms: int, patience_ms: int) -> str:
     """Say how a queue fails to finish the work that has waited since `since_ms`, or return ""."""
-    samples, now = progress.samples, progress.latest
+    samples = progress.samples
+    now = progress.latest
     # A message that waits for a delayed retry is neither ready nor held, and so has no age.
     failing_ms = now.at_ms - max(progress.retrying_since_ms or now.at_ms, progress.finished_ms)
     if seen.requeues >= REQUEUES_MAX or (seen.delayed and failing_ms > STALL_MAX_MS):
@@ -206,7 +209,8 @@ def _symptom(seen: QueueObservation, progress: Progress, since_ms: int, patience
     idle_ms = now.at_ms - max(since_ms, progress.active_ms)
     if idle_ms > patience_ms:
         return f"has finished no message for {format_duration(idle_ms)}"
-    steps, age_ms = list(pairwise(samples)), now.at_ms - since_ms
+    steps = list(pairwise(samples))
+    age_ms = now.at_ms - since_ms
     is_steady = len(samples) == SAMPLES_MAX and all(a.finished != b.finished for a, b in steps)
     too_old = f"has a message that has waited for {format_duration(age_ms)}"
     if _is_overtaken(seen, progress) and age_ms > (patience_ms if is_steady else AGE_MAX_MS):
@@ -216,7 +220,8 @@ def _symptom(seen: QueueObservation, progress: Progress, since_ms: int, patience
         is_far_behind = seen.ready >= GROWTH_MIN and age_ms > 2 * patience_ms
         is_rising = len(samples) == SAMPLES_MAX and all(a.pending < b.pending for a, b in steps)
         return _GROWING if is_far_behind and is_rising else ""
-    growth, arrived = now.pending - samples[0].pending, now.arrived - samples[0].arrived
+    growth = now.pending - samples[0].pending
+    arrived = now.arrived - samples[0].arrived
     is_growing = all(a.pending < b.pending for a, b in steps) and now.pending > samples[-2].pending
     if now.pending <= samples[-1].finished - samples[-3].finished:
         is_growing = False  # So little may be a burst or a batch, which the samples happen to hit.
@@ -230,7 +235,8 @@ def _symptom(seen: QueueObservation, progress: Progress, since_ms: int, patience
 
 def _is_overtaken(seen: QueueObservation, progress: Progress) -> bool:
     """Return whether a consumer holds a message, while later ones arrive and are finished."""
-    then, now = progress.held_sample, progress.latest
+    then = progress.held_sample
+    now = progress.latest
     if seen.ready or then is None:
         return False
     return min(now.arrived - then.arrived, now.finished - then.finished) > seen.held
@@ -238,7 +244,8 @@ def _is_overtaken(seen: QueueObservation, progress: Progress) -> bool:
 
 def scheduler_problems(queue: Queue, progress: Progress) -> Iterator[Problem]:
     """Yield a problem if nobody holds a scheduler's lock, or reads its schedule."""
-    since_ms, now = progress.consumed_ms or progress.first_seen_ms, progress.latest
+    since_ms = progress.consumed_ms or progress.first_seen_ms
+    now = progress.latest
     is_needed = now.pending or queue.name.startswith(BEAT_QUEUE_PREFIX)
     if is_needed and now.at_ms - since_ms > ABSENCE_MAX_MS:
         app = queue.name.split(".", 2)[2]

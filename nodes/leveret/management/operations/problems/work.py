@@ -26,7 +26,8 @@ async def link_problems(context: NodeContext) -> list[Problem]:
     from leveret.links.plan import plan_all  # noqa: PLC0415 - imported lazily
 
     running = {tuple(one.key): one for one in await list_local_links(context)}
-    is_supported, found = context.services.supports_format(Format.FEDERATION), []
+    is_supported = context.services.supports_format(Format.FEDERATION)
+    found = []
     async for planned in paced(list(plan_all(context.services))):
         link = link_info(planned, running.get(planned.key), is_supported=is_supported)
         if link.reason or link.is_blocked:
@@ -42,7 +43,8 @@ async def link_problems(context: NodeContext) -> list[Problem]:
 
 async def processor_problems(context: NodeContext) -> list[Problem]:
     """Return the processors that wait on this node, or can start nowhere."""
-    model, found = context.catalog.model, []
+    model = context.catalog.model
+    found = []
     progress = {(one.vhost, one.name): one for one in await list_local_processors(context)}
     async for one in paced([p for p in model.parameters() if p.component == PARAMETER_COMPONENT]):
         state = processor_info(model, one, progress.get((one.vhost, one.name))).state

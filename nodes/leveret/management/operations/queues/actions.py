@@ -380,7 +380,8 @@ def _move_in_batches(
     target: CommandTarget, vhost: str, source: str, destination: str, count: int | None
 ) -> None:
     confirm_if_system_queue(target, vhost, source)
-    total, limit = 0, count
+    total = 0
+    limit = count
     while True:
         if limit is None and (ready := _count_ready(target, vhost, source)) is not None:
             limit = total + ready

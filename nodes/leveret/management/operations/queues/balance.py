@@ -57,7 +57,8 @@ class LocalTotals(msgspec.Struct, frozen=True):
 @operation(name="node balance")
 async def local_totals(context: NodeContext, vhost: str) -> LocalTotals:
     """Return the totals of this node's exchanges, and of the queues that it leads."""
-    services, logs = context.services, context.services.logs
+    services = context.services
+    logs = context.services.logs
     model = await read_catalog_requiring(context, vhost=vhost)
 
     async def add_up(states: list[QueueState], deleted: Totals) -> tuple[Totals, Totals]:
@@ -129,7 +130,8 @@ async def list_drops(
         queue=queue,
         exchange=exchange,
     )
-    sees_connections, visible = has_tag(current_principal.get(), "monitoring"), []
+    sees_connections = has_tag(current_principal.get(), "monitoring")
+    visible = []
     async for drop in paced([drop for drops in replies.values() for drop in drops]):
         sees_key = await may_read_topic(context, vhost, drop.exchange, drop.routing_key)
         if drop.queue:

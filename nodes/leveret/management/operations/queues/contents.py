@@ -29,7 +29,8 @@ SKIPPED_MAX: Final = 1_000
 
 async def sample_contents(context: NodeContext, queue: Queue, state: QueueState, size: int) -> None:
     """Update a queue's sample by reading about `size` headers, unless the same were read before."""
-    services, samples = context.services, context.problems.contents
+    services = context.services
+    samples = context.problems.contents
     if not state.live_count or queue.uid in services.system_queues or is_stream(queue):
         return
     head = first = state.first_sequence
@@ -46,7 +47,9 @@ async def sample_contents(context: NodeContext, queue: Queue, state: QueueState,
     else:
         starts = (first + (state.next_sequence - first) * at // size for at in range(size))
         chosen = {next(state.live_from(start), (first,))[0] for start in starts}
-    log, overheads, timestamp = services.logs.log_for(queue), [], None
+    log = services.logs.log_for(queue)
+    overheads = []
+    timestamp = None
     with suppress(StorageError, AmqpError):  # Damaged data is a problem of its own.
         async for sequence in paced(sorted({head, *chosen})):
             if services.queue_state(queue.uid) is state and (location := state.locate(sequence)):
@@ -77,10 +80,8 @@ def oldest_message(context: NodeContext, queue: Queue, state: QueueState) -> Old
     """Return the oldest ready message, which is read only if it isn't the known one."""
     if not state.live_count or is_stream(queue):
         return None
-    known, leader = (
-        context.problems.oldest.get(queue.uid),
-        context.directory.running_leader(queue.uid),
-    )
+    known = context.problems.oldest.get(queue.uid)
+    leader = context.directory.running_leader(queue.uid)
     if (
         known is not None
         and known.sequence == state.first_sequence

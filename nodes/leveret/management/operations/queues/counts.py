@@ -83,7 +83,8 @@ async def count_local_queues(
         then aren't counted, and messages that are delayed or being settled count as ready.
     uids: count exactly these queues, in place of `vhost` and `names`.
     """
-    local_node, services = context.identity.node, context.services
+    local_node = context.identity.node
+    services = context.services
     counted: dict[int, QueueCounts] = {}
     requests: list[tuple[int, GetCounts]] = []
     if uids is None:
@@ -104,7 +105,8 @@ async def count_local_queues(
             consumers = live and traits_of(queue).count_consumers(0, live)
             counted[queue.uid] = QueueCounts(max(live - unacked, 0), unacked, consumers)
             continue
-        ref, count = services.directory.queue(queue.uid), GetCounts()
+        ref = services.directory.queue(queue.uid)
+        count = GetCounts()
         if ref is not None and tell(ref, count):
             requests.append((queue.uid, count))
     with trio.move_on_after(COUNT_TIMEOUT_S):
@@ -120,7 +122,8 @@ async def count_local_queues(
         count.is_withdrawn = True
     if reads_headers and not is_rough and len(counted) <= HEADERS_READ_MAX:
         for uid, counts in counted.items():
-            found, state = context.catalog.model.queue_by_uid(uid), services.queue_state(uid)
+            found = context.catalog.model.queue_by_uid(uid)
+            state = services.queue_state(uid)
             if found is not None and state is not None:
                 with suppress(StorageError):  # damaged data is a problem of its own
                     is_work = counts.ready and services.system_queues.get(uid) in {None, "failed"}

@@ -369,7 +369,8 @@ def with_counts(info: QueueInfo, queue_counts: QueueCountsReport | None) -> Queu
     """Return a queue's info with its message counts added."""
     if queue_counts is None:
         return info
-    messages, balance = queue_counts.messages, queue_counts.balance
+    messages = queue_counts.messages
+    balance = queue_counts.balance
     if info.system and balance and "delayed" in balance.present_by_state:
         messages = balance.present  # Otherwise a clean-up would take the queue for empty.
     return msgspec.structs.replace(
@@ -411,10 +412,8 @@ def _queue_info(context: NodeContext, queue: Queue, voters: Sequence[int] | None
     members = [queue.home] if voters is None else voters
     known = [member for number in members if (member := context.catalog.model.node(number))]
     definition = context.services.policies.queue_definition(queue)
-    system, default = (
-        context.services.system_queues.get(queue.uid),
-        context.services.default_delivery_limit,
-    )
+    system = context.services.system_queues.get(queue.uid)
+    default = context.services.default_delivery_limit
     obeyed = apply_policies(arguments, definition, context.services.policies.outdated_keys(queue))
     limit = resolve_delivery_limit(obeyed, system, default)
     return QueueInfo(
@@ -638,7 +637,8 @@ async def show_queues(call: ApiCall, vhost: str | None = None) -> object:
     """List queues. With `system=false`, the list has no system queues."""
     query = call.query
     system = query["system"].strip().lower() != "false" if "system" in query else None
-    order, is_reversed = query.get("sort") or "name", query.get("sort_reverse") == "true"
+    order = query.get("sort") or "name"
+    is_reversed = query.get("sort_reverse") == "true"
     if "page" in query and order in SORT_KEY_BY_FIELD:
         by = SORT_KEY_BY_FIELD[order]
         keys = await call.invoke(
@@ -718,7 +718,8 @@ async def describe_queues(call: ApiCall, keys: Sequence[QueueKey]) -> list[JsonO
     counts_by_uid: dict[QueueKey, QueueCountsReport | None] = {
         key: key.counts for key in keys if isinstance(key, RankedQueue)
     }
-    vhost, counts = call.path_params.get("vhost"), not counts_by_uid
+    vhost = call.path_params.get("vhost")
+    counts = not counts_by_uid
     queues = await call.invoke(list_queues, vhost=vhost, names=names, counts=counts)
     by_key = {QueueKey(queue.vhost, queue.name): queue for queue in queues.rows}
     show = await _queue_renderer(call, names)
@@ -752,14 +753,17 @@ def _queue_json(traffic: QueueTraffic | None, queue: QueueInfo) -> JsonObject:
 
 
 def _counts_json(queue: QueueInfo, traffic: QueueTraffic | None) -> JsonObject:
-    ready, unacknowledged = queue.messages_ready or 0, queue.messages_unacknowledged or 0
+    ready = queue.messages_ready or 0
+    unacknowledged = queue.messages_unacknowledged or 0
     arriving = queue.arriving or 0.0
     growing = arriving - (queue.leaving or 0.0)
-    rates, idle_fraction = ZERO_SAMPLE, float(not ready)
+    rates = ZERO_SAMPLE
+    idle_fraction = float(not ready)
     result: JsonObject = {}
     deliveries = NO_DELIVERIES
     if traffic is not None:
-        rates, idle_fraction = QueueSample._make(traffic.rates), traffic.idle_fraction
+        rates = QueueSample._make(traffic.rates)
+        idle_fraction = traffic.idle_fraction
         deliveries = stats_json(DELIVERY_STATS, [(traffic.counts, rates)])
         if traffic.last_changed_slot and not (queue.system in KINDS_WITH_STATE and queue.messages):
             since = datetime.fromtimestamp(
@@ -796,7 +800,8 @@ def _sizes_json(queue: QueueInfo, ready: int, unacknowledged: int) -> JsonObject
 
     Messages of replicated queues are reported as on disk, and all others as in memory.
     """
-    size_bytes, messages = queue.message_bytes or 0, ready + unacknowledged
+    size_bytes = queue.message_bytes or 0
+    messages = ready + unacknowledged
     ready_bytes = size_bytes * ready // (messages or 1)
     in_memory, on_disk = (0, 1) if queue.group is not None else (1, 0)
     return {
@@ -819,7 +824,8 @@ def _add_queue_history(
     result: JsonObject, query: Mapping[str, str], series: QueueTimeSeries
 ) -> None:
     """Add the requested historical samples to a queue's JSON."""
-    samples, end = series.samples, series.last_slot
+    samples = series.samples
+    end = series.last_slot
     publishes = {"publish": [one.arrived for one in samples]}
     deliveries = {
         name: [int(net_count(one, counter_names)) for one in samples]

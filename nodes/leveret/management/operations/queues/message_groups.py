@@ -114,9 +114,11 @@ async def list_local_groups(context: NodeContext, uid: int, count: int) -> list[
 
 async def largest_local_groups(context: NodeContext) -> dict[int, list[GroupInfo]]:
     """Return the largest groups of the queues that this node leads, by the queue's uid."""
-    found, services = {}, context.services
+    found = {}
+    services = context.services
     for uid in list(services.directory.queue_actors):
-        queue, state = context.catalog.model.queue_by_uid(uid), services.queue_state(uid)
+        queue = context.catalog.model.queue_by_uid(uid)
+        state = services.queue_state(uid)
         if queue is None or state is None:
             continue
         if state.paused_groups is None and services.queue_features(queue).groups is None:

@@ -46,12 +46,14 @@ class _ReadWriteAccess(QueueAccess):
 class _FindRetries(LeaderAction[tuple[list[int], Cursor]]):
     def __init__(self, cursor: Cursor | None, limit: int) -> None:
         super().__init__()
-        self._cursor, self._limit = cursor, limit
+        self._cursor = cursor
+        self._limit = limit
 
     def execute(self, leader: QueueLeader) -> None:
         """Reply with the next waiting retries that fit into one move, and where to go on."""
         leader.scan_new_messages()
-        state, size = leader.state, 0
+        state = leader.state
+        size = 0
         after, until, _ = self._cursor or (0, state.next_sequence - 1, 0)
         found: list[int] = []
         for scanned, (sequence, location) in enumerate(state.live_from(after + 1)):

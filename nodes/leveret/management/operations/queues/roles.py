@@ -72,7 +72,8 @@ def is_delay_queue(context: NodeContext, queue: Queue) -> bool:
     if _has_had_consumers(context, queue):
         return False
     services = context.services
-    features, state = services.queue_features(queue), services.queue_state(queue.uid)
+    features = services.queue_features(queue)
+    state = services.queue_state(queue.uid)
     if features.dead_letter_exchange is None or state is None:
         return False
     head = next(iter(state.live_from(1)), None)

@@ -166,15 +166,18 @@ async def list_stream_consumers(
 @operation(name="node list_stream_clients")
 async def list_local_stream_clients(context: NodeContext) -> StreamClients:
     """Return the publishers and consumers of this node's stream connections."""
-    found, node = StreamClients(publishers=[], consumers=[]), context.identity.name
+    found = StreamClients(publishers=[], consumers=[])
+    node = context.identity.name
     as_dict = msgspec.structs.asdict
 
     async def describe(client: ConnectedClient) -> None:
-        session, (host, port) = client.session, client.peer
+        session = client.session
+        (host, port) = client.peer
         owner = StreamConnectionInfo(
             name=session.name, node=node, peer_host=host, peer_port=port, user=session.user
         )
-        pid, vhost = f"{node}.{session.number}", session.vhost
+        pid = f"{node}.{session.number}"
+        vhost = session.vhost
         with suppress(ActorStopped, trio.TooSlowError):
             publishers, consumers = await client.ref.ask(
                 DescribeStreams(), within_s=DESCRIBE_TIMEOUT_S
@@ -274,7 +277,8 @@ async def show_stream_tracking(call: ApiCall, reply: ClusterListing[TrackingEntr
 
 
 def _filter_by_path(call: ApiCall, rows: Sequence[StreamPublisher | StreamConsumer]) -> object:
-    name, queue = call.path_params.get("name"), call.path_params.get("queue")
+    name = call.path_params.get("name")
+    queue = call.path_params.get("queue")
     chosen = [
         one for one in rows if name in {None, one.connection.name} and queue in {None, one.stream}
     ]

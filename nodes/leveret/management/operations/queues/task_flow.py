@@ -56,7 +56,8 @@ async def find_task_queues(context: NodeContext, vhost: str, known: list[str]) -
 @operation(name="node task_queues")
 async def local_task_queues(context: NodeContext, vhost: str) -> list[str]:
     """Return the task queues that this node leads, or whose workers have been its clients."""
-    known, consumed = context.task_queues, context.counters.worker_queues
+    known = context.task_queues
+    consumed = context.counters.worker_queues
     with_tasks = known.look_up((await known.update(vhost)).with_tasks)
     return [
         queue.name
@@ -72,7 +73,8 @@ async def local_task_flows(
     context: NodeContext, vhost: str, names: list[str]
 ) -> dict[str, TaskFlow]:
     """Return this node's samples of these queues."""
-    samples, model = context.queue_history, context.catalog.model
+    samples = context.queue_history
+    model = context.catalog.model
     return {
         queue.name: TaskFlow(samples.ends_of(queue), *samples.steady_rates(queue))
         async for queue in paced(list(filter(None, (model.queue(vhost, name) for name in names))))

@@ -144,7 +144,8 @@ async def show_queue_history(_: ApiCall, reply: QueueTimeSeries) -> JsonObject:
 
     The format is the same as for the whole cluster (`GET /history`).
     """
-    samples, every_s = reply.samples, HISTORY_INTERVAL_MS / 1000
+    samples = reply.samples
+    every_s = HISTORY_INTERVAL_MS / 1000
 
     def rates_of(name: str) -> list[float]:
         counts = [getattr(one, name) for one in samples]
@@ -164,7 +165,8 @@ async def show_queue_history(_: ApiCall, reply: QueueTimeSeries) -> JsonObject:
 
 def _resample(history: QueueHistory, slots: range) -> list[QueueSample]:
     """Return one sample per slot. Slots before the first sample repeat that sample."""
-    samples, left = [], list(history)
+    samples = []
+    left = list(history)
     for slot in slots:
         while len(left) > 1 and left[1][0] <= slot:
             del left[0]

@@ -259,7 +259,8 @@ class _ExchangeRows(Rows[Exchange]):
         self._call = call
 
     async def render(self, rows: Sequence[Exchange]) -> list[JsonObject]:
-        keys, vhost = list(map(full_name, rows)), self._call.path_params.get("vhost")
+        keys = list(map(full_name, rows))
+        vhost = self._call.path_params.get("vhost")
         infos = await self._call.invoke(list_exchanges, vhost=vhost, counts=True, keys=keys)
         found = {(one.vhost, one.name): one for one in infos}
         return [_exchange_json(found[key]) for key in keys if key in found]

@@ -262,14 +262,17 @@ def _decode_payload(payload: object, encoding: object) -> bytes:
 
 def _message_json(get_ok: GetOk, requested_encoding: Encoding, truncate: int | None) -> JsonObject:
     message = Record(get_ok.record)
-    body, properties = message.body, _properties_to_dict(Properties.decode(message.header))
+    body = message.body
+    properties = _properties_to_dict(Properties.decode(message.header))
     if "headers" in properties:
         properties["headers"] = table_to_json(properties["headers"])
     data = body if truncate is None else body[: max(truncate, 0)]
-    encoding, payload = "base64", base64.b64encode(data).decode()
+    encoding = "base64"
+    payload = base64.b64encode(data).decode()
     if requested_encoding == "auto":
         with suppress(UnicodeDecodeError):
-            encoding, payload = "string", data.decode()
+            encoding = "string"
+            payload = data.decode()
     return {
         "payload_bytes": len(body),
         "redelivered": get_ok.redelivered,

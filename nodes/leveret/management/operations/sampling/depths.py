@@ -32,9 +32,12 @@ async def local_depths(services: BrokerServices) -> list[GroupDepth]:
 
 
 def _count_depths(services: BrokerServices) -> Steps[list[GroupDepth]]:
-    model, system, logs = services.catalog.model, services.system_queues, services.logs
+    model = services.catalog.model
+    system = services.system_queues
+    logs = services.logs
     shards = {number: shard for number, shard in logs.shards.items() if not shard.is_remote}
-    live, unacked = Counter[int](), Counter[int]()
+    live = Counter[int]()
+    unacked = Counter[int]()
     for queue in list(model.local_queues(services.node)):
         if (state := logs.state(queue)) is not None:
             live[0] += state.live_count

@@ -116,7 +116,8 @@ class QueueStatsHistory:
             await run_paced(self._sample_all(slot))
 
     def _sample_all(self, slot: int) -> Steps[None]:
-        services, counters = self._services, self._counters.queues
+        services = self._services
+        counters = self._counters.queues
         next_uid = services.catalog.model.next_queue_uid
         uids: set[int] = set()
         for queues in services.directory.queue_actors, counters, self._counters.worker_queues:
@@ -142,7 +143,8 @@ class QueueStatsHistory:
                 self._counters.failed_after_ack.pop(uid, None)
                 self._counters.worker_queues.discard(uid)
                 continue
-            sample, history = self.current_sample(queue), self._histories.get(uid, [])
+            sample = self.current_sample(queue)
+            history = self._histories.get(uid, [])
             while history and history[-1][0] > slot:  # the time was set back
                 history.pop()
             has_changed = not history or history[-1][1] != sample
@@ -220,10 +222,8 @@ class QueueStatsHistory:
         services = self._services
         counts = self._counters.queues.get(queue.uid)
         sent = () if counts is None else _delivery_counts_of(counts)
-        state, unacknowledged = (
-            services.queue_state(queue.uid),
-            services.directory.unacked_count(queue.uid),
-        )
+        state = services.queue_state(queue.uid)
+        unacknowledged = services.directory.unacked_count(queue.uid)
         if not services.logs.is_leader_of(queue):
             if state is None:
                 return QueueSample(*NOT_LEADER_COUNTS, *sent)
@@ -269,7 +269,8 @@ class QueueStatsHistory:
 
     def rates(self, queue: Queue) -> tuple[QueueSample, tuple[float, ...]]:
         """Return a queue's current counts, and the recent growth of each count per second."""
-        now_ms, now = self._services.now_ms(), self.current_sample(queue)
+        now_ms = self._services.now_ms()
+        now = self.current_sample(queue)
         slot = now_ms // HISTORY_INTERVAL_MS - 1
         history = self._histories.get(queue.uid)
         if not history:

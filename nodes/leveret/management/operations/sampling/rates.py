@@ -104,7 +104,8 @@ class NodeRateMeter:
         """Return each counter's recent rate per second."""
         if len(self._samples) < 2:
             return Rates(**dict.fromkeys(_COUNTER_NAMES, 0.0))
-        (since_s, before), (until_s, now) = self._samples[0], self._samples[-1]
+        (since_s, before) = self._samples[0]
+        (until_s, now) = self._samples[-1]
         span_s = until_s - since_s
         return Rates(
             **{
@@ -144,7 +145,8 @@ class RateTracker:
         now = _CounterSample(trio.current_time(), counts)
         before, last = self._samples.get(key, (now, now))
         if now.time_s - last.time_s >= RATE_INTERVAL_S:
-            before, last = last, now
+            before = last
+            last = now
         self._samples[key] = before, last
         span_s = now.time_s - before.time_s
         if not span_s:

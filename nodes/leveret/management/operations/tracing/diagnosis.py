@@ -153,7 +153,8 @@ async def diagnose_local_node(context: NodeContext, uid: int) -> _NodeDiagnosis:
     causes: list[Bottleneck] = []
     rates = None
     if len(observations) > 1:
-        (began_s, first), (ended_s, last) = observations[0], observations[-1]
+        (began_s, first) = observations[0]
+        (ended_s, last) = observations[-1]
         span_s = ended_s - began_s
         rates = (last.arrived - first.arrived) / span_s, (last.left - first.left) / span_s
         if last.ready and not last.is_paused and is_delay_queue(context, queue):
@@ -170,7 +171,8 @@ async def diagnose_local_node(context: NodeContext, uid: int) -> _NodeDiagnosis:
             for one in await local_problems(context)
             if one.kind in _PROBLEM_KINDS and one.key[1:] == (queue.vhost, queue.name)
         )
-    name, delay_s = context.identity.name, median(delays)
+    name = context.identity.name
+    delay_s = median(delays)
     if held_back > OBSERVATION_COUNT // 2 and context.alarms.reason is None:
         text = (
             f"{name} is slowing down the publishers of this virtual host, because too many "

@@ -246,7 +246,9 @@ async def search_local_queue(
             is_replicated=queue is not None and queue.shard != 0,
         )
         turn = await run_as_leader(context, uid, search)
-        after, until, sequences = turn.last, turn.until, turn.sequences
+        after = turn.last
+        until = turn.until
+        sequences = turn.sequences
         shown += turn.shown
         matched += len(sequences)
         scanned += turn.scanned

@@ -136,39 +136,41 @@ def to_timeline_step(
 ) -> TimelineStep | None:
     """Convert a trace event to a timeline step, or return None if it isn't worth showing."""
     kind: str = group.kind
-    state, id_ = "", fingerprint.task_id or fingerprint.message_id or fingerprint.correlation_id
+    state = ""
+    id_ = fingerprint.task_id or fingerprint.message_id or fingerprint.correlation_id
     task = fingerprint.header_text("task") or fingerprint.header_text("told-task")
     if group.queue.startswith(records.QUEUE_PREFIX) and "at_ms" in fingerprint.headers:
         # Show only a workflow's main events here, because its own page shows the full history.
         if kind != "published" or not records.is_history_queue(group.queue):
             return None
         if is_step_result(fingerprint):
-            kind, state, id_ = (
-                "state",
-                _RESULT_STATES[fingerprint.type],
-                fingerprint.correlation_id,
-            )
+            kind = "state"
+            state = _RESULT_STATES[fingerprint.type]
+            id_ = fingerprint.correlation_id
             text = _state_text("The step", fingerprint, state)
         elif fingerprint.type in _WORKFLOW_TEXTS:
             task, id_ = records.split_history_queue_name(group.queue)
             state = fingerprint.header_text("name") if fingerprint.type == records.ENDED else ""
             if state and fingerprint.header_text("step") == records.CANCEL:
                 state = records.CANCELLED
-            kind, words = "workflow", _STATE_TEXTS.get(state) or _WORKFLOW_TEXTS[fingerprint.type]
+            kind = "workflow"
+            words = _STATE_TEXTS.get(state) or _WORKFLOW_TEXTS[fingerprint.type]
             text = f"The workflow {task} {words}"
         else:
             return None
     elif fingerprint.state is not None and (
         kind == "published" or TASK_RESULTS_ROUTING_KEY in group.details
     ):
-        kind, state = "state", fingerprint.state.partition(" ")[0]
+        kind = "state"
+        state = fingerprint.state.partition(" ")[0]
         text = _state_text(f"The task {task}", fingerprint, state)
     elif fingerprint.state is not None and kind not in {"refused", "unroutable"}:
         return None
     elif (
         is_child and kind == "published" and not fingerprint.headers.get("retries") and group.client
     ):
-        kind, text = "called", f"Called the task {task}"
+        kind = "called"
+        text = f"Called the task {task}"
     else:
         text = _event_text(group, fingerprint)
     exchange, key = (*group.details, "", "")[:2]
@@ -282,7 +284,8 @@ def _event_text(group: EventGroup, fingerprint: ParsedFingerprint) -> str:
             to = f'the queue "{second[1:]}"' if second[:1] == " " else f'the exchange "{second}"'
             return f"Processed into {first} new message{'' if first == '1' else 's'} for {to}"
         case "requeued":
-            attempts, delay_ms = int(first or 0), int(second or 0)
+            attempts = int(first or 0)
+            delay_ms = int(second or 0)
             reason = f"for retry {attempts}" if attempts else "by its consumer"
             return f"Requeued in {queue} {reason}{_delay_text(delay_ms)}"
         case "returned":

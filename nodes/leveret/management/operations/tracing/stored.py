@@ -38,15 +38,18 @@ QueueFilter = Callable[[str, str], bool]
 
 async def waiting_task_steps(context: NodeContext, queue: Queue, id_: str) -> list[TimelineStep]:
     """Return the steps of the tasks with this ID in a queue that this node leads."""
-    matcher, steps = CriteriaMatcher(SearchCriteria(header=f"id={id_}")), list[TimelineStep]()
-    after, until = 0, None
+    matcher = CriteriaMatcher(SearchCriteria(header=f"id={id_}"))
+    steps = list[TimelineStep]()
+    after = 0
+    until = None
     with suppress(OperationError):  # The queue was deleted, or its leader is changing.
         while (until is None or after < until) and len(steps) < MATCHES_MAX:
             search = SearchStep(
                 matcher, after=after, until=until, count=1, body_bytes=0, is_replicated=False
             )
             found = await run_as_leader(context, queue.uid, search)
-            after, until = found.last, found.until
+            after = found.last
+            until = found.until
             steps += (step for one in found.shown for step in _message_steps(context, queue, one))
     return steps
 
@@ -54,7 +57,8 @@ async def waiting_task_steps(context: NodeContext, queue: Queue, id_: str) -> li
 def _message_steps(
     context: NodeContext, queue: Queue, message: PeekedMessage
 ) -> Iterator[TimelineStep]:
-    logs, arrived_ms = context.services.logs, context.services.now_ms()
+    logs = context.services.logs
+    arrived_ms = context.services.now_ms()
     state = logs.state(queue)
     if queue.shard and state is not None and (location := state.locate(message.sequence)):
         log = logs.log_for(queue)
@@ -69,7 +73,8 @@ def _message_steps(
 
 def find_runs(context: NodeContext, ids: list[str], can_read: QueueFilter) -> list[Queue]:
     """Return the histories of the runs of any workflow that have one of these IDs."""
-    model, kinds = context.catalog.model, context.services.system_queues
+    model = context.catalog.model
+    kinds = context.services.system_queues
     wakeups = (model.queue_by_uid(uid) for uid, kind in kinds.items() if kind == "timers")
     found = (model.queue(one.vhost, f"{one.name}/{id_}") for one in wakeups if one for id_ in ids)
     return [one for one in found if one and is_run(context, one) and can_read(one.vhost, one.name)]
@@ -77,7 +82,8 @@ def find_runs(context: NodeContext, ids: list[str], can_read: QueueFilter) -> li
 
 async def read_run(context: NodeContext, queue: Queue) -> tuple[list[TimelineStep], Errors]:
     """Return the main steps of a run according to its history, and the errors in it."""
-    steps, errors = [], Errors()
+    steps = []
+    errors = Errors()
     for stored in await read_history_messages(context, queue):
         record = stored.to_record()
         step = _stored_step(queue, "published", record.at_ms, stored.header, (stored.sequence, 0))

@@ -222,7 +222,8 @@ async def trace(
     # the IDs that were found.
     tasks = {step.id: step.is_child for step in steps if step.task and step.id not in values}
     if tasks:
-        ids, since_ms = list(tasks)[:RELATED_TASKS_MAX], min(step.at_ms for step in steps) - 60_000
+        ids = list(tasks)[:RELATED_TASKS_MAX]
+        since_ms = min(step.at_ms for step in steps) - 60_000
         more, _ = await _search_all_nodes(scope, ids, since_ms=since_ms, include_children=False)
         found += more
         for step in (step for one in more for step in one.steps):
@@ -290,7 +291,8 @@ async def _add_stored_steps(
     scope: _SearchScope, values: list[str], steps: list[TimelineStep]
 ) -> tuple[list[TimelineStep], Errors]:
     """Complete the recorded steps from the stored results and histories, and find their errors."""
-    context, errors = scope.context, Errors()
+    context = scope.context
+    errors = Errors()
     failed = [step for step in steps if step.state in {"FAILURE", "RETRY"}][-RELATED_TASKS_MAX:]
     ids = {step.id for step in failed if not is_history_queue(step.queue)}
     has_ended = any(step.state in READY_STATES and not step.is_child for step in steps)
@@ -321,7 +323,8 @@ async def find_local_waiting_tasks(
     context: NodeContext, values: list[str], vhost: str | None, user: str | None
 ) -> Timeline:
     """Return the steps of the tasks with these IDs that are in the queues that this node leads."""
-    scope, steps = _SearchScope(context, user, vhost), []
+    scope = _SearchScope(context, user, vhost)
+    steps = []
     with trio.move_on_after(SCAN_TIMEOUT_S) as timeout:
         async for queue in paced(await context.task_queues.list_all()):
             for value in values if scope.can_read_queue(queue.vhost, queue.name) else ():
@@ -424,7 +427,8 @@ async def trace_local_events(
     """Return the matching steps in this node's own events and in its copies of others'."""
     recorder = context.services.recorder
     recorder.flush()
-    archive, scope = recorder.archive, _SearchScope(context, user, vhost)
+    archive = recorder.archive
+    scope = _SearchScope(context, user, vhost)
     needles = _search_patterns(values)
     steps: list[TimelineStep] = []
     began_s = trio.current_time()

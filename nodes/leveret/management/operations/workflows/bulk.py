@@ -93,7 +93,8 @@ async def run_batch(
     position = Cursor.parse(cursor) if cursor else start
     queues = await history_queues(context, vhost, workflow or "")
     remaining = {one.uid: one for one in queues if position.after < one.uid <= position.until}
-    result, last = BatchResult(), position.until
+    result = BatchResult()
+    last = position.until
 
     async def visit(queue: Queue, name: str, run: str) -> None:
         history = None if wanted == _RunFilter() else await _load(context, queue)
@@ -167,7 +168,8 @@ class _RunFilter(NamedTuple):
         stop = history.end_record or history.pause_record
         if (last := stop or history.start) is None:
             return False
-        failure, age_s = find_step_failure(history), (now_ms - last.at_ms) / 1000
+        failure = find_step_failure(history)
+        age_s = (now_ms - last.at_ms) / 1000
         errors = failure_reason(stop) if stop else "", failure.cause.error if failure else ""
         is_child = history.start and records.is_history_queue(history.start.reply_to or "")
         return (
@@ -207,7 +209,8 @@ async def _retry(
 ) -> str:
     """Repeat a run's failed steps, also within its children. Return why not, or else ""."""
     planned: list[tuple[Queue, list[Record]]] = []
-    runs, seen = [(queue, history, "")], {queue.uid}
+    runs = [(queue, history, "")]
+    seen = {queue.uid}
     while runs:
         queue, history, cancel_id = runs.pop()
         interruption = find_interruption(history, cancel_id)

@@ -310,7 +310,8 @@ async def _publish_and_wait(context: NodeContext, queue: Queue, request: Record)
         await send_to_run(context, queue, request)
         while True:
             for stored in await read_history_messages(context, queue, first):
-                record, first = stored.to_record(), stored.sequence + 1
+                record = stored.to_record()
+                first = stored.sequence + 1
                 if record.request == request.id and not record.place:
                     return _decode_reply(record)
             await trio.sleep(POLL_INTERVAL_S)
@@ -337,7 +338,8 @@ def _decode_reply(record: Record) -> RunReply:
 async def send_to_run(context: NodeContext, queue: Queue, *sent: Record) -> None:
     """Append records to a workflow run's history, and wake the run."""
     for record in sent:
-        record.id, record.run = context.random_bytes(16).hex(), queue.name
+        record.id = context.random_bytes(16).hex()
+        record.run = queue.name
     wakeups = records.wakeup_queue_name(records.split_history_queue_name(queue.name)[0])
     await publish_records(context, queue.vhost, sent, queue.name, wakeups)
     is_continued = any(record.kind in records.CONTINUING_KINDS for record in sent)

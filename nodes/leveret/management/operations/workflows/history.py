@@ -57,7 +57,8 @@ class _ReadHistoryPage(LeaderAction[list[HistoryMessage]]):
 
     def execute(self, leader: QueueLeader) -> None:
         """Reply with one page of the history."""
-        state, first = leader.state, self._first_sequence
+        state = leader.state
+        first = self._first_sequence
         if first < 0:
             first = state.nth_live(max(state.live_count + first, 0))
         page: list[HistoryMessage] = []

@@ -95,7 +95,8 @@ class RunSummary(msgspec.Struct, kw_only=True):
     def set_times(self, started_ms: int | None, ended_ms: int | None, now_ms: int) -> None:
         """Set the times. An open run has no end, even if it ended before a retry."""
         is_open = self.state in {records.STATE_RUNNING, records.STATE_PAUSED}
-        self.started_ms, self.ended_ms = started_ms, None if is_open else ended_ms
+        self.started_ms = started_ms
+        self.ended_ms = None if is_open else ended_ms
         if started_ms and (until_ms := now_ms if is_open else ended_ms):
             self.duration_s = max(until_ms - started_ms, 0) / 1000
 

@@ -40,7 +40,8 @@ def find_step_failure(history: History) -> StepFailure | None:
     last = next((one for one in reversed(ended) if one.place not in cancelled), None)
     if last is None:
         return None
-    cause, began_after = by_id[last.place], history.steps[last.place].after
+    cause = by_id[last.place]
+    began_after = history.steps[last.place].after
     if any(one.kind == records.CANCEL and one.position > began_after for one in history.events):
         return None  # a retry would take the cancel back
     starts = [one.after for step_id, one in history.steps.items() if step_id not in cancelled]

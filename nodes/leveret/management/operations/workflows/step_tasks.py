@@ -31,7 +31,8 @@ class QueuedTasks(msgspec.Struct, frozen=True):
 @operation(name="node find_step_tasks")
 async def find_local_step_tasks(context: NodeContext, ids: list[str]) -> QueuedTasks:
     """Return those of the task IDs that a queue of this node has, or knows to be running."""
-    index, groups = context.step_tasks, []
+    index = context.step_tasks
+    groups = []
     announced: set[bytes] = set()
     with trio.move_on_after(SCAN_TIMEOUT_S):
         led = [number for number, one in context.services.logs.shards.items() if one.is_leader]

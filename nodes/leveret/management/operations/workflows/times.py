@@ -27,7 +27,8 @@ class RunTimes(NamedTuple):
 @operation(name="node run_times")
 async def local_run_times(context: NodeContext, uids: list[int]) -> list[RunTimes]:
     """Return the times of those runs whose histories this node leads."""
-    logs, found = context.services.logs, []
+    logs = context.services.logs
+    found = []
     async for uid in paced(uids):
         queue = context.catalog.model.queue_by_uid(uid)
         if queue is None or not logs.is_leader_of(queue) or (state := logs.state(queue)) is None:

@@ -97,7 +97,8 @@ async def find_uninformed_queues(
         if reader in readers and not _has_acknowledged(reader, awaited)
     }
     announced = range(start, end)
-    deadline, pause_s = trio.current_time() + WAIT_S, POLL_MIN_S
+    deadline = trio.current_time() + WAIT_S
+    pause_s = POLL_MIN_S
     while True:
         connected = behind.intersection(consumers(stream.uid))
         behind -= {reader for reader in connected if _has_acknowledged(reader, announced)}

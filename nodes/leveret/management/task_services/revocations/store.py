@@ -175,7 +175,8 @@ class RevocationStore:
     async def _append(self, stream: str, messages: Sequence[tuple[Properties, bytes]]) -> None:
         if not messages:
             return
-        services, route = self._context.services, encode_route("", stream)
+        services = self._context.services
+        route = encode_route("", stream)
         records = []
         for properties, body in messages:
             properties.delivery_mode = 2

@@ -165,7 +165,8 @@ class _QueueSearch:
         return state.sessions.announced_digests() if state and state.sessions else set()
 
     def _record(self, call: _Call) -> None:
-        found, holder = self._found, call.message.holder
+        found = self._found
+        holder = call.message.holder
         found.names[call.id] = call.name
         found.queues.setdefault(call.id, []).append(self._queue.uid)
         if is_history_queue(call.reply_to):
@@ -180,12 +181,14 @@ class _QueueSearch:
             found.holders.append((call.id, None if holder is None else holder[0]))
 
     async def _release(self, calls: list[_Call]) -> None:
-        context, uid = self._context, self._queue.uid
+        context = self._context
+        uid = self._queue.uid
         to_exempt: list[int] = []
         to_deliver: list[int] = []
         async with trio.open_nursery() as nursery:
             for call in calls:
-                message, lock = call.message, self._lock_of(call)
+                message = call.message
+                lock = self._lock_of(call)
                 if message.place not in {"ready", "delayed"}:  # it may be running
                     self._found.has_held_locks |= lock is not None
                     continue

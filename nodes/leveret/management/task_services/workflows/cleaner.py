@@ -103,13 +103,15 @@ class RunCleaner:
             self._has_work.set()
 
     async def _find_workflows(self) -> None:
-        services, model = self._context.services, self._context.catalog.model
+        services = self._context.services
+        model = self._context.catalog.model
         if not self._knows_all_queues:
             self._knows_all_queues = True
             self._workflows = {}  # they have missed deletions
             async for candidate in paced(list(services.queues_without_histories.values())):
                 self._add_if_wakeup_queue(candidate)
-        known, self._workflows = self._workflows, {}
+        known = self._workflows
+        self._workflows = {}
         for uid in sorted(self._queues):
             if (queue := model.queue_by_uid(uid)) is None:
                 self._queues.remove(uid)
@@ -182,7 +184,8 @@ class _WorkflowCleaner:
             self._to_check |= self._to_recheck
             self._to_recheck = {}
             self._rechecked_s = now_s
-        runs, self._to_check = self._to_check, {}
+        runs = self._to_check
+        self._to_check = {}
         while runs and trio.current_time() < now_s + SWEEP_INTERVAL_S:
             await self._check_batch(runs)
         self._to_check |= runs

@@ -164,7 +164,8 @@ class Leftovers:
             await run_as_leader(self._context, self._queue.uid, discard)
 
     async def _delete_progress(self, obsolete: list[Record]) -> None:
-        context, vhost = self._context, self._queue.vhost
+        context = self._context
+        vhost = self._queue.vhost
         keys = {
             records.progress_key(record.request)
             for record in obsolete
@@ -190,7 +191,8 @@ class Leftovers:
 
         A worker knows the app's serializer, and its permissions limit where it can reply to.
         """
-        context, vhost = self._context, self._queue.vhost
+        context = self._context
+        vhost = self._queue.vhost
         ours = [request for request in requests if request.reply_to == RESULT_STREAM]
         if not ours or (await ask_queue_actor(context, self._queue, GetCounts())).consumers:
             return set(requests)

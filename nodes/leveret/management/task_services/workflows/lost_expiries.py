@@ -52,7 +52,8 @@ class LostExpiries:
 
     async def _find_suspects(self, *, has_dropped: bool) -> deque[Queue]:
         """Return the ended runs. Without drops, only those that are older than the queue."""
-        model, vhost = await read_catalog(self._context), self._queue.vhost
+        model = await read_catalog(self._context)
+        vhost = self._queue.vhost
         workflow = self._queue.name.removeprefix(records.QUEUE_PREFIX)
         suspects: deque[Queue] = deque()
         for state in records.ENDED_STATES:

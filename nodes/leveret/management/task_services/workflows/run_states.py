@@ -66,7 +66,8 @@ async def local_run_state(
     context: NodeContext, uid: int, end_offset: int, end_bytes: int
 ) -> RunState:
     """Return the state of a run whose history this node leads."""
-    logs, queue = context.services.logs, context.catalog.model.queue_by_uid(uid)
+    logs = context.services.logs
+    queue = context.catalog.model.queue_by_uid(uid)
     if queue is None or not logs.is_leader_of(queue):
         raise OperationError("unavailable", "this node does not lead the run's history")
     if (stored := logs.state(queue)) is None:

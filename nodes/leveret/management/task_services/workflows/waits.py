@@ -57,9 +57,11 @@ def waits_of(history: History, last: Record, *, is_visited: bool) -> Waits:
     events = [event for event in history.events if event.place in open_steps]
     sent = {event.place for event in events if event.kind == records.STEP_SENT}
     times = {event.place: event.due_ms for event in events if event.due_ms}
-    tasks, children = [], []
+    tasks = []
+    children = []
     for step_id, first in open_steps.items():
-        key, step = history.step_key(step_id), f"Step {step_id} waits for the"
+        key = history.step_key(step_id)
+        step = f"Step {step_id} waits for the"
         if first.step in {"task", "workflow"} and step_id not in sent:
             has_work = True
         elif first.step == "task":

@@ -187,7 +187,8 @@ class RunWatchdog:
         self._context.step_tasks.drop_if_unused()
         self._context.calls.drop_outdated()
         forget_unwatched_runs(self._context)
-        self._to_pause, self._to_relist = {}, {}
+        self._to_pause = {}
+        self._to_relist = {}
         active, busy = await self._find_waiting_runs()
         await self._read_busy_runs(busy)
         await self._check_children(active)
@@ -206,11 +207,14 @@ class RunWatchdog:
 
     async def _find_waiting_runs(self) -> tuple[_Runs, _Runs]:
         """Return the idle runs that are overdue or wait for other work, and the busy runs."""
-        services, model = self._services, self._context.catalog.model
-        now_ms, read_until_s = services.now_ms(), trio.current_time() + READ_TIME_MAX_S
+        services = self._services
+        model = self._context.catalog.model
+        now_ms = services.now_ms()
+        read_until_s = trio.current_time() + READ_TIME_MAX_S
         self._add_due_runs(now_ms)
         self._to_visit |= services.directory.queue_actors.keys() & services.system_queues.keys()
-        active, busy = [], []
+        active = []
+        busy = []
         async for uid in paced(sorted(self._to_visit)):
             queue = model.queue_by_uid(uid)
             if queue is None or not self._needs_watch(queue):
@@ -246,21 +250,26 @@ class RunWatchdog:
                 self._busy_records_left -= RECORDS_PER_VISIT
                 version = self._version_of(queue)
                 if await self._drop_answered_tasks(queue, watch, now_ms):
-                    watch.known_at_ms, watch.known_sequence = now_ms, version.next_sequence
+                    watch.known_at_ms = now_ms
+                    watch.known_sequence = version.next_sequence
                     continue
                 self._busy_records_left -= version.live_count
-                watch.known_at_ms, watch.waits, watch.is_read = now_ms, NO_WAITS, False
+                watch.known_at_ms = now_ms
+                watch.waits = NO_WAITS
+                watch.is_read = False
                 watch.known_sequence = 0
                 with suppress(OperationError):
                     history = await load_history(self._context, queue)
                     if history.start is not None and history.end_record is None:
                         tasks = waits_of(history, history.start, is_visited=True).tasks
-                        watch.epoch, watch.waits = history.epoch, Waits(tasks=tasks)
+                        watch.epoch = history.epoch
+                        watch.waits = Waits(tasks=tasks)
                         watch.known_sequence = version.next_sequence
 
     async def _drop_answered_tasks(self, queue: Queue, watch: _Watch, now_ms: int) -> bool:
         """Read only a busy run's new records. Return False if its whole history must be read."""
-        logs, answered = self._services.logs, set[str | None]()
+        logs = self._services.logs
+        answered = set[str | None]()
         if not watch.known_sequence or (state := logs.state(queue)) is None:
             return False
         sequence = watch.known_sequence - 1
@@ -337,7 +346,9 @@ class RunWatchdog:
         listed = listed_run_state(self._context.catalog.model, queue)
         state = self._services.logs.state(queue)
         owner = state.owners.of_queue if state is not None and state.owners else Owner()
-        history, last, is_visited = History(), Record(""), False
+        history = History()
+        last = Record("")
+        is_visited = False
         has_lost_worker = bool(owner.name)
         async for sequence, location in paced([] if state is None else list(state.live_from(1))):
             if not self._is_unchanged(queue, watch):
@@ -435,7 +446,8 @@ class RunWatchdog:
                 continue
             if (key := (queue.vhost, queue.name.partition("/")[0])) not in groups:
                 groups[key] = await self._waiting_groups(*key)
-            waiting, now_ms = groups[key], self._services.now_ms()
+            waiting = groups[key]
+            now_ms = self._services.now_ms()
             is_lost = waiting is not None and watch.waits.group not in waiting
             watch.missing_since_ms = (watch.missing_since_ms or now_ms) if is_lost else 0
             if is_lost and now_ms >= watch.missing_since_ms + MISSING_GRACE_MS:
@@ -495,7 +507,8 @@ class RunWatchdog:
             async with trio.open_nursery() as nursery:
                 for _ in range(min(len(pauses), CONCURRENT_PAUSES_MAX)):
                     nursery.start_soon(pause, *pauses.pop())
-            changes, self._to_relist = self._to_relist, {}
+            changes = self._to_relist
+            self._to_relist = {}
             # A workflow has no such exchange until its first worker starts.
             exchanges = sorted({_paused_binding(queue)[:2] for queue in changes})
             await change_catalog_batch(
@@ -523,7 +536,8 @@ class RunWatchdog:
 
 def _next_wakeup_ms(waits: Waits, watch: _Watch) -> float:
     """Return when to wake a run if nothing else has woken it by then."""
-    times, earlier = [at_ms + TIMER_GRACE_MS for at_ms in waits.wakeup_times_ms], watch.wakeup
+    times = [at_ms + TIMER_GRACE_MS for at_ms in waits.wakeup_times_ms]
+    earlier = watch.wakeup
     if earlier is None or earlier.last_sequence != watch.last_sequence:
         watch.wakeup = None
         return min(times, default=math.inf)

@@ -100,7 +100,8 @@ def _find_files(folder: Path, variables: Mapping[str, str]) -> tuple[list[Path],
     main = Path(variables.get("RABBITMQ_CONFIG_FILE", folder / "rabbitmq.conf"))
     stem = str(main).removesuffix(".conf").removesuffix(".config")
     advanced = variables.get("RABBITMQ_ADVANCED_CONFIG_FILE", str(folder / "advanced"))
-    conf_files, erlang_files = [Path(f"{stem}.conf")], [Path(f"{stem}.config")]
+    conf_files = [Path(f"{stem}.conf")]
+    erlang_files = [Path(f"{stem}.config")]
     if main.is_file() and main.suffix not in {".conf", ".config"}:
         is_erlang = re.sub(r"%.*", "", read_text(main)).lstrip().startswith("[")
         conf_files, erlang_files = ([], [main]) if is_erlang else ([main], [])
@@ -164,7 +165,8 @@ def _entries_from_variables(
                 entries[key] = Entry(read_secret(Path(path)), f"file {path}")
             except (OSError, ValueError) as error:
                 raise RabbitmqFileError(f"{variable}_FILE", "environment", str(error)) from None
-    port, host = variables.get("RABBITMQ_NODE_PORT", ""), variables.get("RABBITMQ_NODE_IP_ADDRESS")
+    port = variables.get("RABBITMQ_NODE_PORT", "")
+    host = variables.get("RABBITMQ_NODE_IP_ADDRESS")
     # Kubernetes sets this variable to a URL if there is a Service named rabbitmq-node.
     if (port.isdecimal() or host) and "listeners.tcp" not in from_files:
         address = f"{host or ''}:{port if port.isdecimal() else 5672}"

@@ -82,7 +82,8 @@ class _Converter:
         self._source.take("log.console")
 
     def _convert_limit(self, key: str, name: str, units: float) -> None:
-        setting, text = SETTINGS[name], self._source.take(key).lower()
+        setting = SETTINGS[name]
+        text = self._source.take(key).lower()
         assert setting.maximum is not None, "all limits have a range"
         if (key, text) == ("connection_max", "0"):  # Here, zero doesn't mean unlimited.
             self._source.cannot_enforce(key)
@@ -140,10 +141,8 @@ class _Converter:
                 self._source.set(name, addresses, f"{prefix}_host")
 
     def _take_http_listener(self, prefix: str, default_port: str = "") -> list[str]:
-        port, host = (
-            self._source.take(f"{prefix}.port", default_port),
-            self._source.take(f"{prefix}.ip"),
-        )
+        port = self._source.take(f"{prefix}.port", default_port)
+        host = self._source.take(f"{prefix}.ip")
         is_off = "none" in (self._source.take(prefix), self._source.take(f"{prefix}.listener"))
         return self._addresses(port, host) if port and not is_off else []
 

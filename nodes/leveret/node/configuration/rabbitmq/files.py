@@ -36,7 +36,9 @@ class RabbitmqFileError(Exception):
 
     def __init__(self, subject: str, origin: str, advice: str) -> None:
         super().__init__(f"{subject} ({origin}): {advice}")
-        self.subject, self.origin, self.advice = subject, origin, advice
+        self.subject = subject
+        self.origin = origin
+        self.advice = advice
 
 
 class Entry(NamedTuple):
@@ -83,12 +85,16 @@ def read_conf_files(paths: Iterable[Path], environment: Mapping[str, str]) -> di
 
 def _read_conf_file(file: Path, including: tuple[Path, ...]) -> dict[str, Entry]:
     entries: dict[str, Entry] = {}
-    text, position, number = read_text(file), 0, 1
+    text = read_text(file)
+    position = 0
+    number = 1
     while position < len(text):
-        found, origin = _LINE.match(text, position), f"{file}, line {number}"
+        found = _LINE.match(text, position)
+        origin = f"{file}, line {number}"
         if found is None:  # Don't quote the line, which may hold a password.
             raise RabbitmqFileError("this line is not a setting", origin, "write KEY = VALUE")
-        position, number = found.end(), number + found[0].count("\n")
+        position = found.end()
+        number = number + found[0].count("\n")
         if found["include"]:
             if file in including or len(including) >= NESTING_MAX:
                 raise RabbitmqFileError("include", origin, "this file includes itself")

@@ -160,7 +160,8 @@ class LoginConverter:
 
     def _convert_oauth2(self) -> None:
         source = self.source
-        prefixes, provider = ["auth_oauth2"], source.take("auth_oauth2.default_oauth_provider")
+        prefixes = ["auth_oauth2"]
+        provider = source.take("auth_oauth2.default_oauth_provider")
         start = "auth_oauth2.resource_servers"
         names = {key.split(".")[2] for key in source.entries if key.startswith(f"{start}.")}
         if len(names) > 1:
@@ -211,10 +212,8 @@ class LoginConverter:
         path = self.source.take(f"{prefix}.discovery_endpoint_path")
         query = urlencode(self._by_name(f"{prefix}.discovery_endpoint_params"))
         if path or query:
-            issuer, path = (
-                self.source.take(f"{prefix}.issuer"),
-                path or ".well-known/openid-configuration",
-            )
+            issuer = self.source.take(f"{prefix}.issuer")
+            path = path or ".well-known/openid-configuration"
             url = f"{issuer.rstrip('/')}/{path.lstrip('/')}?{query}".rstrip("?")
             self.source.set("oauth2.discovery_url", url, f"{prefix}.issuer")
 
@@ -283,7 +282,8 @@ class LoginConverter:
         """RabbitMQ has an account for finding users, and another one for all other requests."""
         source = self.source
         for key in ("auth_ldap.dn_lookup_bind", "auth_ldap.other_bind"):
-            kind, dn = source.take(key, "as_user").lower(), source.take(f"{key}.user_dn")
+            kind = source.take(key, "as_user").lower()
+            dn = source.take(f"{key}.user_dn")
             password = source.take(f"{key}.password")
             if kind not in {"as_user", "anon"}:
                 raise source.invalid(key, f"expected as_user, anon, or {key}.user_dn")

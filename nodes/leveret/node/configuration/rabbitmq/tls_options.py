@@ -34,7 +34,8 @@ def convert_listener_options(source: Translation) -> None:
         source.set("management.tls_ca", authorities, key)
     # WebSocket clients are verified like those of the other protocols.
     for prefix in _WEBSOCKETS:
-        wanted, depth = _take_mode(source, prefix), _take_depth(source, prefix)
+        wanted = _take_mode(source, prefix)
+        depth = _take_depth(source, prefix)
         is_same = source.take(f"{prefix}.cacertfile") == source.take("ssl_options.cacertfile")
         is_same &= depth >= _take_depth(source, "ssl_options")
         if wanted == "none":

@@ -14,7 +14,8 @@ _DEFAULT_MECHANISMS: Final = ("PLAIN", "AMQPLAIN", "ANONYMOUS")
 def convert_users(source: Translation) -> None:
     """Convert everything that says who can log in, and how."""
     definitions = _convert_definitions(source)
-    user, password = source.take("default_user", GUEST), source.take("default_pass", GUEST)
+    user = source.take("default_user", GUEST)
+    password = source.take("default_pass", GUEST)
     vhost = source.take("default_vhost", "/")
     if vhost != "/":
         source.set("node.default_vhost", vhost, "default_vhost")
@@ -108,7 +109,8 @@ def _convert_anonymous_users(source: Translation, *, may_have_guest: bool) -> No
 
     def convert(section: str, user_key: str, password_key: str, *, is_allowed: bool = True) -> None:
         is_given = user_key in source.entries or password_key in source.entries
-        user, password = source.take(user_key, GUEST), source.take(password_key, GUEST)
+        user = source.take(user_key, GUEST)
+        password = source.take(password_key, GUEST)
         is_allowed = (
             is_allowed and (is_given or may_have_guest) and user != "none" and bool(password)
         )

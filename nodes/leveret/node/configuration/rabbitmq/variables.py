@@ -57,7 +57,8 @@ def read_variables(folder: Path, environment: Mapping[str, str]) -> Variables:
         and _is_set(name, value)
     }
     file = Path(given.get("RABBITMQ_CONF_ENV_FILE") or folder / "rabbitmq-env.conf")
-    found, shell = Variables({}, {}), dict(environment)
+    found = Variables({}, {})
+    shell = dict(environment)
     lines = _CONTINUATION.sub(r"\1", read_text(file)).split("\n") if file.is_file() else []
     for line in map(str.strip, lines):
         if assignment := _ASSIGNMENT.fullmatch(line):

@@ -36,7 +36,8 @@ class UnstoredWillPublisher:
         self, vhost: str, message: WillMessage, on_done: Callable[[], None] = lambda: None
     ) -> None:
         """Publish a will, and call back when its queues have it."""
-        key, now_ms = message.key, self._services.latest_ms()
+        key = message.key
+        now_ms = self._services.latest_ms()
         sends = [(message.exchange, key, message.encode(now_ms))]
         if message.retain:
             copy = message.encode_retained(now_ms)

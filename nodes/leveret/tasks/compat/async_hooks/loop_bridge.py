@@ -39,7 +39,8 @@ class LoopBridge:
         self.queries = QueryExecutor(database)
         self.after_release: list[Callable[[], object]] = []
         """Calls that must wait until the current hook has released the loop."""
-        self._loop, self._database = loop, database
+        self._loop = loop
+        self._database = database
         self._requests: asyncio.Queue[Callable[[], Awaitable[None]] | None] = asyncio.Queue()
         self._successor: asyncio.Task[None] | None = None
         self._hold = ExitStack()
@@ -85,7 +86,8 @@ class LoopBridge:
         """Call a function that may call hooks and, once, `wait_for`."""
         current_bridge.set(self)
         private_api.use_executor(self.queries)
-        earlier, hooks.this_thread.scope = hooks.this_thread.scope, self._holding_loop
+        earlier = hooks.this_thread.scope
+        hooks.this_thread.scope = self._holding_loop
         try:
             report(capture(function))
             self.queries.detach()
@@ -98,7 +100,9 @@ class LoopBridge:
 
     def wait_for(self, function: Callable[[], Awaitable[T]]) -> T:
         """Run an async function on the loop, with this thread's context and current exception."""
-        queries, context, error = self.queries, copy_context(), sys.exception()
+        queries = self.queries
+        context = copy_context()
+        error = sys.exception()
         outcomes: list[Outcome[T]] = []
         queries.read_thread_state()
         if is_shared := not (queries.values or queries.connections):
@@ -135,7 +139,8 @@ class LoopBridge:
 
     @contextmanager
     def _holding_loop(self) -> Generator[None]:
-        is_paused, is_released = threading.Event(), threading.Event()
+        is_paused = threading.Event()
+        is_released = threading.Event()
         task: asyncio.Task[Any] | None = None
 
         async def pause() -> None:

@@ -224,7 +224,8 @@ class Leases:
         Raises:
             RequeueMessage: this worker began to shut down during the wait.
         """
-        key, delay_s = attempt_key(request), POLL_INTERVAL_S / 32
+        key = attempt_key(request)
+        delay_s = POLL_INTERVAL_S / 32
         while (
             lease_prefix := await self._remote_leases.get(key)
         ) == "" and key not in self._leased_keys:

@@ -67,7 +67,8 @@ class ChildPipe:
 
     def close(self) -> None:
         """Close this end, unless it is closed already."""
-        fd, self._fd = self._fd, -1
+        fd = self._fd
+        self._fd = -1
         if fd >= 0:
             os.close(fd)
 

@@ -257,7 +257,8 @@ class _TaskLoop:
 
     def pause(self, task: Any, request: Request, result: TaskResult) -> None:
         """Run the worker's calls, as `TaskContext.pause` does in a thread."""
-        app, calls_errbacks = task.app, result.is_failure and self._calls_errbacks
+        app = task.app
+        calls_errbacks = result.is_failure and self._calls_errbacks
         if not (calls_errbacks or follow_ups.need_context(app, request, result)):
             return
         self._is_interruptible = False  # the task's own code has ended
@@ -332,7 +333,8 @@ def _pickle_result(
         values = result.state, value, result.traceback, result.runtime_s
         return kind, (values, memory_kib, changes)
 
-    value, changes = result.value, [getattr(request, name) for name in CHANGEABLE_FIELDS]
+    value = result.value
+    changes = [getattr(request, name) for name in CHANGEABLE_FIELDS]
     if (pickled := dumps_if_plain(message(value, changes))) is not None:
         return pickled
     serializer = resolve_option(app.tasks[request.task], "serializer", app.conf)

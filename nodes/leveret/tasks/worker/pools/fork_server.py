@@ -200,5 +200,6 @@ def _set_up_child(name: str, index: int) -> None:
     for library in ("multiprocessing", "billiard"):
         if library in sys.modules:
             process = sys.modules[library].current_process()
-            process.name, process.index = name, index
+            process.name = name
+            process.index = index
     cast("Any", multiprocessing.util)._run_after_forkers()

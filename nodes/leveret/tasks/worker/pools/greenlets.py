@@ -135,7 +135,8 @@ async def run_in_greenlet(function: Callable[[], T], may_kill: Callable[[], bool
 
     may_kill: asked in the function's context, just before that.
     """
-    token, has_finished = trio.lowlevel.current_trio_token(), trio.Event()
+    token = trio.lowlevel.current_trio_token()
+    has_finished = trio.Event()
 
     def run() -> Outcome[T]:
         may_wait_for_tasks.set(True)

@@ -80,14 +80,16 @@ def portable_error(error: BaseException, serializer: str, pickled_as: object = N
         return _Call(Replaced, _Call(signature, portable(dict(error.sig), serializer)), error.batch)
     if isinstance(error, Retry):
         wrap: Any = portable_error if isinstance(error.exc, BaseException) else portable
-        cause, sig = wrap(error.exc, serializer), error.sig
+        cause = wrap(error.exc, serializer)
+        sig = error.sig
         if isinstance(sig, Request):
             parts = {name: portable(getattr(sig, name), serializer) for name in ("args", "kwargs")}
             sig = sig.copy(**parts, added_to_chord=[])
         options = portable(error.options, serializer)
         kind = Snooze if isinstance(error, Snooze) else Retry
         retry = kind(error.message, cause, error.when, sig=sig)
-        retry.is_separate, retry.batch = error.is_separate, error.batch
+        retry.is_separate = error.is_separate
+        retry.batch = error.batch
         return _Call(_retry, retry, options)
     if isinstance(error, Reject):
         return _Call(

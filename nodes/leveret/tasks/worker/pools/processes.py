@@ -227,7 +227,9 @@ class ProcessPool:
                 child = self._idle_children.popleft() if was_idle else await self._start_child()
             except WorkerLostError as error:
                 return error
-            result, has_started, is_untouched = None, False, True
+            result = None
+            has_started = False
+            is_untouched = True
             try:
                 await on_start(child.process.pid or 0)
                 before_call()

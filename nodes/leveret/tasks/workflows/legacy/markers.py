@@ -63,7 +63,8 @@ class Markers:
 
     def count_crashes(self, stored: Sequence[DeliveredRecord]) -> int:
         """Return how many workers that weren't owners have died since the run made progress."""
-        recent, count = [], 0
+        recent = []
+        count = 0
         for record, _ in reversed(stored):
             if record.epoch or record.place:
                 break
