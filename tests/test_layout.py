@@ -318,6 +318,47 @@ def test_no_constant_is_raised() -> None:
     assert [] == [path for path in PRODUCT if constant.search(path.read_text(encoding="utf-8"))]
 
 
+def is_needlessly_joined(node: ast.AST) -> bool:
+    """Return whether this is `a, b = x, y`, and no value reads a target that comes before it."""
+    match node:
+        case ast.Assign(targets=[ast.Tuple(elts=targets)], value=ast.Tuple(elts=values)):
+            if len(targets) < 2 or any(isinstance(one, ast.Starred) for one in targets + values):
+                return False
+        case _:
+            return False
+    assigned = set()
+    for target, value in zip(targets, values, strict=True):
+        if not assigned.isdisjoint(map(ast.unparse, ast.walk(value))):
+            return False
+        assigned.add(ast.unparse(target.value if isinstance(target, ast.Subscript) else target))
+    return True
+
+
+@pytest.mark.parametrize(
+    ("line", "is_refused"),
+    [
+        ("a, b = 1, 2", True),
+        ("old, self.a = self.a, []", True),
+        ("a, b = b, a", False),
+        ("a[0], a[1] = a[1], a[0]", False),
+        ("a, b = pair", False),
+    ],
+)
+def test_a_swap_may_join_assignments(line: str, *, is_refused: bool) -> None:
+    assert is_needlessly_joined(ast.parse(line).body[0]) == is_refused
+
+
+def test_each_assignment_has_its_own_line() -> None:
+    joined = [
+        f"{name(path)}:{node.lineno}"
+        for path in ALL_CODE
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if is_needlessly_joined(node)
+    ]
+
+    assert joined == [], "write `a = x` and `b = y` instead of `a, b = x, y`"
+
+
 def test_the_broker_runs_on_trio_only() -> None:
     # Only the libraries that run inside users' programs support asyncio, too.
     packages = ("client", "pytest_plugin", "tasks", "testing")
