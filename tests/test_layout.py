@@ -318,6 +318,14 @@ def test_no_constant_is_raised() -> None:
     assert [] == [path for path in PRODUCT if constant.search(path.read_text(encoding="utf-8"))]
 
 
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield all statements. This is much faster than `ast.walk`, which also visits expressions."""
+    for field in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, field, ()):
+            yield child
+            yield from statements(child)
+
+
 def is_needlessly_joined(node: ast.AST) -> bool:
     """Return whether this is `a, b = x, y`, and no value reads a target that comes before it."""
     match node:
@@ -352,7 +360,7 @@ def test_each_assignment_has_its_own_line() -> None:
     joined = [
         f"{name(path)}:{node.lineno}"
         for path in ALL_CODE
-        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        for node in statements(ast.parse(path.read_text(encoding="utf-8")))
         if is_needlessly_joined(node)
     ]
 

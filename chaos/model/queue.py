@@ -94,8 +94,9 @@ class QueueModel:
         """The dead letters that wait for their target, each with its reason."""
         self.received_count = self._retry_count = 0
         self.removed = Counter[str]()
+        """How many messages have left, by reason."""
         self.forwarded = Counter[str]()
-        """By reason, how many messages have left, and how many of those another queue took."""
+        """How many of those another queue took."""
         self.is_paused = False
         self.paused_groups: set[str] = set()
         self._active: Consumer | None = None

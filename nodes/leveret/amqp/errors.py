@@ -13,6 +13,11 @@ from leveret.amqp.escaping import escape_invalid_utf8
 
 Scope = Literal["channel", "connection"]
 
+# The reply codes that the other protocols look for, since they don't import `spec`.
+CONNECTION_FORCED: Final = 320
+ACCESS_REFUSED: Final = 403
+PRECONDITION_FAILED: Final = 406
+
 # A reply text is a shortstr. RabbitMQ truncates longer texts to 252 bytes and three dots.
 _REPLY_TEXT_BYTES_MAX: Final = 255
 # Maximum number of bytes of an invalid payload to quote in a reply text.
@@ -128,12 +133,12 @@ def no_consumers(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpErro
 
 def connection_forced(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
     """Return connection error 320: an operator or the broker is closing the connection."""
-    return amqp_error(320, detail, class_id, method_id)
+    return amqp_error(CONNECTION_FORCED, detail, class_id, method_id)
 
 
 def access_refused(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
     """Return the channel error 403 ACCESS_REFUSED."""
-    return amqp_error(403, detail, class_id, method_id)
+    return amqp_error(ACCESS_REFUSED, detail, class_id, method_id)
 
 
 def not_found(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
@@ -148,7 +153,7 @@ def resource_locked(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpE
 
 def precondition_failed(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:
     """Return the channel error 406 PRECONDITION_FAILED."""
-    return amqp_error(406, detail, class_id, method_id)
+    return amqp_error(PRECONDITION_FAILED, detail, class_id, method_id)
 
 
 def frame_error(detail: str, class_id: int = 0, method_id: int = 0) -> AmqpError:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, Literal
 
-from leveret.amqp.errors import AmqpError, ProtocolError
-from leveret.amqp.spec import CONNECTION_FORCED
+from leveret.amqp.errors import CONNECTION_FORCED, AmqpError, ProtocolError
 
 if TYPE_CHECKING:
     from collections.abc import Mapping

@@ -15,7 +15,7 @@ from typing import Final, TypeVar
 import msgspec
 import trio
 
-from leveret.amqp import errors, spec
+from leveret.amqp import errors
 from leveret.amqp.delivery import Record
 from leveret.amqp.fields import Value, encode_table
 from leveret.broker.access import AccessRight
@@ -318,7 +318,7 @@ class MqttSession:
             try:
                 await consumers.consume(channel, name, tag, no_ack=no_ack, exclusive=exclusive)
             except errors.AmqpError as error:
-                if error.reply_code != spec.ACCESS_REFUSED or channel.is_closed:
+                if error.reply_code != errors.ACCESS_REFUSED or channel.is_closed:
                     raise
                 if trio.current_time() > deadline_s:
                     raise MqttError(
@@ -572,7 +572,7 @@ class MqttSession:
             # Another member of the shared subscription may have declared the queue first, with a
             # different expiry.
             queue_exists = is_shared and names.lookup_queue(self._get_channel(), name) is not None
-            if error.reply_code != spec.PRECONDITION_FAILED or not queue_exists:
+            if error.reply_code != errors.PRECONDITION_FAILED or not queue_exists:
                 raise
 
     async def _bind(self, queue: str, subscription: Subscription, *, is_bind: bool) -> None:
