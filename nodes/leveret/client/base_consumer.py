@@ -305,8 +305,10 @@ class BaseConsumer(Generic[C, H]):
             with self._lock:
                 self._unconfirmed.pop(message, None)
                 if copy.confirm.error is None:
-                    self._dead_lettered += copy.has_failed
-                    self._retried += not copy.has_failed
+                    if copy.has_failed:
+                        self._dead_lettered += 1
+                    else:
+                        self._retried += 1
                     message._settle(refuse=copy.rejects_original, requeue=False)
                     return None
         failures = attempt_count(message)

@@ -72,8 +72,9 @@ def _describe_tls_error(error: ssl.SSLError) -> str:
         advice = "the broker closed the connection during the TLS handshake; its log may say why"
     else:
         reason = error.reason or ""
-        _, is_alert, alert = reason.partition("ALERT_")
-        advice = _ADVICE_BY_TLS_REASON.get(is_alert + alert or reason, "")
+        _, marker, alert = reason.partition("ALERT_")
+        key = marker + alert if marker else reason  # Drop an alert's prefix, such as TLSV1_.
+        advice = _ADVICE_BY_TLS_REASON.get(key, "")
     return f"{text.rstrip('.')}. {advice[:1].upper()}{advice[1:]}" if advice else text
 
 

@@ -78,9 +78,7 @@ class Tag(NamedTuple):
         """Return the tags of a container's `count` items."""
         if not self.order:
             return (self.parts * count)[:count] if 0 < len(self.parts) <= 2 else [None] * count
-        if len(self.order) != count or not 0 <= min(self.order) <= max(self.order) < len(
-            self.parts
-        ):
+        if len(self.order) != count or min(self.order) < 0 or max(self.order) >= len(self.parts):
             return [None] * count
         return [self.parts[index] for index in self.order]
 

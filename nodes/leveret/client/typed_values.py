@@ -206,7 +206,7 @@ def _build_converter(annotation: object) -> Converter:
     import msgspec.json  # noqa: PLC0415 - most programs receive only plain data
 
     try:
-        msgspec.json.Decoder(annotation)
+        msgspec.json.Decoder(annotation)  # raises if msgspec doesn't support the type
     except (TypeError, NameError):
         return partial(_convert_parts, unwrap(annotation))
     return partial(_convert_with_msgspec, annotation)

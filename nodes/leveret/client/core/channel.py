@@ -639,9 +639,8 @@ class ChannelCore:
         self._wire.write(self.number, spec.ChannelCloseOk())
         error = channel_error(close.reply_code, close.reply_text)
         cause = close.class_id, close.method_id
-        if self._pending_calls.oldest is not None and isinstance(
-            self._pending_calls.oldest.method, spec.ChannelClose
-        ):
+        oldest = self._pending_calls.oldest
+        if oldest is not None and isinstance(oldest.method, spec.ChannelClose):
             self.close_with_error(error)
             return
         if self._wire.is_robust and self.sessions.on_timeout and TIMED_OUT in close.reply_text:

@@ -291,7 +291,8 @@ class ChannelConsumers:
         self.sessions.end_all()
 
     def _send_consume(self, consumer: ConsumerCore) -> None:
-        self.resume_count += consumer.has_started
+        if consumer.has_started:
+            self.resume_count += 1
         if consumer.is_resumable:
             self._choose_session(consumer)
         if consumer.must_redeclare:

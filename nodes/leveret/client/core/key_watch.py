@@ -68,8 +68,10 @@ class WatchedKeys:
         room = payload_max - _REQUEST_OVERHEAD_BYTES
         removed: set[str] = set()
         while self._to_remove and room > 0 and len(removed) < KEYS_PER_REQUEST_MAX:
-            removed.add(key := self._to_remove.popitem()[0])
-            request.remove.append(encoded := _encode(key))
+            key, _ = self._to_remove.popitem()
+            removed.add(key)
+            encoded = _encode(key)
+            request.remove.append(encoded)
             room -= len(encoded) + _KEY_OVERHEAD_BYTES
         self._added = []
         for key in () if self._to_remove else self._to_add:

@@ -100,10 +100,10 @@ class Login:
         """Return the exception for a connection.close during the handshake."""
         kind: type[BrokerError] = ConnectionClosed
         text = f"{reply_code} {reply_text}"
-        if reply_code == 403:
+        if reply_code == spec.ACCESS_REFUSED:
             kind = AuthenticationRefused
             text += f"\n{self._login_advice}"
-        elif reply_code in {402, 530}:
+        elif reply_code in {spec.INVALID_PATH, spec.NOT_ALLOWED}:
             kind = VirtualHostRefused
             text += f"\nCheck the virtual host {self.vhost!r} and the user's permissions."
         return kind(text, reply_code=reply_code, reply_text=reply_text)

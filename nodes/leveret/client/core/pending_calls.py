@@ -77,9 +77,10 @@ class PendingCalls:
     def add(self, call: MethodCall) -> None:
         """Record a call that has just been sent."""
         is_consumer_call = isinstance(call.method, spec.BasicConsume | spec.BasicCancel)
-        (self._consumer_calls if is_consumer_call else self._ordered_calls).append(call)
-        if is_consumer_call:
-            self._cancel_count += isinstance(call.method, spec.BasicCancel)
+        calls = self._consumer_calls if is_consumer_call else self._ordered_calls
+        calls.append(call)
+        if is_consumer_call and isinstance(call.method, spec.BasicCancel):
+            self._cancel_count += 1
 
     def pop_all(self) -> list[MethodCall]:
         """Remove and return all calls. Consume and cancel calls come last."""
@@ -141,8 +142,10 @@ class PendingCalls:
     def remove(self, call: MethodCall) -> None:
         """Remove a call."""
         is_consumer_call = isinstance(call.method, spec.BasicConsume | spec.BasicCancel)
-        (self._consumer_calls if is_consumer_call else self._ordered_calls).remove(call)
-        self._cancel_count -= isinstance(call.method, spec.BasicCancel)
+        calls = self._consumer_calls if is_consumer_call else self._ordered_calls
+        calls.remove(call)
+        if isinstance(call.method, spec.BasicCancel):
+            self._cancel_count -= 1
 
 
 def _count_quoted_arguments(method: Method, text: str) -> int:

@@ -197,7 +197,7 @@ class ConfirmWindow:
             wire.output += (
                 prefix,
                 header,
-                _pack_body_frame_start(0xCE, 3, self._channel_number, size),
+                _pack_body_frame_start(spec.FRAME_END, spec.FRAME_BODY, self._channel_number, size),
                 body,
                 _FRAME_END,
             )
@@ -249,7 +249,7 @@ class ConfirmWindow:
             if one.is_done or one.is_abandoned:
                 # Send a placeholder, so that later messages keep their numbers.
                 unconfirmed[index] = PendingPublish(
-                    "", PLACEHOLDER_ROUTING_KEY, _EMPTY_HEADER, b"", False
+                    "", PLACEHOLDER_ROUTING_KEY, _EMPTY_HEADER, b"", is_mandatory=False
                 )
 
     def _number_unsent(self) -> None:
