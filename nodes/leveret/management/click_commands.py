@@ -139,13 +139,11 @@ def _click_option(parameter: inspect.Parameter, option: Option) -> click.Option:
     default = parameter.default if option.default is None else option.default
     names = option.names or (f"--{parameter.name.replace('_', '-')}",)
     is_list = list[str] in get_args(get_args(parameter.annotation)[0])
-    kind = (
-        click.IntRange(*option.value_range)
-        if option.value_range
-        else _CommaSeparatedList()
-        if is_list
-        else None
-    )
+    kind: click.IntRange | _CommaSeparatedList | None = None
+    if option.value_range:
+        kind = click.IntRange(*option.value_range)
+    elif is_list:
+        kind = _CommaSeparatedList()
     return click.Option(
         [parameter.name, *names],
         type=click.Choice(option.choices) if option.choices else kind,

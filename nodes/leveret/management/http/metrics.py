@@ -75,9 +75,8 @@ def _node_gauges(node: NodeDetails) -> MetricValues:
     most = node.descriptors_max
     ready = status.messages_ready
     unacked = status.messages_unacked
-    has_memory_alarm, has_disk_alarm = (
-        any(word in alarm for alarm in status.alarms) for word in ("memory", "disk")
-    )
+    has_memory_alarm = any("memory" in alarm for alarm in status.alarms)
+    has_disk_alarm = any("disk" in alarm for alarm in status.alarms)
     return {
         "rabbitmq_connections": (status.connections, "Connections"),
         "rabbitmq_channels": (status.channels, "Channels"),
@@ -572,19 +571,19 @@ async def _message_group_metrics(call: ApiCall) -> list[Metric]:
         if (queue := model.queue_by_uid(uid)) and (not vhosts or queue.vhost in vhosts)
         for group in groups
     ]
-    return [
-        _build_family(
-            GaugeMetricFamily,
-            f"leveret_queue_group_{name}",
-            description,
-            [(label_values, getattr(group, field)) for label_values, group in rows],
-            (*QUEUE_LABELS, "group"),
+    labels = (*QUEUE_LABELS, "group")
+    families: list[Metric] = []
+    for name, field, description in (
+        ("messages", "messages", "Messages in the queue's largest message groups"),
+        ("wait_seconds", "waited_s", "How long the group's oldest ready message has waited"),
+    ):
+        samples = [(label_values, getattr(group, field)) for label_values, group in rows]
+        families.append(
+            _build_family(
+                GaugeMetricFamily, f"leveret_queue_group_{name}", description, samples, labels
+            )
         )
-        for name, field, description in (
-            ("messages", "messages", "Messages in the queue's largest message groups"),
-            ("wait_seconds", "waited_s", "How long the group's oldest ready message has waited"),
-        )
-    ]
+    return families
 
 
 async def _lasting_queues(call: ApiCall) -> list[int]:

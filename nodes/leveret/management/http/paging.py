@@ -50,10 +50,10 @@ async def list_response(query: Mapping[str, str], listing: Rows[Any]) -> Respons
         items = await listing.render(page["items"])
         shown = [_pick_columns(row, columns) for row in items]
         return json_response(page | {"item_count": len(shown), "items": shown})
-    written = [
-        encode_json([_pick_columns(row, columns) for row in part])[1:-1]
-        async for part in _render_in_chunks(listing, rows)
-    ]
+    written = []
+    async for part in _render_in_chunks(listing, rows):
+        encoded = encode_json([_pick_columns(row, columns) for row in part])
+        written.append(encoded[1:-1])  # without the brackets, so that the parts form one array
     return Response(b"[" + b",".join(filter(None, written)) + b"]", media_type="application/json")
 
 

@@ -219,7 +219,8 @@ class ResultScan:
             and result.contains(self._wanted.text)
         ):
             self._matches.append(result)
-        self.found_count += is_found
+        if is_found:
+            self.found_count += 1
         if report.is_final:
             self._ends[result.id] = _End(report, name, is_found)
             if len(self._ends) > RECENT_IDS_MAX:
@@ -235,7 +236,8 @@ class ResultScan:
     def _take_back(self, id_: str) -> None:
         """Undo the count of a task's end."""
         end = self._ends.pop(id_)
-        self.found_count -= end.is_found
+        if end.is_found:
+            self.found_count -= 1
         if self._has_filter:
             self._decode_matches()
             self.latest.pop(id_, None)

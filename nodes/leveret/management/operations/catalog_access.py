@@ -75,7 +75,8 @@ async def change_catalog_batch(
 
 
 def _current_user() -> str:
-    return "" if (origin := current_origin.get()) is None else origin.user
+    origin = current_origin.get()
+    return "" if origin is None else origin.user
 
 
 async def read_catalog(context: NodeContext) -> CatalogModel:

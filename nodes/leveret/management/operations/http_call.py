@@ -228,8 +228,10 @@ async def check_json_size(text: bytes, values_max: int = JSON_VALUES_MAX) -> Non
         part = (rest + text[start : start + SCAN_CHUNK_BYTES]).replace(b"\\\\", b"")
         rest = b"\\" if part.endswith(b"\\") else b""
         pieces = part.replace(b'\\"', b"").split(b'"')
-        outside = b"".join(pieces[is_in_string::2])
-        is_in_string ^= len(pieces) % 2 == 0
+        # The pieces between quotes are alternately inside and outside strings.
+        outside = b"".join(pieces[1::2] if is_in_string else pieces[::2])
+        if len(pieces) % 2 == 0:  # an odd number of quotes
+            is_in_string = not is_in_string
         count += sum(map(outside.count, b",[{"))
         if count > values_max:
             reason = f"the JSON in this request can have at most {values_max} values"

@@ -79,7 +79,10 @@ async def _force_new_groups(
     for number in groups:
         group = find_group(context, number)
         others = group.configuration.voters.keys() - {me.node}
-        named = {node: known.name if (known := model.node(node)) else str(node) for node in others}
+        named = {}
+        for node in others:
+            known = model.node(node)
+            named[node] = known.name if known else str(node)
         up = sorted(named[node] for node in others & set(context.rpc.connected_peers))
         if group.leader in {me.node, *context.rpc.connected_peers}:
             why = f"group {number} has a leader"

@@ -142,11 +142,10 @@ async def cluster_rebalance(context: NodeContext) -> RebalanceResult:
     leaders = {group.group: group.leader for group in groups}
     moved, failed = await move_leaders(context.rpc, leaders, targets)
     leads = Counter(dict.fromkeys(serving, 0))
-    leads.update(
-        targets[number] if any(move.group == number for move in moved) else leader
-        for number, leader in leaders.items()
-        if leader is not None
-    )
+    moved_groups = {move.group for move in moved}
+    for number, leader in leaders.items():
+        if leader is not None:
+            leads[targets[number] if number in moved_groups else leader] += 1
     return RebalanceResult(moved=moved, failed=failed, leads=dict(sorted(leads.items())))
 
 
@@ -172,10 +171,10 @@ def assign_leaders(
     leads: Counter[int] = Counter()
     for number, ids in voters.items():
         placed = [node for node in placement(number)[:1] if node in ids]
-        if (
-            ids
-            and (preferred := (placed or sorted(ids)[number % len(ids) :])[0]) in available_nodes
-        ):
+        if not ids:
+            continue
+        preferred = placed[0] if placed else sorted(ids)[number % len(ids)]
+        if preferred in available_nodes:
             targets[number] = preferred
             leads[preferred] += 1
     for number, ids in voters.items():

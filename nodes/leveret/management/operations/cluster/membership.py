@@ -130,6 +130,7 @@ async def demote_in_local_groups(
 ) -> list[GroupMembership]:
     """Demote a node in the groups that this node leads; return each group's voters."""
     context.replicas.drain_node(NodeId(node), for_s)
+    statuses = [group.status() for group in context.groups]
     return [
         GroupMembership(
             term=status.term,
@@ -138,7 +139,7 @@ async def demote_in_local_groups(
             learners=sorted(status.learners),
             is_settled=status.is_settled,
         )
-        for status in (group.status() for group in context.groups)
+        for status in statuses
     ]
 
 

@@ -57,10 +57,12 @@ def critical_groups(context: NodeContext, voters: Voters, node: int) -> list[int
 
 def voters_by_reach(context: NodeContext, reachable: Collection[int]) -> Voters:
     """Return the voters that this node knows, assuming that all reachable ones work."""
-    return {
-        group.group_id: {n: "" if n in reachable else DOWN for n in group.configuration.voters}
-        for group in context.groups
-    }
+    voters: dict[int, dict[int, str]] = {}
+    for group in context.groups:
+        voters[group.group_id] = {
+            node: "" if node in reachable else DOWN for node in group.configuration.voters
+        }
+    return voters
 
 
 def voters_by_status(

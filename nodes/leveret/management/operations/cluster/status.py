@@ -132,13 +132,13 @@ def merge_group_statuses(
     cluster = context.catalog.model.cluster
     # A starting node may be configured with too few groups. Skip its missing groups; the cluster
     # will soon refuse that node.
-    return [
-        merge_group_status(
-            number,
-            {node: by.groups[number] for node, by in statuses.items() if number < len(by.groups)},
-        )
-        for number in range(1 + (cluster.shards if cluster else 0))
-    ]
+    merged = []
+    for number in range(1 + (cluster.shards if cluster else 0)):
+        views = {
+            node: by.groups[number] for node, by in statuses.items() if number < len(by.groups)
+        }
+        merged.append(merge_group_status(number, views))
+    return merged
 
 
 def merge_group_status(group_number: int, views: Mapping[int, LocalGroupStatus]) -> GroupInfo:
@@ -171,10 +171,11 @@ def _member_info(
         # The node has been down since before this leader's election, so its progress is unknown.
         peer = None
     is_leader = view is not None and view is leader
+    peer_lag = peer.lag if peer else None
     return MemberInfo(
         node=node,
         is_voter=is_voter,
         role=view.role if view else None,
         applied_index=view.applied_index if view else None,
-        lag=0 if is_leader else peer.lag if peer else None,
+        lag=0 if is_leader else peer_lag,
     )

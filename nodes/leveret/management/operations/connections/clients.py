@@ -702,12 +702,10 @@ async def show_consumers(call: ApiCall) -> object:
     """List consumers."""
     if page := await _page_by_position(call, "consumers"):
         return page
-    rows = [
-        (key, number, tag)
-        for key in await _list_clients(call)
-        for number, tags in key.consumer_tags.items()
-        for tag in tags
-    ]
+    rows = []
+    for key in await _list_clients(call):
+        for number, tags in key.consumer_tags.items():
+            rows += [(key, number, tag) for tag in tags]
     return _ConsumerRows(call, rows)
 
 

@@ -269,7 +269,8 @@ def list_failed_calls(target: CommandTarget, **filters: Any) -> None:  # noqa: A
         target.print_table(selection.calls[: filters["details"]], columns)
         return
     rows = [
-        group | {end: format_utc_time(group[f"{end}_ms"]) for end in ("first", "last")}
+        group
+        | {"first": format_utc_time(group["first_ms"]), "last": format_utc_time(group["last_ms"])}
         for group in selection.groups
     ]
     target.print_table(rows, ("count", "task", "error", "queue", "first", "last", "message"))

@@ -135,7 +135,8 @@ async def drop_problems(context: NodeContext) -> list[Problem]:
         limited = context.catalog.model.queue(vhost, name) if series.cause == "maxlen" else None
         if limited and is_ring_buffer(context, limited):
             continue  # The operator has declared that since.
-        messages = f"{series.messages:,} message{'s' * (series.messages > 1)}"
+        noun = "messages" if series.messages > 1 else "message"
+        messages = f"{series.messages:,} {noun}"
         if kind == "dropped":
             cause, remedy = _CAUSES[series.cause]
             messages = "any messages that it held" if series.cause == "lost" else messages
@@ -181,5 +182,6 @@ def _is_broadcast(context: NodeContext, vhost: str, name: str) -> bool:
 
 def _note(context: NodeContext, key: tuple[str, str, str], count: int, cause: str) -> None:
     drops = context.problems.drops
-    count += drops[key].messages if key in drops else 0
+    if key in drops:
+        count += drops[key].messages
     drops[key] = DropSeries(count, cause, context.services.now_ms())

@@ -95,7 +95,9 @@ def _print_problems(target: CommandTarget, reply: list[Problem]) -> None:
         where = f', in virtual host "{one.vhost}"' if one.vhost else ""
         heading = f"{one.severity} since {format_utc_time(one.since_ms)}{where} ({one.level}):"
         lines += heading, f"  {one.text}", f"  {one.remedy}"
-    target.print_lines(reply, lines or ["Nothing needs your attention."] * target.is_table_output)
+    if not lines and target.is_table_output:
+        lines.append("Nothing needs your attention.")
+    target.print_lines(reply, lines)
 
 
 @operation(name="node problems")

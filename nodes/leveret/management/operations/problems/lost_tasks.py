@@ -48,10 +48,10 @@ class _Wait(NamedTuple):
 async def latest_local_drops(context: NodeContext, vhosts: list[str]) -> dict[str, int]:
     """Return when a queue of each virtual host last dropped messages on this node, or 0."""
     examples = context.services.drops.examples
-    return {
-        vhost: max((one.at_ms for one in examples(vhost) if one.queue), default=0)
-        async for vhost in paced(vhosts)
-    }
+    dropped_ms = {}
+    async for vhost in paced(vhosts):
+        dropped_ms[vhost] = max((one.at_ms for one in examples(vhost) if one.queue), default=0)
+    return dropped_ms
 
 
 class LostTaskFinder:

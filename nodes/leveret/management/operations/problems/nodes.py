@@ -94,9 +94,8 @@ def cluster_problems(context: NodeContext) -> Iterator[Problem]:
             if any(one.id not in up for one in context.catalog.model.nodes())
             else "",
         )
-    if (held := context.catalog.model.format) < me.newest_format and is_format_held(
-        context.catalog.model
-    ):
+    held = context.catalog.model.format
+    if held < me.newest_format and is_format_held(context.catalog.model):
         yield Problem(
             "format_held",
             "cluster",
@@ -199,7 +198,10 @@ def _disk_forecast(context: NodeContext) -> str:
         return ""
     if len(samples) >= DISK_SAMPLES_MIN:
         # The median ignores one large file, and the mean allows for space that is freed in steps.
-        rates = [(a[1] - b[1]) / (b[0] - a[0]) for a, b in pairwise(samples)]
+        rates = [
+            (free_before - free_after) / (after_s - before_s)
+            for (before_s, free_before), (after_s, free_after) in pairwise(samples)
+        ]
         rate = min(median_low(rates), (samples[0][1] - free) / (now_s - samples[0][0]))
         if free - limit < rate * DISK_WARNING_S:
             return f"at this rate, it reaches its limit in {(free - limit) / rate / 60:.0f} min"

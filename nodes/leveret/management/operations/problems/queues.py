@@ -88,7 +88,8 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
                 if is_scheduler:
                     found += scheduler_problems(queue, progress[uid])
                 elif kind == "failed":
-                    found += _failure_problems(context, queue, state, head) if head else ()
+                    if head:
+                        found += _failure_problems(context, queue, state, head)
                 elif is_stream(queue):
                     found += reader_problems(context, queue, progress[uid])
                 elif state.live_count or balance.forwarded:
@@ -182,7 +183,8 @@ def _failure_problems(
 ) -> Iterator[Problem]:
     name = queue.name.removeprefix(FAILED_QUEUE_PREFIX)
     count = state.live_count
-    text = f'Queue "{name}" has {count:,} failed message{"s" * (count > 1)}.'
+    noun = "messages" if count > 1 else "message"
+    text = f'Queue "{name}" has {count:,} failed {noun}.'
     remedy = (
         "See the errors under Tasks, or with `leveret ctl list_failed_calls`. Fix the cause, and "
         "then run them again, or discard them."

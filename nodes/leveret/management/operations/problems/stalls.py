@@ -50,7 +50,9 @@ def track_progress(
     rejected = balance.forwarded.get("rejected", 0)
     now = FlowSample(now_ms, seen.arrived, finished, seen.ready + seen.held)
     if known is None or now_ms < known.latest.at_ms:
-        known = Progress(now_ms, FlowSample(now_ms, 0, 0, 0), (now,), rejected=rejected)
+        known = Progress(
+            now_ms, FlowSample(now_ms, arrived=0, finished=0, pending=0), (now,), rejected=rejected
+        )
     if not known.latest.pending:
         known.pending_since_ms = now_ms
     if now.arrived != known.latest.arrived:

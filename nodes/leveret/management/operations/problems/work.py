@@ -59,10 +59,11 @@ def run_problems(context: NodeContext, vhost: str) -> Iterator[Problem]:
     """Yield the workflows that have failed or paused runs."""
     for workflow, state, count in run_counts_by_state(context.catalog.model, vhost):
         if count and (word := {"failure": "failed", "paused": "paused"}.get(state)):
+            noun = "runs" if count > 1 else "run"
             yield Problem(
                 f"{word}_runs",
                 workflow,
-                f'Workflow "{workflow}" has {count:,} {word} run{"s" * (count > 1)}.',
+                f'Workflow "{workflow}" has {count:,} {word} {noun}.',
                 f"See why under Workflows, or with `leveret ctl list_runs --state {state}`. Fix "
                 "the cause, and then resume or retry the runs.",
                 vhost,

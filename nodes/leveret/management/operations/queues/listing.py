@@ -5,6 +5,7 @@ Only a queue's leader knows its message counts, so each node reports on the queu
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
@@ -373,6 +374,11 @@ def with_counts(info: QueueInfo, queue_counts: QueueCountsReport | None) -> Queu
     balance = queue_counts.balance
     if info.system and balance and "delayed" in balance.present_by_state:
         messages = balance.present  # Otherwise a clean-up would take the queue for empty.
+    state = info.state
+    if queue_counts.is_crashed:
+        state = "crashed"
+    elif queue_counts.is_paused:
+        state = "paused"
     return msgspec.structs.replace(
         info,
         balance=balance,
@@ -385,11 +391,7 @@ def with_counts(info: QueueInfo, queue_counts: QueueCountsReport | None) -> Queu
         message_bytes=queue_counts.message_bytes,
         dead_letter_cycles=queue_counts.dead_letter_cycles,
         duplicates_dropped=queue_counts.duplicates_dropped,
-        state="crashed"
-        if queue_counts.is_crashed
-        else "paused"
-        if queue_counts.is_paused
-        else info.state,
+        state=state,
         arrived=queue_counts.arrived,
         arriving=queue_counts.arriving,
         leaving=queue_counts.leaving,
@@ -468,13 +470,17 @@ async def count_messages(
     replies, _ = await call_all_nodes(
         context, count_local_messages, timeout_s=RPC_TIMEOUT_S, fallback=fallback, vhost=vhost
     )
+    ready: Counter[str] = Counter()
+    unacknowledged: Counter[str] = Counter()
+    for sums in replies.values():
+        for where, counts in sums.items():
+            ready[where] += counts[0]
+            unacknowledged[where] += counts[1]
     return [
         VirtualHostCounts(
-            vhost=where,
-            messages_ready=sum(sums.get(where, (0, 0))[0] for sums in replies.values()),
-            messages_unacknowledged=sum(sums.get(where, (0, 0))[1] for sums in replies.values()),
+            vhost=where, messages_ready=ready[where], messages_unacknowledged=unacknowledged[where]
         )
-        for where in sorted({where for sums in replies.values() for where in sums})
+        for where in sorted(ready)
     ]
 
 
@@ -827,10 +833,9 @@ def _add_queue_history(
     samples = series.samples
     end = series.last_slot
     publishes = {"publish": [one.arrived for one in samples]}
-    deliveries = {
-        name: [int(net_count(one, counter_names)) for one in samples]
-        for name, counter_names in DELIVERY_STATS.items()
-    }
+    deliveries = {}
+    for name, counter_names in DELIVERY_STATS.items():
+        deliveries[name] = [int(net_count(one, counter_names)) for one in samples]
     add_samples(result["message_stats"], query, "msg_rates", publishes | deliveries, last_slot=end)
     ready = [one.ready for one in samples]
     unacknowledged = [one.unacknowledged for one in samples]

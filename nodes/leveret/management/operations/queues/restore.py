@@ -37,7 +37,17 @@ async def restore_messages(
     is_new = (await read_catalog_requiring(context, vhost=vhost)).queue(vhost, queue) is None
     if is_new:
         me = context.identity
-        declare = DeclareQueue(vhost, queue, True, False, False, arguments, me.node, me.boot, 0)
+        declare = DeclareQueue(
+            vhost,
+            queue,
+            durable=True,
+            exclusive=False,
+            auto_delete=False,
+            arguments=arguments,
+            node=me.node,
+            boot=me.boot,
+            owner=0,
+        )
         await change_catalog(context, declare)
     async with run_channel(InProcessChannel(context.services, vhost, "restore_queue")) as channel:
         if not await channel.store_as_node(queue, records):

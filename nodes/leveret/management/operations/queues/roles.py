@@ -77,9 +77,9 @@ def is_delay_queue(context: NodeContext, queue: Queue) -> bool:
     if features.dead_letter_exchange is None or state is None:
         return False
     head = next(iter(state.live_from(1)), None)
-    return features.message_ttl_ms is not None or bool(
-        head and state.attribute("deadline", head[0])
-    )
+    if features.message_ttl_ms is not None:
+        return True
+    return bool(head and state.attribute("deadline", head[0]))
 
 
 def _has_had_consumers(context: NodeContext, queue: Queue) -> bool:

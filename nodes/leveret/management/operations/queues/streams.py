@@ -270,10 +270,11 @@ async def show_stream_tracking(call: ApiCall, reply: ClusterListing[TrackingEntr
     To get only the offsets, add `type=offset`. To get only the publishers, add `type=writer`.
     """
     wanted = call.query.get("type")
-    return {
-        f"{kind}s": {one.reference: one.value for one in reply.rows if one.type == kind}
-        for kind in ((wanted,) if wanted in {"offset", "writer"} else ("offset", "writer"))
-    }
+    kinds = [wanted] if wanted in {"offset", "writer"} else ["offset", "writer"]
+    values = {}
+    for kind in kinds:
+        values[f"{kind}s"] = {one.reference: one.value for one in reply.rows if one.type == kind}
+    return values
 
 
 def _filter_by_path(call: ApiCall, rows: Sequence[StreamPublisher | StreamConsumer]) -> object:

@@ -75,9 +75,10 @@ async def local_task_flows(
     """Return this node's samples of these queues."""
     samples = context.queue_history
     model = context.catalog.model
+    queues = [queue for name in names if (queue := model.queue(vhost, name))]
     return {
         queue.name: TaskFlow(samples.ends_of(queue), *samples.steady_rates(queue))
-        async for queue in paced(list(filter(None, (model.queue(vhost, name) for name in names))))
+        async for queue in paced(queues)
     }
 
 

@@ -177,6 +177,5 @@ def _resample(history: QueueHistory, slots: range) -> list[QueueSample]:
 def _merge_samples(replicas: Sequence[QueueSample], samples: Sequence[QueueSample]) -> QueueSample:
     """Take the depths from the leader or else the newest replica, and sum the other counts."""
     best = max(replicas, key=lambda one: (one.arrived >= 0, one.arrivals))
-    return QueueSample(
-        best.arrivals, *best[1:3], *(sum(counts) for counts in list(zip(*samples, strict=True))[3:])
-    )
+    totals = [sum(column) for column in zip(*samples, strict=True)]
+    return QueueSample(best.arrivals, best.ready, best.unacknowledged, *totals[3:])

@@ -125,7 +125,8 @@ async def count_local_exchanges(
     flows.prune_if_grown(routing_states.__contains__)
     replies = []
     for exchange in _select_exchanges(context.catalog.model, vhost, keys):
-        routing_state = routing_states.get(key := full_name(exchange))
+        key = full_name(exchange)
+        routing_state = routing_states.get(key)
         if routing_state is not None and (routing_state.publish_in or routing_state.publish_out):
             counts = routing_state.publish_in, routing_state.publish_out, routing_state.unroutable
             in_rate, out_rate, unroutable_rate = flows.sample(key, *counts)
@@ -333,7 +334,16 @@ def exchange_name_from_path(exchange: str) -> str:
 
 
 def _exchange_json(exchange: ExchangeInfo) -> JsonObject:
-    flow = exchange.flow or ExchangeTraffic("", "", 0, 0, 0, 0.0, 0.0, 0.0)
+    flow = exchange.flow or ExchangeTraffic(
+        vhost="",
+        name="",
+        publish_in=0,
+        publish_out=0,
+        unroutable=0,
+        publish_in_rate=0.0,
+        publish_out_rate=0.0,
+        unroutable_rate=0.0,
+    )
     return {
         **pick_fields(exchange, "name", "vhost", "type", "durable", "auto_delete", "internal"),
         **pick_fields(exchange, "arguments", "policy"),

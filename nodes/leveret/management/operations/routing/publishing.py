@@ -188,9 +188,13 @@ async def get_messages(
         raise OperationError("refused", f"count must be 0 to {GET_MESSAGES_MAX}, not {count}")
     # `requeue` is the field that RabbitMQ used before 3.7.
     mode = ackmode or f"ack_requeue_{str(requeue).lower()}"
-    end: AckOutcome = (
-        "requeue" if mode.endswith("true") else "ack" if mode.startswith("ack") else "reject"
-    )
+    end: AckOutcome
+    if mode.endswith("true"):
+        end = "requeue"
+    elif mode.startswith("ack"):
+        end = "ack"
+    else:
+        end = "reject"
     messages: list[GetOk] = []
     size_bytes = 0
     async with direct_channel(context, vhost) as channel:

@@ -124,7 +124,8 @@ class QueueStatsHistory:
             yield from map(uids.add, list(queues))
         busy_count = len(uids)
         for uid in list(self._histories):
-            busy_count += uid not in uids and self.is_active(uid)
+            if uid not in uids and self.is_active(uid):
+                busy_count += 1
             uids.add(uid)
             yield
         samples_max = max(TOTAL_SAMPLES_MAX // (busy_count or 1), SAMPLES_PER_QUEUE_MIN)
@@ -175,7 +176,9 @@ class QueueStatsHistory:
     def _earlier_ends(self, uid: int, slot: int) -> list[CallEnds]:
         # The counts of other queues may be from before this node's start.
         was_zero = uid in self._histories or uid >= self._first_new_uid
-        return self._ends.get(uid, [CallEnds(slot - 1, 0, 0, 0)] if was_zero else [])
+        return self._ends.get(
+            uid, [CallEnds(slot - 1, finished=0, failed=0, failed_after_ack=0)] if was_zero else []
+        )
 
     def _current_ends(self, queue: Queue, slot: int) -> CallEnds:
         state = self._services.logs.state(queue)
@@ -254,7 +257,8 @@ class QueueStatsHistory:
         free = 0
         for since, sample in reversed(history):
             begin = max(since, slot - SLOTS_PER_MINUTE)
-            free += until - begin if sample.ready <= passing else 0
+            if sample.ready <= passing:
+                free += until - begin
             until = begin
             if begin > since:
                 break

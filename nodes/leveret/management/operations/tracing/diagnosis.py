@@ -144,7 +144,8 @@ async def diagnose_local_node(context: NodeContext, uid: int) -> _NodeDiagnosis:
                     )
                 except OperationError:
                     is_led = False
-            held_back += any(flow.is_throttled for flow in publishers)
+            if any(flow.is_throttled for flow in publishers):
+                held_back += 1
             due_s = trio.current_time() + OBSERVATION_INTERVAL_S
             await trio.sleep_until(due_s)
             delays.append(trio.current_time() - due_s)

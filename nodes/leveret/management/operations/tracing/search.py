@@ -169,7 +169,7 @@ def _search_queues(
     count: int,
     **asked: Any,  # noqa: ANN401 - click's signature
 ) -> None:
-    changes = (move_to is not None) + requeue + asked["delete"]
+    changes = [move_to is not None, requeue, asked["delete"]].count(True)
     if changes > 1:
         raise click.UsageError("use only one of the options --move-to, --requeue and --delete")
     if changes and not queues:

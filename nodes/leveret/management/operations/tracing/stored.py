@@ -98,7 +98,9 @@ def _stored_step(
     queue: Queue, kind: EventKind, at_ms: int, header: bytes, place: tuple[int, int]
 ) -> TimelineStep | None:
     fingerprint = parse_fingerprint(header)
-    group = EventGroup(0, at_ms, kind, queue.vhost, queue.name, "", "", (), ())
+    group = EventGroup(
+        0, at_ms, kind, queue.vhost, queue.name, user="", client="", details=(), fingerprints=()
+    )
     step = to_timeline_step(group, fingerprint, "", is_child=is_step_result(fingerprint))
     return None if step is None else msgspec.structs.replace(step, serial=(-2, queue.uid, *place))
 

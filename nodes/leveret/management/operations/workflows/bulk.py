@@ -114,7 +114,8 @@ async def run_batch(
             await repeat_through_failover(cancel)
         elif action == "discard":
             await _discard(context, queue)
-        result.changed += action != "count"
+        if action != "count":
+            result.changed += 1
 
     deadline_s = trio.current_time() + BATCH_TIME_LIMIT_S
     async for uid in paced(sorted(remaining)):

@@ -205,7 +205,9 @@ async def list_runs(
         row.waits = waits.get(queue.uid)
     if waits_for:  # Runs that weren't read may match too, so they follow.
         found = [run for run in asked if any(wait.kind == waits_for for wait in run[1].waits or ())]
-        found = [*found, *(run for run in running if run[1].waits is None)][: count or None]
+        found += [run for run in running if run[1].waits is None]
+        if count:
+            found = found[:count]
     rows = {queue.uid: row for queue, row in found[:RUNS_WITH_TIMES_MAX]}
     replies, _ = await call_all_nodes(
         context, local_run_times, timeout_s=TIMES_TIMEOUT_S, uids=list(rows)

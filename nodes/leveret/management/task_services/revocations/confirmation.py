@@ -84,10 +84,10 @@ async def find_uninformed_queues(
     readers = {
         reader for reader in consumers(stream.uid) if reader.stream and not reader.stream.filter
     }
-    connections = {
-        uid: {id(reader.connection) for reader in (readers if uid == ANY_QUEUE else consumers(uid))}
-        for uid in uids
-    }
+    connections = {}
+    for uid in uids:
+        attached = readers if uid == ANY_QUEUE else consumers(uid)
+        connections[uid] = {id(reader.connection) for reader in attached}
     involved = set().union(*connections.values())
     behind = {reader for reader in readers if id(reader.connection) in involved}
     # A worker that has stopped responding holds up only one caller.

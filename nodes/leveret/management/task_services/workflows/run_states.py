@@ -142,7 +142,8 @@ async def _read_all(context: NodeContext, queue: Queue, stored: QueueState) -> t
         sequence, location = next(stored.live_from(sequence + 1), (0, None))
         if location is None:
             break
-        history.add(record := read_local_record(context, queue, location))
+        record = read_local_record(context, queue, location)
+        history.add(record)
         if record is history.end_record:
             end_sequence = sequence
     return history.state, end_sequence if history.end_record else 0
