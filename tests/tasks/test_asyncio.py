@@ -333,7 +333,7 @@ def test_open_blocks_may_overlap_and_end_in_any_order(url):
         async with app.open() as transport:
             entered.set()
             await leave.wait()
-            assert transport is app._async_transport
+            assert transport is app._transports.opened.inner
             return await (await add.send(1, 1))
 
     async def main():

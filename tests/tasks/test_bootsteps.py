@@ -72,12 +72,12 @@ async def test_a_consumer_step_handles_plain_messages(app, leveret_worker, autoj
         await trio.sleep(1)
         for value, kind in (("again", "json"), ("ours", "msgpack"), ("bad", "json"), (7, "json")):
             written = serialization.encode(value, kind)
-            await app._async_transport.channel.publish(
+            await app._transports.opened.inner.channel.publish(
                 written.body, "orders", properties=written.to_properties({}), mandatory=True
             )
-        await app._async_transport.channel.publish(b"no type", "orders")
+        await app._transports.opened.inner.channel.publish(b"no type", "orders")
         await trio.sleep(5)
-        channel = app._async_transport.channel
+        channel = app._transports.opened.inner.channel
         kept = await channel.declare_queue("celery.failed-calls.orders", passive=True)
         assert kept.message_count == 2
 

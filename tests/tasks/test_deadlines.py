@@ -19,6 +19,7 @@ from leveret.client.blocking import waits
 from leveret.tasks import App, ResultSet, control
 from leveret.tasks.endpoint import blocking_transport, deadlines
 from leveret.tasks.endpoint.deadlines import BrokerTimeout, Deadline
+from leveret.tasks.endpoint.results import Results
 
 
 def test_each_call_ends_before_the_attempt_to_connect_does(monkeypatch):
@@ -71,7 +72,7 @@ def test_a_revoke_writes_its_rows_in_the_callers_thread_and_beyond_its_timeout(
         writers.append(threading.current_thread())
 
     monkeypatch.setattr(deadlines, "time", Mock(monotonic=lambda: 3600 * len(writers)))
-    monkeypatch.setattr(App, "tables", Mock(store_state=store_slowly))
+    monkeypatch.setattr(Results, "tables", Mock(store_state=store_slowly))
     monkeypatch.setattr(control, "KEYS_MAX", 1)
     with App(broker=leveret_blocking_broker.url, backend="rpc://", set_as_current=False) as app:
         app.control.revoke([app.send_task("pack").id for _ in range(2)], timeout=60)
@@ -159,8 +160,8 @@ def test_an_update_is_not_sent_after_its_caller_has_left(monkeypatch):
     app = App(backend="rpc://", set_as_current=False)
     may_answer = threading.Event()
     sent = []
-    monkeypatch.setattr(app, "reply_to", lambda: "replies")
-    monkeypatch.setattr(app, "_run_operation", lambda _: may_answer.wait(60))
+    monkeypatch.setattr(app._results, "reply_to", lambda: "replies")
+    monkeypatch.setattr(app.link, "run_operation", lambda _: may_answer.wait(60))
     monkeypatch.setattr(app, "_send", sent.append)
     monkeypatch.setitem(Deadline.__init__.__kwdefaults__, "min_s", 0)
 

@@ -54,7 +54,7 @@ def calls(seed, monkeypatch):
     monkeypatch.setattr(planner, "new_id", lambda: f"id-{next(numbers)}")
     monkeypatch.setattr(producer.unique, "send_unique", lambda _, *arguments: send(*arguments))
     monkeypatch.setattr(app, "_send", send)
-    monkeypatch.setattr(app, "reply_to", lambda: "replies" if app.has_results else None)
+    monkeypatch.setattr(app._results, "reply_to", lambda: "replies" if app.has_results else None)
     results = [
         add.delay(rng.randrange(9)),
         add.delay(1, y=rng.random()),

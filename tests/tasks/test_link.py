@@ -165,7 +165,7 @@ def test_a_result_that_was_dropped_is_told_again_or_its_reader_hears_why(app, mo
             assert "hare" == result.get(timeout=WITHIN_S)
 
             app.replies.forget(result.id)
-            monkeypatch.setattr(app, "reply_to", lambda: "celery.replies.of-this-process")
+            monkeypatch.setattr(app._results, "reply_to", lambda: "celery.replies.of-this-process")
             with pytest.raises(BackendGetMetaError, match="did not keep the AsyncResult"):
                 result.get()
 

@@ -167,7 +167,7 @@ def test_known_failures_share_one_request_and_wait_only_once_for_a_silent_broker
                 trio.run(await_first)
         finally:
             may_answer.set()
-        app._end_refresher._missed[1].result(60)
+        app._results._end_refresher._missed[1].result(60)
         assert [3, 1] == asked
 
         monkeypatch.setattr(deadlines, "REQUESTS_MIN_S", 60)

@@ -20,7 +20,8 @@ from leveret.client.core.channel import ChannelCore
 from leveret.tasks import Task, signals
 from leveret.tasks.calls.outbox import rows, sender, starts
 from leveret.tasks.calls.outbox.relay import OutboxRelay
-from leveret.tasks.endpoint.endpoint import Endpoint
+from leveret.tasks.endpoint.blocking_transport import BlockingTransport
+from leveret.tasks.endpoint.results import Results
 from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
 from leveret.tasks.protocol import message
 from leveret.tasks.sqlalchemy import Outbox
@@ -153,7 +154,9 @@ def queued_after_two_rows_are_sent_twice(app, shop):
         assert 2 == sum(iter(Outbox(app, MetaData(), engine=engine).send_one, False))
         with engine.begin() as database:  # as if the sender had died before its commit
             database.execute(outbox.table.insert(), stored)
-    queue = app._run_operation(lambda channel: channel.declare_queue("idle", passive=True))
+    queue = app._transports.for_thread().run_operation(
+        lambda channel: channel.declare_queue("idle", passive=True)
+    )
     return queue.message_count
 
 
@@ -199,7 +202,9 @@ def check_cost_of_rows(app, shop):
         receive=noting(receive, "<"),
     ):
         assert 20 == sum(iter(outbox.send_one, False))
-    queue = app._run_operation(lambda channel: channel.declare_queue("idle", passive=True))
+    queue = app._transports.for_thread().run_operation(
+        lambda channel: channel.declare_queue("idle", passive=True)
+    )
     round_trips = "".join(events).count("><")
     assert (20, 1, 21) == (round_trips, len(publishers), queue.message_count)
 
@@ -227,9 +232,11 @@ def test_a_row_for_a_deleted_queue_takes_no_number_of_the_next(
             outbox.call(session, app.signature("pack", queue="idle"))
         session.commit()
         assert outbox.send_one()
-        app._run_operation(lambda channel: channel.delete_queue("idle"))
+        app._transports.for_thread().run_operation(lambda channel: channel.delete_queue("idle"))
         assert 3 == sum(iter(outbox.send_one, False))
-        queue = app._run_operation(lambda channel: channel.declare_queue("idle", passive=True))
+        queue = app._transports.for_thread().run_operation(
+            lambda channel: channel.declare_queue("idle", passive=True)
+        )
     assert 3 == queue.message_count
 
 
@@ -253,7 +260,7 @@ def test_a_database_that_was_never_used_cannot_fail_or_hold_up_a_search(app, mon
     senders = {name: sender.OutboxSender(app, name) for name in finds}
     start = starts.PendingStart(app, "run")
     start._searches = lambda: [(senders[name], find) for name, find in finds.items()]
-    app._run_operation = lambda _: False
+    app.link.run_operation = lambda _: False
     try:
         start.wait()
         del finds["stale"]
@@ -315,7 +322,7 @@ def test_a_call_stays_until_the_broker_has_it(app, shop, monkeypatch):
     with Session(engine) as session:
         outbox.call(session, app.signature("pack", (1,)))
         session.commit()
-    monkeypatch.setattr(app, "reply_to", lambda: "replies")
+    monkeypatch.setattr(app._results, "reply_to", lambda: "replies")
     monkeypatch.setattr(app, "_send", away)
     with pytest.raises(OperationalError):
         outbox.send_one()
@@ -338,7 +345,7 @@ def test_a_call_that_can_never_be_made_does_not_hold_up_the_others(app, shop, mo
             raise ValueError("never")
         sent.append(task.task)
 
-    monkeypatch.setattr(app, "reply_to", lambda: "replies")
+    monkeypatch.setattr(app._results, "reply_to", lambda: "replies")
     monkeypatch.setattr(app, "_send", pick)
     with Session(engine) as session:
         for name in ("bad", "good"):
@@ -377,7 +384,7 @@ def test_a_row_of_1_1_is_sent(app, shop, monkeypatch):
     engine, _, outbox = shop
     outbox.engine = engine
     sent = []
-    monkeypatch.setattr(app, "reply_to", lambda: "replies")
+    monkeypatch.setattr(app._results, "reply_to", lambda: "replies")
     monkeypatch.setattr(app, "_send", lambda batch: sent.extend(requests_in(batch)))
     with engine.begin() as connection:
         text = '{"task": "pack", "args": [1], "options": {"task_id": "7"}}'
@@ -407,7 +414,7 @@ def test_a_lock_is_taken_once_and_only_after_the_commit(app, shop, monkeypatch):
     def add_tenant(headers, **_):
         headers["tenant"] = tenant
 
-    monkeypatch.setattr(app, "reply_to", lambda: "replies")
+    monkeypatch.setattr(app._results, "reply_to", lambda: "replies")
     monkeypatch.setattr(app, "_send", Mock(side_effect=OperationalError))
     signals.before_task_publish.connect(add_tenant)
     try:
@@ -434,8 +441,8 @@ def sent(app, shop, monkeypatch):
     """The messages that reach the broker. Only the test calls `send_one`."""
     messages = []
     monkeypatch.setattr(shop[2]._relay, "wake", lambda: None)
-    monkeypatch.setattr(Endpoint, "reply_to", Mock(return_value="replies"))
-    monkeypatch.setattr(Endpoint, "_send", lambda _, batch: messages.extend(batch.messages))
+    monkeypatch.setattr(Results, "_receive_in_thread", Mock(return_value="replies"))
+    monkeypatch.setattr(BlockingTransport, "send", lambda _, batch: messages.extend(batch.messages))
     for signal in signals.before_task_publish, signals.after_task_publish:
         monkeypatch.setattr(signal, "receivers", ())
     return messages
@@ -636,7 +643,7 @@ def test_publish_handlers_reach_the_broker_only_when_the_call_is_sent(app, shop,
             outbox.call(session, app.signature("pack"))
             REQUEST.reset(token)
             end()
-    assert [] == sent == announced == Endpoint.reply_to.mock_calls
+    assert [] == sent == announced == Results._receive_in_thread.mock_calls
     outbox.send_one()
 
     assert [None, "audit", "pack", "notify"] == [m.properties.headers.get("task") for m in sent]

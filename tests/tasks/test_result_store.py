@@ -16,7 +16,7 @@ from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.endpoint import result_store
 from leveret.tasks.endpoint.batch import OutgoingBatch
-from leveret.tasks.endpoint.blocking_transport import BlockingTransport
+from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.testing.blocking import broker
 from leveret.testing.tasks import worker
@@ -26,7 +26,7 @@ from tests.support.tasks.stored_results import another_process, store_results
 @pytest.fixture(params=["indexed", "older node", "cluster with older nodes"])
 def url(request, monkeypatch):
     if request.param == "older node":
-        monkeypatch.setattr(BlockingTransport, "has_stream_index", False)
+        monkeypatch.setattr(OperationChannel, "has_stream_index", False)
     elif request.param != "indexed":  # an invalid argument gets the same refusal
         monkeypatch.setattr(result_store, "NEWEST_ARGUMENT", "x-stream-headers")
     with broker() as running:
@@ -98,7 +98,7 @@ async def test_a_result_that_is_forgotten_before_it_is_stored_stays_forgotten(
         result.forget()
         await trio.sleep(10)
 
-        assert [] == await app._async_transport.channel.read_keys(RESULT_STREAM, result.id)
+        assert [] == await app._transports.opened.inner.channel.read_keys(RESULT_STREAM, result.id)
         assert not app.replies.has_final_state(result.id)
 
 

@@ -322,7 +322,7 @@ def test_a_group_revokes_its_members_before_it_looks_for_their_descendants(app, 
         children = [app.AsyncResult("child").as_tuple()] if id_ == "first" else []
         return TaskMeta(id_, "SUCCESS", children=children)
 
-    monkeypatch.setattr(app, "look_up", look_up)
+    monkeypatch.setattr(app._results, "look_up", look_up)
     monkeypatch.setattr(app.control, "revoke", lambda ids, **_: requests.append(ids))
     app.GroupResult("group", [app.AsyncResult("first"), app.AsyncResult("second")]).revoke()
 

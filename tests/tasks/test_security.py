@@ -133,7 +133,9 @@ async def test_periodic_tasks_are_changed_by_signed_messages_alone(
     async with leveret_worker(app, beat=True):
         await trio.sleep(1)
         queue = schedule_queue(app).name
-        await app._async_transport.channel.publish(json.dumps(said).encode(), queue, mandatory=True)
+        await app._transports.opened.inner.channel.publish(
+            json.dumps(said).encode(), queue, mandatory=True
+        )
         with at_real_speed(autojump_clock):
             await trio.to_thread.run_sync(app.timetable.set, "signed", 10.0, feed.s("bob"))
             asked = await trio.to_thread.run_sync(app.timetable.ask)

@@ -167,7 +167,7 @@ async def test_a_key_is_freed_if_its_caller_dies_before_sending_the_task(
     feed, _ = runs_of(app, unique=False)
 
     async with leveret_worker(app):
-        await app._async_transport.run_operation(
+        await app._transports.opened.inner.run_operation(
             lambda channel: acquire_key(
                 channel, key_queue_name(KEY_QUEUE_PREFIX, "feed", "meal"), "of a caller that died"
             )
@@ -187,7 +187,7 @@ async def test_a_call_whose_key_was_taken_waits_for_the_new_owner(
     async with leveret_worker(app):
         first = await app.call_async(feed.s("bob"), countdown=20, unique_key="bob")
         # As when its caller had died before it could say that the task has left.
-        await app._async_transport.run_operation(
+        await app._transports.opened.inner.run_operation(
             lambda channel: release_key(
                 channel, key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob"), first.id
             )
@@ -206,14 +206,14 @@ async def test_a_stale_marker_is_ignored(app, leveret_worker, autojump_clock):
         await first
         second = await app.call_async(feed.s("bob"), unique_key="bob")
         name = key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob")
-        await app._async_transport.run_operation(
+        await app._transports.opened.inner.run_operation(
             lambda channel: release_key(channel, name, second.id)
         )
-        await app._async_transport.run_operation(
+        await app._transports.opened.inner.run_operation(
             lambda channel: acquire_key(channel, name, second.id)
         )
-        await app._async_transport.send(marker_batch(name, first.id, 60_000))
-        await app._async_transport.send(marker_batch(name, second.id, 60_000))
+        await app._transports.opened.inner.send(marker_batch(name, first.id, 60_000))
+        await app._transports.opened.inner.send(marker_batch(name, second.id, 60_000))
         assert second == await app.call_async(feed.s("bob"), unique_key="bob")
 
 
@@ -221,7 +221,7 @@ async def test_a_worker_that_stalls_while_it_removes_a_marker_keeps_its_key(
     app, leveret_worker, autojump_clock
 ):
     async with leveret_worker(app):
-        transport = app._async_transport
+        transport = app._transports.opened.inner
         key = key_queue_name(KEY_QUEUE_PREFIX, "feed", "bob")
         await transport.run_operation(lambda channel: acquire_key(channel, key, "first"))
         for _ in range(2):

@@ -19,14 +19,19 @@ from leveret.client.lowlevel import next_within
 from leveret.extensions.revocations import KEYS_MAX
 from leveret.task_protocol.events import MONITOR_QUEUE_OPTIONS
 from leveret.task_protocol.ids import id_text
+from leveret.task_protocol.names import RESULT_STREAM
+from leveret.task_protocol.results import TaskMeta
 from leveret.task_protocol.revocations import STORED
 from leveret.tasks.endpoint.given_connections import channel_for, require_own_broker
 from leveret.tasks.support.unused_keywords import check_unused
 
+from . import states
 from .endpoint import revocations
 from .endpoint.deadlines import BrokerTimeout, Deadline
+from .endpoint.revocation_fallback import report_batch
 from .endpoint.unique_keys import KEY_HEADER, release_key
-from .exceptions import ImproperlyConfigured
+from .exceptions import ImproperlyConfigured, TaskRevokedError
+from .execution.runner import exception_to_dict
 from .protocol import serialization
 from .signature import as_list
 
@@ -239,13 +244,41 @@ class Control:
             part = ids[start : start + KEYS_MAX]
             # A long list must not be left half revoked while the broker keeps answering.
             part_deadline = Deadline(deadline.timeout_s, min_s=REQUEST_MIN_S)
-            revocation = self.app._revoke_calls(part, stored_signal, part_deadline)
+            revocation = self._revoke_calls(part, stored_signal, part_deadline)
             arguments[STORED] = revocation.is_stored
             unreleased += revocation.unreleased
         options = _with_remaining_time(options, deadline)
         replies = self.broadcast("revoke", arguments, destination=destination, **options)
         self._release(unreleased, deadline)
         return replies
+
+    def _revoke_calls(
+        self, ids: Sequence[str], signal: str, deadline: Deadline
+    ) -> revocations.Revocation:
+        """Store a revocation, and let this process know of the calls that it has ended."""
+        results = self.app._results
+        reply_to = results.reply_to_within(deadline)
+        conf = self.app.conf
+        accept = serialization.content_types(conf.result_accept_content or conf.accept_content)
+        reports = reply_to == RESULT_STREAM and "application/json" in accept  # as nodes write it
+        revoke = partial(revocations.revoke, ids=ids, signal=signal, reports=reports)
+        revocation = deadline.run(partial(self.app._transports.blocking.run_operation, revoke))
+        if reply_to is None:
+            return revocation
+        names = {id_: name for id_ in ids if (name := revocation.names.get(id_, "")) is not None}
+        error = exception_to_dict(TaskRevokedError("revoked"))
+        metas = [TaskMeta(id_, states.REVOKED, error) for id_ in names]
+        for meta in metas:
+            results.cache_own(meta, reply_to)
+        try:
+            if unreported := [meta for meta in metas if meta.task_id not in revocation.reported]:
+                batch = report_batch(unreported, names, reply_to, conf.result_serializer)
+                deadline.run(partial(self.app._send, batch))
+        finally:  # the calls are revoked, even if their reports fail
+            if tables := results.tables:  # only the caller's thread has its transaction and tenant
+                for meta in metas:
+                    tables.store_state(conf, meta)
+        return revocation
 
     def revoke_by_stamped_headers(
         self,
@@ -265,7 +298,7 @@ class Control:
         signal = _signal_to_store(arguments, destination, options)
         revoke = partial(revocations.revoke, stamps=stamps, signal=signal)
         deadline = Deadline(options.get("timeout"), min_s=REQUEST_MIN_S)
-        revocation = deadline.run(partial(self.app.link.run_operation, revoke))
+        revocation = deadline.run(partial(self.app._transports.blocking.run_operation, revoke))
         arguments[STORED] = revocation.is_stored
         options = _with_remaining_time(options, deadline)
         replies = self.broadcast(
@@ -279,7 +312,7 @@ class Control:
             release = partial(revocations.release, keys=keys)
             rest = Deadline(deadline.remaining_s, min_s=REQUEST_MIN_S)
             with suppress(BrokerTimeout):  # the calls are revoked, and the release goes on
-                rest.run(partial(self.app.link.run_operation, release))
+                rest.run(partial(self.app._transports.blocking.run_operation, release))
 
     def terminate(
         self,
@@ -428,7 +461,7 @@ class Control:
     discard_all = purge
 
     def _release_key(self, key: str, id_: str) -> None:
-        self.app.link.run_operation(lambda channel: release_key(channel, key, id_))
+        self.app._transports.blocking.run_operation(lambda channel: release_key(channel, key, id_))
 
 
 def flatten_reply(reply: Iterable[Mapping[str, Any]]) -> dict[str, Any]:

@@ -87,7 +87,7 @@ class AsyncResult(ResultBase, Generic[T]):
         self.id = id_text(id)
         self.app = _resolve_app(self, app)
         self.parent = parent
-        self._cache_pin = self.app.replies.pin(self.id)
+        self._cache_pin = self.app._results.cache.pin(self.id)
 
     @property
     def task_id(self) -> str:
@@ -115,7 +115,7 @@ class AsyncResult(ResultBase, Generic[T]):
 
     @property
     def _meta(self) -> TaskMeta:
-        return finishing_task_meta(self.id) or self.app.look_up(self.id, is_poll=True)
+        return finishing_task_meta(self.id) or self.app._results.look_up(self.id, is_poll=True)
 
     def _get_task_meta(self) -> dict[str, Any]:
         """Return the task's state and result as a dictionary.
@@ -142,7 +142,7 @@ class AsyncResult(ResultBase, Generic[T]):
     @property
     def history(self) -> list[tuple[str, datetime]]:
         """The states that the task has gone through, each with its time."""
-        return (finishing_task_meta(self.id) or self.app.look_up(self.id)).history.copy()
+        return (finishing_task_meta(self.id) or self.app._results.look_up(self.id)).history.copy()
 
     def ready(self) -> bool:
         """Return whether the task has finished."""
@@ -220,9 +220,9 @@ class AsyncResult(ResultBase, Generic[T]):
         self._check_results_enabled()
         if (own_meta := finishing_task_meta(self.id)) is not None:
             return self._value_or_raise(own_meta, propagate=propagate)
-        if self.app._has_stale_end(self.id):
-            self.app._refresh_end(self.id)
-        meta = self.app.replies.meta(self.id)
+        if self.app._results.has_stale_end(self.id):
+            self.app._results.refresh_end(self.id)
+        meta = self.app._results.cache.meta(self.id)
         if on_message is not None or not meta.is_ready:
             meta = self._wait_blocking(timeout, interval, on_message, on_interval)
         value = self._value_or_raise(meta, propagate=propagate)
@@ -240,18 +240,21 @@ class AsyncResult(ResultBase, Generic[T]):
         on_interval: Callable[[], object] | None,
     ) -> TaskMeta:
         deadline = time.monotonic() + (math.inf if timeout is None else timeout)
-        future = self.app.replies.when_ready(self.id, on_message)
+        future = self.app._results.cache.when_ready(self.id, on_message)
         stop_watching = None
         try:
             look_up_s = math.inf if timeout is None else timeout
             # `on_message` and Django's tables need the caller's own thread.
-            if on_message is not None or look_up_s <= OWN_CONSUMER_S or self.app._has_other_results:
-                self.app.look_up(self.id, look_up_s, deadline=Deadline(timeout))
-            elif not self.app._receives_states_of(self.id):
-                self.app.look_up(self.id, OWN_CONSUMER_S, deadline=Deadline(timeout))
+            if on_message is not None or look_up_s <= OWN_CONSUMER_S or self.app._results.tables:
+                self.app._results.watch_in_thread(self.id, look_up_s, Deadline(timeout))
+            elif not self.app._results.is_pushed(self.id):
+                self.app._results.watch_in_thread(self.id, OWN_CONSUMER_S, Deadline(timeout))
                 if not future.done():
-                    stop_watching = self.app._watch_result(self.id, blocks=True)
-            if self.app.replies.was_evicted(self.id) and self.app.reply_to() != RESULT_STREAM:
+                    stop_watching = self.app._results.watch(self.id, blocks=True)
+            if (
+                self.app._results.cache.was_evicted(self.id)
+                and self.app._results.reply_to() != RESULT_STREAM
+            ):
                 raise discarded_error(self.id)
             while on_interval is not None and not future.done() and time.monotonic() < deadline:
                 with suppress(builtins.TimeoutError):
@@ -263,14 +266,14 @@ class AsyncResult(ResultBase, Generic[T]):
         except builtins.TimeoutError:
             raise TimeoutError(self._describe_timeout(timeout)) from None
         finally:
-            self.app.replies.cancel_wait(self.id, future)
+            self.app._results.cache.cancel_wait(self.id, future)
             if stop_watching is not None:
                 stop_watching()
 
     def _describe_timeout(self, timeout: float | None) -> str:
         return (
             f"the result of task {self.id} did not arrive within {timeout:g} s; the task's "
-            f"state is {self.app.replies.meta(self.id).status}"
+            f"state is {self.app._results.cache.meta(self.id).status}"
         )
 
     def __await__(self) -> Generator[Any, None, T]:
@@ -280,16 +283,16 @@ class AsyncResult(ResultBase, Generic[T]):
         if self.ignored:
             return cast("T", None)
         self._check_results_enabled()
-        if self.app._has_stale_end(self.id):
-            await self.app._refresh_end_async(self.id)
-        replies = self.app.replies
+        if self.app._results.has_stale_end(self.id):
+            await self.app._results.refresh_end_async(self.id)
+        replies = self.app._results.cache
         future = replies.when_ready(self.id)
         stop_watching = None
         try:
-            if not future.done() and not self.app._receives_states_of(self.id):
+            if not future.done() and not self.app._results.is_pushed(self.id):
                 if (own_meta := finishing_task_meta(self.id)) is not None:
                     return self._value_or_raise(own_meta, propagate=True)
-                stop_watching = self.app._watch_result(self.id)
+                stop_watching = self.app._results.watch(self.id)
             meta = await await_future(future)
         finally:
             replies.cancel_wait(self.id, future)
@@ -318,7 +321,7 @@ class AsyncResult(ResultBase, Generic[T]):
         return Update(meta.status, self._decode(meta))
 
     def _check_results_enabled(self) -> None:
-        if not self.app.has_results:
+        if not self.app._results.are_enabled:
             raise ImproperlyConfigured(
                 "this app stores no results: create it with backend='rpc://', or set result_backend"
             )
@@ -360,7 +363,7 @@ class AsyncResult(ResultBase, Generic[T]):
 
     def forget(self) -> None:
         """Delete this result and its parents, from the broker and from the process's memory."""
-        self.app.forget_result(self.id)
+        self.app._results.forget(self.id)
         if self.parent is not None:
             self.parent.forget()
 
@@ -397,10 +400,14 @@ class AsyncResult(ResultBase, Generic[T]):
             # results.
             threading.Thread(target=callback, args=(self,), name="leveret.tasks callback").start()
 
-        ready = self.app.replies.when_ready(self.id)
+        ready = self.app._results.cache.when_ready(self.id)
         ready.add_done_callback(call)
-        if not ready.done() and self.app.has_results and not self.app._receives_states_of(self.id):
-            stop_watching = self.app._watch_result(self.id, blocks=True)
+        if (
+            not ready.done()
+            and self.app._results.are_enabled
+            and not self.app._results.is_pushed(self.id)
+        ):
+            stop_watching = self.app._results.watch(self.id, blocks=True)
             ready.add_done_callback(lambda _: stop_watching())
         return self
 
@@ -544,7 +551,7 @@ class ResultSet(ResultBase, Generic[T]):
                 on_interval()
             # Fail fast, without waiting for slow tasks.
             for later in self.results if propagate else ():
-                if self.app.replies.status(later.id) in states.PROPAGATE_STATES:
+                if self.app._results.cache.status(later.id) in states.PROPAGATE_STATES:
                     later.maybe_throw()
 
         with self._one_refresh():

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     # What programs get is typed as they know it.
     from leveret.tasks import App, EagerResult, Task
 
-    from .endpoint.batch import OutgoingMessage
+    from .endpoint.batch import OutgoingBatch, OutgoingMessage
     from .result import AsyncResult
     from .runtime.runnable import TaskLookup
 
@@ -91,6 +91,14 @@ class SignatureApp(Endpoint):
 
         The tasks are sent as the iterator yields them. `body` runs after all of them have finished.
         """
+
+    @abstractmethod
+    def _send(self, batch: OutgoingBatch) -> None:
+        """Publish messages, and wait until the broker has them."""
+
+    @abstractmethod
+    async def _send_async(self, batch: OutgoingBatch) -> None:
+        """Like `_send`, for trio and asyncio."""
 
     @abstractmethod
     def frozen(self, task: Signature) -> Any:

@@ -20,6 +20,7 @@ class LoopLink:
 
     def __init__(self, transport):
         self._transport = transport
+        self.result_queues = {}
 
     async def call(self, function, *args, **options):
         """Call a blocking function that uses this link."""

@@ -366,7 +366,7 @@ class Scenario:
                 trio.open_nursery() as self.nursery,
             ):
                 self.channel = transport.channel
-                self.app._blocking_transport = self.link = LoopLink(transport)
+                self.app._transports._blocking = self.link = LoopLink(transport)
                 for index, queues in enumerate(WORKER_QUEUES):
                     await self.start_worker(index, queues)
                 self.nursery.start_soon(self.keep_page_open)

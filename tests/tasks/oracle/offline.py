@@ -18,7 +18,7 @@ from leveret.client import Properties
 from leveret.task_protocol import clock
 from leveret.tasks.config import dialects
 from leveret.tasks.config.settings import CELERY_DEFAULTS, DEFAULTS
-from leveret.tasks.endpoint.endpoint import Endpoint
+from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from leveret.tasks.exceptions import Retry
 from leveret.tasks.execution.runner import Replaced, run_task
 from leveret.tasks.protocol import message
@@ -118,8 +118,8 @@ class LeveretApp:
     def patches(self):
         yield patch.dict(DEFAULTS, CELERY_DEFAULTS)
         yield patch.object(dialects, "current", dialects.CELERY)
-        yield patch.object(Endpoint, "_send", self._publish)
-        yield patch.object(self.app, "reply_to", lambda: "replies")
+        yield patch.object(BlockingTransport, "send", self._publish)
+        yield patch.object(self.app._results, "reply_to", lambda: "replies")
         yield patch.object(clock, "now", lambda: NOW)
         yield patch.object(runnable._rng, "randrange", _longest)
 

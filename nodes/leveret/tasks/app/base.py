@@ -80,6 +80,7 @@ from leveret.tasks.workflows.options import Duration
 
 from .amqp import AMQP
 from .connections import Connections
+from .forwarders import Forwarders
 from .log import Logging
 
 P = ParamSpec("P")
@@ -156,7 +157,7 @@ class TaskRegistry(dict[str, Task[..., Any, Any]]):
             raise NotRegistered(task_name)
 
 
-class App(Producer):
+class App(Producer, Forwarders):
     """An application: its tasks, its settings and its connection. `Celery` is another name.
 
     - `main`: the app's name, which also replaces `__main__` in the names of tasks.

@@ -224,7 +224,7 @@ class LeveretBackend(KeyValueStoreBackend):
         except (NotFound, Unroutable):
             retention_s = self.expires if stream == RESULT_STREAM else CHORD_STREAM_RETENTION_S
             await declare_stream(channel, stream_queue(stream, retention_s))
-        if self._transport.has_stream_index:
+        if channel.has_stream_index:
             await start_index(channel, stream)
         return await operation(channel)
 
@@ -308,12 +308,7 @@ class LeveretBackend(KeyValueStoreBackend):
         if transport.has_watches and len(ids) <= WATCHED_KEYS_MAX:
             start = partial(self._with_stream, start_watch, RESULT_STREAM)
             return transport.watch_keys(ids, start, in_full=in_full)
-        read = partial(
-            read_stored if in_full else read_recent,
-            keys=ids,
-            has_index=transport.has_stream_index,
-            cancels=False,
-        )
+        read = partial(read_stored if in_full else read_recent, keys=ids, cancels=False)
         return transport.watch(partial(self._with_stream, read, RESULT_STREAM))
 
     def _loads(self, message: BaseMessage | Part) -> Any:

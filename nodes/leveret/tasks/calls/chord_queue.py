@@ -302,11 +302,8 @@ class ChordQueue:
 
     async def _read_layout(self, channel: OperationChannel) -> dict[str, Any]:
         layout: dict[str, Any] = {}
-        has_index = self.transport.has_stream_index
         with suppress(NotFound):  # no layout has ever been stored
-            stored = await read_stored(
-                channel, [self.group_id], has_index=has_index, stream=CHORD_STREAM
-            )
+            stored = await read_stored(channel, [self.group_id], stream=CHORD_STREAM)
             for message in stored.by_key.get(self.group_id, ()):
                 layout |= json.loads(message.body)
         return layout

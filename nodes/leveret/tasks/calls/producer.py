@@ -2,38 +2,25 @@
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import deepcopy
 from functools import partial
 from typing import Any, Final, TypeVar, cast
-from uuid import UUID
 
 from leveret.task_protocol import clock
-from leveret.task_protocol.ids import id_text, is_generated_id, is_own_id
-from leveret.task_protocol.names import RESULT_STREAM
-from leveret.task_protocol.results import TaskMeta
-from leveret.tasks import states
+from leveret.task_protocol.ids import is_generated_id
 from leveret.tasks.calls.memory_broker import is_memory_url, memory_url
 from leveret.tasks.canvas import chunks
-from leveret.tasks.config.configuration import Configuration, import_by_name
+from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.control import Control
-from leveret.tasks.endpoint import revocations
 from leveret.tasks.endpoint.async_bridge import run_cooperatively
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
-from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.endpoint.given_connections import (
     CONNECTION_OPTIONS,
     other_urls,
     require_own_broker,
     transport_to,
 )
-from leveret.tasks.endpoint.result_cache import state_message
-from leveret.tasks.endpoint.revocation_fallback import report_batch
-from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
-from leveret.tasks.exceptions import TaskRevokedError
-from leveret.tasks.execution.runner import exception_to_dict
-from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import CALLED_AT_HEADER, Request
 from leveret.tasks.result import AnyResult, AsyncResult, GroupResult, ResultSet, result_from_tuple
 from leveret.tasks.runtime.current import current_call
@@ -97,6 +84,7 @@ class Producer(SignatureApp):
 
     def __init__(self, main: str | None, conf: Configuration) -> None:
         super().__init__(main, conf)
+        self._results.withheld = self._withheld
         self.AsyncResult = self.subclass_with_self(AsyncResult)
         self.GroupResult: type[GroupResult[Any]] = self.subclass_with_self(GroupResult)
         self.ResultSet: type[ResultSet[Any]] = self.subclass_with_self(ResultSet)
@@ -110,100 +98,6 @@ class Producer(SignatureApp):
         if is_memory_url(preferred or self.conf.broker_url):
             return [memory_url()]
         return super().broker_urls(preferred)
-
-    # Results in the tables of django-celery-results
-
-    @property
-    def tables(self) -> Any:
-        """The module `django.tables`, or None if the app doesn't use django-celery-results."""
-        if (
-            "django.apps" not in sys.modules
-            or external_backend(self.conf.result_backend) != DJANGO_DB
-        ):
-            return None
-        tables = import_by_name("leveret.tasks.django.tables")
-        return tables if tables.are_installed() else None
-
-    def look_up(
-        self,
-        task_id: str | UUID,
-        timeout: float | None = None,
-        *,
-        is_poll: bool = False,
-        deadline: Deadline = NO_DEADLINE,
-    ) -> TaskMeta:
-        task_id = id_text(task_id)
-        if (tables := self.tables) and not self.replies.has_final_state(task_id):
-            if timeout is not None:
-                self._load_other_results([task_id])
-            elif (found := tables.load_final_state(self.conf, task_id)) is not None:
-                return cast("TaskMeta", found)  # not cached: the row may be edited or deleted
-        return super().look_up(task_id, timeout, is_poll=is_poll, deadline=deadline)
-
-    @property
-    def _has_other_results(self) -> bool:
-        return bool(self.tables)
-
-    def _load_other_results(self, task_ids: Iterable[str]) -> None:
-        for task_id in task_ids if (tables := self.tables) else ():
-            if (found := tables.load_final_state(self.conf, task_id)) is not None:
-                self.replies.record(found, found.date_done and found.date_done.isoformat())
-
-    def keep_result(
-        self,
-        id_: str | UUID,
-        value: object,
-        state: str = states.SUCCESS,
-        traceback: str | None = None,
-    ) -> None:
-        id_ = id_text(id_)
-        if (withheld := self._withheld()) and (reply_to := self.reply_to()):
-            meta = TaskMeta(id_, state, value, traceback)
-            withheld.messages.append(
-                state_message(meta, reply_to, id_, self.conf.result_serializer)
-            )
-        else:
-            super().keep_result(id_, value, state, traceback)
-        if tables := self.tables:
-            tables.store_state(self.conf, TaskMeta(id_, state, value, traceback))
-
-    def _revoke_calls(
-        self, ids: Sequence[str], signal: str, deadline: Deadline
-    ) -> revocations.Revocation:
-        """Store a revocation, and let this process know of the calls that it has ended."""
-        reply_to = self._reply_to_within(deadline)
-        conf = self.conf
-        accept = serialization.content_types(conf.result_accept_content or conf.accept_content)
-        reports = reply_to == RESULT_STREAM and "application/json" in accept  # as nodes write it
-        revoke = partial(revocations.revoke, ids=ids, signal=signal, reports=reports)
-        revocation = deadline.run(partial(self.link.run_operation, revoke))
-        if reply_to is None:
-            return revocation
-        names = {id_: name for id_ in ids if (name := revocation.names.get(id_, "")) is not None}
-        error = exception_to_dict(TaskRevokedError("revoked"))
-        metas = [TaskMeta(id_, states.REVOKED, error) for id_ in names]
-        for meta in metas:
-            # An older broker may hold another final state for another process's task.
-            if reply_to != RESULT_STREAM or is_own_id(meta.task_id):
-                self.replies.record(meta)
-        try:
-            if unreported := [meta for meta in metas if meta.task_id not in revocation.reported]:
-                batch = report_batch(unreported, names, reply_to, conf.result_serializer)
-                deadline.run(partial(self._send, batch))
-        finally:  # the calls are revoked, even if their reports fail
-            if tables := self.tables:  # only the caller's thread has its transaction and tenant
-                for meta in metas:
-                    tables.store_state(conf, meta)
-        return revocation
-
-    def forget_result(self, task_id: str | UUID) -> None:
-        """Delete a task's result, also from the table if there is one."""
-        task_id = id_text(task_id)
-        super().forget_result(task_id)
-        if tables := self.tables:
-            tables.forget(task_id)
-
-    # Calls
 
     def _build_batch(
         self,
@@ -231,7 +125,7 @@ class Producer(SignatureApp):
         # A worker's child needs no connection for a follow-up, which has its address already.
         has_address = outer_batch is not None and task.is_through and "reply_to" in task.options
         needs_address = not (has_address or task.options.get("ignore_result"))
-        reply_to = self.reply_to() if needs_address else None
+        reply_to = self._results.reply_to() if needs_address else None
         may_have_own_id = "task_id" in task.options or task.subtask_type is not None
         result = yield from freeze_incrementally(task, self, reply_to)
         if result is not None:
@@ -255,7 +149,10 @@ class Producer(SignatureApp):
         This is a fast path of `_build_batch`.
         """
         batch = OutgoingBatch()
-        if not task.options.get("ignore_result") and (reply_to := self.reply_to()) is not None:
+        if (
+            not task.options.get("ignore_result")
+            and (reply_to := self._results.reply_to()) is not None
+        ):
             task.options.setdefault("reply_to", reply_to)
         result = freeze_single_task(task, self)
         plan_single_task(batch, task, self)
@@ -290,7 +187,7 @@ class Producer(SignatureApp):
         options = _without_connection(options)
         options = validate_options(reject_misspelled(options))
         parent = _parent_request()
-        reply_to = None if options.get("ignore_result") else self.reply_to()
+        reply_to = None if options.get("ignore_result") else self._results.reply_to()
         inherited = {} if parent is None else self._inherited_options(parent, options)
         merged = {**options, **inherited}
         result = lazy_chord.send_lazy_chord(
@@ -321,11 +218,6 @@ class Producer(SignatureApp):
         """Return the batch that takes the broker's place during `build_unsent`."""
         unsent = unsent_call.get()
         return unsent.withheld if unsent is not None and unsent.app is self else None
-
-    def reply_to(self) -> str | None:
-        if self._withheld() and self.has_results and self._consumed_result_queue() is None:
-            return RESULT_STREAM  # the sender corrects this guess
-        return super().reply_to()
 
     def frozen(self, task: Signature) -> Any:
         """Assign IDs to a signature's tasks without sending it, and return its result object."""
@@ -391,7 +283,7 @@ class Producer(SignatureApp):
             return
         add_sent_events(self, batch)
         notify_published = after_publish_notifier(batch)
-        super()._send(batch)
+        self._transports.for_thread().send(batch)
         notify_published()
 
     async def call_async(
@@ -404,7 +296,7 @@ class Producer(SignatureApp):
         """Send a signature from trio or asyncio code, and return its result once confirmed."""
         if send_guard.get() is not None:  # a workflow's code can't await the broker
             return self.call(task, args, kwargs, **options)
-        await self._prepare_reply_to()
+        await self._results.prepare_reply_to()
         if _is_plain_call(task) and not (options or args or kwargs):
             result, batch, key = self._build_simple_batch(task)
         else:
@@ -418,7 +310,7 @@ class Producer(SignatureApp):
     async def _send_async(self, batch: OutgoingBatch) -> None:
         add_sent_events(self, batch)
         notify_published = after_publish_notifier(batch)
-        await super()._send_async(batch)
+        await self._transports.for_loop().send_async(batch)
         notify_published()
 
     def send_task(

@@ -78,13 +78,13 @@ def send_unique(
         DuplicateTaskError: the key is held, and `raise_on_duplicate` is set.
     """
     with _Claim(app, key) as claim:
-        if (holder := app._run_operation(claim.acquire)) is not None:
+        if (holder := app._transports.for_thread().run_operation(claim.acquire)) is not None:
             return handle_duplicate(app, result, key, holder)
         try:
             app._send(batch)
         except OperationalError as error:
             if _is_refusal(error):
-                app._run_operation(claim.release)
+                app._transports.for_thread().run_operation(claim.release)
             raise
         claim.is_sent = True
         with suppress(OperationalError):  # the task is sent, and its worker verifies the key
@@ -97,14 +97,18 @@ async def send_unique_async(
 ) -> AnyResult:
     """Send a task if its unique key is free. This is the async version of `send_unique`."""
     with _Claim(app, key) as claim:
-        holder = await app._run_operation_async(claim.acquire, must_finish=True)
+        holder = await app._transports.for_loop().run_operation_async(
+            claim.acquire, must_finish=True
+        )
         if holder is not None:
             return handle_duplicate(app, result, key, holder)
         try:
             await app._send_async(batch)
         except OperationalError as error:
             if _is_refusal(error):
-                await app._run_operation_async(claim.release, must_finish=True)
+                await app._transports.for_loop().run_operation_async(
+                    claim.release, must_finish=True
+                )
             raise
         claim.is_sent = True
         with suppress(OperationalError):
@@ -130,7 +134,8 @@ class _Claim:
             return
         if isinstance(error, OperationalError):
             return  # the broker is away, or the key is released already
-        self._app._start_operation(self._mark_as_sent if self.is_sent else self.release)
+        operation = self._mark_as_sent if self.is_sent else self.release
+        self._app._transports.for_loop().start_operation(operation, must_finish=True)
 
     async def acquire(self, channel: OperationChannel) -> str | None:
         holder = await acquire_key(channel, self._key.name, self._key.task_id)

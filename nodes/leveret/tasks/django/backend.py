@@ -159,10 +159,10 @@ class LeveretBackend(BaseTaskBackend):
         # Record the task locally, so that an immediate `get_result` finds it.
         pending = TaskMeta(id_, extended={"name": call.task, "args": call.args})
         if connection.in_atomic_block and outbox.is_installed():
-            transaction.on_commit(lambda: self.app.replies.record(pending))
+            transaction.on_commit(lambda: self.app._results.cache.record(pending))
             outbox.send_on_commit(self.app, call, using=connection.alias, **options)
         else:
-            self.app.replies.record(pending)
+            self.app._results.cache.record(pending)
             self.app.call(call, **options)
         object.__setattr__(result, "enqueued_at", _now())
         task_enqueued.send(type(self), task_result=result)
@@ -175,7 +175,7 @@ class LeveretBackend(BaseTaskBackend):
             TaskResultDoesNotExist: the ID is unknown.
         """
         result_id = id_text(result_id)
-        meta = self.app.look_up(result_id)
+        meta = self.app._results.look_up(result_id)
         if not meta.history and outbox.is_installed():
             waiting = outbox.find_pending_call(self.app, result_id)
             if waiting is not None:

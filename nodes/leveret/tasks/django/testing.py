@@ -81,7 +81,7 @@ def shared_databases(*, always_stores_results: bool) -> Generator[None]:
             time.sleep(0.002)
 
     def store_if_flushed(writer: Any, task: Any, request: Any, *args: Any, **kwargs: Any) -> None:
-        if task.app.tables is None:  # an earlier test has connected the writer
+        if task.app._results.tables is None:  # an earlier test has connected the writer
             return
         blocks = list(filter(None, map(_transaction, own.values())))
         if blocks and not (always_stores_results or request.is_eager):

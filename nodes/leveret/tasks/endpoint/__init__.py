@@ -1,8 +1,8 @@
 """An app's connections to the broker, and the results that come back to its process.
 
-`Endpoint` is the entry point. Calls use `blocking_transport`, and inside `app.open()` they use
-`async_transport`. Both share the logic in `operations` and `publish_planner`. Results arrive
-through a `result_queue`, and are cached in `result_cache`.
+`Endpoint` owns two parts. `Transports` chooses a `Transport`: a `LoopTransport` inside
+`app.open()`, and the `BlockingTransport` elsewhere. Both share the logic in `operations` and
+`publish_planner`. `Results` brings results into its `result_cache`.
 """
 
 from .endpoint import Endpoint

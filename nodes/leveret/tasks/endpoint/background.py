@@ -106,10 +106,6 @@ class BackgroundTasks:
         if not self._closing.is_set():
             self._awaited_at_exit.start_soon(run)
 
-    def run_from_thread(self, function: Callable[[], Awaitable[T]]) -> T:
-        """Run `function` in the loop, blocking the calling thread."""
-        return self.submit(function).result()
-
     async def run_from_any_loop(self, function: Callable[[], Awaitable[T]]) -> T:
         """Run `function` in the loop, and wait in the caller's loop. Cancellation is passed on."""
         if self.is_in_loop_thread:

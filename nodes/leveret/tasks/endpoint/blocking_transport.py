@@ -10,13 +10,15 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Callable, Generator, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from functools import cache, partial
 from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar, cast
+
+import trio
 
 from leveret.amqp.blocked import is_cut_off
 from leveret.client import (
@@ -32,9 +34,8 @@ from leveret.client import (
 from leveret.client import Queue as DeclaredQueue
 from leveret.client.any_client import run_blocking
 from leveret.client.blocking import Channel, Connection, Deliveries, Message, connect
-from leveret.client.blocking.interruptible import interruptible_lock
+from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
 from leveret.client.blocking.waits import run_within, time_left
-from leveret.client.core import stream_keys
 from leveret.client.core.message import BaseMessage
 from leveret.extensions.key_watches import WATCH_ARGUMENT
 from leveret.task_protocol.names import RESULT_STREAM
@@ -43,10 +44,10 @@ from leveret.tasks.protocol.message import RESENT_HEADER
 from leveret.tasks.routing import Exchange, Queue
 
 from . import publish_planner
-from .async_bridge import await_future_with_timeout, run_in_thread
+from .async_bridge import await_future, await_future_with_timeout, run_in_thread
 from .batch import OutgoingBatch, OutgoingMessage
-from .deadlines import Deadline
-from .direct_reply import DirectReplyReceiver, result_store_wait_s
+from .deadlines import Deadline, start_requests
+from .direct_reply import DirectReplyReceiver
 from .operations import Operation, OperationChannel
 from .publish_planner import (
     PublishPlanner,
@@ -61,16 +62,16 @@ from .result_queue import (
     ResultAckPolicy,
     ResultQueue,
     probe_properties,
+    results_error,
 )
 from .result_store import (
-    LongHistory,
     StoredMessages,
-    await_earlier_results,
     poll_stored,
     read_stored,
 )
 from .result_watcher import LINGER_S, ResultWatcher
 from .reusable_watch import ReusableWatch
+from .transport import Transport
 
 log = logging.getLogger("leveret.tasks.link")
 
@@ -82,6 +83,13 @@ IDLE_CHANNELS_MAX: Final = 8
 WRITE_MESSAGES_MAX: Final = 100
 """The maximum number of messages in one socket write. Larger writes would hold up other threads'
 calls."""
+CHECK_THREADS_MAX: Final = 4
+
+
+@cache
+def _check_threads(_pid: int) -> ThreadPoolExecutor:
+    """Return the threads that all of a process's `run_check_async` calls share."""
+    return ThreadPoolExecutor(CHECK_THREADS_MAX, "leveret.tasks check")
 
 
 def declare_bound_queue(channel: Channel, queue: Queue) -> DeclaredQueue:
@@ -94,7 +102,7 @@ def declare_exchange(channel: Channel, exchange: Exchange) -> None:
     run_blocking(publish_planner.declare_exchange(OperationChannel(channel), exchange))
 
 
-class BlockingTransport:
+class BlockingTransport(Transport):
     """An app's thread-based connection to the broker, opened on first use.
 
     timeout_s: how long a call waits for the broker's confirm.
@@ -111,6 +119,8 @@ class BlockingTransport:
         self._gave_up_at_s = -inf
         self.checked_offsets: dict[str, int] = {}
         """The memory of `add_skipped_ends`."""
+        self.result_queues = {}
+        self.watchers = {}
         self._reset()
 
     def _reset(self) -> None:
@@ -133,7 +143,6 @@ class BlockingTransport:
 
     @property
     def is_reconnecting(self) -> bool:
-        """Whether a request would have to wait for the connection."""
         connection = self._connection
         if connection is None or connection.is_connected or self._pid != os.getpid():
             return False
@@ -221,17 +230,27 @@ class BlockingTransport:
             raise self._to_operational_error(error) from error
 
     def run_operation(self, operation: Operation[T]) -> T:
-        """Run a multi-step operation on a new channel, and return its result.
-
-        Raises:
-            OperationalError: the operation failed.
-        """
         with self.channel() as channel:
             try:
                 return run_blocking(operation(OperationChannel(channel)))
             except ClientError as error:
                 _close_after(error, channel)
                 raise self._to_operational_error(error) from error
+
+    async def run_operation_async(self, operation: Operation[T], *, must_finish: bool = False) -> T:
+        del must_finish  # nothing cancels a thread
+        return await run_in_thread(partial(self.run_operation, operation))
+
+    async def run_check_async(self, operation: Operation[T]) -> T:
+        answer = _check_threads(os.getpid()).submit(self.run_operation, operation)
+        try:
+            return await await_future(answer)
+        finally:
+            answer.cancel()
+
+    def start_operation(self, operation: Operation[None], *, must_finish: bool = False) -> None:
+        del must_finish
+        trio.lowlevel.start_thread_soon(partial(self.run_operation, operation), lambda _: None)
 
     @contextmanager
     def _borrow_channel(self) -> Generator[Channel]:
@@ -276,6 +295,8 @@ class BlockingTransport:
             return self._retry_until_quorum(run)
         except ClientError as error:
             raise self._to_operational_error(error) from error
+
+    run_deletion = run_on_idle_channel
 
     def close(self) -> None:
         """Close the connection. The next use opens a new one."""
@@ -356,11 +377,6 @@ class BlockingTransport:
         return sent
 
     def send(self, batch: OutgoingBatch) -> None:
-        """Publish messages, and wait until the broker has all of them.
-
-        Raises:
-            OperationalError: the broker didn't confirm them in time.
-        """
         for publisher in batch.step_through_chunks():
             self._check_connection()
             try:
@@ -377,7 +393,6 @@ class BlockingTransport:
         run_blocking(self._planner.send(batch, self._declare_for, self._publish_and_wait, numbered))
 
     async def send_async(self, batch: OutgoingBatch) -> None:
-        """Publish messages from trio or asyncio code, and wait for the broker's confirms."""
         for _ in batch.step_through_chunks():
             self._check_connection()
             try:
@@ -463,23 +478,7 @@ class BlockingTransport:
             return self._connection.capabilities.is_leveret
 
     @property
-    def has_stream_index(self) -> bool:
-        """Whether the node knows keyed streams. Connects if necessary.
-
-        Raises:
-            OperationalError: the broker is unreachable.
-        """
-        with self._borrow_channel():
-            assert self._connection is not None
-            return stream_keys.SERVER_PROPERTY in self._connection.server_properties
-
-    @property
     def has_watches(self) -> bool:
-        """Whether `run_watch` works. Connects if necessary.
-
-        Raises:
-            OperationalError: the broker is unreachable.
-        """
         self._check_connection()
         try:
             self._ensure_channel()
@@ -533,67 +532,22 @@ class BlockingTransport:
                 log.warning(
                     "this app can no longer receive task results", extra={"why": str(error)}
                 )
-            on_closed(_results_error(error))
+            on_closed(results_error(error))
 
         deliveries.hand_to(on_message, on_consumer_end)
 
-    def follow_states(
-        self, task_id: str, timeout_s: float, deadline: Deadline
-    ) -> Generator[BaseMessage]:
-        """Yield a task's stored state messages, and those that arrive within `timeout_s`.
-
-        Raises:
-            OperationalError: the broker is unreachable.
-        """
-        end_s = time.monotonic() + timeout_s
-        read = partial(read_stored, keys=[task_id], cancels=False)
-        with deadline.enter(lambda: self.watch(partial(read, has_index=self.has_stream_index))) as (
-            stored,
-            receive,
-        ):
-            yield from stored.states_of(task_id)
-            while (message := receive(end_s - time.monotonic())) is not None:
-                if message.properties.correlation_id == task_id:
-                    yield message
-
     def poll(self, *task_ids: str) -> StoredMessages:
         """Return what `poll_stored` does. Raise `OperationalError` if the broker is unreachable."""
-        return self.run_on_idle_channel(
-            partial(
-                poll_stored,
-                keys=task_ids,
-                has_index=self.has_stream_index,
-                checked=self.checked_offsets,
-            )
-        )
+        poll = partial(poll_stored, keys=task_ids, checked=self.checked_offsets)
+        return self.run_on_idle_channel(poll)
 
-    def read_states(self, task_id: str, *, is_poll: bool = False) -> Generator[BaseMessage]:
-        """Yield a task's stored state messages from the result stream.
+    def start_poll(self, task_ids: Sequence[str], take: Callable[[StoredMessages], T]) -> Future[T]:
+        return start_requests(lambda: take(self.poll(*task_ids)), InterruptibleFuture())
 
-        Raises:
-            LongHistory: with `is_poll`, the task has many states.
-            OperationalError: the broker is unreachable.
-        """
-        read = partial(read_stored, keys=[task_id], has_index=self.has_stream_index)
-        stored = self.poll(task_id) if is_poll else self.run_on_idle_channel(read)
-        messages = stored.states_of(task_id)
-        if stored.is_partial:
-            raise LongHistory(*messages)
-        yield from messages
-        if delay_s := result_store_wait_s(task_id):
-            time.sleep(delay_s)
-            self.run_on_idle_channel(await_earlier_results)
-            yielded = {message.offset for message in messages}
-            for message in self.run_on_idle_channel(read).states_of(task_id):
-                if message.offset not in yielded:
-                    yield message
+    def start_reading(self, read: Callable[[], Coroutine[object, None, None]]) -> Future[None]:
+        return start_requests(lambda: run_blocking(read()), Future())
 
-    def run_watch(self, watcher: ResultWatcher[Any]) -> None:
-        """Run a watcher's consumer, until it is unused.
-
-        Raises:
-            OperationalError: the broker is unreachable.
-        """
+    async def run_watch(self, watcher: ResultWatcher[Any]) -> None:
         pid = os.getpid()
 
         def on_message(message: Message) -> None:
@@ -602,7 +556,7 @@ class BlockingTransport:
 
         def on_consumer_end() -> None:
             if pid == os.getpid():  # a forked child starts its own watcher
-                watcher.fail(_results_error(deliveries.error))
+                watcher.fail(results_error(deliveries.error))
 
         with self.channel() as channel:
             consume = partial(
@@ -621,22 +575,16 @@ class BlockingTransport:
             deliveries.hand_to(on_message, on_consumer_end)
             while not watcher.close_if_unused():
                 watcher.unused.result()
-                time.sleep(LINGER_S)
+                time.sleep(LINGER_S)  # noqa: ASYNC251 - `start_reading` has its own thread
 
-    def watch_states(
+    async def watch_states(
         self,
         task_ids: Sequence[str],
         take: Callable[[BaseMessage], None],
         on_caught_up: Callable[[], None],
-        *,
         until: Future[None],
     ) -> None:
-        """Pass the stored and the future states of some tasks to `take`, until a future is done.
-
-        Raises:
-            OperationalError: the broker is unreachable.
-        """
-        read = partial(read_stored, keys=task_ids, has_index=self.has_stream_index, cancels=False)
+        read = partial(read_stored, keys=task_ids, cancels=False)
         with self.watch(read, until) as (stored, receive):
             stored.pass_to(take)
             on_caught_up()
@@ -658,7 +606,7 @@ class BlockingTransport:
             try:
                 return watch.receive(timeout_s)
             except ClientError as error:
-                raise _results_error(error) from error
+                raise results_error(error) from error
 
         read = partial(self._read_with_watch, keys, start, in_full=in_full)
         try:
@@ -728,7 +676,7 @@ class BlockingTransport:
                     return None
                 if message is None:
                     reason = next((one.error for one in consumers if one.error), "it was closed")
-                    raise _results_error(reason)
+                    raise results_error(reason)
                 if message.body:  # not a marker or a tombstone
                     return message
 
@@ -758,10 +706,6 @@ class BlockingTransport:
 def _close_after(error: BaseException, channel: Channel) -> None:
     """Close a channel. After a timeout, don't wait for the broker again."""
     run_within(0 if isinstance(error, TimedOut) else inf, channel.close)
-
-
-def _results_error(reason: object) -> OperationalError:
-    return OperationalError(f"this app can no longer receive task results: {reason}")
 
 
 def _cancel_unconfirmed(sent: Sequence[tuple[OutgoingMessage, Future[None]]]) -> None:

@@ -10,8 +10,8 @@ import builtins
 import threading
 import time
 from collections.abc import Callable, Generator
-from concurrent.futures import Future
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from concurrent.futures import Future, InvalidStateError
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from math import inf
@@ -37,18 +37,20 @@ def caller_thread_id() -> int:
     return _caller_id.get() or threading.get_ident()
 
 
-def start_requests(requests: Callable[[], T], done: Future[T]) -> None:
-    """Run `requests` in a new thread, and give `done` their outcome."""
+def start_requests(requests: Callable[[], T], done: Future[T]) -> Future[T]:
+    """Run `requests` in a new thread. Return `done`, which gets their outcome."""
 
     def run() -> None:
-        try:
-            done.set_result(context.run(requests))
-        except BaseException as error:  # noqa: BLE001 - raised in the caller
-            done.set_exception(error)
+        with suppress(InvalidStateError):  # it is cancelled
+            try:
+                done.set_result(context.run(requests))
+            except BaseException as error:  # noqa: BLE001 - raised in the caller
+                done.set_exception(error)
 
     context = copy_context()
     context.run(_caller_id.set, caller_thread_id())
     start_thread(threading.Thread(target=run, name="leveret.tasks request", daemon=True))
+    return done
 
 
 class BrokerTimeout(TimeoutError, OperationalError):

@@ -85,7 +85,7 @@ def channel_for(app: Endpoint, options: Mapping[str, object]) -> Generator[Chann
     """Open a channel of our client to where the connection in `options` leads, or the app's."""
     urls = other_urls(app, options)
     with (
-        transport_to(app, urls) if urls else nullcontext(app.link) as transport,
+        transport_to(app, urls) if urls else nullcontext(app._transports.blocking) as transport,
         transport.channel() as channel,
     ):
         yield channel

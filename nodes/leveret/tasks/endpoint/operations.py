@@ -23,6 +23,7 @@ from leveret.client import (
 )
 from leveret.client.any_client import completed
 from leveret.client.capabilities import Capabilities
+from leveret.client.core import stream_keys
 from leveret.client.core.named_requests import R
 from leveret.client.core.owners import Owner
 from leveret.client.loops import current_loop
@@ -48,6 +49,11 @@ class OperationChannel:
     @property
     def capabilities(self) -> Capabilities:
         return lowlevel.capabilities_of(self._channel)
+
+    @property
+    def has_stream_index(self) -> bool:
+        """Whether the node knows keyed streams. It refuses them until the whole cluster does."""
+        return lowlevel.has_server_property(self._channel, stream_keys.SERVER_PROPERTY)
 
     @property
     def payload_max(self) -> int:

@@ -19,6 +19,7 @@ from leveret.task_protocol.results import (
     FILTER_VALUE_HEADER,
 )
 from leveret.tasks.config.configuration import Configuration
+from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.routing import Queue
 
 DIRECT_REPLY_QUEUE: Final = "amq.rabbitmq.reply-to"
@@ -97,3 +98,8 @@ def probe_properties() -> Properties:
 def filter_arguments(*values: str) -> dict[str, Any]:
     """Return the arguments of a consumer that reads the messages with these filter values."""
     return {FILTER_ARGUMENT: list(values), MATCH_UNFILTERED_ARGUMENT: True}
+
+
+def results_error(reason: object) -> OperationalError:
+    """Return the error for those who wait on a consumer that has ended."""
+    return OperationalError(f"this app can no longer receive task results: {reason}")

@@ -47,10 +47,6 @@ LATE_RESULT_TIMEOUT_S: Final = 2.0
 """How long a deletion waits for a result that the worker has sent directly, but not yet stored."""
 
 
-class LongHistory(Exception):
-    """A poll has skipped to a task's current state, which is the argument unless it is deleted."""
-
-
 @dataclass
 class StoredMessages:
     """The result of a read: the messages of each key, oldest first."""
@@ -98,7 +94,6 @@ async def read_stored(
     channel: OperationChannel,
     keys: Sequence[str],
     *,
-    has_index: bool,
     newest: bool = False,
     stream: str = RESULT_STREAM,
     cancels: bool = True,
@@ -106,7 +101,6 @@ async def read_stored(
 ) -> StoredMessages:
     """Read the messages that the broker has confirmed for these keys.
 
-    has_index: whether the node knows keyed streams. It refuses them until the whole cluster does.
     newest: only the last message of each key is needed.
     cancels: if False, the caller must cancel the result's `consumers`, or close the channel.
     limit: with an index, give up after this many messages.
@@ -117,6 +111,7 @@ async def read_stored(
     """
     stored = StoredMessages()
     keys = list(filter(is_valid_key, keys))
+    has_index = channel.has_stream_index
     for start in range(0, len(keys), KEYS_PER_CONSUMER_MAX):
         chunk = list(keys[start : start + KEYS_PER_CONSUMER_MAX])
         if has_index:
@@ -138,10 +133,10 @@ async def read_stored(
 
 
 async def read_recent(
-    channel: OperationChannel, keys: Sequence[str], *, has_index: bool, cancels: bool = True
+    channel: OperationChannel, keys: Sequence[str], *, cancels: bool = True
 ) -> StoredMessages:
     """Read all states of these tasks, or only the newest of each if there are many."""
-    read = partial(read_stored, channel, keys, has_index=has_index, cancels=cancels)
+    read = partial(read_stored, channel, keys, cancels=cancels)
     stored = await read(limit=POLLED_STATES_MAX * min(len(keys), KEYS_PER_CONSUMER_MAX) + 1)
     if stored.is_partial:
         for deliveries in stored.consumers:
@@ -152,10 +147,10 @@ async def read_recent(
 
 
 async def poll_stored(
-    channel: OperationChannel, keys: Sequence[str], *, has_index: bool, checked: dict[str, int]
+    channel: OperationChannel, keys: Sequence[str], *, checked: dict[str, int]
 ) -> StoredMessages:
     """Read the states of one task, or only the newest if there are many, and none is an end."""
-    stored = await read_recent(channel, keys, has_index=has_index)
+    stored = await read_recent(channel, keys)
     if stored.is_partial and await add_skipped_ends(channel, stored, checked):
         stored.is_partial = False
     return stored
@@ -198,7 +193,7 @@ async def add_skipped_ends(
         checked.clear()
     checked.update((key, firsts[key]) for key in keys[:CHECKED_KEYS_MAX] if key not in ended)
     if ended:
-        complete = await read_stored(channel, sorted(ended), has_index=True)
+        complete = await read_stored(channel, sorted(ended))
         for key in ended:
             stored.forget(key)
         stored.by_key |= complete.by_key
@@ -256,12 +251,10 @@ async def watch_states(
     task_ids: Sequence[str],
     take: Callable[[BaseMessage], None],
     on_caught_up: Callable[[], None],
-    *,
-    has_index: bool,
 ) -> None:
     """Pass the stored and all future states of some tasks to `take`, until this is cancelled."""
     assert len(task_ids) <= KEYS_PER_CONSUMER_MAX
-    stored = await read_stored(channel, task_ids, has_index=has_index, cancels=False)
+    stored = await read_stored(channel, task_ids, cancels=False)
     stored.pass_to(take)
     on_caught_up()
     wanted = set(task_ids)
@@ -285,6 +278,13 @@ async def await_earlier_results(channel: OperationChannel) -> None:
     )
 
 
+async def read_after(channel: OperationChannel, delay_s: float, key: str) -> StoredMessages:
+    """Read a key's messages, including those that reach the broker within `delay_s`."""
+    await channel.sleep(delay_s)
+    await await_earlier_results(channel)
+    return await read_stored(channel, [key])
+
+
 async def delete_key(channel: OperationChannel, key: str, stream: str = RESULT_STREAM) -> None:
     """Delete a key's messages. The process that called the task also drops its cached result."""
     if not is_valid_key(key):
@@ -295,17 +295,13 @@ async def delete_key(channel: OperationChannel, key: str, stream: str = RESULT_S
     )
 
 
-async def delete_result(
-    channel: OperationChannel, task_id: str, *, has_index: bool, may_be_late: bool
-) -> None:
+async def delete_result(channel: OperationChannel, task_id: str, *, may_be_late: bool) -> None:
     """Delete all stored states of a task.
 
     may_be_late: the worker may have sent the result directly, and not have stored it yet.
     """
     if may_be_late:
-        stored = await read_stored(
-            channel, [task_id], has_index=has_index, cancels=False, newest=True
-        )
+        stored = await read_stored(channel, [task_id], cancels=False, newest=True)
         is_stored = any(map(_is_final, stored.by_key.get(task_id, ())))
         for deliveries in stored.consumers:
             while (

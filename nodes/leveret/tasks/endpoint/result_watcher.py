@@ -92,7 +92,7 @@ class ResultWatcher(Generic[L]):
             elif is_valid_key(task_id):
                 self._keys.add(task_id)
             else:
-                self.on_caught_up([task_id])
+                self._on_caught_up([task_id])
             task.user_count += 1
             must_start = not self._has_started
             self._has_started = True
@@ -192,11 +192,11 @@ class ResultWatcher(Generic[L]):
     def fall_back(self, start: StartWatch) -> None:
         """Read with consumers whose keys are fixed."""
         with self._lock:
-            self._fallback = GroupedConsumers(start, self._fail_tasks)
+            self._fallback = GroupedConsumers(start, self._on_caught_up, self._fail_tasks)
             for task_id in list(self._tasks):
                 self._fallback.add(task_id)
 
-    def on_caught_up(self, task_ids: Iterable[str]) -> None:
+    def _on_caught_up(self, task_ids: Iterable[str]) -> None:
         """Note that `on_message` has got all stored messages of these tasks."""
         with self._lock:
             stored = self._take_stored(task_ids)

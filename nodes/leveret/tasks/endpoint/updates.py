@@ -82,10 +82,12 @@ class Subscription:
 
     def next(self, timeout_s: float) -> TaskMeta | None:
         if self._starts_with_stale_end:
-            self._app._refresh_end(self._key)
+            self._app._results.refresh_end(self._key)
         while not isinstance(taken := self._take(blocks=True), TaskMeta):
             if taken is None:
-                self._confirm(self._app.look_up(self._key, is_poll=True) if self._is_task else None)
+                self._confirm(
+                    self._app._results.look_up(self._key, is_poll=True) if self._is_task else None
+                )
                 continue
             try:
                 taken.result(min(timeout_s, threading.TIMEOUT_MAX))
@@ -97,11 +99,13 @@ class Subscription:
         loop = current_loop()
         deadline_s = loop.now() + timeout_s
         if self._starts_with_stale_end:
-            await self._app._refresh_end_async(self._key)
+            await self._app._results.refresh_end_async(self._key)
         with loop.cancel_scope(deadline_s):
             while not isinstance(taken := self._take(blocks=False), TaskMeta):
                 if taken is None:
-                    self._confirm(await self._app._poll_async(self._key) if self._is_task else None)
+                    self._confirm(
+                        await self._app._results.poll_async(self._key) if self._is_task else None
+                    )
                 else:
                     await await_future(taken)
             return taken
@@ -109,7 +113,9 @@ class Subscription:
 
     @property
     def _starts_with_stale_end(self) -> bool:
-        return self._reading is None and self._is_task and self._app._has_stale_end(self._key)
+        return (
+            self._reading is None and self._is_task and self._app._results.has_stale_end(self._key)
+        )
 
     def _confirm(self, polled: TaskMeta | None) -> None:
         if (reading := self._reading) is not None:
@@ -117,7 +123,9 @@ class Subscription:
 
     def _take(self, *, blocks: bool) -> TaskMeta | Future[None] | None:
         if self._reading is None:
-            self._reading = self._app._follow(self._key, is_task=self._is_task, blocks=blocks)
+            self._reading = self._app._results.follow(
+                self._key, is_task=self._is_task, blocks=blocks
+            )
             self._reading[0].join(self)
         return self._reading[0].take(self)
 

@@ -19,9 +19,9 @@ from .result_store import KEYS_PER_CONSUMER_MAX
 
 UNMERGED_GROUPS_MAX: Final = 8
 """Up to this many groups, none is absorbed, because that means looking up its results again."""
-StartWatch = Callable[[list[str], Callable[[], None]], Future[Any]]
-"""Starts reading the states of some tasks, and calls the function once it has caught up. The future
-holds the error that ends the reading, and cancelling it stops the reading."""
+StartWatch = Callable[[list[str], Callable[[], None], Future[None]], Future[Any]]
+"""Starts reading the states of some tasks until the given future is done, and calls the function
+once it has caught up. The returned future holds the error that ends the reading."""
 
 
 @dataclass(eq=False)
@@ -34,13 +34,18 @@ class _Group:
 class GroupedConsumers:
     """Reads the states of awaited tasks over one connection. It is thread-safe.
 
+    on_caught_up: called with the IDs of the tasks whose stored states have all been read.
     on_error: called with the IDs of the tasks whose states can no longer be read, and the reason.
     """
 
     def __init__(
-        self, start: StartWatch, on_error: Callable[[BaseException, list[str]], None]
+        self,
+        start: StartWatch,
+        on_caught_up: Callable[[list[str]], None],
+        on_error: Callable[[BaseException, list[str]], None],
     ) -> None:
         self._start = start
+        self._on_caught_up = on_caught_up
         self._on_error = on_error
         self._lock = interruptible_lock()
         self._ungrouped: dict[str, None] = {}
@@ -84,7 +89,12 @@ class GroupedConsumers:
             task_ids = sorted(group.task_ids)
         for other in absorbed:
             other.is_wanted.cancel()
-        reading = self._start(task_ids, partial(self._start_next_group, group))
+
+        def on_caught_up() -> None:
+            self._on_caught_up(task_ids)
+            self._start_next_group(group)
+
+        reading = self._start(task_ids, on_caught_up, group.is_wanted)
         group.is_wanted.add_done_callback(lambda _: reading.cancel())
         reading.add_done_callback(partial(self._on_end, group))
 

@@ -222,7 +222,9 @@ def run_eagerly(
             if isinstance(task_result.value, BaseException)
             else task_result.value
         )
-        app.replies.record(TaskMeta(request.id, task_result.state, value, task_result.traceback))
+        app._results.cache.record(
+            TaskMeta(request.id, task_result.state, value, task_result.traceback)
+        )
     if throw and task_result.is_failure:
         raise task_result.value
     result: EagerResult[Any] = EagerResult(

@@ -109,7 +109,7 @@ class DuplicateFilter:
                 return True
         if BRANCH_HEADER in request.headers:  # the stored attempts are those of other retries
             return False
-        if self._app.result_destination(request.reply_to) != RESULT_STREAM:
+        if self._app._results.destination(request.reply_to) != RESULT_STREAM:
             return False
         return any(
             is_same_call(state.get(DELIVERY_HEADER))
@@ -120,10 +120,9 @@ class DuplicateFilter:
 
     async def _read_states(self, ids: set[str]) -> dict[str, list[Mapping[str, object]]]:
         """Return the headers of each task's states in the result stream."""
-        has_index = self._transport.has_stream_index
         with lookup_channel(self._transport) as opened:
             channel = OperationChannel(opened)
-            if has_index:  # the previous worker may not have got its confirm
+            if channel.has_stream_index:  # the previous worker may not have got its confirm
                 await await_earlier_results(channel)
-            stored = await read_stored(channel, sorted(ids), has_index=has_index, cancels=False)
+            stored = await read_stored(channel, sorted(ids), cancels=False)
         return {id_: [state.headers for state in states] for id_, states in stored.by_key.items()}

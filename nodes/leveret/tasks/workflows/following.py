@@ -6,11 +6,7 @@ broker after a silence, because nodes, operators and older workers change a run 
 
 from __future__ import annotations
 
-import os
-import threading
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from functools import cache
 from typing import Final
 
 from leveret.client.loops import current_loop
@@ -20,8 +16,7 @@ from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.calls.outbox.starts import PendingStart
-from leveret.tasks.endpoint.async_bridge import await_future
-from leveret.tasks.endpoint.deadlines import Deadline
+from leveret.tasks.endpoint.deadlines import REQUESTS_MIN_S, Deadline
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.updates import Subscription
 from leveret.tasks.exceptions import OperationalError
@@ -34,13 +29,6 @@ from .state_reader import StoredState, check_exists, decode_end, read_state
 
 SILENCE_MIN_S: Final = 0.25
 SILENCE_MAX_S: Final = 15.0
-THREADS_MAX: Final = 4
-
-
-@cache
-def _threads(_pid: int) -> ThreadPoolExecutor:
-    """Return the threads that a process's followers share if their app isn't opened."""
-    return ThreadPoolExecutor(THREADS_MAX, "leveret.tasks follow")
 
 
 class RunStates:
@@ -62,9 +50,10 @@ class RunStates:
     def next(self, timeout_s: float) -> TaskMeta | None:
         if self._subscription is not None and not self._must_ask:
             return self._on_report(self._subscription.next(min(timeout_s, self._silence_s)))
+        deadline = Deadline(timeout_s, min_s=timeout_s or REQUESTS_MIN_S)
         try:
             with suppress(TimeoutError):
-                return self._on_answer(self._ask_within(timeout_s))
+                return self._on_answer(deadline.run(self._ask_blocking))
         except (OperationalError, UnknownRun) as error:
             self._on_error(error)
         return None
@@ -85,35 +74,15 @@ class RunStates:
         if self._subscription is not None:
             self._subscription.close()
 
-    def _ask_within(self, timeout_s: float) -> TaskMeta | StoredState | None:
-        """Ask in another thread, so that the time-out holds while a node stalls."""
-        # The shared threads don't know the caller's opened app, whose loop may need this thread.
-        if not 0 < timeout_s < threading.TIMEOUT_MAX or self._app._async_transport is not None:
-            return Deadline(timeout_s).run(self._ask_blocking)
-        answer = _threads(os.getpid()).submit(self._ask_blocking)
-        try:
-            return answer.result(timeout_s)
-        finally:
-            answer.cancel()
-
     def _ask_blocking(self) -> TaskMeta | StoredState | None:
         if not self._status:
             self._start.wait()
-        self._watch.reply_to = self._app.reply_to()
-        return self._app._run_operation(self._ask)
+        return self._app._transports.for_thread().run_operation(self._ask)
 
     async def _ask_async(self) -> TaskMeta | StoredState | None:
-        if self._app._async_transport is not None:
-            if not self._status:
-                await self._start.wait_async()
-            await self._app._prepare_reply_to()
-            self._watch.reply_to = self._app.reply_to()
-            return await self._app._run_operation_async(self._ask)
-        answer = _threads(os.getpid()).submit(self._ask_blocking)
-        try:
-            return await await_future(answer)
-        finally:
-            answer.cancel()
+        if not self._status:
+            await self._start.wait_async()
+        return await self._app._transports.for_loop().run_check_async(self._ask)
 
     async def _ask(self, channel: OperationChannel) -> TaskMeta | StoredState | None:
         """Return the run's result or its state, or None if a worker will send the result."""
@@ -125,6 +94,7 @@ class RunStates:
         elif (end := decode_end(stored, self._app.conf)) is not None:
             return end
         if not self._has_sent_watch:
+            self._watch.reply_to = self._app._results.reply_to()
             request = messages.history_and_wakeup_message(self._watch, self._run)
             await channel.publish(request.body, self._run, properties=request.properties)
             self._has_sent_watch = True

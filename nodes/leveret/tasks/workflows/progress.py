@@ -33,7 +33,7 @@ def reports(app: SignatureApp, key: str, state: str, info: object = None) -> lis
     Raises:
         TypeError, ValueError: `info` can't be serialized.
     """
-    if app.reply_to() != RESULT_STREAM:
+    if app._results.reply_to() != RESULT_STREAM:
         return []
     meta = TaskMeta(key, state, info)
     serializer = app.conf.result_serializer

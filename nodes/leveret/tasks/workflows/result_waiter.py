@@ -11,8 +11,6 @@ import time
 from contextlib import suppress
 from typing import Any, Final
 
-import trio
-
 from leveret.client import NotFound
 from leveret.client.loops import current_loop
 from leveret.task_protocol.histories import records
@@ -55,15 +53,12 @@ class ResultWaiter:
             nonlocal check_after_s
             if time.monotonic() >= began_s + check_after_s:
                 check_after_s *= CHECK_BACKOFF_FACTOR
-                # In a thread, so that the time-out holds while the broker is away.
-                trio.lowlevel.start_thread_soon(
-                    lambda: self._app._run_operation(self._check_history), lambda _: None
-                )
+                self._app._transports.for_thread().start_operation(self._check_history)
 
         try:
             return self._answer.get(deadline.remaining_s, on_interval=check_if_due)
         except TimeoutError:
-            if not self._app.replies.has_final_state(self._answer.id):
+            if not self._app._results.cache.has_final_state(self._answer.id):
                 workflow, id_ = records.split_history_queue_name(self._run)
                 raise TimeoutError(
                     f"run {id_} of {workflow} did not end within {deadline.timeout_s:g} s. It may "
@@ -79,9 +74,9 @@ class ResultWaiter:
         while True:
             with loop.cancel_scope(loop.now() + delay_s):
                 return await self._answer
-            if not self._app.replies.has_final_state(self._answer.id):
+            if not self._app._results.cache.has_final_state(self._answer.id):
                 with suppress(OperationalError):
-                    await self._app._run_operation_async(self._check_history)
+                    await self._app._transports.for_loop().run_operation_async(self._check_history)
             delay_s *= CHECK_BACKOFF_FACTOR
 
     async def _check_history(self, channel: OperationChannel) -> None:
@@ -97,6 +92,6 @@ class ResultWaiter:
                 name = records.wakeup_queue_name(records.split_history_queue_name(self._run)[0])
                 if (await channel.declare_queue(name, passive=True)).message_count:
                     return  # it is more likely a new run that waits for a worker
-            watch.reply_to = self._app.reply_to()
+            watch.reply_to = self._app._results.reply_to()
             request = messages.history_and_wakeup_message(watch, self._run)
             await channel.publish(request.body, self._run, properties=request.properties)

@@ -175,7 +175,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         """Start the run with this ID from trio or asyncio code, or return it if it exists."""
         if send_guard.get() is not None:  # a workflow's code can't await the broker
             return self.start(id, *args, **kwargs)
-        await self.app._prepare_reply_to()
+        await self.app._results.prepare_reply_to()
         run, batch = self._prepare_start(id, args, kwargs)
         await self.app._send_async(batch)
         return run
@@ -330,7 +330,11 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         batch = OutgoingBatch()
         batch.messages.append(
             self.start_message(
-                start_id, run.id, (args, kwargs), self.app.reply_to(), tenant=tenants.for_call({})
+                start_id,
+                run.id,
+                (args, kwargs),
+                self.app._results.reply_to(),
+                tenant=tenants.for_call({}),
             )
         )
         run._result = self.app.AsyncResult(start_id)
@@ -387,7 +391,7 @@ class Run(Generic[T]):
             stored = await self._look_up_async(self._read_with_end, math.inf)
             if stored and (end := decode_end(stored, self._app.conf)):
                 return self._value_or_raise(end)
-            await self._app._prepare_reply_to()
+            await self._app._results.prepare_reply_to()
             if (answer := self._pending_answer(stored, watch)) is None:
                 answer = self._prepare_reply(watch)
                 await self._send_async(watch)
@@ -396,11 +400,11 @@ class Run(Generic[T]):
 
     def _look_up(self, read: Operation[R], deadline: Deadline, limit_s: float | None = None) -> R:
         self._start.wait(deadline, limit_s)
-        return self._app._run_operation(read)
+        return self._app._transports.for_thread().run_operation(read)
 
     async def _look_up_async(self, read: Operation[R], limit_s: float | None = None) -> R:
         await self._start.wait_async(limit_s)
-        return await self._app._run_operation_async(read)
+        return await self._app._transports.for_loop().run_operation_async(read)
 
     async def _read_with_end(self, channel: OperationChannel) -> StoredState | None:
         return await read_state(self._history_queue, channel, with_end=True)
@@ -416,10 +420,10 @@ class Run(Generic[T]):
         sent = self._workflow._sent_records.find_watch(
             self._history_queue, stored.start_id, watch.due_ms
         )
-        if sent is None or not self._app._receives_states_of(sent.id):
+        if sent is None or not self._app._results.is_pushed(sent.id):
             return None
         # If it has been answered, an operator has continued the run since.
-        return None if self._app.replies.has_final_state(sent.id) else self._answer(sent.id)
+        return None if self._app._results.cache.has_final_state(sent.id) else self._answer(sent.id)
 
     def _value_or_raise(self, end: TaskMeta) -> T:
         return self._typed(self._answer(self.id)._value_or_raise(end, propagate=True))
@@ -501,7 +505,10 @@ class Run(Generic[T]):
         if stored is None:
             return str(self._request(self._make_record(records.QUERY, "", ()), deadline))
         wait_s = self._take_input_wait_s(stored)
-        ask = partial(self._app._run_operation, partial(has_worker, self._workflow.name))
+        ask = partial(
+            self._app._transports.for_thread().run_operation,
+            partial(has_worker, self._workflow.name),
+        )
         with suppress(TimeoutError):
             if wait_s and deadline.run(ask):
                 if timeout:
@@ -516,7 +523,7 @@ class Run(Generic[T]):
             return str(await self.query_async(""))
         wait_s = self._take_input_wait_s(stored)
         ask = partial(has_worker, self._workflow.name)
-        if wait_s and await self._app._run_operation_async(ask):
+        if wait_s and await self._app._transports.for_loop().run_operation_async(ask):
             loop = current_loop()
             with loop.cancel_scope(loop.now() + wait_s):
                 return str(await self.query_async(""))
@@ -572,7 +579,9 @@ class Run(Generic[T]):
             self._workflow._sent_records.add_input(self._history_queue)
         if record.kind == records.CANCEL:
             with suppress(OperationalError):  # the cancel is stored, so a worker revokes them
-                self._app._run_operation(partial(revoke_steps, self._history_queue))
+                self._app._transports.for_thread().run_operation(
+                    partial(revoke_steps, self._history_queue)
+                )
 
     async def _send_async(self, record: Record) -> None:
         if send_guard.get() is not None:  # a workflow's code can't await the broker
@@ -584,10 +593,12 @@ class Run(Generic[T]):
             self._workflow._sent_records.add_input(self._history_queue)
         if record.kind == records.CANCEL:
             with suppress(OperationalError):
-                await self._app._run_operation_async(partial(revoke_steps, self._history_queue))
+                await self._app._transports.for_loop().run_operation_async(
+                    partial(revoke_steps, self._history_queue)
+                )
 
     def _prepare_reply(self, record: Record) -> AsyncResult[Any]:
-        record.reply_to = self._app.reply_to()
+        record.reply_to = self._app._results.reply_to()
         if record.reply_to is None:
             raise ImproperlyConfigured(
                 "this app cannot receive answers from workflows, because it has no result "
@@ -615,12 +626,12 @@ class Run(Generic[T]):
         try:
             return answer.get(deadline.remaining_s)
         except TimeoutError:
-            if not self._app.replies.has_final_state(answer.id):
+            if not self._app._results.cache.has_final_state(answer.id):
                 raise TimeoutError(answer._describe_timeout(deadline.timeout_s)) from None
         return answer.get()
 
     async def _request_async(self, record: Record) -> Any:
-        await self._app._prepare_reply_to()
+        await self._app._results.prepare_reply_to()
         answer = self._prepare_reply(record)
         await self._send_async(record)
         return await answer

@@ -212,7 +212,7 @@ def _send_messages(app: Producer, stored: _Stored) -> list[OutgoingMessage]:
     batch, key = decode_batch(stored[MESSAGES_KEY])
     batch.is_announced = True
     needs_address = any(one.properties.reply_to == RESULT_STREAM for one in batch.messages)
-    if needs_address and (reply_to := app.reply_to()) and reply_to != RESULT_STREAM:
+    if needs_address and (reply_to := app._results.reply_to()) and reply_to != RESULT_STREAM:
         batch.messages = [with_reply_to(one, reply_to) for one in batch.messages]
     refresh_delays(batch.messages)
     messages = list(batch.messages)
@@ -223,8 +223,8 @@ def _send_messages(app: Producer, stored: _Stored) -> list[OutgoingMessage]:
         send_unique(app, batch, replace(key, raise_on_duplicate=True), app.AsyncResult(key.task_id))
     except DuplicateTaskError as error:
         if app.has_results:  # the caller already holds a result for this ID
-            app.keep_result(key.task_id, exception_to_dict(error), states.REVOKED)
+            app._results.store(key.task_id, exception_to_dict(error), states.REVOKED)
         return []
     with suppress(OperationalError):  # The call may have been revoked while it was in the outbox.
-        app._run_operation(lambda channel: release(channel, [key.task_id]))
+        app._transports.for_thread().run_operation(lambda channel: release(channel, [key.task_id]))
     return messages

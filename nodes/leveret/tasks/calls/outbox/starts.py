@@ -83,7 +83,9 @@ class PendingStart:
     def wait(self, deadline: Deadline = NO_DEADLINE, limit_s: float | None = None) -> None:
         """Block while the start is in an outbox. The default limit is `task_publish_timeout`."""
         pauses = self._pauses(limit_s)
-        while self._searches() and not self._app._run_operation(self._has_arrived):
+        while self._searches() and not self._app._transports.for_thread().run_operation(
+            self._has_arrived
+        ):
             if not (pause_s := next(pauses, 0)):
                 return
             time.sleep(pause_s)
@@ -92,7 +94,8 @@ class PendingStart:
     async def wait_async(self, limit_s: float | None = None) -> None:
         """Like `wait`, for trio and asyncio."""
         next_pause = partial(next, self._pauses(limit_s), 0)
-        while self._searches() and not await self._app._run_operation_async(self._has_arrived):
+        check = self._app._transports.for_loop().run_check_async
+        while self._searches() and not await check(self._has_arrived):
             if not (pause_s := (await await_future(_in_thread(next_pause))).unwrap()):
                 return
             await current_loop().sleep(pause_s)
