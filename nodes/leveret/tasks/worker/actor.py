@@ -192,7 +192,6 @@ class WorkerActor(Actor[WorkerMessage]):
         if result is not None and (result.runtime_s or attempt.facts.is_revoked):
             # Revoked calls count as short tasks, or many of them would hold up those behind them.
             self._worker.prefetch.record_runtime(result.runtime_s or 0.0)
-            self._worker.task_ran.set()
 
     def _spawn(
         self, delivery: Message, queue: str, work: Callable[..., Awaitable[object]], *args: object

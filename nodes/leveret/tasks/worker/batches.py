@@ -21,8 +21,9 @@ from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime import tenants
 
 from .claim import Resource
-from .held_messages import HeldMessages, RequeueMessage
+from .held_messages import RequeueMessage
 from .pools.thread_pool import ThreadPool
+from .prefetch import AdaptivePrefetch
 from .stalls import STALL_MAX_S
 from .task_context import TaskContext
 
@@ -66,10 +67,10 @@ class Batcher:
     """Fills and runs the batches of one worker."""
 
     def __init__(
-        self, pools: ExecutionPools, held_messages: HeldMessages, nursery: trio.Nursery
+        self, pools: ExecutionPools, prefetch: AdaptivePrefetch, nursery: trio.Nursery
     ) -> None:
         self._pools = pools
-        self._held_messages = held_messages
+        self._prefetch = prefetch
         self._nursery = nursery
         self._waiting: dict[str, dict[_Call, None]] = {}
         """By the task's name, oldest first."""
@@ -125,7 +126,7 @@ class Batcher:
         slots = self._pools.slot_limiter(task)
         while waiting:
             due_at = next(iter(waiting)).arrived_at + wait_s
-            with self._held_messages.room_for(size):
+            with self._prefetch.room_for(size):
                 if len(waiting) < size and not self._is_closed and trio.current_time() < due_at:
                     with trio.move_on_at(due_at) as self._filling[task.name]:
                         await trio.sleep_forever()
@@ -145,7 +146,7 @@ class Batcher:
     async def _run_batch(self, task: Task[..., Any, Any], calls: list[_Call], batch: Batch) -> None:
         try:
             if calls:
-                with self._held_messages.room_for(len(calls)):
+                with self._prefetch.room_for(len(calls)):
                     with batch.scope:
                         await self._call_function(task, calls, batch)
                     for call in calls:

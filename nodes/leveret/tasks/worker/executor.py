@@ -37,7 +37,7 @@ from .delays import republish
 from .events import REASON_EXPIRED, REASON_TERMINATED
 from .failed_calls import CHANNELS_MAX
 from .finalizer import TaskFinalizer, is_plain_success
-from .held_messages import HeldMessages, RequeueMessage
+from .held_messages import RequeueMessage
 from .ownership import TaskOwnership
 from .permits import ClusterLimiter
 from .poison_tasks import SuspectReporter
@@ -76,7 +76,6 @@ class TaskExecutor:
         transport: AsyncTransport,
         nursery: trio.Nursery,
         *,
-        held_messages: HeldMessages,
         ownership: TaskOwnership,
         finalizer: TaskFinalizer,
         unique_keys: UniqueKeyManager,
@@ -91,7 +90,6 @@ class TaskExecutor:
         self._transport = transport
         self._nursery = nursery
         self._trio_token = trio.lowlevel.current_trio_token()
-        self._held_messages = held_messages
         self._ownership = ownership
         self._finalizer = finalizer
         self._unique_keys = unique_keys
@@ -101,7 +99,7 @@ class TaskExecutor:
         self._suspects = SuspectReporter(transport)
         self._thread_pool = worker.pools.open_thread_pool(nursery)
         self._republishing = trio.Semaphore(CHANNELS_MAX)
-        self._batcher = Batcher(worker.pools, held_messages, nursery)
+        self._batcher = Batcher(worker.pools, worker.prefetch, nursery)
 
     def close(self) -> None:
         """Let idle threads exit. Tasks that the worker has already received continue."""
@@ -396,10 +394,11 @@ class TaskExecutor:
                 if not facts.acks_late and (facts.starts_after_confirm or not in_child):
                     await self._ack_early(request, attempt.delivery)
                 elif not facts.acks_late:
+                    is_awaited = request.callbacks or request.chain or request.chord
                     answer = self._early_acks.ack(
                         attempt.delivery,
                         is_urgent=False,
-                        spare_prefetch=self._spare_prefetch(request),
+                        spare_prefetch=0 if is_awaited else self._worker.prefetch.spare_count,
                     )
                     self._ownership.expect_early_ack(request, answer)
             claim.record_process(pid)
@@ -431,14 +430,6 @@ class TaskExecutor:
             await thread_pool.run_sync_in_thread(finish_request_hooks, hooks, result, limits)
         return result
 
-    def _spare_prefetch(self, request: Request) -> int:
-        """Return how many early acknowledgements can wait without delaying any task."""
-        if request.callbacks or request.chain or request.chord:  # they wait for the answer
-            return 0
-        prefetch = self._worker.prefetch
-        granted = self._worker.prefetch_count - prefetch.slot_count - prefetch.held_count
-        return min(granted, prefetch.short_task_count) // 2
-
     async def _ack_early(self, request: Request, delivery: Message) -> None:
         """Acknowledge a message and wait for confirmation, so no other worker can start it.
 
@@ -468,7 +459,7 @@ class TaskExecutor:
         rate_limiters = self._worker.rate_limiters
         if request.eta is not None and request.eta > (now := clock.now()):
             attempt.claim.wait_for(Resource.ETA)
-            await self._held_messages.hold_for((request.eta - now).total_seconds())
+            await self._worker.held_messages.hold_for((request.eta - now).total_seconds())
             attempt.claim.wait_for(Resource.ITS_TURN)
         if KEY_HEADER in request.headers and attempt.task.unique_until != "start":
             await self._unique_keys.acquire(request, acks_early=not attempt.facts.acks_late)

@@ -6,8 +6,7 @@ stops requeues them.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import trio
@@ -20,14 +19,10 @@ class RequeueMessage(Exception):
 
 
 class HeldMessages:
-    """Tracks the messages that wait in a worker, and raises the prefetch count for each.
+    """Tracks the messages that wait in a worker, and raises the prefetch count for each."""
 
-    `on_change` is called when the prefetch count must change.
-    """
-
-    def __init__(self, prefetch: AdaptivePrefetch, on_change: Callable[[], None]) -> None:
+    def __init__(self, prefetch: AdaptivePrefetch) -> None:
         self._prefetch = prefetch
-        self._on_change = on_change
         self._is_closed = False
         self._wait_scopes: set[trio.CancelScope] = set()
 
@@ -48,24 +43,13 @@ class HeldMessages:
         scope = trio.CancelScope()
         self._wait_scopes.add(scope)
         try:
-            with self.room_for(1), scope:
+            with self._prefetch.room_for(1), scope:
                 if not self._is_closed:
                     await ready()
                     return
         finally:
             self._wait_scopes.remove(scope)
         raise RequeueMessage
-
-    @contextmanager
-    def room_for(self, count: int) -> Generator[None]:
-        """Raise the prefetch count during the block."""
-        self._prefetch.held_count += count
-        self._on_change()
-        try:
-            yield
-        finally:
-            self._prefetch.held_count -= count
-            self._on_change()
 
     def requeue_all(self) -> None:
         """Stop holding messages back, so that they return to their queues.

@@ -1,16 +1,24 @@
-"""Computes a worker's prefetch count from how long its tasks take.
+"""Owns a worker's prefetch count: computes it, and tells the broker.
 
 Without prefetching, a worker waits for the broker between tasks. With too much, it keeps work from
 idle workers. So it prefetches about 50 ms of work: nothing for tasks that take seconds, and
-hundreds of messages for tasks that take microseconds.
+hundreds of messages for tasks that take microseconds. Whoever holds messages back asks for room.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from typing import Final
+
+import trio
+
+from leveret.client import Channel
 
 PREFETCH_WORK_S: Final = 0.05
 PREFETCH_EXTRA_MAX: Final = 1_000
+UPDATE_DELAY_S: Final = 0.25
+"""The delay between a task's end and the next check of the prefetch count."""
 _SMOOTHING_FACTOR: Final = 0.1
 """The weight of the latest run time in the moving average."""
 
@@ -40,7 +48,56 @@ class AdaptivePrefetch:
         self._multiplier = multiplier
         self.held_count = 0
         """The number of messages that the worker holds but can't run yet."""
+        self.granted_count = 0
+        """The count that the broker was last told."""
         self._mean_runtime_s = PREFETCH_WORK_S * self.slot_count
+        self._task_ran = trio.Event()
+        self._resized = trio.Event()
+
+    async def start(self, channel: Channel, on_update: Callable[[int], None] | None) -> None:
+        """Set the first count. `on_update` gets the number of short tasks within each count."""
+        self._channel = channel
+        self._on_update = on_update
+        await self._update()
+
+    async def follow_runtimes(self) -> None:
+        """Adjust the count to the speed of recent tasks, until cancelled."""
+        while True:
+            await self._task_ran.wait()
+            self._task_ran = trio.Event()
+            await trio.sleep(UPDATE_DELAY_S)
+            if not 0.8 * self.granted_count <= self.count <= 1.25 * self.granted_count:
+                await self._update()
+
+    async def follow_size(self) -> None:
+        """Adjust the count to the concurrency and the held messages, until cancelled."""
+        while True:
+            await self._resized.wait()
+            self._resized = trio.Event()
+            await self._update()
+
+    async def _update(self) -> None:
+        self.granted_count = self.count
+        if self._on_update is not None:
+            self._on_update(min(self.short_task_count, self.granted_count))
+        # AMQP's prefetch count has 16 bits. Above that, use 0, which means unlimited.
+        await self._channel.set_prefetch(self.granted_count if self.granted_count < 1 << 16 else 0)
+
+    def resize(self, concurrency: int) -> None:
+        """Change the number of slots."""
+        self.concurrency = concurrency
+        self._resized.set()
+
+    @contextmanager
+    def room_for(self, count: int) -> Generator[None]:
+        """Raise the count during the block, so that messages that wait don't block others."""
+        self.held_count += count
+        self._resized.set()
+        try:
+            yield
+        finally:
+            self.held_count -= count
+            self._resized.set()
 
     def record_runtime(self, runtime_s: float) -> None:
         """Add a task's run time to the moving average."""
@@ -49,10 +106,13 @@ class AdaptivePrefetch:
             # tasks.
             self._mean_runtime_s = max(self._mean_runtime_s, runtime_s / 2)
         self._mean_runtime_s += (runtime_s - self._mean_runtime_s) * _SMOOTHING_FACTOR
+        self._task_ran.set()
 
-    def record_stall(self, gap_s: float) -> None:
-        """Note that a slot becomes free only every `gap_s`, so the running tasks are slow."""
+    async def lower_for_stall(self, gap_s: float) -> None:
+        """Lower the count at once, because a slot becomes free only every `gap_s`."""
         self._mean_runtime_s = max(self._mean_runtime_s, gap_s * self.slot_count)
+        if self.count < self.granted_count:
+            await self._update()
 
     @property
     def slot_count(self) -> int:
@@ -70,6 +130,12 @@ class AdaptivePrefetch:
         if self._multiplier is not None:
             return self.concurrency * (self._multiplier - 1)
         return self.short_task_count
+
+    @property
+    def spare_count(self) -> int:
+        """How many early acknowledgements can wait without delaying any task."""
+        granted = self.granted_count - self.slot_count - self.held_count
+        return min(granted, self.short_task_count) // 2
 
     @property
     def short_task_count(self) -> int:

@@ -46,7 +46,7 @@ from .decisions import (
 from .events import REASON_EXPIRED, REASON_TERMINATED
 from .failed_calls import NOT_A_TASK, FailedCallKeeper
 from .finalizer import TaskFinalizer
-from .held_messages import HeldMessages, RequeueMessage
+from .held_messages import RequeueMessage
 from .mailbox import TakenOver
 from .ownership import TaskOwnership
 from .pools import fail_abandoned_task
@@ -76,7 +76,6 @@ class ResultReporter:
         transport: AsyncTransport,
         *,
         finalizer: TaskFinalizer,
-        held_messages: HeldMessages,
         failed_calls: FailedCallKeeper,
         unique_keys: UniqueKeyManager,
         ownership: TaskOwnership,
@@ -86,11 +85,10 @@ class ResultReporter:
         self._events = worker.events
         self._worker = worker
         self._finalizer = finalizer
-        self._held_messages = held_messages
         self._ownership = ownership
         self._failed_calls = failed_calls
         self._unique_keys = unique_keys
-        self.unknown_tasks = UnknownTasks(transport, held_messages, ownership)
+        self.unknown_tasks = UnknownTasks(transport, worker.held_messages, ownership)
 
     # Messages that don't run
 
@@ -133,7 +131,7 @@ class ResultReporter:
         except ClientError as reason:
             log.warning("could not keep a failed call, so it returns to its queue: %s", reason)
             with suppress(RequeueMessage):
-                await self._held_messages.hold_for(REQUEUE_DELAY_S)
+                await self._worker.held_messages.hold_for(REQUEUE_DELAY_S)
             await delivery.release()
             return
         try:
@@ -154,7 +152,7 @@ class ResultReporter:
         except ClientError as error:
             log.warning("could not report the end of task %s: %s", task_label(request), error)
             if not isinstance(error, ConnectionClosed):
-                await self._held_messages.hold_for(REQUEUE_DELAY_S)
+                await self._worker.held_messages.hold_for(REQUEUE_DELAY_S)
             raise RequeueMessage from error
 
     async def _pass_on_or_fail(self, request: Request, delivery: Message) -> None:
@@ -227,7 +225,7 @@ class ResultReporter:
             )
             if not isinstance(error, ConnectionClosed):
                 with suppress(RequeueMessage):
-                    await self._held_messages.hold_for(REQUEUE_DELAY_S)
+                    await self._worker.held_messages.hold_for(REQUEUE_DELAY_S)
             settlement = Settlement.REQUEUE
         except RequeueMessage:  # It has run, so the next worker must see a redelivery.
             settlement = Settlement.REQUEUE

@@ -32,7 +32,6 @@ if TYPE_CHECKING:
 
     from .decisions import DeliveryFacts
     from .duplicates import DuplicateFilter
-    from .held_messages import HeldMessages
     from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
@@ -45,12 +44,10 @@ class OwnershipByMessage(OwnershipScheme):
         self,
         worker: WorkerState,
         transport: AsyncTransport,
-        held_messages: HeldMessages,
         duplicates: DuplicateFilter,
     ) -> None:
         self._worker = worker
         self._transport = transport
-        self._held_messages = held_messages
         self._duplicates = duplicates
         self._channels = trio.Semaphore(CHECK_CHANNELS_MAX)
         self._crash_reports = BatchedLookup(self._read_crash_reports)
@@ -91,7 +88,7 @@ class OwnershipByMessage(OwnershipScheme):
         delay_s = POLL_INTERVAL_S / 32
         while await self._earlier_copies.get(claim) and is_generated_id(request.id):
             log.info("task %s was sent twice; waiting for its first copy to finish", request.id)
-            await self._held_messages.hold_for(delay_s)
+            await self._worker.held_messages.hold_for(delay_s)
             delay_s = min(2 * delay_s, POLL_INTERVAL_S)
 
     async def _find_earlier(self, claims: set[DeliveryClaim]) -> dict[DeliveryClaim, bool]:

@@ -20,7 +20,7 @@ from .claim import Resource
 from .mailbox import Stalled, WorkerMailbox
 
 if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable, Iterable
+    from collections.abc import Iterable
 
     from leveret.client import Connection
 
@@ -103,7 +103,6 @@ async def watch_slots(
     mailbox: WorkerMailbox,
     connection: Connection,
     prefetch: AdaptivePrefetch,
-    lower_prefetch: Callable[[], Awaitable[None]],
 ) -> None:
     """Give back the attempts that would wait long for a slot, until cancelled.
 
@@ -126,8 +125,8 @@ async def watch_slots(
             batch_size = prefetch.concurrency
             continue
         stalled_s += interval_s
-        prefetch.record_stall(interval_s / max(started_count, 1))
-        await lower_prefetch()  # first, or the broker would deliver the same tasks again
+        # Lower it first, or the broker would deliver the same tasks again.
+        await prefetch.lower_for_stall(interval_s / max(started_count, 1))
         limit = batch_size if stalled_s < STALL_MAX_S else None
         count = await _give_back(
             mailbox, connection, _surplus(attempts, prefetch), Resource.SLOT, limit

@@ -63,7 +63,6 @@ from .failed_calls import FailedCallKeeper
 from .fallback.scheme import OwnershipByTaskId
 from .finalizer import TaskFinalizer
 from .garbage import GarbageCollectorTuner
-from .held_messages import HeldMessages
 from .long_work import LongWorkReporter
 from .mailbox import Delivered, DeliveriesLost, Resize, WorkerMailbox
 from .ownership import TaskOwnership
@@ -93,8 +92,6 @@ SHUTDOWN_BROKER_TIMEOUT_S: Final = 10.0
 DELIVER_BEFORE_SYNC_ARGUMENTS: Final = {"x-durability": "written"}
 """The consumer arguments that let the broker deliver a task before its message is synced to disk.
 This is safe, because the caller still waits for either a confirm or a result."""
-PREFETCH_UPDATE_DELAY_S: Final = 0.25
-"""The delay between a task's end and the next check of the prefetch count."""
 
 
 class Worker(WorkerState):
@@ -311,15 +308,11 @@ class Worker(WorkerState):
                 self._run_lifespan(),
                 trio.open_nursery() as task_nursery,
             ):
-                held_messages = HeldMessages(self.prefetch, self._notify_resized)
                 actor.pipeline = pipeline = self._build_pipeline(
                     transport,
                     task_channel,
                     task_nursery,
-                    held_messages=held_messages,
-                    ownership=self._start_ownership(
-                        transport, background, held_messages, duplicates
-                    ),
+                    ownership=self._start_ownership(transport, background, duplicates),
                     direct_replies=direct_replies,
                 )
                 conf = self.app.conf
@@ -336,7 +329,7 @@ class Worker(WorkerState):
                 await self._consume_queues(
                     transport, task_channel, mailbox, pipeline.reporter.unknown_tasks, task_status
                 )
-                held_messages.requeue_all()
+                self.held_messages.requeue_all()
                 pipeline.executor.close()
                 background.start_soon(
                     self._cancel_if_broker_unreachable,
@@ -349,11 +342,10 @@ class Worker(WorkerState):
         self,
         transport: AsyncTransport,
         background: trio.Nursery,
-        held_messages: HeldMessages,
         duplicates: DuplicateFilter,
     ) -> TaskOwnership:
-        by_message = OwnershipByMessage(self, transport, held_messages, duplicates)
-        fallback = OwnershipByTaskId(self, transport, held_messages, duplicates)
+        by_message = OwnershipByMessage(self, transport, duplicates)
+        fallback = OwnershipByTaskId(self, transport, duplicates)
         background.start_soon(_run_with_restarts, transport.connection, fallback.leases.run)
         self.announcer = Announcer(transport, self.registry)
         background.start_soon(self.announcer.run)
@@ -366,21 +358,20 @@ class Worker(WorkerState):
         task_channel: Channel,
         nursery: trio.Nursery,
         *,
-        held_messages: HeldMessages,
         ownership: TaskOwnership,
         direct_replies: DirectReplySender,
     ) -> Pipeline:
         finalizer = TaskFinalizer(
             self.app,
             transport,
-            held_messages,
+            self.held_messages,
             direct_replies,
             ownership,
             task_channel=task_channel,
             is_revoked=self.is_revoked,
         )
-        unique_keys = UniqueKeyManager(transport, held_messages, nursery, ownership)
-        limiter = permits.ClusterLimiter(transport, held_messages, nursery, self.limit_waits)
+        unique_keys = UniqueKeyManager(transport, self.held_messages, nursery, ownership)
+        limiter = permits.ClusterLimiter(transport, self.held_messages, nursery, self.limit_waits)
         admission = Admission(
             self,
             transport,
@@ -392,16 +383,14 @@ class Worker(WorkerState):
             self,
             transport,
             finalizer=finalizer,
-            held_messages=held_messages,
             ownership=ownership,
-            failed_calls=FailedCallKeeper(self.app, task_channel, held_messages, ownership),
+            failed_calls=FailedCallKeeper(self.app, task_channel, self.held_messages, ownership),
             unique_keys=unique_keys,
         )
         executor = TaskExecutor(
             self,
             transport,
             nursery,
-            held_messages=held_messages,
             ownership=ownership,
             finalizer=finalizer,
             unique_keys=unique_keys,
@@ -530,7 +519,7 @@ class Worker(WorkerState):
                 "the list of revoked tasks did not load in time. The worker starts without it, so "
                 "it might run a revoked task"
             )
-        await self._update_prefetch(channel)
+        await self.prefetch.start(channel, self._collector.adapt_to if self.has_own_loop else None)
         async with trio.open_nursery() as consuming:
 
             async def consume(queue: Queue, task_status: trio.TaskStatus[None]) -> None:
@@ -580,17 +569,14 @@ class Worker(WorkerState):
                 await consuming.start(consume, queue)
 
             self._start_consuming = start_consuming
-            consuming.start_soon(self._adapt_prefetch, channel)
-            consuming.start_soon(self._update_prefetch_on_resize, channel)
+            consuming.start_soon(self.prefetch.follow_runtimes)
+            consuming.start_soon(self.prefetch.follow_size)
             consuming.start_soon(self._autoscale, mailbox)
             connection = transport.connection
-            lower = partial(self._lower_prefetch, channel)
             consuming.start_soon(
                 watch_asyncio_loop, self.registry, mailbox, connection, self.asyncio_loop
             )
-            consuming.start_soon(
-                watch_slots, self.registry, mailbox, connection, self.prefetch, lower
-            )
+            consuming.start_soon(watch_slots, self.registry, mailbox, connection, self.prefetch)
             if self.pools.async_concurrency:
                 consuming.start_soon(share_waiting_tasks, self.registry, mailbox, connection)
             task_status.started()
@@ -608,36 +594,6 @@ class Worker(WorkerState):
             **(queue.consumer_arguments or {}),
         }
         return channel.consume(queue.name, prefetch=0, arguments=arguments, resumable=True)
-
-    async def _update_prefetch(self, channel: Channel) -> None:
-        self.prefetch_count = self.prefetch.count
-        if self.has_own_loop:
-            self._collector.adapt_to(min(self.prefetch.short_task_count, self.prefetch_count))
-        # AMQP's prefetch count has 16 bits. Above that, use 0, which means unlimited.
-        await channel.set_prefetch(self.prefetch_count if self.prefetch_count < 1 << 16 else 0)
-
-    async def _lower_prefetch(self, channel: Channel) -> None:
-        if self.prefetch.count < self.prefetch_count:
-            await self._update_prefetch(channel)
-
-    async def _adapt_prefetch(self, channel: Channel) -> None:
-        """Adjust the prefetch count to the speed of recent tasks."""
-        while True:
-            await self.task_ran.wait()
-            self.task_ran = trio.Event()
-            await trio.sleep(PREFETCH_UPDATE_DELAY_S)
-            if not 0.8 * self.prefetch_count <= self.prefetch.count <= 1.25 * self.prefetch_count:
-                await self._update_prefetch(channel)
-
-    def _notify_resized(self) -> None:
-        self._resized.set()
-
-    async def _update_prefetch_on_resize(self, channel: Channel) -> None:
-        """Update the prefetch count when the concurrency or the held message count changes."""
-        while True:
-            await self._resized.wait()
-            self._resized = trio.Event()
-            await self._update_prefetch(channel)
 
     async def _autoscale(self, mailbox: WorkerMailbox) -> None:
         """Periodically resize the pool to the load, if autoscaling is on."""

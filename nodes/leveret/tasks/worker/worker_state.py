@@ -13,6 +13,7 @@ from leveret.tasks.exceptions import ImproperlyConfigured
 
 from .autoscale import Autoscaler, parse_bounds
 from .events import EventSender
+from .held_messages import HeldMessages
 from .limit_waits import LimitWaits
 from .mailbox import ShutDown, WorkerMailbox, WorkerMessage
 from .prefetch import AdaptivePrefetch
@@ -74,7 +75,6 @@ class WorkerState:
             task_events_enabled=events,
         )
         self.started_at = time.monotonic()
-        self.prefetch_count = 0
         self.on_older_worker: Callable[[], None] = lambda: None
         """Called when a worker starts that can't resume its deliveries."""
         self.revocations_loaded = trio.Event()
@@ -94,9 +94,6 @@ class WorkerState:
         self.is_giving_back = False
         """Whether the worker is stopping, and starts none of the tasks that it has received."""
         self._mailbox: WorkerMailbox | None = None
-        self.task_ran = trio.Event()
-        """Set whenever a task's run time has been recorded."""
-        self._resized = trio.Event()
         self.asyncio_loop = LoopProbe()
         multiplier = None
         if app.conf.is_set("worker_prefetch_multiplier"):
@@ -104,6 +101,12 @@ class WorkerState:
         self.prefetch = AdaptivePrefetch(
             concurrency, async_concurrency=pools.async_concurrency, multiplier=multiplier
         )
+        self.held_messages = HeldMessages(self.prefetch)
+
+    @property
+    def prefetch_count(self) -> int:
+        """How many unacknowledged messages the broker may send to this worker."""
+        return self.prefetch.granted_count
 
     @property
     def task_pids(self) -> list[int]:
@@ -182,10 +185,9 @@ class WorkerState:
     def resize(self, delta: int) -> None:
         """Change the concurrency by `delta`."""
         self.concurrency = self.pools.resize(delta)
-        self.prefetch.concurrency = self.concurrency
+        self.prefetch.resize(self.concurrency)
         if self._processes is not None:
             self._processes.shrink_to(self.concurrency)
-        self._resized.set()
 
     def set_autoscale(self, maximum: object, minimum: object) -> None:
         """Turn on autoscaling between `minimum` and `maximum` slots.

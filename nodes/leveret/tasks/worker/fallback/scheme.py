@@ -25,7 +25,7 @@ from leveret.tasks.worker.batched_lookup import (
     lookup_channel,
 )
 from leveret.tasks.worker.duplicates import REMEMBERED_TASKS_MAX, DuplicateFilter, attempt_key
-from leveret.tasks.worker.held_messages import HeldMessages, RequeueMessage
+from leveret.tasks.worker.held_messages import RequeueMessage
 from leveret.tasks.worker.receipt import OwnershipScheme, Receipt
 from leveret.tasks.worker.timing import CLAIM_GRACE_S, LEASED_WITHIN_S
 
@@ -50,13 +50,11 @@ class OwnershipByTaskId(OwnershipScheme):
         self,
         worker: WorkerState,
         transport: AsyncTransport,
-        held_messages: HeldMessages,
         duplicates: DuplicateFilter,
     ) -> None:
         self.leases = Leases(transport, worker.registry)
         self._worker = worker
         self._connection = transport.connection
-        self._held_messages = held_messages
         self._duplicates = duplicates
         self._transport = transport
         self._channels = trio.Semaphore(CHECK_CHANNELS_MAX)
@@ -75,7 +73,7 @@ class OwnershipByTaskId(OwnershipScheme):
             try:
                 # Holding it lets the next message in, which only helps if that one can start.
                 is_busy = worker.pools.count_waiting() > worker.prefetch.extra_count
-                await (wait() if is_busy else self._held_messages.hold_until(wait))
+                await (wait() if is_busy else self._worker.held_messages.hold_until(wait))
             except RequeueMessage:
                 if worker.is_giving_back:
                     raise
@@ -84,7 +82,7 @@ class OwnershipByTaskId(OwnershipScheme):
     async def has_finished(self, request: Request, receipt: Receipt) -> bool:
         """Ask the leases and the results. A task with the program's own ID always runs."""
         has_finished = is_generated_id(request.id) and (
-            await self.leases.has_finished_elsewhere(request, self._held_messages)
+            await self.leases.has_finished_elsewhere(request, self._worker.held_messages)
             or await self._duplicates.is_duplicate(request, lambda _: True)
         )
         if not receipt.is_interrupted:
@@ -147,7 +145,7 @@ class OwnershipByTaskId(OwnershipScheme):
         """
         if not (delivery.is_stale or delivery.is_settled):
             with suppress(RequeueMessage):
-                await self._held_messages.hold_for(LEASED_WITHIN_S)
+                await self._worker.held_messages.hold_for(LEASED_WITHIN_S)
 
     def _claim(self, request: Request, receipt: Receipt, delivery: Message | None = None) -> Claim:
         key = attempt_key(request)
