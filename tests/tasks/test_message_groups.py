@@ -9,7 +9,7 @@ from leveret.tasks import App
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_headers
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.worker import permits
+from leveret.tasks.worker.conditions import permits
 from leveret.testing.tasks import worker
 from leveret.transport import Format
 from tests.support.tasks.workers import Farm, all_of

@@ -7,7 +7,8 @@ import trio
 
 from leveret.client.capabilities import Capabilities
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
-from leveret.tasks.worker import Worker, permits
+from leveret.tasks.worker import Worker
+from leveret.tasks.worker.conditions import permits
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
 from tests.support.tasks.workers import Farm, all_of, mortal_worker

@@ -15,7 +15,7 @@ from leveret.tasks.app import base
 from leveret.tasks.config import limits
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.worker import permits
+from leveret.tasks.worker.conditions import permits
 from leveret.testing import broker, cluster
 from leveret.testing.tasks import worker
 from tests.support.tasks.workers import Farm, all_of, mortal_worker

@@ -296,7 +296,7 @@ async def test_a_killed_workers_key_expires_if_its_task_was_acknowledged_early(
 async def test_a_dead_workers_key_expires_on_slow_disks_too(
     app, autojump_clock, monkeypatch, node_count, lifetime_s
 ):
-    monkeypatch.setattr("leveret.tasks.worker.unique_keys.RENEWED_KEY_TTL_MS", 4_000)
+    monkeypatch.setattr("leveret.tasks.worker.conditions.unique_key.RENEWED_KEY_TTL_MS", 4_000)
     runs_of(app, acks_late=False)
 
     with slow_syncs.taking(0.004):
@@ -560,7 +560,7 @@ async def test_a_call_starts_only_once_its_key_is_free(
     def reindex():
         events.append("run")
 
-    monkeypatch.setattr("leveret.tasks.worker.unique_keys.release_key", release)
+    monkeypatch.setattr("leveret.tasks.worker.conditions.unique_key.release_key", release)
     async with leveret_worker(app):
         await (await reindex.send())
 

@@ -18,7 +18,7 @@ from leveret.tasks.beat.leader import NEVER
 from leveret.tasks.schedules import has_fixed_times
 from leveret.tasks.signals import before_task_publish
 from leveret.tasks.worker import Worker
-from leveret.tasks.worker.batches import Batcher
+from leveret.tasks.worker.conditions.batch import Batcher
 from leveret.tasks.workflows import messages
 from leveret.tasks.workflows.activation import WorkflowActivation
 from leveret.tasks.workflows.delivered import DeliveredRecord

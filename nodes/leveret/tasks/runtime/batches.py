@@ -2,7 +2,7 @@
 
 So everything else, such as eager calls and the conversion of types, needn't know about batches. A
 worker first runs the function for a whole batch, under a request of its own. Then it runs each call
-as usual, but the call only picks up its outcome: see `worker/batches.py`.
+as usual, but the call only picks up its outcome: see `worker/conditions/batch.py`.
 """
 
 from __future__ import annotations

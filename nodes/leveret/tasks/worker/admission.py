@@ -14,6 +14,7 @@ from leveret.tasks.protocol.message import Request
 
 from .attempt import Attempt
 from .claim import StartClaim
+from .conditions.permits import WAITING_TASKS_MAX, ClusterLimiter
 from .decisions import (
     Action,
     DeliveryFacts,
@@ -23,7 +24,6 @@ from .delays import overflow_delay_s, postpone
 from .duplicates import attempt_key
 from .held_messages import RequeueMessage
 from .ownership import TaskOwnership
-from .permits import WAITING_TASKS_MAX, ClusterLimiter
 
 if TYPE_CHECKING:
     from leveret.tasks.endpoint.async_transport import AsyncTransport

@@ -38,6 +38,7 @@ from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import Request
 
 from .attempt import Attempt, Ending, revoked_result, task_label
+from .conditions.unique_key import UniqueKeyManager
 from .decisions import (
     Settlement,
     SettlementFacts,
@@ -52,7 +53,6 @@ from .ownership import TaskOwnership
 from .pools import fail_abandoned_task
 from .retries import describe_retry
 from .timing import REVOCATIONS_TIMEOUT_S
-from .unique_keys import UniqueKeyManager
 from .unknown_tasks import UnknownTasks
 
 if TYPE_CHECKING:

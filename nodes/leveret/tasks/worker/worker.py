@@ -47,12 +47,13 @@ from leveret.tasks.workflows.wakeup_consumer import (
     serve_workflows,
 )
 
-from . import control, permits, revocation_stream
+from . import control, revocation_stream
 from .actor import Pipeline, WorkerActor
 from .admission import Admission
 from .announcements import Announcer
 from .autoscale import CHECK_INTERVAL_S, Autoscaler, parse_bounds
 from .bootstep_runner import BootstepRunner, run_consumer
+from .conditions import batch, order, permits, slot, unique_key
 from .crash_journal import CrashJournal, CrashReport
 from .direct_reply import DirectReplySender
 from .duplicates import DuplicateFilter
@@ -66,7 +67,7 @@ from .garbage import GarbageCollectorTuner
 from .long_work import LongWorkReporter
 from .mailbox import Delivered, DeliveriesLost, Resize, WorkerMailbox
 from .ownership import TaskOwnership
-from .poison_tasks import publish_crash_report
+from .poison_tasks import SuspectReporter, publish_crash_report
 from .pools import PROCESSES, SOLO, THREADS, ExecutionPools, thread_pool
 from .pools.processes import ProcessPool
 from .reporter import ResultReporter
@@ -75,7 +76,6 @@ from .revocations import StoredRevocations
 from .stalls import share_waiting_tasks, watch_asyncio_loop, watch_slots
 from .timer import Timer, TimerEntry
 from .timing import REVOCATIONS_TIMEOUT_S
-from .unique_keys import UniqueKeyManager
 from .unknown_tasks import UnknownTasks
 from .worker_state import WorkerState
 from .workflow_failures import report_failure
@@ -330,7 +330,7 @@ class Worker(WorkerState):
                     transport, task_channel, mailbox, pipeline.reporter.unknown_tasks, task_status
                 )
                 self.held_messages.requeue_all()
-                pipeline.executor.close()
+                pipeline.executor.conditions.close()
                 background.start_soon(
                     self._cancel_if_broker_unreachable,
                     transport.connection,
@@ -370,7 +370,7 @@ class Worker(WorkerState):
             task_channel=task_channel,
             is_revoked=self.is_revoked,
         )
-        unique_keys = UniqueKeyManager(transport, self.held_messages, nursery, ownership)
+        unique_keys = unique_key.UniqueKeyManager(transport, self.held_messages, nursery, ownership)
         limiter = permits.ClusterLimiter(transport, self.held_messages, nursery, self.limit_waits)
         admission = Admission(
             self,
@@ -387,15 +387,26 @@ class Worker(WorkerState):
             failed_calls=FailedCallKeeper(self.app, task_channel, self.held_messages, ownership),
             unique_keys=unique_keys,
         )
+        conditions = order.StartConditions(
+            unique_keys=unique_keys,
+            batcher=batch.Batcher(self.pools, self.prefetch, nursery),
+            suspects=SuspectReporter(transport),
+            cluster_limiter=limiter,
+            slot_runner=slot.SlotRunner(
+                self,
+                nursery,
+                ownership=ownership,
+                finalizer=finalizer,
+                early_acks=EarlyAckBatcher(task_channel, nursery, self.pools.count_waiting),
+            ),
+        )
         executor = TaskExecutor(
             self,
             transport,
             nursery,
             ownership=ownership,
             finalizer=finalizer,
-            unique_keys=unique_keys,
-            cluster_limiter=limiter,
-            early_acks=EarlyAckBatcher(task_channel, nursery, self.pools.count_waiting),
+            conditions=conditions,
             journal=self._journal,
         )
         return Pipeline(admission, executor, reporter, nursery)

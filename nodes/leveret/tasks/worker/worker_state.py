@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import os
 import time
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from leveret.tasks import signals
+from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.exceptions import ImproperlyConfigured
+from leveret.tasks.execution.step_errors import is_step
 
 from .autoscale import Autoscaler, parse_bounds
 from .events import EventSender
-from .held_messages import HeldMessages
+from .held_messages import HeldMessages, RequeueMessage
 from .limit_waits import LimitWaits
 from .mailbox import ShutDown, WorkerMailbox, WorkerMessage
 from .prefetch import AdaptivePrefetch
-from .rate_limiter import RateLimiter
 from .request_tracker import RequestTracker
 from .stalls import LoopProbe
 
@@ -31,6 +33,7 @@ if TYPE_CHECKING:
     from leveret.tasks.task import Task
 
     from .announcements import Announcer
+    from .attempt import Attempt
     from .pools import ExecutionPools
     from .pools.processes import ProcessPool
     from .revocations import StoredRevocations
@@ -84,7 +87,8 @@ class WorkerState:
         self._autoscaler = scaling
         self.pools = pools
         self._processes = processes
-        self.rate_limiters: dict[str, RateLimiter] = {}
+        self.rate_limits: dict[str, object] = {}
+        """By the task's name: its rate at its first call, or the one from remote control."""
         self.limit_waits = LimitWaits()
         self._consumer_scopes: dict[str, trio.CancelScope] = {}
         self._start_consuming: Callable[[Queue], Awaitable[None]] | None = None
@@ -131,6 +135,14 @@ class WorkerState:
             and stored.may_include(request)
             and await stored.includes(request, delivery)
         )
+
+    async def look_for_cancel(self, attempt: Attempt) -> None:
+        """Ask the broker for a cancel that this worker may not have read since its reconnect."""
+        claim = attempt.claim
+        if not (claim.is_committed or claim.is_revoked or is_step(attempt.request)):
+            with suppress(RequeueMessage):  # without an answer, the work that is done counts
+                if await self.is_revoked(attempt.request, attempt.delivery):
+                    claim.revoke()
 
     def reload(self, *_: object, **__: object) -> None:
         """Do nothing. Tests call this because Celery's worker wouldn't notice new tasks."""
@@ -203,5 +215,5 @@ class WorkerState:
         Raises:
             ImproperlyConfigured: the rate is invalid.
         """
-        self.rate_limiters.setdefault(task.name, RateLimiter(None)).set_rate(rate)
-        task.rate_limit = rate
+        parse_rate(rate)
+        self.rate_limits[task.name] = task.rate_limit = rate

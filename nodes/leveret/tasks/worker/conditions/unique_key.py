@@ -28,9 +28,10 @@ from leveret.tasks.endpoint.unique_keys import (
 )
 from leveret.tasks.execution.runner import REPLACED, TaskResult
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.worker.held_messages import HeldMessages, RequeueMessage
+from leveret.tasks.worker.ownership import TaskOwnership
 
-from .held_messages import HeldMessages, RequeueMessage
-from .ownership import TaskOwnership
+from .start import Proceed, Start
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -58,17 +59,30 @@ class UniqueKeyManager:
         self._held_messages = held_messages
         self._ownership = ownership
         self._nursery = nursery
-        self._renewal_scopes: dict[int, trio.CancelScope] = {}
-        """By the `id()` of the request, because retries share a task ID."""
 
-    async def acquire(self, request: Request, *, acks_early: bool) -> None:
+    async def hold(self, proceed: Proceed, start: Start) -> TaskResult:
+        """Keep a call's key while the call waits and runs, or have it freed just before the run."""
+        attempt = start.attempt
+        if attempt.task.unique_until == "start":
+            start.last_steps += (self._release_before_start,)
+            return await proceed(start)
+        renewal = trio.CancelScope()
+        try:
+            await self._acquire(attempt.request, renewal, acks_early=not attempt.facts.acks_late)
+            return await proceed(start)
+        finally:
+            renewal.cancel()
+
+    async def _acquire(
+        self, request: Request, renewal: trio.CancelScope, *, acks_early: bool
+    ) -> None:
         """Make sure that a task holds its key before it runs.
 
         If its caller died or the key expired, another task may hold the key. Then this waits for
         that task to finish.
 
         acks_early: the task isn't redelivered if this worker dies, so its key gets a short time to
-            live, which the worker keeps renewing.
+            live, which the worker keeps renewing until `renewal` is cancelled.
 
         Raises:
             RequeueMessage: the message must go back to the broker.
@@ -91,9 +105,8 @@ class UniqueKeyManager:
             if acks_early:
                 was_marked = await self._transport.channel.purge_queue(key) > 0
                 await self._mark(request, RENEWED_KEY_TTL_MS)
-                scope = self._renewal_scopes[id(request)] = trio.CancelScope()
                 self._nursery.start_soon(
-                    partial(self._renew_periodically, key, request, scope, was_marked=was_marked)
+                    partial(self._renew_periodically, key, request, renewal, was_marked=was_marked)
                 )
             else:
                 await self._mark(request, _key_ttl_ms(request))
@@ -108,7 +121,7 @@ class UniqueKeyManager:
                 await self._held_messages.hold_for(RETRY_DELAY_MAX_S)
             raise RequeueMessage from error
 
-    async def release_before_start(self, request: Request) -> None:
+    async def _release_before_start(self, request: Request) -> None:
         """Free a call's key for good, so that a change during its run causes another run.
 
         Raises:
@@ -158,11 +171,6 @@ class UniqueKeyManager:
                         request.id,
                         error,
                     )
-
-    def stop_renewing(self, request: Request) -> None:
-        """Stop renewing the key of a task that is no longer running."""
-        if id(request) in self._renewal_scopes:
-            self._renewal_scopes.pop(id(request)).cancel()
 
     async def on_result(self, request: Request, result: TaskResult) -> None:
         """Release a task's key, or keep it for a retry, a requeue or a replacement."""

@@ -7,35 +7,33 @@ whole, nobody knows which item is to blame, so each of its calls runs again alon
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncGenerator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, cast
 
 import trio
+from msgspec.structs import replace
 
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import states
-from leveret.tasks.execution.runner import TaskKilled
+from leveret.tasks.execution.runner import TaskKilled, TaskResult
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime import tenants
-
-from .claim import Resource
-from .held_messages import RequeueMessage
-from .pools.thread_pool import ThreadPool
-from .prefetch import AdaptivePrefetch
-from .stalls import STALL_MAX_S
-from .task_context import TaskContext
+from leveret.tasks.worker.attempt import Attempt, revoked_result
+from leveret.tasks.worker.claim import Resource
+from leveret.tasks.worker.held_messages import RequeueMessage
+from leveret.tasks.worker.pools.thread_pool import ThreadPool
+from leveret.tasks.worker.prefetch import AdaptivePrefetch
+from leveret.tasks.worker.stalls import STALL_MAX_S
+from leveret.tasks.worker.task_context import TaskContext
 
 if TYPE_CHECKING:
     from leveret.tasks.task import Task
+    from leveret.tasks.worker.pools import ExecutionPools
 
-    from .attempt import Attempt
-    from .pools import ExecutionPools, TimeLimits
+    from .start import Proceed, Start
 
 log = logging.getLogger("leveret.tasks.worker")
-
-OnStart = Callable[[int], None]
 
 
 class Batch:
@@ -51,13 +49,11 @@ class Batch:
 
 
 class _Call:
-    def __init__(
-        self, attempt: Attempt, limits: TimeLimits, on_start: OnStart, *, in_child: bool
-    ) -> None:
-        self.attempt = attempt
-        self.on_start = on_start
-        self.kind = tenants.from_headers(attempt.request.headers), limits, in_child
-        """Only calls of the same kind share a batch."""
+    def __init__(self, start: Start) -> None:
+        self.attempt = start.attempt
+        self.report_start = start.report
+        self.kind = tenants.from_headers(start.attempt.request.headers), *start.choose_pool()
+        """Only calls of the same tenant, time limits and pool share a batch."""
         self.arrived_at = trio.current_time()
         self.batch: Batch | None = None
         self.may_go_on = trio.Event()
@@ -85,16 +81,33 @@ class Batcher:
         for scope in self._filling.values():
             scope.cancel()
 
-    @asynccontextmanager
-    async def join(
-        self, attempt: Attempt, limits: TimeLimits, on_start: OnStart, *, in_child: bool
-    ) -> AsyncGenerator[Batch | None]:
-        """Yield a call's batch once that has the call's outcome, or None if it must run alone.
+    async def run(self, proceed: Proceed, start: Start) -> TaskResult:
+        """Wait for a call's batch. Then its hooks run in the batch's slot, or it runs alone."""
+        attempt = start.attempt
+        call = _Call(start)
+        waiting = self.join(attempt, call)
+        try:
+            await call.may_go_on.wait()
+            attempt.claim.wait_for(Resource.ITS_TURN)
+            if (batch := call.batch) and attempt.claim.has_outcome:
+                await start.progress.flush()
+                result = await proceed(
+                    replace(start, slots=batch.slot, threads=batch.threads, is_reported=True)
+                )
+                return replace(result, runtime_s=batch.runtime_s + result.runtime_s)
+        finally:
+            waiting.pop(call, None)
+            if batch := call.batch:
+                batch.calls.remove(call)
+                if attempt.terminate_signal is not None:
+                    batch.scope.cancel()
+                if not batch.calls:
+                    batch.is_empty.set()
+        return revoked_result("revoked") if attempt.claim.is_revoked else await proceed(start)
 
-        on_start: gets the ID of the batch's process.
-        """
+    def join(self, attempt: Attempt, call: _Call) -> dict[_Call, None]:
+        """Add a call to those that wait for a batch of its task, and return them."""
         task = attempt.task
-        call = _Call(attempt, limits, on_start, in_child=in_child)
         if task.name not in self._waiting:
             self._waiting[task.name] = {}
             self._nursery.start_soon(self._start_batches, task)
@@ -105,18 +118,7 @@ class Batcher:
         assert task._batching is not None
         if len(waiting) >= task._batching[0] and task.name in self._filling:
             self._filling[task.name].cancel()
-        try:
-            await call.may_go_on.wait()
-            attempt.claim.wait_for(Resource.ITS_TURN)
-            yield call.batch if attempt.claim.has_outcome else None
-        finally:
-            waiting.pop(call, None)
-            if batch := call.batch:
-                batch.calls.remove(call)
-                if attempt.terminate_signal is not None:
-                    batch.scope.cancel()
-                if not batch.calls:
-                    batch.is_empty.set()
+        return waiting
 
     async def _start_batches(self, task: Task[..., Any, Any]) -> None:
         """Start batches while calls of the task are waiting. One fills until it gets a slot."""
@@ -160,7 +162,7 @@ class Batcher:
         self, task: Task[..., Any, Any], calls: list[_Call], batch: Batch
     ) -> None:
         """Run the function, and give each call its outcome, if there is one."""
-        (tenant, limits, in_child) = calls[0].kind
+        tenant, limits, in_child = calls[0].kind
         attempts = [call.attempt for call in calls]
         request = Request(
             task.name,
@@ -183,7 +185,7 @@ class Batcher:
         async def on_start(pid: int) -> None:
             for call in calls:
                 call.attempt.claim.record_process(pid)
-                call.on_start(pid)
+                call.report_start(pid)
 
         def terminate_signal() -> int | None:
             return next(filter(None, (attempt.terminate_signal for attempt in attempts)), None)

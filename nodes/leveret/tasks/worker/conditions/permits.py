@@ -16,6 +16,7 @@ from collections import OrderedDict, deque
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from secrets import token_hex
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
@@ -27,11 +28,15 @@ from leveret.client import (
     Channel,
     ClientError,
     ConnectionClosed,
+    Deliveries,
+    Message,
     NotFound,
     Properties,
     TransactionLost,
 )
+from leveret.task_protocol import clock
 from leveret.task_protocol.work_reports import CLUSTER_RATE_LIMIT, WorkReport
+from leveret.tasks import states
 from leveret.tasks.calls.message_groups import check_group_options, check_task_limits, key_of
 from leveret.tasks.config.limits import limits_of
 from leveret.tasks.endpoint.operations import OperationChannel
@@ -43,23 +48,23 @@ from leveret.tasks.endpoint.unique_keys import (
     release_key,
 )
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
+from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.support.public_data import printable
-
-from .batched_lookup import lookup_channel
-from .held_messages import RequeueMessage
+from leveret.tasks.worker.attempt import Attempt, revoked_result
+from leveret.tasks.worker.batched_lookup import lookup_channel
+from leveret.tasks.worker.events import REASON_EXPIRED
+from leveret.tasks.worker.held_messages import HeldMessages, RequeueMessage
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
 
-    from leveret.client import Deliveries, Message
     from leveret.client.capabilities import Capabilities
     from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
+    from leveret.tasks.worker.limit_waits import LimitWaits
 
-    from .attempt import Attempt
-    from .held_messages import HeldMessages
-    from .limit_waits import LimitWaits
+    from .start import Proceed, Start
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -203,33 +208,49 @@ class ClusterLimiter:
         self.waiting_count = 0
         """The number of tasks that wait for permits. One with several channels counts for each."""
 
-    async def acquire(self, attempt: Attempt, slots: trio.CapacityLimiter) -> Permit | None:
-        """Wait until a task may start. Return its permit and slot, which the caller must release.
+    async def hold(self, proceed: Proceed, start: Start) -> TaskResult:
+        """Hold a call's permits and a slot while it runs.
 
-        Return None, without a slot, if this call has no limit. A waiting task holds no slot, and
-        doesn't block other deliveries. It asks for a permit only while a slot is free, because
-        otherwise another worker could use the permit sooner.
+        A waiting task holds no slot, and doesn't block other deliveries. It asks for a permit only
+        while a slot is free, because otherwise another worker could use the permit sooner.
 
         Raises:
             RequeueMessage: the message must go back to the broker.
-            InvalidTaskError: `limit_by` failed to compute a key.
         """
-        task = attempt.task
-        request = attempt.request
+        attempt = start.attempt
         try:
-            pools = list(_pools_of(task, request, attempt.queue))
-        except Exception as error:
-            raise InvalidTaskError(
-                f"the 'limit_by' function of the task {task.name} raised {printable(error)!r}"
-            ) from error
-        if not pools:
-            return None
-        permit = Permit(slots)
+            pools = list(_pools_of(attempt.task, attempt.request, attempt.queue))
+        except Exception as error:  # noqa: BLE001 - it fails the call
+            failure = InvalidTaskError(
+                f"the 'limit_by' function of the task {attempt.task.name} raised "
+                f"{printable(error)!r}"
+            )
+            failure.__cause__ = error
+            return TaskResult(states.FAILURE, failure)
+        if not pools or attempt.claim.has_outcome:  # after a batch, only its hooks are left
+            return await proceed(start)
+        expires = attempt.request.expires
+        remaining_s = inf if expires is None else (expires - clock.now()).total_seconds()
+        permit = Permit(start.slots)
+        try:
+            with trio.move_on_after(max(remaining_s, 0)) as expiry_scope:
+                await self._acquire(attempt, pools, permit)
+            if expiry_scope.cancelled_caught:
+                return revoked_result(REASON_EXPIRED)
+            start.slots = trio.CapacityLimiter(1)  # the permit's slot
+            start.threads = None
+            return await proceed(start)
+        finally:
+            await permit.release()
+
+    async def _acquire(
+        self, attempt: Attempt, pools: list[tuple[PermitPool, WorkReport]], permit: Permit
+    ) -> None:
         weight = max(len(pools) - 1, 1)
         self.waiting_count += weight
         try:
             for new_pool, report in pools:
-                pool = self._pools.setdefault((new_pool.name, task.name), new_pool)
+                pool = self._pools.setdefault((new_pool.name, attempt.task.name), new_pool)
                 permit.release_slot()  # the calls that are ahead of it need slots
                 if pool.period_s is not None and new_pool is pools[-1][0]:
                     waiter = RateWaiter(permit, attempt.delivery, trio.Event())
@@ -243,18 +264,14 @@ class ClusterLimiter:
             log.warning(
                 "could not check the rate and concurrency limits of task %s, so the task returns "
                 "to its queue. Reason: %s",
-                request.id,
+                attempt.request.id,
                 error,
             )
             if not isinstance(error, ConnectionClosed):
                 await self._held_messages.hold_for(REQUEUE_DELAY_S)
             raise RequeueMessage from error
-        except BaseException:
-            await permit.release()
-            raise
         finally:
             self.waiting_count -= weight
-        return permit
 
     async def _prepare_start(self, permit: Permit) -> None:
         """Spend the rate permits that a call has held. Spent earlier, they would allow a burst."""

@@ -1,0 +1,90 @@
+"""The start conditions that a call needs, in the order that keeps them from deadlocking.
+
+A call holds what a condition has taken while it waits for the later ones. So all calls take things
+in one order, and what others need most comes last:
+
+1. The due time, the rate and the asyncio loop are mere waits. A unique key holds up only the calls
+   with that key, and they hold nothing yet.
+2. A batch takes one slot for all its calls, and lends it to each. They wait for nothing else. A
+   call that must run alone leaves its batch first.
+3. A place for an isolated call comes before the permits, which other workers could use meanwhile.
+4. Permits come with a slot, but a call never keeps that while it waits for another permit.
+5. Whoever has a slot waits for no condition, so every slot becomes free again.
+"""
+
+from collections.abc import Awaitable, Callable
+from functools import cache, partial
+
+from leveret.tasks.config.task_options import resolve_option
+from leveret.tasks.endpoint.unique_keys import KEY_HEADER
+from leveret.tasks.execution.runner import TaskResult
+from leveret.tasks.worker.decisions import Action
+from leveret.tasks.worker.poison_tasks import SuspectReporter
+
+from . import asyncio_loop, batch, due_time, isolation, permits, rate, slot, unique_key
+from .start import Proceed, Start
+
+
+class StartConditions:
+    """Builds the list of conditions once for each combination that a worker's calls need."""
+
+    def __init__(
+        self,
+        *,
+        unique_keys: unique_key.UniqueKeyManager,
+        batcher: batch.Batcher,
+        suspects: SuspectReporter,
+        cluster_limiter: permits.ClusterLimiter,
+        slot_runner: slot.SlotRunner,
+    ) -> None:
+        order: dict[str, Callable[[Proceed, Start], Awaitable[TaskResult]]] = {
+            "due_time": due_time.wait_until_due,
+            "unique_key": unique_keys.hold,
+            "rate": rate.RateLimiter().wait_for_turn,
+            "asyncio_loop": asyncio_loop.wait_for_loop,
+            "batch": batcher.run,
+            "isolation": partial(isolation.isolate, suspects),
+            "permits": cluster_limiter.hold,
+        }
+
+        @cache
+        def build(**needs: bool) -> Proceed:
+            proceed: Proceed = slot_runner.run
+            for name in reversed(order):
+                if needs[name]:
+                    proceed = partial(order[name], proceed)
+            return proceed
+
+        self._build = build
+        self._batcher = batcher
+        self.threads = slot_runner.threads
+
+    def close(self) -> None:
+        """Let idle threads exit, and batches start. Calls that the worker has received continue."""
+        self.threads.close()
+        self._batcher.close()
+
+    def select(self, start: Start) -> Proceed:
+        """Return the function that runs a call. For a plain call, it takes only the slot.
+
+        The task alone can't decide that: a message has an ETA and a key of its own, and programs
+        and remote control change options.
+        """
+        task = start.attempt.task
+        request = start.attempt.request
+        is_redelivered = start.attempt.facts.is_redelivered
+        rates = start.worker.rate_limits
+        if task.name not in rates:
+            rates[task.name] = resolve_option(task, "rate_limit", start.worker.app.conf)
+        # While a call waits, its task may get a rate, or the loop may become blocked.
+        may_wait = bool(request.eta or KEY_HEADER in request.headers or rates[task.name])
+        needs_loop = task.is_async and start.action is not Action.FAIL
+        return self._build(
+            due_time=request.eta is not None,
+            unique_key=KEY_HEADER in request.headers,
+            rate=may_wait,
+            asyncio_loop=needs_loop and (may_wait or start.worker.asyncio_loop.is_blocked),
+            batch=task._batching is not None and not is_redelivered,  # it may crash again
+            isolation=is_redelivered or start.action is not Action.RUN,
+            permits=bool(task.at_most or task.cluster_rate_limit or task._shared_limits),
+        )

@@ -1,0 +1,227 @@
+"""The last condition: a call takes a slot, and runs in one of the pools.
+
+If nothing must happen in the event loop between the slot and the function, a thread of the shared
+pool takes both the slot and the call. That saves two wake-ups, which cost more than a short task.
+"""
+
+import logging
+from functools import partial
+
+import trio
+
+from leveret.task_protocol import clock
+from leveret.tasks.config.task_options import resolve_option
+from leveret.tasks.endpoint.batch import OutgoingBatch
+from leveret.tasks.execution.runner import TaskResult, run_task
+from leveret.tasks.worker.attempt import Attempt
+from leveret.tasks.worker.claim import Resource
+from leveret.tasks.worker.early_acks import EarlyAckBatcher
+from leveret.tasks.worker.finalizer import TaskFinalizer, is_plain_success
+from leveret.tasks.worker.held_messages import RequeueMessage
+from leveret.tasks.worker.ownership import TaskOwnership
+from leveret.tasks.worker.pools import TimeLimits, thread_pool
+from leveret.tasks.worker.request import finish_request_hooks, start_request_hooks
+from leveret.tasks.worker.task_context import TaskContext
+from leveret.tasks.worker.worker_state import WorkerState
+
+from .start import Start
+
+log = logging.getLogger("leveret.tasks.worker")
+
+
+class CallExpired(Exception):
+    """A call has expired while it waited in this worker."""
+
+
+class SlotRunner:
+    """Runs the calls that have met their other conditions."""
+
+    def __init__(
+        self,
+        worker: WorkerState,
+        nursery: trio.Nursery,
+        *,
+        ownership: TaskOwnership,
+        finalizer: TaskFinalizer,
+        early_acks: EarlyAckBatcher,
+    ) -> None:
+        self._worker = worker
+        self._pools = worker.pools
+        self._nursery = nursery
+        self._trio_token = trio.lowlevel.current_trio_token()
+        self._ownership = ownership
+        self._finalizer = finalizer
+        self._early_acks = early_acks
+        self.threads = worker.pools.open_thread_pool(nursery)
+
+    async def run(self, start: Start) -> TaskResult:
+        """Run a call as soon as a slot is free.
+
+        Raises:
+            CallExpired, RequeueMessage: the call must not start.
+        """
+        attempt = start.attempt
+        task = attempt.task
+        request = attempt.request
+        request.report_state = start.progress.report
+        request.task_context = TaskContext(
+            partial(self._prepare_follow_ups, start),
+            self._nursery,
+            self._trio_token,
+            commit=attempt.commit,
+            is_interrupted=self._pools.interrupts_functions,
+        )
+        limits, in_child = start.choose_pool()
+        reports_start = not start.is_reported and (
+            self._worker.events.task_events_enabled
+            or resolve_option(task, "track_started", self._worker.app.conf)
+        )
+        needs_loop_before_start = (
+            in_child
+            or reports_start
+            or start.last_steps
+            or task.Request is not None
+            or not attempt.facts.acks_late
+        )
+        attempt.claim.wait_for(Resource.SLOT)
+        threads = None if needs_loop_before_start else start.threads
+        if threads is not None and self._pools.can_use_thread_pool(task, limits):
+            return await threads.run(
+                partial(self._run_in_thread, attempt), partial(self._may_defer_wakeup, attempt)
+            )
+        if start.slots.available_tokens:
+            start.slots.acquire_nowait()  # saves a pass through the event loop
+        else:
+            await self._pools.wait_for_slot(start.slots)
+        try:
+            attempt.claim.wait_for(Resource.POOL)
+            for step in start.last_steps:
+                await step(request)
+            result = await self._run_in_pool(
+                start, limits, in_child=in_child, reports_start=reports_start
+            )
+        finally:
+            start.slots.release()
+        # A mere result needn't wait for the disk.
+        if not attempt.facts.acks_late and (
+            not is_plain_success(request, result) or self._ownership.is_in_doubt(request)
+        ):
+            await self._ownership.finish_early_ack(request)
+        return result
+
+    def _run_in_thread(self, attempt: Attempt) -> TaskResult:
+        task = attempt.task
+        request = attempt.request
+        _start(attempt, in_child=False)
+        result = run_task(task, request)
+        if request.direct_reply_to is not None:
+            self._finalizer.reply_from_thread(request, task, result, attempt.claim)
+        return result
+
+    def _may_defer_wakeup(self, attempt: Attempt) -> bool:
+        """Return whether the caller has the result, and few results are waiting to be stored."""
+        return (
+            attempt.claim.has_replied
+            and len(self.threads.finished_jobs) < self._worker.prefetch.extra_count // 2
+        )
+
+    async def _prepare_follow_ups(self, start: Start, result: TaskResult) -> OutgoingBatch:
+        """Prepare the follow-ups of a task that has paused for that."""
+        attempt = start.attempt
+        request = attempt.request
+        if attempt.may_have_missed_cancel:
+            await self._worker.look_for_cancel(attempt)
+        if not attempt.claim.commit():
+            return OutgoingBatch()
+        attempt.committed_result = result
+        if request.chord or (request.chain and result.is_failure):  # this may publish messages
+            await self._ownership.finish_early_ack(request)
+            await start.progress.flush()
+        return await self._finalizer.prepare_follow_ups(request, attempt.task, result)
+
+    async def _run_in_pool(
+        self, start: Start, limits: TimeLimits, *, in_child: bool, reports_start: bool
+    ) -> TaskResult:
+        """Run a task that holds a slot, and report its start."""
+        attempt = start.attempt
+        task = attempt.task
+        request = attempt.request
+        hooks = None
+        claim = attempt.claim
+        facts = attempt.facts
+        # Until its function is called, a task can go back, unless that would lose it.
+        is_on_loop = task.is_async and not in_child
+        can_go_back = facts.acks_late or is_on_loop
+
+        async def on_start(pid: int) -> None:
+            nonlocal hooks
+            if claim.started_at is None:  # it isn't if the first child had died
+                _start(attempt, in_child=in_child)
+                # A task in our own process could crash it before the acknowledgement is sent.
+                if not facts.acks_late and (facts.starts_after_confirm or not in_child):
+                    await self._ack_early(attempt)
+                elif not facts.acks_late:
+                    is_awaited = request.callbacks or request.chain or request.chord
+                    answer = self._early_acks.ack(
+                        attempt.delivery,
+                        is_urgent=False,
+                        spare_prefetch=0 if is_awaited else self._worker.prefetch.spare_count,
+                    )
+                    self._ownership.expect_early_ack(request, answer)
+            claim.record_process(pid)
+            if reports_start:
+                start.report(pid)
+                await start.progress.flush()
+            if task.Request and not hooks:
+                hooks = await thread_pool.run_sync_in_thread(
+                    start_request_hooks, task, request, pid
+                )
+            if can_go_back:
+                claim.wait_for(Resource.ASYNCIO_LOOP if is_on_loop else Resource.POOL)
+
+        result = await self._pools.run(
+            task,
+            request,
+            limits,
+            terminate_signal=lambda: attempt.terminate_signal,
+            on_start=on_start,
+            before_call=claim.take if can_go_back else lambda: None,
+            requeue_if_lost=in_child
+            and facts.acks_late
+            and resolve_option(task, "reject_on_worker_lost", self._worker.app.conf),
+            in_child=in_child,
+        )
+        if hooks:
+            await thread_pool.run_sync_in_thread(finish_request_hooks, hooks, result, limits)
+        return result
+
+    async def _ack_early(self, attempt: Attempt) -> None:
+        """Acknowledge a message and wait for confirmation, so no other worker can start it.
+
+        Raises:
+            RequeueMessage: another worker may have the message.
+        """
+        may_start = await self._early_acks.ack(attempt.delivery, is_urgent=True)()
+        if may_start is None:
+            log.warning(
+                "task %s[%s] has acks_late=False, and the connection broke before the broker "
+                "confirmed its acknowledgement, so the task does not start here. If the broker "
+                "has stored the acknowledgement, the task will not run at all",
+                attempt.request.task,
+                attempt.request.id,
+            )
+        if not may_start:
+            raise RequeueMessage
+        self._ownership.make_permanent(attempt.request)
+
+
+def _start(attempt: Attempt, *, in_child: bool) -> None:
+    """Take an attempt's claim, from any thread.
+
+    Raises:
+        CallExpired, RequeueMessage: the task must not start.
+    """
+    attempt.claim.take(in_child=in_child, acks_late=attempt.facts.acks_late)
+    expires = attempt.request.expires
+    if expires is not None and expires <= clock.now() and not attempt.claim.has_outcome:
+        raise CallExpired
