@@ -142,7 +142,6 @@ class WorkerActor(Actor[WorkerMessage]):
             return
         if action in _ACCEPTING_ACTIONS:
             self._attempts.add(attempt)
-            self._duplicates.on_start(attempt.request)
             self._spawn(delivery, queue, self._run_attempt, attempt, action)
         elif action is Action.SKIP:
             log.info(

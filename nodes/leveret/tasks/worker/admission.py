@@ -60,7 +60,6 @@ class Admission:
         journal: CrashJournal | None,
     ) -> None:
         self._worker = worker
-        self._app = worker.app
         self._transport = transport
         self._ownership = ownership
         self._cluster_limiter = cluster_limiter
@@ -93,11 +92,11 @@ class Admission:
             "priority": request.priority,
             "redelivered": delivery.redelivered or is_resent,
         }
-        task = self._app.tasks.find(request.task)
+        task = self._worker.app.tasks.find(request.task)
         self._ownership.record_delivery(request, delivery, can_run=task is not None)
         if task is None:
             raise UnknownTask(request)
-        acks_late = resolve_option(task, "acks_late", self._app.conf)
+        acks_late = resolve_option(task, "acks_late", self._worker.app.conf)
         # With `ordered_by`, the acknowledgement lets the next call start.
         acks_late = bool(acks_late or task.ordered_by or task._batching)
         facts = DeliveryFacts(

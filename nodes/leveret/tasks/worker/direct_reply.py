@@ -62,8 +62,7 @@ class DirectReplySender:
         self._transport = transport
         self._journal = journal
         self._channel: Channel | None = None
-        self._pools = worker.pools
-        self._prefetch = worker.prefetch
+        self._worker = worker
         self._nursery = nursery
         self._waiting_count = 0
         self._store_now = trio.Event()
@@ -91,7 +90,7 @@ class DirectReplySender:
             channel is None
             or not isinstance(address, str)
             or not _ADDRESS_PATTERN.fullmatch(address)  # headers are untrusted
-            or self._pools.count_waiting()
+            or self._worker.pools.count_waiting()
             or len(result.body) > DIRECT_REPLY_BYTES_MAX
             or not self._transport.connection.is_connected
             or self._transport.connection.is_on_reserve
@@ -157,7 +156,7 @@ class DirectReplySender:
             with suppress(ClientError):
                 await channel.publish(result.body, address, properties=properties)
         # Waiting results are unacknowledged, so don't let them use up the prefetch.
-        if self._waiting_count >= self._prefetch.extra_count // 2:
+        if self._waiting_count >= self._worker.prefetch.extra_count // 2:
             self._release_waiting()
             return
         self._waiting_count += 1

@@ -54,23 +54,23 @@ def _branch(request: Request) -> str:
 
 
 class DuplicateFilter:
-    """Tracks which task attempts have finished."""
+    """Tracks which task attempts have finished.
 
-    def __init__(self, app: Endpoint, transport: AsyncTransport) -> None:
+    running: returns the delivery IDs of this worker's attempts with a task ID. There can be
+        several, because a retry can arrive before the previous attempt is acknowledged.
+    """
+
+    def __init__(
+        self, app: Endpoint, transport: AsyncTransport, running: Callable[[str], list[str]]
+    ) -> None:
         self._app = app
         self._transport = transport
+        self._running = running
         self._finished_attempts: OrderedDict[tuple[str, str], tuple[int, str]] = OrderedDict()
         """The attempt and its delivery ID, by task ID and branch, and by a state's header."""
-        self._running: dict[str, list[str]] = {}
-        """The delivery IDs of the running attempts, by task ID. There can be several, because a
-        retry can arrive before the previous attempt is acknowledged."""
         self._stop_events: dict[str, trio.Event] = {}
         """For each task ID that a duplicate waits for, the event that an attempt has stopped."""
         self._stored_states = BatchedLookup(self._read_states)
-
-    def on_start(self, request: Request) -> None:
-        """Record that a task has started on this worker."""
-        self._running.setdefault(request.id, []).append(request._resumable_id)
 
     def on_stop(self, request: Request, *, has_finished: bool, is_retried_in_place: bool) -> None:
         """Record that this worker has stopped handling a task.
@@ -84,9 +84,6 @@ class DuplicateFilter:
             self._finished_attempts.move_to_end(key)
             if len(self._finished_attempts) > REMEMBERED_TASKS_MAX:
                 self._finished_attempts.popitem(last=False)
-        self._running[request.id].remove(request._resumable_id)
-        if not self._running[request.id]:
-            del self._running[request.id]
         if request.id in self._stop_events:
             self._stop_events.pop(request.id).set()
 
@@ -95,7 +92,7 @@ class DuplicateFilter:
 
         is_same_call: gets the delivery ID of an attempt that has the same task ID.
         """
-        while any(map(is_same_call, self._running.get(request.id, ()))):
+        while any(map(is_same_call, self._running(request.id))):
             await self._stop_events.setdefault(request.id, trio.Event()).wait()
         attempt = attempt_number(request)
         marks = [FINISHED_ATTEMPT_HEADER]

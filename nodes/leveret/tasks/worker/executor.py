@@ -74,10 +74,10 @@ class TaskExecutor:
                 return revoked_result(REASON_EXPIRED if attempt.facts.is_expired else "revoked")
             with attempt.cancel_scope:
                 slots = self._worker.pools.slot_limiter(attempt.task)
-                start = Start(
-                    self._worker, attempt, action, progress, slots, self.conditions.threads
-                )
-                result = await self.conditions.select(start)(start)
+                threads = self.conditions.threads
+                start = Start(self._worker, attempt, action, progress, slots, threads)
+                run = self.conditions.select(start)
+                result = await run(start)
         except slot.CallExpired:
             result = revoked_result(REASON_EXPIRED)
         except RequeueMessage:
@@ -111,14 +111,13 @@ class TaskExecutor:
 
     def _stop(self, attempt: Attempt) -> None:
         """Record that a task neither waits nor runs. Its result isn't reported yet."""
-        request = attempt.request
         attempt.claim.stop()
         attempt.report_revoked = None
-        if request.task_context is not None:
-            request.task_context.close()
+        if attempt.request.task_context is not None:
+            attempt.request.task_context.close()
         # The journal keeps what nobody else would report after a crash.
         if self._journal and attempt.facts.acks_late and attempt.claim.result is None:
-            self._journal.task_finished(request)
+            self._journal.task_finished(attempt.request)
 
     async def _move_to_end_if_needed(self, attempt: Attempt) -> None:
         """Publish a withdrawn task again, if releasing it wouldn't do.

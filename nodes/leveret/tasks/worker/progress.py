@@ -45,11 +45,9 @@ class ProgressReporter:
         nursery: trio.Nursery,
     ) -> None:
         self._attempt = attempt
-        self._task = attempt.task
         self._request = attempt.request
         self._finalizer = finalizer
         self._worker = worker
-        self._events = worker.events
         self._nursery = nursery
         self._trio_token = trio.lowlevel.current_trio_token()
         self._unsent: deque[OutgoingMessage] = deque(maxlen=UNSENT_STATES_MAX)
@@ -66,7 +64,7 @@ class ProgressReporter:
         request = self._request
         self._attempt.claim.record_progress()
         if isinstance(meta, CustomEvent):
-            self._call_in_loop(self._events.add_event, meta.type, request, meta.fields)
+            self._call_in_loop(self._worker.events.add_event, meta.type, request, meta.fields)
             return
         if self._is_closed:  # the task was abandoned, and its result must stay the last state
             return
@@ -77,7 +75,7 @@ class ProgressReporter:
             meta = exception_to_dict(meta)
         # Serialize it now, because the task may change it later.
         messages = self._finalizer.state_messages(
-            request, self._task, state, meta, is_explicit=state != states.STARTED
+            request, self._attempt.task, state, meta, is_explicit=state != states.STARTED
         )
         if state in states.PROPAGATE_STATES:
             # Only the first final state is kept, so this one would hide the task's real result.
@@ -88,8 +86,10 @@ class ProgressReporter:
         request.direct_reply_to = None  # a direct reply could overtake this state
         self._unsent.extend(messages)
         self._call_in_loop(self._send_soon)
-        if state != states.STARTED and self._events.task_events_enabled:
-            add_event = partial(self._events.add_task_event, state=state, meta=_summarize(meta))
+        if state != states.STARTED and self._worker.events.task_events_enabled:
+            add_event = partial(
+                self._worker.events.add_task_event, state=state, meta=_summarize(meta)
+            )
             self._call_in_loop(add_event, "progress", request)
 
     def report_revoked(self, *, is_terminated: bool) -> None:
@@ -102,7 +102,7 @@ class ProgressReporter:
         )
         with suppress(Exception):  # a serializer may raise anything; a node stores the state then
             self._unsent += self._finalizer.state_messages(
-                self._request, self._task, states.REVOKED, error, is_explicit=False
+                self._request, self._attempt.task, states.REVOKED, error, is_explicit=False
             )
         self._send_soon()
         self._is_closed = True

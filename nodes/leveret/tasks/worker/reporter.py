@@ -81,8 +81,6 @@ class ResultReporter:
         ownership: TaskOwnership,
     ) -> None:
         self._app = worker.app
-        self._registry = worker.registry
-        self._events = worker.events
         self._worker = worker
         self._finalizer = finalizer
         self._ownership = ownership
@@ -301,7 +299,7 @@ class ResultReporter:
             signum = next(named, signum) if is_terminated else None
             details = {"terminated": is_terminated, "signum": signum, "expired": is_expired}
             signals.task_revoked.send(task, request=request, **details)
-        self._events.task_finished(request, result)
+        self._worker.events.task_finished(request, result)
         try:
             reported = await self._finalizer.finalize(
                 request, task, result, is_rejected=is_rejected, attempt=attempt, ending=ending
@@ -338,7 +336,7 @@ class ResultReporter:
             task = self._app.tasks[request.task]
             with trio.move_on_after(REVOCATIONS_TIMEOUT_S):
                 await self._worker.revocations_loaded.wait()
-            if self._registry.is_revoked(request):  # its state may be REVOKED already
+            if self._worker.registry.is_revoked(request):  # its state may be REVOKED already
                 result = revoked_result("revoked")
             else:
                 error = WorkerLostError(f"Worker exited prematurely: {exit_reason}")

@@ -97,6 +97,10 @@ class RequestTracker:
             report = WorkReport(HANGING_TASK, one.queue, one.task.name, one.request.id)
             yield RunningWork(one, report, one.claim.progress_count, str(one.request.group or ""))
 
+    def delivery_ids(self, id_: str) -> list[str]:
+        """Return the delivery IDs of the attempts with this task ID."""
+        return [one.request._resumable_id for one in self._attempts.get(id_, ())]
+
     def find(self, id_: str) -> Attempt | None:
         """Return the oldest attempt with this task ID that waits or runs."""
         return next((one for one in self._attempts.get(id_, ()) if not one.claim.has_stopped), None)

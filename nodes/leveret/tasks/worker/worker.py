@@ -268,7 +268,7 @@ class Worker(WorkerState):
             self.registry.on_evicted = self.revocations.add_to_filter
             background.start_soon(self.revocations.relay)
             background.start_soon(self.revocations.close_ended)
-            duplicates = DuplicateFilter(self.app, transport)
+            duplicates = DuplicateFilter(self.app, transport, self.registry.delivery_ids)
             actor = WorkerActor(self, duplicates, self._journal)
             self._mailbox = mailbox = actor.ref
             cleanup.callback(mailbox.close)
@@ -371,7 +371,7 @@ class Worker(WorkerState):
             is_revoked=self.is_revoked,
         )
         unique_keys = unique_key.UniqueKeyManager(transport, self.held_messages, nursery, ownership)
-        limiter = permits.ClusterLimiter(transport, self.held_messages, nursery, self.limit_waits)
+        limiter = permits.ClusterLimiter(self, transport, nursery)
         admission = Admission(
             self,
             transport,
@@ -389,7 +389,7 @@ class Worker(WorkerState):
         )
         conditions = order.StartConditions(
             unique_keys=unique_keys,
-            batcher=batch.Batcher(self.pools, self.prefetch, nursery),
+            batcher=batch.Batcher(self, nursery),
             suspects=SuspectReporter(transport),
             cluster_limiter=limiter,
             slot_runner=slot.SlotRunner(

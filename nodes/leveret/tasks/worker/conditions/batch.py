@@ -23,13 +23,12 @@ from leveret.tasks.worker.attempt import Attempt, revoked_result
 from leveret.tasks.worker.claim import Resource
 from leveret.tasks.worker.held_messages import RequeueMessage
 from leveret.tasks.worker.pools.thread_pool import ThreadPool
-from leveret.tasks.worker.prefetch import AdaptivePrefetch
 from leveret.tasks.worker.stalls import STALL_MAX_S
 from leveret.tasks.worker.task_context import TaskContext
 
 if TYPE_CHECKING:
     from leveret.tasks.task import Task
-    from leveret.tasks.worker.pools import ExecutionPools
+    from leveret.tasks.worker.worker_state import WorkerState
 
     from .start import Proceed, Start
 
@@ -50,8 +49,7 @@ class Batch:
 
 class _Call:
     def __init__(self, start: Start) -> None:
-        self.attempt = start.attempt
-        self.report_start = start.report
+        self.start = start
         self.kind = tenants.from_headers(start.attempt.request.headers), *start.choose_pool()
         """Only calls of the same tenant, time limits and pool share a batch."""
         self.arrived_at = trio.current_time()
@@ -62,11 +60,8 @@ class _Call:
 class Batcher:
     """Fills and runs the batches of one worker."""
 
-    def __init__(
-        self, pools: ExecutionPools, prefetch: AdaptivePrefetch, nursery: trio.Nursery
-    ) -> None:
-        self._pools = pools
-        self._prefetch = prefetch
+    def __init__(self, worker: WorkerState, nursery: trio.Nursery) -> None:
+        self._worker = worker
         self._nursery = nursery
         self._waiting: dict[str, dict[_Call, None]] = {}
         """By the task's name, oldest first."""
@@ -125,10 +120,10 @@ class Batcher:
         assert task._batching is not None
         size, wait_s = task._batching
         waiting = self._waiting[task.name]
-        slots = self._pools.slot_limiter(task)
+        slots = self._worker.pools.slot_limiter(task)
         while waiting:
             due_at = next(iter(waiting)).arrived_at + wait_s
-            with self._prefetch.room_for(size):
+            with self._worker.prefetch.room_for(size):
                 if len(waiting) < size and not self._is_closed and trio.current_time() < due_at:
                     with trio.move_on_at(due_at) as self._filling[task.name]:
                         await trio.sleep_forever()
@@ -139,7 +134,7 @@ class Batcher:
             if patience.cancelled_caught:  # take no more calls, and let other workers have these
                 self._stalled.add(task.name)
                 for call in waiting:
-                    call.attempt.claim.wait_for(Resource.SLOT)
+                    call.start.attempt.claim.wait_for(Resource.SLOT)
                 await slots.acquire_on_behalf_of(batch)
                 self._stalled.remove(task.name)
             self._nursery.start_soon(self._run_batch, task, _take(waiting, size, batch), batch)
@@ -148,7 +143,7 @@ class Batcher:
     async def _run_batch(self, task: Task[..., Any, Any], calls: list[_Call], batch: Batch) -> None:
         try:
             if calls:
-                with self._prefetch.room_for(len(calls)):
+                with self._worker.prefetch.room_for(len(calls)):
                     with batch.scope:
                         await self._call_function(task, calls, batch)
                     for call in calls:
@@ -156,14 +151,14 @@ class Batcher:
                     await batch.is_empty.wait()
         finally:
             batch.threads.close()
-            self._pools.slot_limiter(task).release_on_behalf_of(batch)
+            self._worker.pools.slot_limiter(task).release_on_behalf_of(batch)
 
     async def _call_function(
         self, task: Task[..., Any, Any], calls: list[_Call], batch: Batch
     ) -> None:
         """Run the function, and give each call its outcome, if there is one."""
         tenant, limits, in_child = calls[0].kind
-        attempts = [call.attempt for call in calls]
+        attempts = [call.start.attempt for call in calls]
         request = Request(
             task.name,
             new_id(),
@@ -177,21 +172,21 @@ class Batcher:
             self._nursery,
             trio.lowlevel.current_trio_token(),
             commit=bool,
-            is_interrupted=self._pools.interrupts_functions,
+            is_interrupted=self._worker.pools.interrupts_functions,
         )
         for attempt in attempts:
             attempt.request.task_context = request.task_context
 
         async def on_start(pid: int) -> None:
             for call in calls:
-                call.attempt.claim.record_process(pid)
-                call.report_start(pid)
+                call.start.attempt.claim.record_process(pid)
+                call.start.report(pid)
 
         def terminate_signal() -> int | None:
             return next(filter(None, (attempt.terminate_signal for attempt in attempts)), None)
 
         try:
-            result = await self._pools.run(
+            result = await self._worker.pools.run(
                 task,
                 request,
                 limits,
@@ -233,7 +228,7 @@ def _take(waiting: dict[_Call, None], size: int, batch: Batch) -> list[_Call]:
 
 def _join(call: _Call, batch: Batch) -> bool:
     """Start a call as a part of a batch, unless it has expired, or its claim is closed."""
-    attempt = call.attempt
+    attempt = call.start.attempt
     if attempt.request.expires is None or attempt.request.expires > clock.now():
         with suppress(RequeueMessage):
             attempt.claim.take(in_child=call.kind[2])

@@ -53,7 +53,7 @@ from leveret.tasks.support.public_data import printable
 from leveret.tasks.worker.attempt import Attempt, revoked_result
 from leveret.tasks.worker.batched_lookup import lookup_channel
 from leveret.tasks.worker.events import REASON_EXPIRED
-from leveret.tasks.worker.held_messages import HeldMessages, RequeueMessage
+from leveret.tasks.worker.held_messages import RequeueMessage
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Iterator
@@ -62,7 +62,7 @@ if TYPE_CHECKING:
     from leveret.tasks.endpoint.async_transport import AsyncTransport
     from leveret.tasks.protocol.message import Request
     from leveret.tasks.task import Task
-    from leveret.tasks.worker.limit_waits import LimitWaits
+    from leveret.tasks.worker.worker_state import WorkerState
 
     from .start import Proceed, Start
 
@@ -194,15 +194,10 @@ class ClusterLimiter:
     """
 
     def __init__(
-        self,
-        transport: AsyncTransport,
-        held_messages: HeldMessages,
-        nursery: trio.Nursery,
-        waits: LimitWaits,
+        self, worker: WorkerState, transport: AsyncTransport, nursery: trio.Nursery
     ) -> None:
-        self._waits = waits
+        self._worker = worker
         self._transport = transport
-        self._held_messages = held_messages
         self._nursery = nursery
         self._pools: OrderedDict[tuple[str, str], PermitPool] = OrderedDict()
         self.waiting_count = 0
@@ -257,7 +252,7 @@ class ClusterLimiter:
                     acquire = partial(self._acquire_rate_permit, pool, waiter, report)
                 else:
                     acquire = partial(self._hold_permit, pool, permit, report)
-                await self._held_messages.hold_until(acquire)
+                await self._worker.held_messages.hold_until(acquire)
             await self._prepare_start(permit)
         except ClientError as error:
             await permit.release()
@@ -268,7 +263,7 @@ class ClusterLimiter:
                 error,
             )
             if not isinstance(error, ConnectionClosed):
-                await self._held_messages.hold_for(REQUEUE_DELAY_S)
+                await self._worker.held_messages.hold_for(REQUEUE_DELAY_S)
             raise RequeueMessage from error
         finally:
             self.waiting_count -= weight
@@ -279,7 +274,7 @@ class ClusterLimiter:
             raise RequeueMessage  # the broker took a permit back while the call waited
         for held in permit.held:
             if held.pool.period_s is not None:
-                await self._held_messages.hold_until(partial(_spend_held_permit, held))
+                await self._worker.held_messages.hold_until(partial(_spend_held_permit, held))
 
     async def _hold_permit(self, pool: PermitPool, permit: Permit, report: WorkReport) -> None:
         """Take a permit from the broker, and hold it until the task ends, or starts for a rate."""
@@ -295,7 +290,7 @@ class ClusterLimiter:
                     await stack.enter_async_context(channel)
                     deliveries = channel.consume(queue, prefetch=1)
                     try:
-                        with self._waits.measure(report):
+                        with self._worker.limit_waits.measure(report):
                             token = await anext(deliveries)
                     except NotFound:
                         await self._reset_pool(pool)
@@ -346,7 +341,7 @@ class ClusterLimiter:
                 while not granted or (
                     deliveries.buffered and len(granted) < len(pool.rate_waiters)
                 ):
-                    with self._waits.measure(report):
+                    with self._worker.limit_waits.measure(report):
                         token = await anext(deliveries)
                     waiting = (one for one in pool.rate_waiters if not one.delivery.is_stale)
                     waiter = next((one for one in waiting if one not in granted), None)

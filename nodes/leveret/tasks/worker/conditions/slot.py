@@ -46,7 +46,6 @@ class SlotRunner:
         early_acks: EarlyAckBatcher,
     ) -> None:
         self._worker = worker
-        self._pools = worker.pools
         self._nursery = nursery
         self._trio_token = trio.lowlevel.current_trio_token()
         self._ownership = ownership
@@ -69,7 +68,7 @@ class SlotRunner:
             self._nursery,
             self._trio_token,
             commit=attempt.commit,
-            is_interrupted=self._pools.interrupts_functions,
+            is_interrupted=self._worker.pools.interrupts_functions,
         )
         limits, in_child = start.choose_pool()
         reports_start = not start.is_reported and (
@@ -85,14 +84,14 @@ class SlotRunner:
         )
         attempt.claim.wait_for(Resource.SLOT)
         threads = None if needs_loop_before_start else start.threads
-        if threads is not None and self._pools.can_use_thread_pool(task, limits):
+        if threads is not None and self._worker.pools.can_use_thread_pool(task, limits):
             return await threads.run(
                 partial(self._run_in_thread, attempt), partial(self._may_defer_wakeup, attempt)
             )
         if start.slots.available_tokens:
             start.slots.acquire_nowait()  # saves a pass through the event loop
         else:
-            await self._pools.wait_for_slot(start.slots)
+            await self._worker.pools.wait_for_slot(start.slots)
         try:
             attempt.claim.wait_for(Resource.POOL)
             for step in start.last_steps:
@@ -110,12 +109,11 @@ class SlotRunner:
         return result
 
     def _run_in_thread(self, attempt: Attempt) -> TaskResult:
-        task = attempt.task
         request = attempt.request
         _start(attempt, in_child=False)
-        result = run_task(task, request)
+        result = run_task(attempt.task, request)
         if request.direct_reply_to is not None:
-            self._finalizer.reply_from_thread(request, task, result, attempt.claim)
+            self._finalizer.reply_from_thread(request, attempt.task, result, attempt.claim)
         return result
 
     def _may_defer_wakeup(self, attempt: Attempt) -> bool:
@@ -179,7 +177,7 @@ class SlotRunner:
             if can_go_back:
                 claim.wait_for(Resource.ASYNCIO_LOOP if is_on_loop else Resource.POOL)
 
-        result = await self._pools.run(
+        result = await self._worker.pools.run(
             task,
             request,
             limits,

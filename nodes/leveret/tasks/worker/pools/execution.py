@@ -85,8 +85,7 @@ class ExecutionPools:
         self._processes = processes
         self._default_pool = PROCESSES if celery_pool == PREFORK else default_pool
         self.celery_pool = celery_pool
-        self._run_function: _RunFunction | None
-        self._run_function = None
+        self._run_function: _RunFunction | None = None
         """Runs a task in a greenlet or in the main thread, for the pools that do so."""
         self._slots = trio.CapacityLimiter(concurrency)
         self.async_concurrency = async_concurrency
