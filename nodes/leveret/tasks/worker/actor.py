@@ -6,19 +6,25 @@ Whatever has to wait runs in a trio task of the worker's nursery, and answers th
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, assert_never
+from typing import Final, assert_never
 
 import trio
 from outcome import capture
 
 from leveret.actors import Actor
+from leveret.client import Message
 from leveret.tasks import states
+from leveret.tasks.execution.runner import TaskResult
 
 from . import control, revocation_stream
 from .admission import Admission, InvalidMessage, UnknownTask
-from .attempt import Ending, task_label
+from .attempt import Attempt, Ending, task_label
+from .crash_journal import CrashJournal
 from .decisions import Action
+from .duplicates import DuplicateFilter
+from .executor import TaskExecutor
 from .mailbox import (
     Command,
     Delivered,
@@ -33,19 +39,8 @@ from .mailbox import (
     WorkerMailbox,
     WorkerMessage,
 )
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from leveret.client import Message
-    from leveret.tasks.execution.runner import TaskResult
-
-    from .attempt import Attempt
-    from .crash_journal import CrashJournal
-    from .duplicates import DuplicateFilter
-    from .executor import TaskExecutor
-    from .reporter import ResultReporter
-    from .worker_state import WorkerState
+from .reporter import ResultReporter
+from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 from copy import copy
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from leveret.client import Message, lowlevel
 from leveret.task_protocol import clock
 from leveret.tasks.calls.message_groups import retry_headers
 from leveret.tasks.config.task_options import resolve_option
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.task import Task
 
 from .attempt import Attempt
 from .claim import StartClaim
 from .conditions.permits import WAITING_TASKS_MAX, ClusterLimiter
+from .crash_journal import CrashJournal
 from .decisions import (
     Action,
     DeliveryFacts,
@@ -24,13 +27,7 @@ from .delays import overflow_delay_s, postpone
 from .duplicates import attempt_key
 from .held_messages import RequeueMessage
 from .ownership import TaskOwnership
-
-if TYPE_CHECKING:
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
-    from leveret.tasks.task import Task
-
-    from .crash_journal import CrashJournal
-    from .worker_state import WorkerState
+from .worker_state import WorkerState
 
 
 class InvalidMessage(Exception):

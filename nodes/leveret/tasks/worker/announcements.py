@@ -9,22 +9,18 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
 
 import trio
 
 from leveret.client import Channel, ClientError, lowlevel
 from leveret.extensions.resumption import Announce, Announced, digest_of, ids_per_request
 from leveret.task_protocol.ids import new_id
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 
+from .attempt import Attempt
 from .batched_lookup import RETRY_DELAY_MAX_S, cancel_on_interruption, lookup_channel
+from .request_tracker import RequestTracker
 from .timing import POLL_INTERVAL_S
-
-if TYPE_CHECKING:
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
-
-    from .attempt import Attempt
-    from .request_tracker import RequestTracker
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -3,28 +3,23 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from enum import Enum, auto
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 from msgspec import Struct
 
+from leveret.client import Message
 from leveret.tasks import states
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.execution.step_errors import is_step
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.task import Task
 
-from .claim import Resource
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from leveret.client import Message
-    from leveret.tasks.protocol.message import Request
-    from leveret.tasks.task import Task
-
-    from .claim import StartClaim
-    from .decisions import DeliveryFacts
+from .claim import Resource, StartClaim
+from .decisions import DeliveryFacts
 
 
 class Phase(Enum):

@@ -9,19 +9,15 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from enum import Enum, auto
-from typing import TYPE_CHECKING
 
+from leveret.client import Message
+from leveret.tasks.endpoint.batch import OutgoingMessage
+from leveret.tasks.protocol.message import Request
+
+from .crash_journal import CrashJournal
 from .held_messages import RequeueMessage
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from leveret.client import Message
-    from leveret.tasks.endpoint.batch import OutgoingMessage
-    from leveret.tasks.protocol.message import Request
-
-    from .crash_journal import CrashJournal
 
 
 class Resource(Enum):

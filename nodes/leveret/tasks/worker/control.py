@@ -17,13 +17,14 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 from urllib.parse import unquote, urlsplit
 from uuid import UUID
 
 import trio
 
 from leveret.amqp.system_queues import system_mark
+from leveret.client import Channel, Message
 from leveret.task_protocol.events import EVENT_NUMBER_MAX
 from leveret.task_protocol.ids import id_text
 from leveret.task_protocol.revocations import STORED
@@ -34,14 +35,9 @@ from leveret.tasks.routing import Exchange
 from leveret.tasks.support.public_data import printable
 from leveret.tasks.support.unused_keywords import warn_of_unknown
 
-from .mailbox import Command
+from .mailbox import Command, WorkerMailbox
 from .request_tracker import parse_signal
-
-if TYPE_CHECKING:
-    from leveret.client import Channel, Message
-
-    from .mailbox import WorkerMailbox
-    from .worker_state import WorkerState
+from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 import re
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
-from leveret.client import ClientError, Properties
+from leveret.client import Channel, ClientError, Properties
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.results import (
     RUNTIME_HEADER,
@@ -21,20 +21,17 @@ from leveret.task_protocol.results import (
     WORKER_HEADER,
     TaskMeta,
 )
+from leveret.tasks.endpoint.async_transport import AsyncTransport
+from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.endpoint.direct_reply import STORE_DELAY_S, was_called_recently
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.endpoint.result_queue import DIRECT_REPLY_QUEUE
 from leveret.tasks.execution.runner import TaskResult, exception_to_dict
+from leveret.tasks.protocol.message import Request
 
-if TYPE_CHECKING:
-    from leveret.client import Channel
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
-    from leveret.tasks.endpoint.batch import OutgoingMessage
-    from leveret.tasks.protocol.message import Request
-
-    from .claim import StartClaim
-    from .crash_journal import CrashJournal
-    from .worker_state import WorkerState
+from .claim import StartClaim
+from .crash_journal import CrashJournal
+from .worker_state import WorkerState
 
 _ADDRESS_PATTERN: Final = re.compile(re.escape(DIRECT_REPLY_QUEUE) + r"\.[\w.-]{1,200}")
 TRACE_ADDRESS: Final = f"{DIRECT_REPLY_QUEUE}.trace"

@@ -11,15 +11,13 @@ because a request costs the worker and the broker more than such a task.
 from __future__ import annotations
 
 import math
+from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from leveret.client import Channel, Message
+from leveret.client import Channel, Message
 
 COLLECT_S: Final = 0.005
 """How long acknowledgements that no task waits for may be collected, if the previous request was

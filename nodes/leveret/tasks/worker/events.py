@@ -8,27 +8,23 @@ from __future__ import annotations
 import json
 import os
 import time
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import Any, Final
 
 import trio
 
-from leveret.client import ClientError, Properties
+from leveret.client import Channel, ClientError, Connection, Properties
 from leveret.task_protocol.calls import truncated_repr
 from leveret.task_protocol.events import EVENT_NUMBER_MAX
 from leveret.tasks import signals, states
 from leveret.tasks.exceptions import Retry
+from leveret.tasks.execution.runner import TaskResult
+from leveret.tasks.protocol.message import Request
 from leveret.tasks.support.public_data import printable
 from leveret.tasks.support.version import version
 from leveret.tasks.utils.time import utcoffset
 
-if TYPE_CHECKING:
-    from collections.abc import Mapping
-
-    from leveret.client import Channel, Connection
-    from leveret.tasks.execution.runner import TaskResult
-    from leveret.tasks.protocol.message import Request
-
-    from .request_tracker import RequestTracker
+from .request_tracker import RequestTracker
 
 REASON_EXPIRED: Final = "expired"
 REASON_TERMINATED: Final = "terminated"

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from leveret.amqp.system_queues import system_mark
-from leveret.client import ClientError
+from leveret.client import Channel, ClientError, Connection
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import LEASE_EXCHANGE
 from leveret.task_protocol.work_reports import (
@@ -23,14 +24,8 @@ from leveret.task_protocol.work_reports import (
     WorkReport,
 )
 
+from .limit_waits import LimitWaits
 from .timing import LEASE_EXPIRY_S
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-
-    from leveret.client import Channel, Connection
-
-    from .limit_waits import LimitWaits
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import math
 import sys
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 import trio
 from msgspec import Struct, field
 
 from leveret.actors import Mailbox, Request
+from leveret.client import Message
+from leveret.tasks.execution.runner import TaskResult
 
-if TYPE_CHECKING:
-    from leveret.client import Message
-    from leveret.tasks.execution.runner import TaskResult
-
-    from .attempt import Attempt, Ending
-    from .claim import Resource
-    from .decisions import DeliveryFacts
+from .attempt import Attempt, Ending
+from .claim import Resource
+from .decisions import DeliveryFacts
 
 
 class Delivered(Struct, frozen=True):

@@ -7,31 +7,25 @@ A refused worker never acknowledges the message, so the task survives the new ow
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING
 
 import trio
 
-from leveret.client import ClientError, lowlevel
+from leveret.client import ClientError, Message, lowlevel
+from leveret.client.core.owners import Owner
 from leveret.task_protocol.ids import new_id
+from leveret.tasks.endpoint.async_transport import AsyncTransport
+from leveret.tasks.endpoint.operations import Operation
+from leveret.tasks.protocol.message import Request
 
 from .batched_lookup import BatchedLookup, cancel_on_interruption
+from .decisions import DeliveryFacts
 from .fallback.sharing import check_shared
 from .receipt import OwnershipScheme, Receipt
 from .timing import UNCHECKED_S
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from leveret.client import Message
-    from leveret.client.core.owners import Owner
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
-    from leveret.tasks.endpoint.operations import Operation
-    from leveret.tasks.protocol.message import Request
-
-    from .decisions import DeliveryFacts
 
 
 class TaskOwnership:

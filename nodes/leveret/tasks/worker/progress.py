@@ -3,30 +3,26 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
 from leveret.client import OwnershipLost
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import states
+from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol.message import CustomEvent
 
+from .attempt import Attempt
 from .events import REASON_TERMINATED
+from .finalizer import TaskFinalizer
 from .mailbox import TakenOver
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-
-    from leveret.tasks.endpoint.batch import OutgoingMessage
-
-    from .attempt import Attempt
-    from .finalizer import TaskFinalizer
-    from .worker_state import WorkerState
+from .worker_state import WorkerState
 
 UNSENT_STATES_MAX: Final = 10_000
 """If a task is this many states ahead of the broker, its oldest unsent states are dropped."""

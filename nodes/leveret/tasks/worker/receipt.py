@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Awaitable, Callable
+from typing import Protocol
 
 from msgspec import Struct
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
+from leveret.client import Message
+from leveret.client.core.future import Future
+from leveret.client.core.owners import Owner
+from leveret.tasks.protocol.message import Request
 
-    from leveret.client import Message
-    from leveret.client.core.future import Future
-    from leveret.client.core.owners import Owner
-    from leveret.tasks.protocol.message import Request
-
-    from .decisions import DeliveryFacts
+from .decisions import DeliveryFacts
 
 
 class Receipt(Struct):

@@ -10,7 +10,7 @@ import logging
 import pickle
 import signal
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
@@ -27,6 +27,7 @@ from leveret.task_protocol import clock
 from leveret.tasks import signals, states
 from leveret.tasks.app import trace
 from leveret.tasks.config.task_options import resolve_option
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
 from leveret.tasks.exceptions import (
     NotRegistered,
@@ -36,6 +37,7 @@ from leveret.tasks.exceptions import (
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol import message
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.task import Task
 
 from .attempt import Attempt, Ending, revoked_result, task_label
 from .conditions.unique_key import UniqueKeyManager
@@ -54,12 +56,7 @@ from .pools import fail_abandoned_task
 from .retries import describe_retry
 from .timing import REVOCATIONS_TIMEOUT_S
 from .unknown_tasks import UnknownTasks
-
-if TYPE_CHECKING:
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
-    from leveret.tasks.task import Task
-
-    from .worker_state import WorkerState
+from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -10,29 +10,22 @@ import logging
 from functools import partial
 from itertools import groupby, islice
 from operator import attrgetter
-from typing import TYPE_CHECKING
 
 import trio
 
-from leveret.client import Holder, OwnershipLost, lowlevel
+from leveret.client import Holder, Message, OwnershipLost, lowlevel
 from leveret.extensions.resumption import DeliveryClaim, FindEarlier, FoundEarlier, ids_per_request
 from leveret.task_protocol.ids import is_generated_id, new_id
-from leveret.tasks.endpoint.async_transport import retry_until_quorum
-from leveret.tasks.protocol.message import RESENT_HEADER
+from leveret.tasks.endpoint.async_transport import AsyncTransport, retry_until_quorum
+from leveret.tasks.protocol.message import RESENT_HEADER, Request
 
 from .batched_lookup import CHECK_CHANNELS_MAX, BatchedLookup, lookup_channel
+from .decisions import DeliveryFacts
+from .duplicates import DuplicateFilter
 from .receipt import OwnershipScheme, Receipt
 from .revocation_stream import publish_marker
 from .timing import NEWS_TIMEOUT_S, POLL_INTERVAL_S
-
-if TYPE_CHECKING:
-    from leveret.client import Message
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
-    from leveret.tasks.protocol.message import Request
-
-    from .decisions import DeliveryFacts
-    from .duplicates import DuplicateFilter
-    from .worker_state import WorkerState
+from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 

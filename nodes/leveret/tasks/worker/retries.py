@@ -8,24 +8,20 @@ these two headers itself, so Celery's workers and older ones see an ordinary ret
 from __future__ import annotations
 
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from leveret.client import outcomes
+from leveret.client import Channel, Properties, outcomes
 from leveret.task_protocol import clock
 from leveret.tasks.calls.message_groups import GROUP_FIRST_HEADER
 from leveret.tasks.calls.options import PROPERTY_OPTIONS
+from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.endpoint.unique_keys import KEY_HEADER
+from leveret.tasks.exceptions import Retry
 from leveret.tasks.protocol import message
+from leveret.tasks.protocol.message import Request
 
+from .attempt import Attempt
 from .delays import BLOCKING_DELAY_STEP_MS
-
-if TYPE_CHECKING:
-    from leveret.client import Channel, Properties
-    from leveret.tasks.endpoint.batch import OutgoingMessage
-    from leveret.tasks.exceptions import Retry
-    from leveret.tasks.protocol.message import Request
-
-    from .attempt import Attempt
 
 
 def describe_retry(request: Request, retry: Retry) -> outcomes.Attempt:

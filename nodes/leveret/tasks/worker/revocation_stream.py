@@ -7,26 +7,21 @@ from __future__ import annotations
 
 import json
 import logging
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import trio
 
-from leveret.client import Properties
+from leveret.client import Channel, Message, Properties
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import REVOCATION_STREAM, REVOCATION_STREAM_ARGUMENTS
 from leveret.task_protocol.results import FILTER_VALUE_HEADER
 from leveret.task_protocol.revocations import SIGNAL_HEADER, STAMPS_HEADER, STORED
 from leveret.tasks.control import stamps_of
 
-from .mailbox import RevocationRead
+from .mailbox import RevocationRead, WorkerMailbox
 from .poison_tasks import SUSPECTS_HEADER
 from .request_tracker import parse_signal
-
-if TYPE_CHECKING:
-    from leveret.client import Channel, Message
-
-    from .mailbox import WorkerMailbox
-    from .worker_state import WorkerState
+from .worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 

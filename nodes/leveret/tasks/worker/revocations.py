@@ -9,34 +9,28 @@ Spec: docs/decisions/0040-a-cancel-is-kept-by-key.md.
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 from zlib import crc32
 
 import trio
 
-from leveret.client import ClientError
+from leveret.client import ClientError, Message
 from leveret.extensions import revocations
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import is_generated_id, timestamp_of
 from leveret.task_protocol.revocations import REUSE_AFTER_S, stamp_keys
 from leveret.tasks import states
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.revocations import is_valid_id, release, revoke, split_keys
-from leveret.tasks.protocol.message import CALLED_AT_HEADER
+from leveret.tasks.protocol.message import CALLED_AT_HEADER, Request
 
+from .attempt import Attempt
 from .batched_lookup import BatchedLookup, cancel_on_interruption, lookup_channel
 from .held_messages import RequeueMessage
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Mapping, Sequence
-
-    from leveret.client import Message
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
-    from leveret.tasks.protocol.message import Request
-
-    from .attempt import Attempt
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -8,24 +8,19 @@ from __future__ import annotations
 
 import logging
 import time
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable
+from typing import Final
 
 import trio
 
-from leveret.client import ClientError
+from leveret.client import ClientError, Connection
 from leveret.tasks.endpoint import shared_loop
 
 from .attempt import Attempt, Phase
 from .claim import Resource
 from .mailbox import Stalled, WorkerMailbox
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from leveret.client import Connection
-
-    from .prefetch import AdaptivePrefetch
-    from .request_tracker import RequestTracker
+from .prefetch import AdaptivePrefetch
+from .request_tracker import RequestTracker
 
 log = logging.getLogger("leveret.tasks.worker")
 

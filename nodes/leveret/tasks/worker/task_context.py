@@ -8,28 +8,24 @@ the worker asks for. Only the worker talks to the broker, so a crash has the sam
 from __future__ import annotations
 
 import sys
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 from outcome import acapture, capture
 
+from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.endpoint.shared_loop import running_loop
 from leveret.tasks.exceptions import WorkerLostError
-from leveret.tasks.execution.runner import ThreadStopped
+from leveret.tasks.execution.runner import TaskResult, ThreadStopped
+from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime import hook_thread
 from leveret.tasks.runtime.termination import is_shielded, take_stop
 
 from . import follow_ups
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from leveret.tasks.endpoint.batch import OutgoingBatch
-    from leveret.tasks.execution.runner import TaskResult
-    from leveret.tasks.protocol.message import Request
 
 
 class TaskContext:

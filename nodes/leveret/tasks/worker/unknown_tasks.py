@@ -9,31 +9,25 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from leveret.amqp.system_queues import system_mark
-from leveret.client import ChannelClosed, ClientError
+from leveret.client import ChannelClosed, ClientError, Message
 from leveret.task_protocol import clock
 from leveret.task_protocol.work_reports import UNKNOWN_TASK, RunningWork, WorkReport
 from leveret.tasks.calls.message_groups import retry_headers
-from leveret.tasks.protocol.message import UNKNOWN_SINCE_HEADER
+from leveret.tasks.endpoint.async_transport import AsyncTransport
+from leveret.tasks.protocol.message import UNKNOWN_SINCE_HEADER, Request
 
 from .delays import postpone, republish
 from .held_messages import HeldMessages, RequeueMessage
-
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-
-    from leveret.client import Message
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
-    from leveret.tasks.protocol.message import Request
-
-    from .ownership import TaskOwnership
+from .ownership import TaskOwnership
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -4,39 +4,35 @@ from __future__ import annotations
 
 import os
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
+from leveret.client import Message
 from leveret.tasks import signals
+from leveret.tasks.app import App
 from leveret.tasks.config.rates import parse_rate
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.execution.step_errors import is_step
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.routing import Queue
+from leveret.tasks.task import Task
 
+from .announcements import Announcer
+from .attempt import Attempt
 from .autoscale import Autoscaler, parse_bounds
 from .events import EventSender
 from .held_messages import HeldMessages, RequeueMessage
 from .limit_waits import LimitWaits
 from .mailbox import ShutDown, WorkerMailbox, WorkerMessage
+from .pools import ExecutionPools
+from .pools.processes import ProcessPool
 from .prefetch import AdaptivePrefetch
 from .request_tracker import RequestTracker
+from .revocations import StoredRevocations
 from .stalls import LoopProbe
-
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    from leveret.client import Message
-    from leveret.tasks.app import App
-    from leveret.tasks.protocol.message import Request
-    from leveret.tasks.routing import Queue
-    from leveret.tasks.task import Task
-
-    from .announcements import Announcer
-    from .attempt import Attempt
-    from .pools import ExecutionPools
-    from .pools.processes import ProcessPool
-    from .revocations import StoredRevocations
 
 
 class WorkerState:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 import trio
 from msgspec.structs import replace
@@ -19,18 +19,16 @@ from leveret.tasks import states
 from leveret.tasks.execution.runner import TaskKilled, TaskResult
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime import tenants
+from leveret.tasks.task import Task
 from leveret.tasks.worker.attempt import Attempt, revoked_result
 from leveret.tasks.worker.claim import Resource
 from leveret.tasks.worker.held_messages import RequeueMessage
 from leveret.tasks.worker.pools.thread_pool import ThreadPool
 from leveret.tasks.worker.stalls import STALL_MAX_S
 from leveret.tasks.worker.task_context import TaskContext
+from leveret.tasks.worker.worker_state import WorkerState
 
-if TYPE_CHECKING:
-    from leveret.tasks.task import Task
-    from leveret.tasks.worker.worker_state import WorkerState
-
-    from .start import Proceed, Start
+from .start import Proceed, Start
 
 log = logging.getLogger("leveret.tasks.worker")
 

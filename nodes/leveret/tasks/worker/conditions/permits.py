@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import logging
 from collections import OrderedDict, deque
+from collections.abc import Iterable, Iterator
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from secrets import token_hex
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import trio
 
@@ -34,11 +35,13 @@ from leveret.client import (
     Properties,
     TransactionLost,
 )
+from leveret.client.capabilities import Capabilities
 from leveret.task_protocol import clock
 from leveret.task_protocol.work_reports import CLUSTER_RATE_LIMIT, WorkReport
 from leveret.tasks import states
 from leveret.tasks.calls.message_groups import check_group_options, check_task_limits, key_of
 from leveret.tasks.config.limits import limits_of
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.unique_keys import (
     acquire_key,
@@ -49,22 +52,16 @@ from leveret.tasks.endpoint.unique_keys import (
 )
 from leveret.tasks.exceptions import ImproperlyConfigured, InvalidTaskError
 from leveret.tasks.execution.runner import TaskResult
+from leveret.tasks.protocol.message import Request
 from leveret.tasks.support.public_data import printable
+from leveret.tasks.task import Task
 from leveret.tasks.worker.attempt import Attempt, revoked_result
 from leveret.tasks.worker.batched_lookup import lookup_channel
 from leveret.tasks.worker.events import REASON_EXPIRED
 from leveret.tasks.worker.held_messages import RequeueMessage
+from leveret.tasks.worker.worker_state import WorkerState
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-
-    from leveret.client.capabilities import Capabilities
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
-    from leveret.tasks.protocol.message import Request
-    from leveret.tasks.task import Task
-    from leveret.tasks.worker.worker_state import WorkerState
-
-    from .start import Proceed, Start
+from .start import Proceed, Start
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -13,17 +13,23 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from leveret.amqp import spec
-from leveret.client import ClientError, Properties, Unroutable, lowlevel
+from leveret.client import Channel, ClientError, Properties, Unroutable, lowlevel
 from leveret.task_protocol.names import LEASE_EXCHANGE
+from leveret.tasks.endpoint.async_transport import AsyncTransport
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.worker.attempt import Attempt
 from leveret.tasks.worker.batched_lookup import BatchedLookup, lookup_channel
 from leveret.tasks.worker.duplicates import attempt_key
+from leveret.tasks.worker.held_messages import HeldMessages
 from leveret.tasks.worker.long_work import hold_worker_queue
+from leveret.tasks.worker.request_tracker import RequestTracker
 from leveret.tasks.worker.timing import (
     ACK_IN_DOUBT_S,
     FINISHED_RETENTION_S,
@@ -34,16 +40,6 @@ from leveret.tasks.worker.timing import (
 )
 
 from .sharing import check_shared
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from leveret.client import Channel
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
-    from leveret.tasks.protocol.message import Request
-    from leveret.tasks.worker.attempt import Attempt
-    from leveret.tasks.worker.held_messages import HeldMessages
-    from leveret.tasks.worker.request_tracker import RequestTracker
 
 log = logging.getLogger("leveret.tasks.worker")
 

@@ -10,33 +10,29 @@ import logging
 from contextlib import suppress
 from functools import partial
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
-from leveret.client import Claim, ClientError
+from leveret.client import Claim, ClientError, Message
 from leveret.task_protocol.ids import is_generated_id, new_id
-from leveret.tasks.endpoint.async_transport import retry_until_quorum
+from leveret.tasks.endpoint.async_transport import AsyncTransport, retry_until_quorum
 from leveret.tasks.execution.step_errors import is_step
+from leveret.tasks.protocol.message import Request
 from leveret.tasks.utils.functional import LRUCache
 from leveret.tasks.worker.batched_lookup import (
     CHECK_CHANNELS_MAX,
     cancel_on_interruption,
     lookup_channel,
 )
+from leveret.tasks.worker.decisions import DeliveryFacts
 from leveret.tasks.worker.duplicates import REMEMBERED_TASKS_MAX, DuplicateFilter, attempt_key
 from leveret.tasks.worker.held_messages import RequeueMessage
 from leveret.tasks.worker.receipt import OwnershipScheme, Receipt
 from leveret.tasks.worker.timing import CLAIM_GRACE_S, LEASED_WITHIN_S
+from leveret.tasks.worker.worker_state import WorkerState
 
 from .leases import Leases
-
-if TYPE_CHECKING:
-    from leveret.client import Message
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
-    from leveret.tasks.protocol.message import Request
-    from leveret.tasks.worker.decisions import DeliveryFacts
-    from leveret.tasks.worker.worker_state import WorkerState
 
 log = logging.getLogger("leveret.tasks.worker")
 

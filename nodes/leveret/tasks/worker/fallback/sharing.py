@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from leveret.client import lowlevel
 from leveret.extensions.resumption import CheckedShared, CheckShared
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.worker.batched_lookup import lookup_channel
-
-if TYPE_CHECKING:
-    from leveret.tasks.endpoint.async_transport import AsyncTransport
 
 
 async def check_shared(transport: AsyncTransport, queues: set[str]) -> dict[str, bool]:

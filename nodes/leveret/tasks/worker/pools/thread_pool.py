@@ -15,19 +15,15 @@ import contextvars
 import threading
 import time
 from collections import deque
+from collections.abc import Callable, Sized
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import trio
-from outcome import capture
+from outcome import Outcome, capture
 
 from leveret.tasks.endpoint.direct_reply import STORE_DELAY_S
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sized
-
-    from outcome import Outcome
 
 T = TypeVar("T")
 SLOT_TIME_SLICE_S: Final = 0.1
