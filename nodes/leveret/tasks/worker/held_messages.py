@@ -4,12 +4,13 @@ They don't block other messages, because the prefetch count grows by one for eac
 stops requeues them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import NoReturn
 
 import trio
+
+from leveret.client import ClientError, ConnectionClosed
 
 from .prefetch import AdaptivePrefetch
 
@@ -33,6 +34,12 @@ class HeldMessages:
             RequeueMessage: the worker is shutting down.
         """
         await self.hold_until(partial(trio.sleep, seconds))
+
+    async def requeue_after(self, error: ClientError, delay_s: float) -> NoReturn:
+        """Raise `RequeueMessage`. Unless the connection broke, wait first, or the error repeats."""
+        if not isinstance(error, ConnectionClosed):
+            await self.hold_for(delay_s)
+        raise RequeueMessage from error
 
     async def hold_until(self, ready: Callable[[], Awaitable[None]]) -> None:
         """Hold a message until `ready` returns.

@@ -5,8 +5,6 @@ idle workers. So it prefetches about 50 ms of work: nothing for tasks that take 
 hundreds of messages for tasks that take microseconds. Whoever holds messages back asks for room.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
 from typing import Final

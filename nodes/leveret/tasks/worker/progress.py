@@ -41,7 +41,6 @@ class ProgressReporter:
         nursery: trio.Nursery,
     ) -> None:
         self._attempt = attempt
-        self._request = attempt.request
         self._finalizer = finalizer
         self._worker = worker
         self._nursery = nursery
@@ -57,7 +56,7 @@ class ProgressReporter:
         Raises:
             TypeError, ValueError: `meta` can't be serialized.
         """
-        request = self._request
+        request = self._attempt.request
         self._attempt.claim.record_progress()
         if isinstance(meta, CustomEvent):
             self._call_in_loop(self._worker.events.add_event, meta.type, request, meta.fields)
@@ -98,7 +97,7 @@ class ProgressReporter:
         )
         with suppress(Exception):  # a serializer may raise anything; a node stores the state then
             self._unsent += self._finalizer.state_messages(
-                self._request, self._attempt.task, states.REVOKED, error, is_explicit=False
+                self._attempt.request, self._attempt.task, states.REVOKED, error, is_explicit=False
             )
         self._send_soon()
         self._is_closed = True
@@ -119,7 +118,7 @@ class ProgressReporter:
         while (unsent := self._unsent) and not self._attempt.is_taken_over:
             messages = [unsent.popleft() for _ in range(len(unsent))]
             try:
-                await self._finalizer.send_states(self._request, messages)
+                await self._finalizer.send_states(self._attempt.request, messages)
             except OwnershipLost:
                 self._worker.tell(TakenOver(self._attempt))
         self._sent = None

@@ -17,7 +17,6 @@ import trio
 from leveret.client import (
     AlreadySettled,
     ClientError,
-    ConnectionClosed,
     Message,
     MessageTooLarge,
     OwnershipLost,
@@ -146,9 +145,7 @@ class ResultReporter:
             await self._pass_on_or_fail(request, delivery)
         except ClientError as error:
             log.warning("could not report the end of task %s: %s", task_label(request), error)
-            if not isinstance(error, ConnectionClosed):
-                await self._worker.held_messages.hold_for(REQUEUE_DELAY_S)
-            raise RequeueMessage from error
+            await self._worker.held_messages.requeue_after(error, REQUEUE_DELAY_S)
 
     async def _pass_on_or_fail(self, request: Request, delivery: Message) -> None:
         is_expired = request.expires is not None and request.expires <= clock.now()
@@ -218,9 +215,8 @@ class ResultReporter:
                 task_label(request),
                 error,
             )
-            if not isinstance(error, ConnectionClosed):
-                with suppress(RequeueMessage):
-                    await self._worker.held_messages.hold_for(REQUEUE_DELAY_S)
+            with suppress(RequeueMessage):
+                await self._worker.held_messages.requeue_after(error, REQUEUE_DELAY_S)
             settlement = Settlement.REQUEUE
         except RequeueMessage:  # It has run, so the next worker must see a redelivery.
             settlement = Settlement.REQUEUE

@@ -344,13 +344,14 @@ class Worker(WorkerState):
         background: trio.Nursery,
         duplicates: DuplicateFilter,
     ) -> TaskOwnership:
-        by_message = OwnershipByMessage(self, transport, duplicates)
         fallback = OwnershipByTaskId(self, transport, duplicates)
         background.start_soon(_run_with_restarts, transport.connection, fallback.leases.run)
         self.announcer = Announcer(transport, self.registry)
         background.start_soon(self.announcer.run)
         self.on_older_worker = fallback.leases.on_older_worker
-        return TaskOwnership(transport, by_message=by_message, fallback=fallback)
+        return TaskOwnership(
+            transport, by_message=OwnershipByMessage(self, transport, duplicates), fallback=fallback
+        )
 
     def _build_pipeline(
         self,

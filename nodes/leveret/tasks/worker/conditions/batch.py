@@ -78,7 +78,7 @@ class Batcher:
         """Wait for a call's batch. Then its hooks run in the batch's slot, or it runs alone."""
         attempt = start.attempt
         call = _Call(start)
-        waiting = self.join(attempt, call)
+        self.join(attempt, call)
         try:
             await call.may_go_on.wait()
             attempt.claim.wait_for(Resource.ITS_TURN)
@@ -89,7 +89,7 @@ class Batcher:
                 )
                 return replace(result, runtime_s=batch.runtime_s + result.runtime_s)
         finally:
-            waiting.pop(call, None)
+            self._waiting.get(attempt.task.name, {}).pop(call, None)
             if batch := call.batch:
                 batch.calls.remove(call)
                 if attempt.terminate_signal is not None:
@@ -98,8 +98,8 @@ class Batcher:
                     batch.is_empty.set()
         return revoked_result("revoked") if attempt.claim.is_revoked else await proceed(start)
 
-    def join(self, attempt: Attempt, call: _Call) -> dict[_Call, None]:
-        """Add a call to those that wait for a batch of its task, and return them."""
+    def join(self, attempt: Attempt, call: _Call) -> None:
+        """Add a call to those that wait for a batch of its task."""
         task = attempt.task
         if task.name not in self._waiting:
             self._waiting[task.name] = {}
@@ -111,7 +111,6 @@ class Batcher:
         assert task._batching is not None
         if len(waiting) >= task._batching[0] and task.name in self._filling:
             self._filling[task.name].cancel()
-        return waiting
 
     async def _start_batches(self, task: Task[..., Any, Any]) -> None:
         """Start batches while calls of the task are waiting. One fills until it gets a slot."""

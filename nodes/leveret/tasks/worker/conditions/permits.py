@@ -28,7 +28,6 @@ from leveret.amqp.system_queues import system_mark
 from leveret.client import (
     Channel,
     ClientError,
-    ConnectionClosed,
     Deliveries,
     Message,
     NotFound,
@@ -259,9 +258,7 @@ class ClusterLimiter:
                 attempt.request.id,
                 error,
             )
-            if not isinstance(error, ConnectionClosed):
-                await self._worker.held_messages.hold_for(REQUEUE_DELAY_S)
-            raise RequeueMessage from error
+            await self._worker.held_messages.requeue_after(error, REQUEUE_DELAY_S)
         finally:
             self.waiting_count -= weight
 

@@ -4,8 +4,6 @@ The worker verifies a task's unique key before the task runs, and releases the k
 With `unique_until="start"`, it only releases the key, just before the task runs.
 """
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from functools import partial
@@ -13,7 +11,7 @@ from typing import Final
 
 import trio
 
-from leveret.client import ClientError, ConnectionClosed, OwnershipLost
+from leveret.client import ClientError, OwnershipLost
 from leveret.task_protocol import clock
 from leveret.tasks import states
 from leveret.tasks.endpoint.async_transport import AsyncTransport
@@ -117,9 +115,7 @@ class UniqueKeyManager:
                 request.id,
                 error,
             )
-            if not isinstance(error, ConnectionClosed):
-                await self._held_messages.hold_for(RETRY_DELAY_MAX_S)
-            raise RequeueMessage from error
+            await self._held_messages.requeue_after(error, RETRY_DELAY_MAX_S)
 
     async def _release_before_start(self, request: Request) -> None:
         """Free a call's key for good, so that a change during its run causes another run.
