@@ -275,8 +275,8 @@ def _message_json(get_ok: GetOk, requested_encoding: Encoding, truncate: int | N
     payload = base64.b64encode(data).decode()
     if requested_encoding == "auto":
         with suppress(UnicodeDecodeError):
-            encoding = "string"
             payload = data.decode()
+            encoding = "string"
     return {
         "payload_bytes": len(body),
         "redelivered": get_ok.redelivered,
