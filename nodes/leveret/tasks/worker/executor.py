@@ -49,6 +49,7 @@ class TaskExecutor:
         self._worker = worker
         self._transport = transport
         self._nursery = nursery
+        self._trio_token = trio.lowlevel.current_trio_token()
         self._ownership = ownership
         self._finalizer = finalizer
         self.conditions = conditions
@@ -63,7 +64,9 @@ class TaskExecutor:
         """
         request = attempt.request
         claim = attempt.claim
-        progress = ProgressReporter(attempt, self._finalizer, self._worker, self._nursery)
+        progress = ProgressReporter(
+            attempt, self._finalizer, self._worker, self._nursery, self._trio_token
+        )
         attempt.report_revoked = progress.report_revoked
         result = None
         try:
@@ -92,7 +95,7 @@ class TaskExecutor:
         if result is not None:
             if attempt.may_have_missed_cancel:
                 await self._worker.look_for_cancel(attempt)
-            if claim.commit() or result.state == states.REVOKED:
+            if claim.is_committed or claim.commit() or result.state == states.REVOKED:
                 return result
             if result.is_failure:
                 log.warning(

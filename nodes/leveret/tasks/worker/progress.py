@@ -39,12 +39,13 @@ class ProgressReporter:
         finalizer: TaskFinalizer,
         worker: WorkerState,
         nursery: trio.Nursery,
+        trio_token: trio.lowlevel.TrioToken,
     ) -> None:
         self._attempt = attempt
         self._finalizer = finalizer
         self._worker = worker
         self._nursery = nursery
-        self._trio_token = trio.lowlevel.current_trio_token()
+        self._trio_token = trio_token
         self._unsent: deque[OutgoingMessage] = deque(maxlen=UNSENT_STATES_MAX)
         self._sent: trio.Event | None = None
         """While states are being sent: the event that all are sent."""

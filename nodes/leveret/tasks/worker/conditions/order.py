@@ -78,12 +78,12 @@ class StartConditions:
             rates[task.name] = resolve_option(task, "rate_limit", start.worker.app.conf)
         # While a call waits, its task may get a rate, or the loop may become blocked.
         may_wait = bool(request.eta or KEY_HEADER in request.headers or rates[task.name])
-        needs_loop = task.is_async and start.action is not Action.FAIL
+        may_be_blocked = may_wait or start.worker.asyncio_loop.is_blocked
         return self._build(
             due_time=request.eta is not None,
             unique_key=KEY_HEADER in request.headers,
             rate=may_wait,
-            asyncio_loop=needs_loop and (may_wait or start.worker.asyncio_loop.is_blocked),
+            asyncio_loop=may_be_blocked and task.is_async and start.action is not Action.FAIL,
             batch=task._batching is not None and not is_redelivered,  # it may crash again
             isolation=is_redelivered or start.action is not Action.RUN,
             permits=bool(task.at_most or task.cluster_rate_limit or task._shared_limits),

@@ -222,14 +222,13 @@ class ClusterLimiter:
             return await proceed(start)
         expires = attempt.request.expires
         remaining_s = inf if expires is None else (expires - clock.now()).total_seconds()
-        permit = Permit(start.slots)
+        permit = Permit(self._worker.pools.slot_limiter(attempt.task))
         try:
             with trio.move_on_after(max(remaining_s, 0)) as expiry_scope:
                 await self._acquire(attempt, pools, permit)
             if expiry_scope.cancelled_caught:
                 return revoked_result(REASON_EXPIRED)
-            start.slots = trio.CapacityLimiter(1)  # the permit's slot
-            start.threads = None
+            start.slots = start.threads = None  # the permit has a slot
             return await proceed(start)
         finally:
             await permit.release()

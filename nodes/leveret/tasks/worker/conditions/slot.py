@@ -88,9 +88,9 @@ class SlotRunner:
             return await threads.run(
                 partial(self._run_in_thread, attempt), partial(self._may_defer_wakeup, attempt)
             )
-        if start.slots.available_tokens:
+        if start.slots is not None and start.slots.available_tokens:
             start.slots.acquire_nowait()  # saves a pass through the event loop
-        else:
+        elif start.slots is not None:
             await self._worker.pools.wait_for_slot(start.slots)
         try:
             attempt.claim.wait_for(Resource.POOL)
@@ -100,7 +100,8 @@ class SlotRunner:
                 start, limits, in_child=in_child, reports_start=reports_start
             )
         finally:
-            start.slots.release()
+            if start.slots is not None:
+                start.slots.release()
         # A mere result needn't wait for the disk.
         if not attempt.facts.acks_late and (
             not is_plain_success(request, result) or self._ownership.is_in_doubt(request)

@@ -27,8 +27,8 @@ class Start(Struct):
     attempt: Attempt
     action: Action
     progress: ProgressReporter
-    slots: trio.CapacityLimiter
-    """Where the call gets its slot. A condition that has taken one lends it through this."""
+    slots: trio.CapacityLimiter | None
+    """Where the call gets its slot: from the worker, or from its batch. None if it has one."""
     threads: thread_pool.ThreadPool | None
     """The threads that take their slots from `slots`, if there are any."""
     last_steps: tuple[Callable[[Request], Awaitable[None]], ...] = ()

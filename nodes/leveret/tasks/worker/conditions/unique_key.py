@@ -64,23 +64,22 @@ class UniqueKeyManager:
         if attempt.task.unique_until == "start":
             start.last_steps += (self._release_before_start,)
             return await proceed(start)
-        renewal = trio.CancelScope()
+        renewal = None if attempt.facts.acks_late else trio.CancelScope()
         try:
-            await self._acquire(attempt.request, renewal, acks_early=not attempt.facts.acks_late)
+            await self._acquire(attempt.request, renewal)
             return await proceed(start)
         finally:
-            renewal.cancel()
+            if renewal is not None:
+                renewal.cancel()
 
-    async def _acquire(
-        self, request: Request, renewal: trio.CancelScope, *, acks_early: bool
-    ) -> None:
+    async def _acquire(self, request: Request, renewal: trio.CancelScope | None) -> None:
         """Make sure that a task holds its key before it runs.
 
         If its caller died or the key expired, another task may hold the key. Then this waits for
         that task to finish.
 
-        acks_early: the task isn't redelivered if this worker dies, so its key gets a short time to
-            live, which the worker keeps renewing until `renewal` is cancelled.
+        renewal: only for a task that isn't redelivered if this worker dies. Its key gets a short
+            time to live, which the worker keeps renewing until this scope is cancelled.
 
         Raises:
             RequeueMessage: the message must go back to the broker.
@@ -100,7 +99,7 @@ class UniqueKeyManager:
                 )
                 await self._held_messages.hold_for(wait_s)
                 wait_s = min(2 * wait_s, RETRY_DELAY_MAX_S)
-            if acks_early:
+            if renewal is not None:
                 was_marked = await self._transport.channel.purge_queue(key) > 0
                 await self._mark(request, RENEWED_KEY_TTL_MS)
                 self._nursery.start_soon(

@@ -196,11 +196,9 @@ class ExecutionPools:
 
     def runs_in_child(self, task: Task[..., Any, Any], limits: TimeLimits) -> bool:
         """Return whether a task runs in a child process."""
-        if task.is_async:
-            return False
         needs_process = limits != (None, None) and self.celery_pool is None
         pool = task.pool or (PROCESSES if needs_process else self._default_pool)
-        return pool == PROCESSES and self._processes is not None
+        return pool == PROCESSES and self._processes is not None and not task.is_async
 
     async def warm_up(self, tasks: Iterable[Task[..., Any, Any]], limits: TimeLimits) -> None:
         """Start child processes in advance if any task needs them, because starting is slow.
