@@ -1,4 +1,4 @@
-"""A simple `delay` takes a fast path, which sends the same messages as the general path."""
+"""`delay` neither copies nor expands a signature, but sends the same messages as one."""
 
 import random
 from datetime import UTC, datetime
@@ -8,7 +8,7 @@ import pytest
 
 from leveret.task_protocol import clock
 from leveret.tasks import App
-from leveret.tasks.calls import planner, producer
+from leveret.tasks.calls import planner, unique
 
 SETTINGS = {
     "task_ignore_result": True,
@@ -34,7 +34,7 @@ def some(rng, options):
     return {name: value for name, value in options.items() if rng.random() < 0.4}
 
 
-def calls(seed, monkeypatch):
+def calls(seed, monkeypatch, *, by_signature):
     """Call a task with random settings, and return the results, messages and unique keys."""
     rng = random.Random(seed)
     numbers = count()
@@ -52,14 +52,21 @@ def calls(seed, monkeypatch):
 
     monkeypatch.setattr(clock, "now", lambda: datetime(2030, 1, 1, tzinfo=UTC))
     monkeypatch.setattr(planner, "new_id", lambda: f"id-{next(numbers)}")
-    monkeypatch.setattr(producer.unique, "send_unique", lambda _, *arguments: send(*arguments))
+    monkeypatch.setattr(unique, "send_unique", lambda _, *arguments: send(*arguments))
     monkeypatch.setattr(app, "_send", send)
     monkeypatch.setattr(app._results, "reply_to", lambda: "replies" if app.has_results else None)
+    delay = add.s().delay if by_signature else add.delay
+
+    def send_task(name, args=()):
+        if by_signature:
+            return app.signature(name, args, ignore_result=False).delay()
+        return app.send_task(name, args)
+
     results = [
-        add.delay(rng.randrange(9)),
-        add.delay(1, y=rng.random()),
-        app.send_task("farm.add", (2,)),
-        app.send_task("unknown"),
+        delay(rng.randrange(9)),
+        delay(1, y=rng.random()),
+        send_task("farm.add", (2,)),
+        send_task("unknown"),
     ]
     assert len(results) == len(sent)
     return [(result.id, result.ignored) for result in results], sent
@@ -67,12 +74,6 @@ def calls(seed, monkeypatch):
 
 @pytest.mark.parametrize("seed", range(40))
 def test_the_fast_path_sends_what_the_general_path_would(seed, monkeypatch):
-    with monkeypatch.context() as patch:
-        patch.delattr(producer.Producer, "_build_batch")
-        fast = calls(seed, patch)
+    fast = calls(seed, monkeypatch, by_signature=False)
 
-    def general_path(app, task):
-        return producer.run_to_end(app._build_batch(task, (), None, {}))
-
-    monkeypatch.setattr(producer.Producer, "_build_simple_batch", general_path)
-    assert calls(seed, monkeypatch) == fast
+    assert calls(seed, monkeypatch, by_signature=True) == fast
