@@ -128,7 +128,7 @@ class Scenario:
         app = self.new_app()
         rng = Random(self.seed)
         batches = []
-        app._send = batches.append  # the real method blocks
+        app._sender.publish = batches.append  # the real method blocks
         timetable = DynamicSchedule(app)
         async with app.open(connect_to=partial(connect, rng=rng)) as transport:
             for version in count(1):

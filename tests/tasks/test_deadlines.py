@@ -162,7 +162,7 @@ def test_an_update_is_not_sent_after_its_caller_has_left(monkeypatch):
     sent = []
     monkeypatch.setattr(app._results, "reply_to", lambda: "replies")
     monkeypatch.setattr(app.link, "run_operation", lambda _: may_answer.wait(60))
-    monkeypatch.setattr(app, "_send", sent.append)
+    monkeypatch.setattr(app._sender, "publish", sent.append)
     monkeypatch.setitem(Deadline.__init__.__kwdefaults__, "min_s", 0)
 
     @app.workflow

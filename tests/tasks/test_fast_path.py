@@ -53,7 +53,7 @@ def calls(seed, monkeypatch, *, by_signature):
     monkeypatch.setattr(clock, "now", lambda: datetime(2030, 1, 1, tzinfo=UTC))
     monkeypatch.setattr(planner, "new_id", lambda: f"id-{next(numbers)}")
     monkeypatch.setattr(unique, "send_unique", lambda _, *arguments: send(*arguments))
-    monkeypatch.setattr(app, "_send", send)
+    monkeypatch.setattr(app._sender, "publish", send)
     monkeypatch.setattr(app._results, "reply_to", lambda: "replies" if app.has_results else None)
     delay = add.s().delay if by_signature else add.delay
 

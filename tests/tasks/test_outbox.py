@@ -323,12 +323,12 @@ def test_a_call_stays_until_the_broker_has_it(app, shop, monkeypatch):
         outbox.call(session, app.signature("pack", (1,)))
         session.commit()
     monkeypatch.setattr(app._results, "reply_to", lambda: "replies")
-    monkeypatch.setattr(app, "_send", away)
+    monkeypatch.setattr(app._sender, "publish", away)
     with pytest.raises(OperationalError):
         outbox.send_one()
     assert 1 == left(engine, outbox)
 
-    monkeypatch.setattr(app, "_send", lambda batch: sent.extend(requests_in(batch)))
+    monkeypatch.setattr(app._sender, "publish", lambda batch: sent.extend(requests_in(batch)))
     assert outbox.send_one()
     assert not outbox.send_one()
     assert [("pack", (1,))] == [(one.task, tuple(one.args)) for one in sent]
@@ -346,7 +346,7 @@ def test_a_call_that_can_never_be_made_does_not_hold_up_the_others(app, shop, mo
         sent.append(task.task)
 
     monkeypatch.setattr(app._results, "reply_to", lambda: "replies")
-    monkeypatch.setattr(app, "_send", pick)
+    monkeypatch.setattr(app._sender, "publish", pick)
     with Session(engine) as session:
         for name in ("bad", "good"):
             outbox.call(session, app.signature(name))
@@ -385,7 +385,7 @@ def test_a_row_of_1_1_is_sent(app, shop, monkeypatch):
     outbox.engine = engine
     sent = []
     monkeypatch.setattr(app._results, "reply_to", lambda: "replies")
-    monkeypatch.setattr(app, "_send", lambda batch: sent.extend(requests_in(batch)))
+    monkeypatch.setattr(app._sender, "publish", lambda batch: sent.extend(requests_in(batch)))
     with engine.begin() as connection:
         text = '{"task": "pack", "args": [1], "options": {"task_id": "7"}}'
         connection.execute(outbox.table.insert().values(call=text))
@@ -415,7 +415,7 @@ def test_a_lock_is_taken_once_and_only_after_the_commit(app, shop, monkeypatch):
         headers["tenant"] = tenant
 
     monkeypatch.setattr(app._results, "reply_to", lambda: "replies")
-    monkeypatch.setattr(app, "_send", Mock(side_effect=OperationalError))
+    monkeypatch.setattr(app._sender, "publish", Mock(side_effect=OperationalError))
     signals.before_task_publish.connect(add_tenant)
     try:
         with Session(engine) as session:
@@ -428,7 +428,7 @@ def test_a_lock_is_taken_once_and_only_after_the_commit(app, shop, monkeypatch):
         tenant = "public"
         with pytest.raises(OperationalError):
             outbox.send_one()
-        monkeypatch.setattr(app, "_send", lambda batch: sent.extend(requests_in(batch)))
+        monkeypatch.setattr(app._sender, "publish", lambda batch: sent.extend(requests_in(batch)))
         assert [True, True, False] == [outbox.send_one() for _ in range(3)]
     finally:
         signals.before_task_publish.disconnect(add_tenant)
@@ -660,7 +660,7 @@ def test_sqlite_takes_writes_while_the_sender_waits_for_the_broker(app, shop, se
 
     with Session(engine) as session, session.begin():
         outbox.call(session, app.signature("pack"))
-    monkeypatch.setattr(app, "_send", write_meanwhile)
+    monkeypatch.setattr(app._sender, "publish", write_meanwhile)
 
     assert outbox.send_one()
     assert 0 == left(engine, outbox)

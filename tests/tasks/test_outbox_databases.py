@@ -150,7 +150,7 @@ BROKER = f"""
     def new_app(name, host):
         app = Celery(name, broker=f"amqp://{{host}}.invalid", set_as_current=False)
         app.reply_to, app.sent, app.while_sending = lambda: "replies", [], lambda: None
-        app._send = lambda batch: (
+        app._sender.publish = lambda batch: (
             app.while_sending(), app.sent.append(json.loads(batch.messages[0].body)[0][0])
         )
         return app
@@ -313,7 +313,7 @@ def test_a_run_is_known_once_its_start_has_committed(run):
         # An awaited start passes a backlog, unless it is ordered.
         stop_relays()
         sent = []
-        app._send = lambda batch: sent.append(batch.messages[0].routing_key[-5:])
+        app._sender.publish = lambda batch: sent.append(batch.messages[0].routing_key[-5:])
         app.signature = lambda _, calls: calls[0]
 
         @app.workflow
@@ -467,7 +467,9 @@ class Shop(ExitStack):
         self.sent = []
         self.finished = []
         app.reply_to = lambda: "replies"
-        app._send = lambda batch: self.sent.append(json.loads(batch.messages[0].body)[0][0])
+        app._sender.publish = lambda batch: self.sent.append(
+            json.loads(batch.messages[0].body)[0][0]
+        )
         self.north, self.south = (self.engine(url) for url in urls)
         self.outbox = Outbox(app, MetaData())
         self.callback(self.outbox.close)
@@ -607,7 +609,7 @@ def test_the_commit_of_an_outer_transaction_sends_the_calls(shop, mode):
 @on_all
 def test_an_engine_with_autocommit_keeps_a_call_until_the_broker_has_it(app, shop):
     engine = shop.engine(shop.north.url, isolation_level="AUTOCOMMIT")
-    send = app._send
+    send = app._sender.publish
     counts = []
 
     def count_and_send(batch):
@@ -615,7 +617,7 @@ def test_an_engine_with_autocommit_keeps_a_call_until_the_broker_has_it(app, sho
             counts.append(connection.scalar(select(func.count()).select_from(shop.outbox.table)))
         send(batch)
 
-    app._send = count_and_send
+    app._sender.publish = count_and_send
     with Session(engine) as session, session.begin():
         shop.call(session)
     shop.check()
@@ -625,10 +627,10 @@ def test_an_engine_with_autocommit_keeps_a_call_until_the_broker_has_it(app, sho
 @on_all
 def test_a_slow_broker_does_not_keep_the_last_connection_of_a_pool(app, shop):
     session = SESSIONS["small pool"](shop)
-    send = app._send
+    send = app._sender.publish
     is_sending = threading.Event()
     may_confirm = threading.Event()
-    app._send = lambda batch: (is_sending.set(), may_confirm.wait(WITHIN_S), send(batch))
+    app._sender.publish = lambda batch: (is_sending.set(), may_confirm.wait(WITHIN_S), send(batch))
     with session.begin():
         shop.call(session)
     assert is_sending.wait(WITHIN_S)

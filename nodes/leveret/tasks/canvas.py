@@ -24,9 +24,8 @@ from .signature import (
 from .support.keyword_aliases import keyword_aliases
 
 if TYPE_CHECKING:
-    from leveret.tasks import Task
+    from leveret.tasks import App, Task
 
-    from .signature import SignatureApp
 
 __all__ = [
     "Signature",
@@ -117,7 +116,7 @@ class chain(_CompositeSignature):  # noqa: N801 - Celery's name
         steps = _to_signatures(tasks)
         return cls.of([cls._from_steps(steps)] if steps and isinstance(steps[0], chord) else steps)
 
-    def __init__(self, *tasks: Any, app: SignatureApp | None = None, **options: Any) -> None:
+    def __init__(self, *tasks: Any, app: App | None = None, **options: Any) -> None:
         if not self:  # `__new__` may have initialized it already
             steps = _to_signatures(tasks)
             app = app or _find_app(steps)
@@ -191,7 +190,7 @@ class group(_CompositeSignature):  # noqa: N801 - Celery's name
     tasks: list[Signature] = nested_item_property("kwargs", "tasks")
     """The group's members as the caller passed them, without flattening nested groups."""
 
-    def __init__(self, *tasks: Any, app: SignatureApp | None = None, **options: Any) -> None:
+    def __init__(self, *tasks: Any, app: App | None = None, **options: Any) -> None:
         if len(tasks) == 1 and isinstance(tasks[0], group):
             tasks = (tasks[0].tasks,)
         members = _to_signatures(tasks)
@@ -306,7 +305,7 @@ class chord(_CompositeSignature):  # noqa: N801 - Celery's name
         task: str = "celery.chord",
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
-        app: SignatureApp | None = None,
+        app: App | None = None,
         **options: Any,
     ) -> None:
         is_lazy = isinstance(header, Iterator)
@@ -439,7 +438,7 @@ class _LazyChord(chord):
         if app.conf.task_always_eager:
             return self._materialize().apply_async(args, kwargs, route_name, **options)
         own_options: Any = super(chord, self).__getitem__("options")
-        return app.call_coming(
+        return app._sender.call_lazy_chord(
             self._lazy_header, task_kwargs["body"], args, kwargs, {**own_options, **options}
         )
 
@@ -594,7 +593,7 @@ def _to_signatures(tasks: tuple[Any, ...]) -> list[Signature]:
     return to_signatures(tasks)
 
 
-def _find_app(tasks: Iterable[Signature]) -> SignatureApp | None:
+def _find_app(tasks: Iterable[Signature]) -> App | None:
     return next((task._app for task in tasks if task._app is not None), None)
 
 

@@ -41,7 +41,6 @@ if TYPE_CHECKING:
     from leveret.tasks import App
 
     from .config.configuration import Configuration
-    from .signature import SignatureApp
 
     WorkerNames = str | Sequence[str] | None
 
@@ -110,7 +109,7 @@ class Control:
     Each method takes `destination` (names of workers), `pattern` (a glob), `reply` and `timeout`.
     """
 
-    def __init__(self, app: SignatureApp) -> None:
+    def __init__(self, app: App) -> None:
         self.app = cast("App", app)
 
     def inspect(
@@ -273,7 +272,7 @@ class Control:
         try:
             if unreported := [meta for meta in metas if meta.task_id not in revocation.reported]:
                 batch = report_batch(unreported, names, reply_to, conf.result_serializer)
-                deadline.run(partial(self.app._send, batch))
+                deadline.run(partial(self.app._sender.send, batch))
         finally:  # the calls are revoked, even if their reports fail
             if tables := results.tables:  # only the caller's thread has its transaction and tenant
                 for meta in metas:

@@ -6,15 +6,13 @@ restored with `signature`. Arguments that are added later go in front of the exi
 
 from __future__ import annotations
 
-from abc import abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from copy import deepcopy
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self
 
 from leveret.task_protocol.ids import id_text
 
-from .endpoint import Endpoint
 from .exceptions import ImproperlyConfigured
 from .runtime.current import current_app
 from .support.keyword_aliases import keyword_aliases
@@ -26,9 +24,7 @@ if TYPE_CHECKING:
     # What programs get is typed as they know it.
     from leveret.tasks import App, EagerResult, Task
 
-    from .endpoint.batch import OutgoingBatch, OutgoingMessage
     from .result import AsyncResult
-    from .runtime.runnable import TaskLookup
 
 
 ID_OPTIONS: Final = frozenset(
@@ -42,77 +38,6 @@ def with_text_ids(options: dict[str, Any]) -> dict[str, Any]:
     for name in ID_OPTIONS.intersection(options):
         options[name] = id_text(options[name])
     return options
-
-
-class SignatureApp(Endpoint):
-    """The interface that signatures need from an app."""
-
-    tasks: TaskLookup
-    AsyncResult: type[AsyncResult[Any]]
-    """The class of the app's result objects. `app.AsyncResult(id)` returns the result of a task."""
-
-    send_task: Callable[..., Any]
-
-    @property
-    @abstractmethod
-    def has_own_send_task(self) -> bool:
-        """Whether a subclass or a test has replaced `send_task`, so that calls must use it."""
-
-    @abstractmethod
-    def call(
-        self,
-        task: Signature,
-        args: Sequence[Any] = (),
-        kwargs: Mapping[str, Any] | None = None,
-        **options: Any,
-    ) -> Any:
-        """Send a signature, and return its result once the broker has confirmed the messages."""
-
-    @abstractmethod
-    async def call_async(
-        self,
-        task: Signature,
-        args: Sequence[Any] = (),
-        kwargs: Mapping[str, Any] | None = None,
-        **options: Any,
-    ) -> Any:
-        """Send a signature from trio or asyncio code, and return its result once confirmed."""
-
-    @abstractmethod
-    def call_coming(
-        self,
-        tasks: Iterator[Any],
-        body: Signature,
-        args: Sequence[Any] | None,
-        kwargs: Mapping[str, Any] | None,
-        options: Mapping[str, Any],
-    ) -> Any:
-        """Send a chord whose parallel tasks come from an iterator, and return its `AsyncResult`.
-
-        The tasks are sent as the iterator yields them. `body` runs after all of them have finished.
-        """
-
-    @abstractmethod
-    def _send(self, batch: OutgoingBatch) -> None:
-        """Publish messages, and wait until the broker has them."""
-
-    @abstractmethod
-    async def _send_async(self, batch: OutgoingBatch) -> None:
-        """Like `_send`, for trio and asyncio."""
-
-    @abstractmethod
-    def frozen(self, task: Signature) -> Any:
-        """Assign IDs to a signature's tasks without sending it, and return its result object."""
-
-    @abstractmethod
-    def apply(
-        self, task: Signature, args: Sequence[Any] = (), kwargs: Mapping[str, Any] | None = None
-    ) -> Any:
-        """Run the call and its callbacks in this process."""
-
-    @abstractmethod
-    def outgoing(self, task: Signature, *, chain: Sequence[Mapping[str, Any]]) -> OutgoingMessage:
-        """Build the message for one task. `chain` has the following steps, in reverse order."""
 
 
 class Stamper(Protocol):
@@ -198,7 +123,7 @@ class Signature(dict[str, Any]):
         type: object = None,  # noqa: A002 - Celery's name
         subtask_type: str | None = None,
         immutable: bool = False,  # noqa: FBT001, FBT002 - as in Celery
-        app: SignatureApp | None = None,
+        app: App | None = None,
         **more: Any,
     ) -> None:
         del type, subtask_type  # implied by the task's name and by this class
@@ -223,7 +148,7 @@ class Signature(dict[str, Any]):
         self._app: Any = app if app is not None else getattr(task, "_app", None)
 
     @classmethod
-    def from_dict(cls, told: Mapping[str, Any], app: SignatureApp | None = None) -> Signature:
+    def from_dict(cls, told: Mapping[str, Any], app: App | None = None) -> Signature:
         """Create a signature, chain, group or chord from its dictionary."""
         return signature(told, app=app)
 
@@ -389,7 +314,7 @@ class Signature(dict[str, Any]):
         self.options.update({name: value for name, value in options.items() if value is not None})
         if _id is not None:
             self.options.setdefault("task_id", _id)
-        return self.app.frozen(self)
+        return self.app._sender.freeze(self)
 
     # Calling
 
@@ -500,9 +425,7 @@ _stampers: Final[list[Stamper]] = []
 
 
 @keyword_aliases(task="varies")
-def signature(
-    varies: Any, *args: Any, app: SignatureApp | None = None, **options: Any
-) -> Signature:
+def signature(varies: Any, *args: Any, app: App | None = None, **options: Any) -> Signature:
     """Create a signature from a task, a task name or a dictionary, or copy a signature.
 
     With a name, the other arguments are those of `Signature`: `signature("add", (2, 2), {},
@@ -530,7 +453,7 @@ def signature(
 subtask = signature
 
 
-def maybe_signature(d: Any, app: SignatureApp | None = None, clone: bool = False) -> Any:  # noqa: FBT001, FBT002 - as in Celery
+def maybe_signature(d: Any, app: App | None = None, clone: bool = False) -> Any:  # noqa: FBT001, FBT002 - as in Celery
     """Convert a dictionary to a signature, and leave None as it is. `clone` makes a copy."""
     if d is None or (
         not isinstance(d, Mapping | str) and not isinstance(getattr(d, "name", ""), str)
@@ -553,7 +476,7 @@ def register_stamper(stamper: Stamper) -> None:
     _stampers.append(stamper)
 
 
-def to_signatures(values: Iterable[Any], app: SignatureApp | None = None) -> list[Signature]:
+def to_signatures(values: Iterable[Any], app: App | None = None) -> list[Signature]:
     """Convert each of `values` to a signature.
 
     Raises:

@@ -25,6 +25,7 @@ from typing import (
 
 from leveret.task_protocol.ids import id_text
 
+from .calls.destinations import current_destination
 from .calls.message_groups import check_task_limits
 from .calls.options import check_time_limits
 from .canvas import chain, chunks, ends_in_group, xmap, xstarmap
@@ -39,7 +40,6 @@ from .runtime.batches import enable_batches
 from .runtime.context import Context, RequestStack
 from .runtime.current import current_app, current_task
 from .runtime.runnable import RunnableTask
-from .runtime.send_guard import send_guard
 from .runtime.validation import with_pydantic_validation
 from .signature import Signature, with_text_ids
 from .support.bound_function import BoundFunction
@@ -51,7 +51,6 @@ if TYPE_CHECKING:
 
     from leveret.tasks import App
 
-    from .calls import Producer
     from .protocol.message import Request
     from .result import AnyResult, AsyncResult, EagerResult
 
@@ -70,7 +69,7 @@ class Outbox(Protocol):
 
     def __call__(
         self,
-        app: Producer,
+        app: App,
         task: Signature,
         args: Sequence[Any] = (),
         kwargs: Mapping[str, Any] | None = None,
@@ -106,8 +105,7 @@ def send_on_commit(
 
     if _outboxes and not app.conf.task_always_eager:
         store = partial(_outboxes[-1], app, call, using=using, **options)
-        guard = send_guard.get()
-        return store() if guard is None else app._call_once(guard, call, store)
+        return current_destination.get().call_once(app, call, store)
     transaction.on_commit(send, using=using)
     return None
 

@@ -16,7 +16,7 @@ from leveret.tasks.signature import Signature
 from .connections import kombu_module
 
 if TYPE_CHECKING:
-    from leveret.tasks.signature import SignatureApp
+    from leveret.tasks import App
 
 __all__ = ["AMQP", "Queues", "task_message"]
 
@@ -39,7 +39,7 @@ class AMQP:
     Producer = Producer
     Consumer = Consumer
 
-    def __init__(self, app: SignatureApp) -> None:
+    def __init__(self, app: App) -> None:
         self.app = app
         for kind in (Connection, Producer, Consumer):
             if getattr(self, kind.__name__) is kind:  # a subclass may have its own

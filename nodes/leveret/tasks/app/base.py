@@ -34,9 +34,9 @@ from weakref import WeakSet
 from leveret.tasks import signals
 from leveret.tasks.backends.base import Backend
 from leveret.tasks.bootsteps import Step
-from leveret.tasks.calls import Producer
 from leveret.tasks.calls.dynamic_schedule import DynamicSchedule
-from leveret.tasks.calls.message_builder import prepare_message
+from leveret.tasks.calls.memory_broker import is_memory_url, memory_url
+from leveret.tasks.calls.sender import Sender
 from leveret.tasks.config import dialects
 from leveret.tasks.config.annotations import find_annotations
 from leveret.tasks.config.configuration import Configuration, config_module_from_env, import_by_name
@@ -44,12 +44,12 @@ from leveret.tasks.config.limits import Limit, read_shared_limits
 from leveret.tasks.config.task_options import warn_about_dropped_options, warn_about_options
 from leveret.tasks.config.timezones import app_timezone
 from leveret.tasks.control import Control
-from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.endpoint.unique_keys import key_text
 from leveret.tasks.events import Events
 from leveret.tasks.exceptions import NotRegistered
 from leveret.tasks.execution import eager
 from leveret.tasks.execution.builtin_tasks import BUILTIN_TASKS
+from leveret.tasks.result import AsyncResult, GroupResult, ResultSet
 from leveret.tasks.runtime.current import (
     current_app,
     current_task,
@@ -59,7 +59,7 @@ from leveret.tasks.runtime.current import (
 )
 from leveret.tasks.runtime.lifespan import Hook, Lifespan
 from leveret.tasks.signals import Once
-from leveret.tasks.signature import Signature, register_stamper
+from leveret.tasks.signature import Signature, register_stamper, signature
 from leveret.tasks.stamps import stamp
 from leveret.tasks.support import discovery
 from leveret.tasks.support.keyword_aliases import keyword_aliases
@@ -157,7 +157,7 @@ class TaskRegistry(dict[str, Task[..., Any, Any]]):
             raise NotRegistered(task_name)
 
 
-class App(Producer, Forwarders):
+class App(Forwarders):
     """An application: its tasks, its settings and its connection. `Celery` is another name.
 
     - `main`: the app's name, which also replaces `__main__` in the names of tasks.
@@ -183,6 +183,7 @@ class App(Producer, Forwarders):
     _is_annotation_pending = False
     _is_importing = False
     tasks: TaskRegistry
+    control: Control
 
     def __init__(
         self,
@@ -200,6 +201,12 @@ class App(Producer, Forwarders):
     ) -> None:
         conf = Configuration(lambda: self.on_configure.send(self), self._send_after_configure)
         super().__init__(main, conf)
+        self._sender = Sender(self)
+        self._results.withheld = self._sender.withheld
+        self.AsyncResult: type[AsyncResult[Any]] = self.subclass_with_self(AsyncResult)
+        """The class of the app's result objects. `app.AsyncResult(id)` is the result of a task."""
+        self.GroupResult: type[GroupResult[Any]] = self.subclass_with_self(GroupResult)
+        self.ResultSet: type[ResultSet[Any]] = self.subclass_with_self(ResultSet)
         self.task_cls = task_cls or self.task_cls
         self.log_cls = settings.get("log") or self.log_cls
         replaced = {name: settings.get(name) for name in _UNSUPPORTED_ARGUMENTS}
@@ -253,6 +260,11 @@ class App(Producer, Forwarders):
         if set_as_current:
             self.set_current()
         self.on_init()
+
+    def subclass_with_self(self, kind: type[T], **attributes: object) -> type[T]:
+        """Return a subclass whose attribute `app` is this app."""
+        attributes |= {"app": self, "__module__": kind.__module__, "__doc__": kind.__doc__}
+        return cast("type[T]", type(kind.__name__, (kind,), attributes))
 
     def on_init(self) -> None:
         """Called when the app has been created."""
@@ -385,6 +397,12 @@ class App(Producer, Forwarders):
             f"{platform.platform()}\n{self.conf.humanize()}"
         )
 
+    def broker_urls(self, preferred: object = None) -> list[str]:
+        """Return the broker URLs from `preferred`, or else from the setting `broker_url`."""
+        if is_memory_url(preferred or self.conf.broker_url):
+            return [memory_url()]
+        return super().broker_urls(preferred)
+
     def connection(self, url: str | None = None, **options: Any) -> Any:
         """Return a connection to the app's broker or to `url`. In Celery mode, it is kombu's.
 
@@ -455,6 +473,55 @@ class App(Producer, Forwarders):
             import_task_module=importlib.import_module,
             init_worker=self.import_modules,
         )
+
+    # Calls
+
+    def signature(self, *args: Any, **options: Any) -> Signature:
+        """Create a signature that is bound to this app."""
+        return signature(*args, **{"app": self, **options})
+
+    def call(
+        self,
+        task: Signature,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        **options: Any,
+    ) -> Any:
+        """Send a signature, and return its result once the broker has confirmed the messages."""
+        return self._sender.call(task, args, kwargs, options)
+
+    async def call_async(
+        self,
+        task: Signature,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        **options: Any,
+    ) -> Any:
+        """Send a signature from trio or asyncio code, and return its result once confirmed."""
+        return await self._sender.call_async(task, args, kwargs, options)
+
+    def send_task(
+        self,
+        name: str,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        countdown: Any = None,
+        eta: Any = None,
+        task_id: Any = None,
+        **options: Any,
+    ) -> AsyncResult[Any]:
+        """Call a task by its name. This program doesn't have to import the task."""
+        given = {"countdown": countdown, "eta": eta, "task_id": task_id}
+        options.update((name, value) for name, value in given.items() if value is not None)
+        task = Signature(name, args, kwargs, app=self, ignore_result=False)
+        task.is_through = task.is_from_send_task = True
+        found: AsyncResult[Any] = self.call(task, **options)
+        return found
+
+    @property
+    def has_own_send_task(self) -> bool:
+        """Whether a subclass or a test has replaced `send_task`, so that calls must use it."""
+        return getattr(self.send_task, "__func__", None) is not _ORIGINAL_SEND_TASK
 
     # Configuration
 
@@ -704,13 +771,6 @@ class App(Producer, Forwarders):
         limit._add_to(self._limit_sizes)
         return limit
 
-    def outgoing(self, task: Signature, *, chain: Sequence[Mapping[str, Any]]) -> OutgoingMessage:
-        """Return the message that calls a task, or that starts a run of a workflow."""
-        workflow = self.workflows.get(task.task)
-        if workflow is None or task.task in self.tasks:
-            return prepare_message(self, task, chain)
-        return workflow.message_for(task, is_in_chain=bool(chain))
-
     def _add_task(self, function: Callable[..., Any], *, options: Mapping[str, Any]) -> Any:
         options = {
             "name": self.gen_task_name(function.__name__, function.__module__),
@@ -863,6 +923,7 @@ class App(Producer, Forwarders):
 
 
 Celery = App
+_ORIGINAL_SEND_TASK: Final = App.send_task
 
 
 class AppPickler:

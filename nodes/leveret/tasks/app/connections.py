@@ -8,9 +8,8 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from leveret.tasks.calls import Producer
 from leveret.tasks.calls.memory_broker import is_memory_url
 from leveret.tasks.compat.installed import has_real_kombu
 from leveret.tasks.config import dialects
@@ -24,6 +23,9 @@ from leveret.tasks.endpoint.urls import (
 )
 from leveret.tasks.kombu.connection import AcquiredProducer, Connection
 from leveret.tasks.support.unused_keywords import check_unused
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 
 def uses_real_kombu() -> bool:
@@ -51,7 +53,7 @@ class _ChannelPool:
 class Connections:
     """Creates the connections of one app, and keeps its pools."""
 
-    def __init__(self, app: Producer) -> None:
+    def __init__(self, app: App) -> None:
         self._app = app
         self._pools_by_pid: dict[int, Any] = {}
 

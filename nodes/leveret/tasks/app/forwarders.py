@@ -6,20 +6,53 @@ from typing import TYPE_CHECKING, Any
 
 from leveret.task_protocol.ids import id_text
 from leveret.tasks import states
+from leveret.tasks.calls.destinations import OutboxRow
 from leveret.tasks.endpoint import Endpoint
 from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
 
 if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
     from uuid import UUID
 
     from leveret.client.core.message import BaseMessage
     from leveret.task_protocol.results import TaskMeta
+    from leveret.tasks.calls.sender import Sender
+    from leveret.tasks.calls.unique import UniqueKey
+    from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
     from leveret.tasks.endpoint.blocking_transport import BlockingTransport
     from leveret.tasks.endpoint.result_cache import ResultCache
+    from leveret.tasks.signature import Signature
 
 
 class Forwarders(Endpoint):
     """Keeps the programs of earlier releases working."""
+
+    _sender: Sender
+
+    def frozen(self, task: Signature) -> Any:
+        """See `Sender.freeze`."""
+        return self._sender.freeze(task)
+
+    def outgoing(self, task: Signature, *, chain: Sequence[Mapping[str, Any]]) -> OutgoingMessage:
+        """See `Sender.message_for`."""
+        return self._sender.message_for(task, chain)
+
+    def call_coming(
+        self,
+        tasks: Iterator[Any],
+        body: Signature,
+        args: Sequence[Any] | None,
+        kwargs: Mapping[str, Any] | None,
+        options: Mapping[str, Any],
+    ) -> Any:
+        """See `Sender.call_lazy_chord`."""
+        return self._sender.call_lazy_chord(tasks, body, args, kwargs, options)
+
+    def build_unsent(
+        self, task: Signature, unsent: OutboxRow | None = None, **options: Any
+    ) -> tuple[OutgoingBatch, UniqueKey | None]:
+        """See `Sender.build_row`."""
+        return self._sender.build_row(task, unsent or OutboxRow(self), options)
 
     @property
     def link(self) -> BlockingTransport:

@@ -32,13 +32,13 @@ from leveret.task_protocol.periodic import PeriodicStatus
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import signals, states
 from leveret.tasks.calls import unique
+from leveret.tasks.calls.destinations import Capture
 from leveret.tasks.calls.dynamic_schedule import (
     decode_schedule_message,
     schedule_batch,
     schedule_queue,
 )
 from leveret.tasks.calls.message_builder import after_publish_notifier, sent_events
-from leveret.tasks.calls.planner import capturing_batch
 from leveret.tasks.endpoint import unique_keys
 from leveret.tasks.endpoint.async_bridge import run_in_thread
 from leveret.tasks.endpoint.async_transport import declare_bound_queue
@@ -619,11 +619,7 @@ class Beat:
             options=deepcopy(call.options),
             app=self.app,
         )
-        token = capturing_batch.set(batch)
-        try:
-            Scheduler(self.app, lazy=True).apply_entry(due)
-        finally:
-            capturing_batch.reset(token)
+        Capture(batch).run(Scheduler(self.app, lazy=True).apply_entry, due)
 
     async def _send_tick(
         self, transport: AsyncTransport, entry: PeriodicEntry, due: datetime
@@ -649,7 +645,7 @@ class Beat:
             if not batch.messages:  # the wrapper chose not to send it
                 return
         else:
-            batch.messages.append(self.app.outgoing(call, chain=()))
+            batch.messages.append(self.app._sender.message_for(call, ()))
         key = (
             unique.attach_key(self.app, batch, call)
             if unique.may_have_key(self.app, call)

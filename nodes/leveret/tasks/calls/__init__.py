@@ -1,9 +1,6 @@
-"""Turns signatures into messages and sends them. `Producer` is the entry point.
+"""Turns signatures into messages and sends them. Start with `sender.py`.
 
-`planner` assigns task IDs and decides which messages to send. `message_builder` builds them, after
-`options` has validated the options. `unique` prevents duplicate calls.
+`call_planner` makes a `Plan` of a call, and one of the `destinations` takes it. `planner` assigns
+task IDs and decides which messages to send. `message_builder` builds them, after `options` has
+validated the options. `unique` prevents duplicate calls.
 """
-
-from .producer import Producer
-
-__all__ = ["Producer"]

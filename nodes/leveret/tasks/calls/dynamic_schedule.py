@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from leveret.amqp.system_queues import system_mark
 from leveret.client import Message, Properties
@@ -24,9 +24,12 @@ from leveret.tasks.protocol.serialization import decode, encode
 from leveret.tasks.result import AsyncResult
 from leveret.tasks.routing import Queue
 from leveret.tasks.schedules import as_schedule, to_wire
-from leveret.tasks.signature import Signature, SignatureApp
+from leveret.tasks.signature import Signature
 
 from .message_builder import build_message
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 QUERY_TTL_MS: Final = 10_000
 """The message TTL of a schedule query, which expires if no scheduler reads it in time."""
@@ -34,7 +37,7 @@ ANSWER_TIMEOUT_S: Final = 30.0
 """How long `get` waits for a scheduler by default. The query has long expired by then."""
 
 
-def schedule_queue(app: SignatureApp) -> Queue:
+def schedule_queue(app: App) -> Queue:
     """Return the queue that stores an app's dynamic schedule entries."""
     return Queue(
         f"{SCHEDULE_QUEUE_PREFIX}{app.main or 'default'}", queue_arguments=system_mark("schedule")
@@ -42,7 +45,7 @@ def schedule_queue(app: SignatureApp) -> Queue:
 
 
 def schedule_batch(
-    app: SignatureApp, payload: Mapping[str, Any], *, expiration: str | None = None
+    app: App, payload: Mapping[str, Any], *, expiration: str | None = None
 ) -> OutgoingBatch:
     """Return a message for the schedulers, as JSON, and signed if the app signs its tasks."""
     serializer = "auth" if app.conf.task_serializer == "auth" else "json"
@@ -56,7 +59,7 @@ def schedule_batch(
     return batch
 
 
-def decode_schedule_message(app: SignatureApp, message: Message) -> Any:
+def decode_schedule_message(app: App, message: Message) -> Any:
     """Decode a message from the schedulers' queue.
 
     Raises:
@@ -90,7 +93,7 @@ class DynamicSchedule:
         ...     app.timetable.remove("feed")
     """
 
-    def __init__(self, app: SignatureApp) -> None:
+    def __init__(self, app: App) -> None:
         self._app = app
 
     def set(self, name: str, schedule: Any, sig: Signature) -> None:
@@ -135,4 +138,4 @@ class DynamicSchedule:
             raise ImproperlyConfigured(
                 f"the schedule entry cannot be written as JSON: {error}"
             ) from None
-        self._app._send(schedule_batch(self._app, plain, expiration=expiration))
+        self._app._sender.send(schedule_batch(self._app, plain, expiration=expiration))

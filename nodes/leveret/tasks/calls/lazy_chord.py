@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, Final
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any, Final
 
 from leveret.task_protocol.ids import new_id
 from leveret.tasks.canvas import (
@@ -21,8 +22,10 @@ from leveret.tasks.canvas import (
 )
 from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.result import AnyResult, GroupResult
-from leveret.tasks.signature import Signature, SignatureApp, maybe_signature
+from leveret.tasks.signature import Signature, maybe_signature
 
+from .call_planner import check_call_options, inherited_options, record_child
+from .destinations import BROKER
 from .planner import (
     ACCUMULATE_TASK,
     MULTI_PART_HEADER,
@@ -32,6 +35,9 @@ from .planner import (
     root_result,
     run_to_end,
 )
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 FIRST_CHUNK_S: Final = 0.05
 """How long to collect tasks for the first chunk. The time doubles for each further chunk."""
@@ -53,15 +59,19 @@ def timed_chunks(tasks: Iterator[Any]) -> Iterator[tuple[list[Signature], bool]]
 
 
 def send_lazy_chord(
-    app: SignatureApp,
+    app: App,
     tasks: Iterator[Any],
     body: Signature,
     args: Sequence[Any],
     kwargs: Mapping[str, Any] | None,
     options: Mapping[str, Any],
-    reply_to: str | None,
 ) -> AnyResult:
     """Send a chord while its header is being generated, and return its result."""
+    options = check_call_options(app, options)
+    reply_to = None if options.get("ignore_result") else app._results.reply_to()
+    if (parent := BROKER.parent()) is not None:
+        options |= inherited_options(app, parent, options)
+    body = deepcopy(body)
     for_body, others = split_options(options, LAST_STEP_OPTIONS | {"task_id"})
     add_end_options(body, for_body)
     result = require_result(freeze(body, app, reply_to))
@@ -75,7 +85,7 @@ def send_lazy_chord(
         run_to_end(
             plan_chord(batch, part, app, args, kwargs, others, (), extra_parts=int(has_more))
         )
-        app._send(batch)
+        app._sender.send(batch)
         chord_options = {
             "chord": body,
             "group_id": id_,
@@ -91,4 +101,6 @@ def send_lazy_chord(
             app=app,
         )
         id_ = new_id()
+    if parent is not None:
+        record_child(result, options)
     return result

@@ -11,7 +11,7 @@ from contextvars import copy_context
 from datetime import datetime
 from functools import cache, partial
 from operator import attrgetter
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from leveret.client import Properties
 from leveret.client.type_tags import TYPES_HEADER
@@ -22,10 +22,11 @@ from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.routing import Exchange, Queue, Routes
 from leveret.tasks.signals import Signal, after_task_publish, before_task_publish
-from leveret.tasks.signature import Signature, SignatureApp, as_list
+from leveret.tasks.signature import Signature, as_list
 from leveret.tasks.support.unused_keywords import warn_once
 from leveret.tasks.utils.time import utcoffset
 
+from .destinations import BROKER, current_destination
 from .message_groups import group_headers
 from .options import (
     PROPERTY_OPTIONS,
@@ -34,7 +35,9 @@ from .options import (
     parse_delivery_mode,
     validate_options,
 )
-from .planner import capturing_batch, unsent_call
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 _COPIED_OPTIONS: Final = frozenset(
     {
@@ -79,21 +82,8 @@ _EDITABLE_PROPERTIES: Final = (
 """The properties that handlers of `before_task_publish` see, and may change."""
 
 
-def prepare_message(
-    app: SignatureApp, task: Signature, chain: Sequence[Mapping[str, Any]]
-) -> OutgoingMessage:
-    """Build a task's message, and let `before_task_publish` handlers change it.
-
-    chain: the steps that follow the task, in reverse order.
-
-    Raises:
-        TypeError, ValueError: an argument can't be serialized, or an option is invalid.
-    """
-    return apply_before_publish(*build_message(app, task, chain))
-
-
 def build_message(
-    app: SignatureApp, task: Signature, chain: Sequence[Mapping[str, Any]]
+    app: App, task: Signature, chain: Sequence[Mapping[str, Any]]
 ) -> tuple[Request, OutgoingMessage]:
     """Return the request and the message for one task call.
 
@@ -151,7 +141,7 @@ def build_message(
     )
 
 
-def _merge_options(app: SignatureApp, call: Signature, task: Any, routes: Routes) -> dict[str, Any]:
+def _merge_options(app: App, call: Signature, task: Any, routes: Routes) -> dict[str, Any]:
     """Return the valid options of a call: its own, or else its task's, or else its route's."""
     options = dict(call.options)
     args = call.args
@@ -268,12 +258,12 @@ def apply_before_publish(request: Request, outgoing: OutgoingMessage) -> Outgoin
     )
 
 
-def add_sent_events(app: SignatureApp, batch: OutgoingBatch) -> None:
+def add_sent_events(app: App, batch: OutgoingBatch) -> None:
     """Add `task-sent` events for the batch's tasks, if `task_send_sent_event` is on."""
     batch.messages += sent_events(app, batch.messages)
 
 
-def sent_events(app: SignatureApp, messages: Iterable[OutgoingMessage]) -> list[OutgoingMessage]:
+def sent_events(app: App, messages: Iterable[OutgoingMessage]) -> list[OutgoingMessage]:
     """Return a list with one message that has a `task-sent` event for each task in `messages`.
 
     The list is empty if there are no tasks, or if `task_send_sent_event` is off.
@@ -342,8 +332,7 @@ def send_after_publish(messages: Iterable[OutgoingMessage], signal: Signal) -> N
             request = message.decode(properties, outgoing.body, accept)
             context = outgoing.context or copy_context()
             # A handler's own calls can no longer join the message's batch.
-            context.run(capturing_batch.set, None)
-            context.run(unsent_call.set, None)
+            context.run(current_destination.set, BROKER)
             context.run(
                 signal.send,
                 request.task,

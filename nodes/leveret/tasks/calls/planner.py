@@ -10,10 +10,8 @@ last, so it sends the body. Nothing polls, and if a worker dies, its task is red
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from contextvars import ContextVar
-from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
 from leveret.amqp.system_queues import system_mark
 from leveret.task_protocol.ids import new_id
@@ -38,9 +36,13 @@ from leveret.tasks.endpoint.result_cache import pending_state_message
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.result import AnyResult, GroupResult
 from leveret.tasks.routing import Queue
-from leveret.tasks.signature import Signature, SignatureApp, as_list, to_signatures, with_text_ids
+from leveret.tasks.signature import Signature, as_list, to_signatures, with_text_ids
 
+from .destinations import Capture, current_destination
 from .options import TASK_ATTRIBUTE_OPTIONS
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 T = TypeVar("T")
 Resumable: TypeAlias = Generator[None, None, T]
@@ -48,30 +50,9 @@ Resumable: TypeAlias = Generator[None, None, T]
 signature doesn't block the event loop."""
 
 
-@dataclass
-class UnsentCall:
-    """A call that is being built for an outbox. Until it is sent, nothing may reach the broker."""
-
-    app: SignatureApp
-    is_draft: bool = False
-    """Whether to skip each `apply_async` that must wait for the commit."""
-    skipped: set[bool | None] = field(default_factory=set)
-    """What `applies_after_commit` returned for the skipped tasks."""
-    passed_headers: set[str] = field(default_factory=set)
-    """The names of the headers that overridden methods have passed on."""
-    withheld: OutgoingBatch = field(default_factory=OutgoingBatch)
-    """The calls and states that its hooks have sent meanwhile."""
-
-
-unsent_call: Final[ContextVar[UnsentCall | None]] = ContextVar("unsent", default=None)
-
 ACCUMULATE_TASK: Final = "celery.accumulate"
 _CHORD_BODY_OPTIONS: Final = frozenset({*TASK_ATTRIBUTE_OPTIONS, "headers"})
 """The options of a chord that Celery gives to its body as well as to its header."""
-capturing_batch: Final[ContextVar[OutgoingBatch | None]] = ContextVar("gathering", default=None)
-"""While set, calls are added to this batch instead of being sent.
-
-This captures the messages of a task that overrides `apply_async`."""
 MULTI_PART_HEADER: Final = "x-several"
 """The marker for a group in a chord's header whose values each count as a separate result.
 
@@ -88,7 +69,7 @@ def run_to_end(work: Resumable[T]) -> T:
             return value
 
 
-def freeze(task: Signature, app: SignatureApp, reply_to: str | None) -> AnyResult | None:
+def freeze(task: Signature, app: App, reply_to: str | None) -> AnyResult | None:
     """Assign an ID and a reply address to each task of a signature, and return its result.
 
     Return None if the signature has no tasks.
@@ -97,7 +78,7 @@ def freeze(task: Signature, app: SignatureApp, reply_to: str | None) -> AnyResul
 
 
 def freeze_incrementally(
-    task: Signature, app: SignatureApp, reply_to: str | None
+    task: Signature, app: App, reply_to: str | None
 ) -> Resumable[AnyResult | None]:
     """Assign IDs and reply addresses as `freeze` does, yielding once per task."""
     with_text_ids(task.options)
@@ -139,13 +120,15 @@ def freeze_incrementally(
         root_result(result).parent = parts
         return result
     yield
-    return freeze_single_task(task, app)
+    return freeze_single_task(task, app, reply_to)
 
 
-def freeze_single_task(task: Signature, app: SignatureApp) -> AnyResult:
-    """Assign an ID to the signature of a single task, and return its result object."""
+def freeze_single_task(task: Signature, app: App, reply_to: str | None) -> AnyResult:
+    """Assign an ID and a reply address to a single task, and return its result object."""
     options = task.options
     registered_task = app.tasks.find(task.task)
+    if reply_to is not None:
+        options.setdefault("reply_to", reply_to)
     if not options.get("task_id"):
         options["task_id"] = new_id()
     result = app.AsyncResult(options["task_id"])
@@ -157,7 +140,7 @@ def freeze_single_task(task: Signature, app: SignatureApp) -> AnyResult:
 
 
 def _freeze_members(
-    members: Iterable[Signature], app: SignatureApp, reply_to: str | None
+    members: Iterable[Signature], app: App, reply_to: str | None
 ) -> Resumable[list[AnyResult]]:
     results = []
     for one in members:
@@ -189,7 +172,7 @@ def root_result(result: AnyResult | None) -> AnyResult:
 def plan_messages(
     batch: OutgoingBatch,
     task: Signature,
-    app: SignatureApp,
+    app: App,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
     options: Mapping[str, Any] | None = None,
@@ -205,7 +188,7 @@ def plan_messages(
 def plan_messages_incrementally(
     batch: OutgoingBatch,
     task: Signature,
-    app: SignatureApp,
+    app: App,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
     options: Mapping[str, Any] | None = None,
@@ -253,13 +236,18 @@ def plan_messages_incrementally(
     else:
         yield
         task.take(args, kwargs)
-        plan_single_task(batch, add_options(task, options), app, next_steps)
+        add_options(task, options)
+        if task.is_through or (send := _find_override(app, task.task)) is None:
+            add_message(batch, task, app, next_steps)
+        else:
+            steps = [*next_steps, *as_list(task.options.pop("chain", None))]
+            Capture(batch).run(send, task.args, task.kwargs, chain=steps or None, **task.options)
 
 
 def _plan_member(
     batch: OutgoingBatch,
     member: Signature,
-    app: SignatureApp,
+    app: App,
     args: Sequence[Any],
     kwargs: Mapping[str, Any] | None,
     options: Mapping[str, Any],
@@ -271,39 +259,33 @@ def _plan_member(
     return plan_messages_incrementally(batch, member, app, args, kwargs, options)
 
 
-def plan_single_task(
+def add_message(
     batch: OutgoingBatch,
     call: Signature,
-    app: SignatureApp,
-    next_steps: Sequence[Mapping[str, Any]] = (),
+    app: App,
+    next_steps: Sequence[Mapping[str, Any]],
 ) -> None:
     """Add the message for a single task to `batch`. Its arguments and options must be complete."""
     options = call.options
-    registered_task = app.tasks.find(call.task)
-    next_steps = [*next_steps, *as_list(options.pop("chain", None))]
-    if not call.is_through and (send := _find_override(app, call.task)):
-        token = capturing_batch.set(batch)
-        try:
-            send(call.args, call.kwargs, chain=next_steps or None, **options)
-        finally:
-            capturing_batch.reset(token)
-        return
+    if "chain" in options:
+        next_steps = [*next_steps, *as_list(options.pop("chain"))]
     is_tracked = options.get("track_called")
     if is_tracked is None and options.get("reply_to"):
-        is_tracked = resolve_option(registered_task, "track_called", app.conf)
+        is_tracked = resolve_option(app.tasks.find(call.task), "track_called", app.conf)
     if options.get("reply_to") and is_tracked:
         batch.messages.append(pending_state_message(call, app.conf.result_serializer))
-    batch.messages.append(app.outgoing(call, chain=next_steps))
+    batch.messages.append(app._sender.message_for(call, next_steps))
 
 
-def _find_override(app: SignatureApp, name: str) -> Callable[..., object] | None:
+def _find_override(app: App, name: str) -> Callable[..., object] | None:
     """Return the program's own `apply_async` or `send_task`, if a call must go through it."""
     task = app.tasks.find(name)
-    if task is not None and task.calls_itself:
-        unsent = unsent_call.get()
-        if not (unsent and unsent.is_draft) or (waits := task.applies_after_commit()) is False:
-            return task.apply_async
-        unsent.skipped.add(waits)
+    if (
+        task is not None
+        and task.calls_itself
+        and not current_destination.get().skips_override(task)
+    ):
+        return task.apply_async
     return partial(app.send_task, name) if app.has_own_send_task else None
 
 
@@ -322,7 +304,7 @@ def _needs_inner_chord(task: group, options: Mapping[str, Any]) -> bool:
     return body is not None and bool(body.get("chord_size") or "task_id" not in task.options)
 
 
-def _accumulator(app: SignatureApp) -> Signature:
+def _accumulator(app: App) -> Signature:
     """Return a chord body that returns the header's values."""
     return Signature(ACCUMULATE_TASK, (), {"index": 0}, task_id=new_id(), app=app)
 
@@ -330,7 +312,7 @@ def _accumulator(app: SignatureApp) -> Signature:
 def _plan_nested_group(
     batch: OutgoingBatch,
     task: group,
-    app: SignatureApp,
+    app: App,
     args: Sequence[Any],
     kwargs: Mapping[str, Any] | None,
     options: Mapping[str, Any],
@@ -347,7 +329,7 @@ def _plan_nested_group(
 def plan_chord(
     batch: OutgoingBatch,
     task: chord,
-    app: SignatureApp,
+    app: App,
     args: Sequence[Any],
     kwargs: Mapping[str, Any] | None,
     options: Mapping[str, Any],

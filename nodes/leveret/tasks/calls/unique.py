@@ -36,12 +36,13 @@ from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.runnable import RunnableTask
 
 if TYPE_CHECKING:
+    from leveret.tasks import App
     from leveret.tasks.endpoint.batch import OutgoingBatch
     from leveret.tasks.endpoint.operations import (
         OperationChannel,
     )
     from leveret.tasks.result import AnyResult, AsyncResult
-    from leveret.tasks.signature import Signature, SignatureApp
+    from leveret.tasks.signature import Signature
 
 log = logging.getLogger("leveret.tasks.unique")
 
@@ -66,9 +67,7 @@ class UniqueKey:
         return marker_batch(self.name, self.task_id, self.ttl_ms)
 
 
-def send_unique(
-    app: SignatureApp, batch: OutgoingBatch, key: UniqueKey, result: AnyResult
-) -> AnyResult:
+def send_unique(app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResult) -> AnyResult:
     """Send a task if its unique key is free, and return its result.
 
     If another task holds the key, return that task's result instead.
@@ -81,19 +80,19 @@ def send_unique(
         if (holder := app._transports.for_thread().run_operation(claim.acquire)) is not None:
             return handle_duplicate(app, result, key, holder)
         try:
-            app._send(batch)
+            app._sender.publish(batch)
         except OperationalError as error:
             if _is_refusal(error):
                 app._transports.for_thread().run_operation(claim.release)
             raise
         claim.is_sent = True
         with suppress(OperationalError):  # the task is sent, and its worker verifies the key
-            app._send(key.sent_marker_batch())
+            app._sender.publish(key.sent_marker_batch())
     return result
 
 
 async def send_unique_async(
-    app: SignatureApp, batch: OutgoingBatch, key: UniqueKey, result: AnyResult
+    app: App, batch: OutgoingBatch, key: UniqueKey, result: AnyResult
 ) -> AnyResult:
     """Send a task if its unique key is free. This is the async version of `send_unique`."""
     with _Claim(app, key) as claim:
@@ -103,7 +102,7 @@ async def send_unique_async(
         if holder is not None:
             return handle_duplicate(app, result, key, holder)
         try:
-            await app._send_async(batch)
+            await app._sender.publish_async(batch)
         except OperationalError as error:
             if _is_refusal(error):
                 await app._transports.for_loop().run_operation_async(
@@ -112,14 +111,14 @@ async def send_unique_async(
             raise
         claim.is_sent = True
         with suppress(OperationalError):
-            await app._send_async(key.sent_marker_batch())
+            await app._sender.publish_async(key.sent_marker_batch())
     return result
 
 
 class _Claim:
     """One call's hold on its key. If the call is cancelled, the key is freed in the background."""
 
-    def __init__(self, app: SignatureApp, key: UniqueKey) -> None:
+    def __init__(self, app: App, key: UniqueKey) -> None:
         self._app = app
         self._key = key
         self._is_held: Future[bool] = Future()
@@ -165,7 +164,7 @@ def _is_refusal(error: OperationalError) -> bool:
 
 
 def handle_duplicate(
-    app: SignatureApp, duplicate: AnyResult, key: UniqueKey, holder: str
+    app: App, duplicate: AnyResult, key: UniqueKey, holder: str
 ) -> AsyncResult[Any]:
     """Return the result of the task that holds the key, in place of the duplicate's.
 
@@ -192,7 +191,7 @@ def handle_duplicate(
 # Computing the key
 
 
-def may_have_key(app: SignatureApp, task: Signature) -> bool:
+def may_have_key(app: App, task: Signature) -> bool:
     """Return whether the task is declared unique, or the call has the `unique_key` option."""
     registered_task = app.tasks.find(task.task)
     return (
@@ -200,7 +199,7 @@ def may_have_key(app: SignatureApp, task: Signature) -> bool:
     ) or "unique_key" in task.options
 
 
-def attach_key(app: SignatureApp, batch: OutgoingBatch, task: Signature) -> UniqueKey | None:
+def attach_key(app: App, batch: OutgoingBatch, task: Signature) -> UniqueKey | None:
     """Compute the unique key of a single task's call, and add it to the message's headers.
 
     Return None if this call has no key.

@@ -7,7 +7,7 @@ import weakref
 from collections.abc import Callable, Generator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import cache, partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 from django.apps import apps
@@ -22,8 +22,10 @@ from leveret.tasks.calls.outbox.rows import Draft, find_call, own_rows, serializ
 from leveret.tasks.calls.outbox.sender import OutboxSender
 from leveret.tasks.calls.outbox.starts import Search
 from leveret.tasks.calls.outbox.table import Columns, Row, require_mysql_fit
-from leveret.tasks.calls.producer import Producer
 from leveret.tasks.signature import Signature
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 _READ_ONLY_QUERIES: Final = {
     "postgresql": "SELECT current_setting('transaction_read_only')::boolean",
@@ -37,7 +39,7 @@ def is_installed() -> bool:
 
 
 def send_on_commit(
-    app: Producer,
+    app: App,
     task: Signature,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
@@ -107,7 +109,7 @@ def guard_transactions(connection: Any, **_: object) -> None:
         connection.close = close
 
 
-def _on_commit(app: Producer, using: str, row: Row, draft: Draft | None) -> None:
+def _on_commit(app: App, using: str, row: Row, draft: Draft | None) -> None:
     if draft is not None:
         _get_sender(app, using).finish_own(_Table(app, using), row)
     # In a test, another connection wouldn't see the rows, and would keep the database in use.
@@ -163,7 +165,7 @@ def _may_have_table(using: str) -> bool:
     return using == DEFAULT_DB_ALIAS or bool(router.allow_migrate_model(using, OutboxCall))
 
 
-def _send_left_call(app: Producer, using: str) -> bool:
+def _send_left_call(app: App, using: str) -> bool:
     return _first_to_send(_pending_rows(app, using)) is not None and send_one(app, using)
 
 
@@ -188,7 +190,7 @@ def _first_to_send(rows: Any) -> Row | None:
     return None if not found or (query and _fetch_one(rows.db, query)[0]) else found[0]
 
 
-def searches(app: Producer) -> list[Search]:
+def searches(app: App) -> list[Search]:
     """Return a search for each database that may have calls, and isn't a declared replica."""
     found: list[Search] = []
     for using in _databases():
@@ -199,7 +201,7 @@ def searches(app: Producer) -> list[Search]:
     return found
 
 
-def _search(app: Producer, using: str, marker: str) -> bool:
+def _search(app: App, using: str, marker: str) -> bool:
     _use_own_connection(using)
     try:
         row = _first_to_send(_pending_rows(app, using).filter(call__contains=marker))
@@ -211,7 +213,7 @@ def _search(app: Producer, using: str, marker: str) -> bool:
     return row is not None
 
 
-def _pending_rows(app: Producer, using: str) -> Any:
+def _pending_rows(app: App, using: str) -> Any:
     from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
 
     is_own = own_rows(app, list(_apps), lambda text: Q(call__contains=text))
@@ -219,7 +221,7 @@ def _pending_rows(app: Producer, using: str) -> Any:
 
 
 def find_pending_call(
-    app: Producer, task_id: str | UUID, using: str = DEFAULT_DB_ALIAS
+    app: App, task_id: str | UUID, using: str = DEFAULT_DB_ALIAS
 ) -> Signature | None:
     """Return the call with this task ID, if it is still in the outbox."""
     from .models import OutboxCall  # noqa: PLC0415 - when Django is ready
@@ -232,12 +234,12 @@ def find_pending_call(
 
 
 @cache
-def get_relay(app: Producer, using: str) -> OutboxRelay:
+def get_relay(app: App, using: str) -> OutboxRelay:
     """Return the relay that sends the calls stored in the database `using`."""
     return _new_relay(partial(send_one, app, using), using)
 
 
-def send_one(app: Producer, using: str = DEFAULT_DB_ALIAS) -> bool:
+def send_one(app: App, using: str = DEFAULT_DB_ALIAS) -> bool:
     """Send the oldest pending call. Return False if there is none.
 
     Raises:
@@ -247,14 +249,14 @@ def send_one(app: Producer, using: str = DEFAULT_DB_ALIAS) -> bool:
 
 
 @cache
-def _get_sender(app: Producer, using: str) -> OutboxSender:
+def _get_sender(app: App, using: str) -> OutboxSender:
     return OutboxSender(app, using)
 
 
 class _Table:
     """An app's rows in one database, as an `OutboxTable`."""
 
-    def __init__(self, app: Producer, using: str) -> None:
+    def __init__(self, app: App, using: str) -> None:
         self._using = using
         self._rows = _pending_rows(app, using)
         self._database = database = connections[using]

@@ -68,6 +68,11 @@ class OutgoingBatch:
         self.numbers: ReservedNumbers | None = None
         """By these, the broker drops the messages if anybody sends this batch again."""
 
+    def extend(self, other: OutgoingBatch) -> None:
+        """Add the queues and messages of another batch."""
+        self.queues += other.queues
+        self.messages += other.messages
+
     def step_through_chunks(self) -> Iterator[tuple[str, int] | None]:
         """Split the messages into chunks, and yield once per chunk with `messages` set to it.
 

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
 import trio
 from outcome import Error, Outcome, capture
@@ -46,10 +46,13 @@ from leveret.tasks.protocol.message import Request
 from leveret.tasks.result import AnyResult, EagerResult, GroupResult
 from leveret.tasks.runtime.lifespan import Lifespan
 from leveret.tasks.runtime.runnable import RunnableTask, current_call
-from leveret.tasks.signature import Signature, SignatureApp, as_list, maybe_signature
+from leveret.tasks.signature import Signature, as_list, maybe_signature
 from leveret.tasks.support.public_data import printable
 
 from .runner import REPLACED, TaskResult, exception_to_dict, run_async_task, run_task
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 log = logging.getLogger("leveret.tasks.eager")
 
@@ -163,7 +166,7 @@ def _first_failure(parts: GroupResult[Any]) -> EagerResult[Any] | None:
 
 
 def run_eagerly(
-    app: SignatureApp,
+    app: App,
     task: RunnableTask[..., Any, Any],
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
@@ -241,7 +244,7 @@ def run_eagerly(
 
 
 def round_trip_arguments(
-    app: SignatureApp,
+    app: App,
     task: RunnableTask[..., Any, Any],
     args: Sequence[Any],
     kwargs: Mapping[str, Any],
@@ -262,7 +265,7 @@ def round_trip_arguments(
     return arrived
 
 
-def _prepare_result_storage(app: SignatureApp, task: RunnableTask[..., Any, Any]) -> bool:
+def _prepare_result_storage(app: App, task: RunnableTask[..., Any, Any]) -> bool:
     """Set up the storage of eager results. Return whether this task's results are stored."""
     if not task.stores_eager_result(app.conf):
         return False
@@ -322,7 +325,7 @@ def _run_in_new_trio_loop(function: Callable[[], Awaitable[T]]) -> T:
 
 
 def _call_errbacks(
-    app: SignatureApp, errbacks: Any, request: Request, error: BaseException, traceback: str | None
+    app: App, errbacks: Any, request: Request, error: BaseException, traceback: str | None
 ) -> None:
     """Call the error callbacks. Their exceptions are logged, so they don't hide `error`."""
 

@@ -8,14 +8,14 @@ from __future__ import annotations
 import inspect
 import json
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from copy import deepcopy
 from datetime import datetime, timedelta
 from functools import cached_property, lru_cache, partial, wraps
 from random import Random
-from typing import Any, ClassVar, Final, Generic, ParamSpec, Protocol, TypeVar, cast
+from typing import Any, ClassVar, Final, Generic, ParamSpec, TypeVar, cast
 from uuid import UUID
 
 from leveret.client.type_tags import ValueChanged
@@ -723,18 +723,6 @@ _DEFAULT_CALL: Final = RunnableTask.__call__
 
 _is_async = lru_cache(maxsize=1024)(inspect.iscoroutinefunction)
 """A cached `inspect.iscoroutinefunction`, because it is called several times per run of a task."""
-
-
-class TaskLookup(Protocol):
-    """An app's tasks by name, including the built-in tasks."""
-
-    def __getitem__(self, name: str, /) -> RunnableTask[..., Any, Any]: ...
-
-    def find(self, name: str) -> RunnableTask[..., Any, Any] | None:
-        """Return the task of that name, or None."""
-
-    def values(self) -> Iterable[RunnableTask[..., Any, Any]]:
-        """Return the app's own tasks, without the built-in ones."""
 
 
 current_call: Final[ContextVar[tuple[RunnableTask[..., Any, Any], message.Request] | None]] = (

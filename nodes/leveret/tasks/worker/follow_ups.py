@@ -16,12 +16,12 @@ from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import signals
 from leveret.tasks.calls.chord_queue import CompleteHeader, Part
+from leveret.tasks.calls.destinations import Capture
 from leveret.tasks.calls.message_builder import after_publish_notifier, apply_before_publish
 from leveret.tasks.calls.message_groups import keep_order, retry_headers
 from leveret.tasks.calls.planner import (
     ACCUMULATE_TASK,
     MULTI_PART_HEADER,
-    capturing_batch,
     freeze,
     plan_messages,
 )
@@ -268,17 +268,14 @@ def _add_retry(app: App, batch: OutgoingBatch, request: Request, retry: Retry) -
         given = {**options, **retry_request.as_execution_options(), "track_called": False}
         given |= {name: getattr(retry_request, name) for name in kept}
         given = {name: one for name, one in given.items() if one is not None}
-        token = capturing_batch.set(captured)
-        try:
-            if needs_override:
-                try:
-                    task.apply_async(retry_request.args, retry_request.kwargs, **given)
-                except Exception:
-                    log.exception("apply_async failed, so task %s retries without it", request.id)
-            if app.has_own_send_task and not captured.messages:
-                app.send_task(request.task, retry_request.args, retry_request.kwargs, **given)
-        finally:
-            capturing_batch.reset(token)
+        send = Capture(captured).run
+        if needs_override:
+            try:
+                send(task.apply_async, retry_request.args, retry_request.kwargs, **given)
+            except Exception:
+                log.exception("apply_async failed, so task %s retries without it", request.id)
+        if app.has_own_send_task and not captured.messages:
+            send(app.send_task, request.task, retry_request.args, retry_request.kwargs, **given)
         for one in captured.messages:
             (one.properties.headers or {}).update(order_headers)
             is_direct = not is_rerouted and one.routing_key == queue

@@ -8,21 +8,29 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from typing import Any, TypeVar
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
-from leveret.tasks.runtime.send_guard import send_guard
+from leveret.tasks.calls.destinations import BROKER, Destination
+from leveret.tasks.result import AnyResult, result_from_tuple
+from leveret.tasks.signature import Signature
 
 from . import calls, diagnostics
 from .scheduler import BranchScheduler
 
+if TYPE_CHECKING:
+    from leveret.tasks import App
+
 T = TypeVar("T")
 
 
-class DirectSends:
-    """The `SendGuard` of one replay."""
+class DirectSends(Destination):
+    """The destination of calls while a workflow's own code runs, but not in its steps."""
+
+    is_replay = True
 
     def __init__(self, history: History, scheduler: BranchScheduler) -> None:
         self.may_send = False
@@ -32,6 +40,19 @@ class DirectSends:
         self._scheduler = scheduler
         self._counts: dict[str, int] = {}
 
+    def call_once(self, app: App, call: Signature, send: Callable[[], Any]) -> Any:
+        """Send a call unless the history has it. A replay gets a result with the same IDs."""
+
+        def dump(result: AnyResult | None) -> object:
+            return None if result is None else result.as_tuple()
+
+        def load(ids: Any) -> Any:
+            return (
+                app._sender.freeze(deepcopy(call)) if ids is None else result_from_tuple(ids, app)
+            )
+
+        return self.send_once(call.task, send, dump, load)
+
     def send_once(
         self,
         name: str,
@@ -39,18 +60,18 @@ class DirectSends:
         dump: Callable[[T], object],
         load: Callable[[Any], T],
     ) -> T:
-        """Call `send` unless the history has this call."""
+        """Call `send` unless the history has this call.
+
+        dump: turns the result into JSON data for the history.
+        load: rebuilds the result from that data, or from None if nothing may be sent.
+        """
         diagnostics.warn_about_send()
         key = self._next_key(name)
         if (record := self._history.direct_sends.get(key)) is not None:
             return load(json.loads(record.body))
         if not self.may_send:
             return load(None)
-        token = send_guard.set(None)
-        try:
-            result = send()
-        finally:
-            send_guard.reset(token)
+        result = BROKER.run(send)
         body = json.dumps(dump(result), default=str).encode()
         self.unstored.append(Record(records.DIRECT_SEND, key=key, body=body))
         return result

@@ -21,7 +21,7 @@ from leveret.task_protocol.ids import UUID_PATTERN
 from leveret.tasks.protocol.tagged import untag
 from leveret.tasks.runtime.runnable import RunnableTask
 from leveret.tasks.runtime.validation import convert_arguments, convert_result
-from leveret.tasks.signature import Signature, SignatureApp
+from leveret.tasks.signature import Signature
 from leveret.tasks.support.introspection import signature_of
 
 from . import calls
@@ -33,6 +33,9 @@ from .progress import progress_info
 from .replay import Replay
 from .scheduler import NextKey, Step, StepKind, suspend_branch
 from .signal_filter import SignalFilter, is_wrong_call
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 log = logging.getLogger("leveret.tasks.workflows")
 
@@ -66,7 +69,7 @@ class TypedWorkflow(Protocol[P, T_co]):
 class WorkflowDefinition:
     """A workflow's function and name."""
 
-    app: SignatureApp
+    app: App
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         if not inspect.iscoroutinefunction(function):

@@ -7,7 +7,7 @@ broker after a silence, because nodes, operators and older workers change a run 
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from leveret.client.loops import current_loop
 from leveret.task_protocol.histories import records
@@ -20,12 +20,14 @@ from leveret.tasks.endpoint.deadlines import REQUESTS_MIN_S, Deadline
 from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.updates import Subscription
 from leveret.tasks.exceptions import OperationalError
-from leveret.tasks.signature import SignatureApp
 
 from . import messages
 from .errors import UnknownRun
 from .progress import CHANGED
 from .state_reader import StoredState, check_exists, decode_end, read_state
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 SILENCE_MIN_S: Final = 0.25
 SILENCE_MAX_S: Final = 15.0
@@ -34,7 +36,7 @@ SILENCE_MAX_S: Final = 15.0
 class RunStates:
     """The `StateSource` of the run whose history is the queue `run`."""
 
-    def __init__(self, app: SignatureApp, run: str) -> None:
+    def __init__(self, app: App, run: str) -> None:
         self._app = app
         self._run = run
         self._start = PendingStart(app, run)

@@ -6,7 +6,7 @@ makes the followers ask the broker.
 
 from __future__ import annotations
 
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.results import NOT_A_TASK_HEADER, TaskMeta
@@ -14,7 +14,9 @@ from leveret.tasks import states
 from leveret.tasks.endpoint.batch import OutgoingMessage
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.signature import SignatureApp
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 PROGRESS: Final = "PROGRESS"
 CHANGED: Final = "RUN-CHANGED"
@@ -27,7 +29,7 @@ def progress_info(done: float, of: float | None, more: dict[str, object]) -> dic
     return {"current": done, "total": of, **more}
 
 
-def reports(app: SignatureApp, key: str, state: str, info: object = None) -> list[OutgoingMessage]:
+def reports(app: App, key: str, state: str, info: object = None) -> list[OutgoingMessage]:
     """Return the message for a run's followers, or none if the app stores no results.
 
     Raises:
@@ -42,9 +44,7 @@ def reports(app: SignatureApp, key: str, state: str, info: object = None) -> lis
     ]
 
 
-def step_reports(
-    app: SignatureApp, request: Request, state: str, info: object
-) -> list[OutgoingMessage]:
+def step_reports(app: App, request: Request, state: str, info: object) -> list[OutgoingMessage]:
     """Pass a task's progress or custom state on to the followers of its run, if it is a step."""
     key = request.headers.get(KEY_HEADER)
     if not isinstance(key, str) or state in states.ALL_STATES:

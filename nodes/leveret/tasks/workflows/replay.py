@@ -15,6 +15,7 @@ from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.results import TaskMeta
+from leveret.tasks.calls.destinations import current_destination
 from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.endpoint.result_cache import decoded_result
 from leveret.tasks.exceptions import (
@@ -24,7 +25,6 @@ from leveret.tasks.exceptions import (
     UnusableValue,
 )
 from leveret.tasks.protocol import serialization
-from leveret.tasks.runtime.send_guard import send_guard
 
 from .diagnostics import running_code
 from .direct_sends import DirectSends
@@ -123,14 +123,14 @@ class Replay:
 
     def _run_code(self, function: Callable[..., None], *args: object) -> None:
         """Call a function that executes the workflow's code."""
-        token = send_guard.set(self.direct_sends)
+        token = current_destination.set(self.direct_sends)
         thread_id = get_ident()
         running_code[thread_id] = self._progress
         try:
             function(*args)
         finally:
             running_code.pop(thread_id, None)
-            send_guard.reset(token)
+            current_destination.reset(token)
 
     def _progress(self) -> object:
         return self, self._applied_count, self.scheduler.current_branch

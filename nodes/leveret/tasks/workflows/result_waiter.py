@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from contextlib import suppress
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from leveret.client import NotFound
 from leveret.client.loops import current_loop
@@ -22,9 +22,11 @@ from leveret.tasks.exceptions import (
     TimeoutError,  # noqa: A004 - Celery's name
 )
 from leveret.tasks.result import AsyncResult
-from leveret.tasks.signature import SignatureApp
 
 from . import messages
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 FIRST_CHECK_S: Final = 2.0
 CHECK_BACKOFF_FACTOR: Final = 3
@@ -36,9 +38,7 @@ class ResultWaiter:
     watch: the record that asks for this result again. With None, the history isn't checked.
     """
 
-    def __init__(
-        self, app: SignatureApp, run: str, answer: AsyncResult[Any], watch: Record | None
-    ) -> None:
+    def __init__(self, app: App, run: str, answer: AsyncResult[Any], watch: Record | None) -> None:
         self._app = app
         self._run = run
         self._answer = answer

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
@@ -19,11 +19,13 @@ from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.failed_messages import give_up
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.routing import Queue
-from leveret.tasks.signature import SignatureApp
 
 from . import messages
 from .errors import UnknownRun
 from .writer import publish_confirmed
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 log = logging.getLogger("leveret.tasks.workflows")
 
@@ -42,7 +44,7 @@ class SignalSource(NamedTuple):
 
 
 async def forward_as_signals(
-    source: SignalSource, app: SignatureApp, transport: AsyncTransport, stop: trio.Event
+    source: SignalSource, app: App, transport: AsyncTransport, stop: trio.Event
 ) -> None:
     """Turn messages into signals, in their order, until the worker stops."""
     async with (
@@ -66,7 +68,7 @@ async def _forward_message(
     consuming: Channel,
     message: Message,
     source: SignalSource,
-    app: SignatureApp,
+    app: App,
     transport: AsyncTransport,
 ) -> None:
     problem: Exception | None = None

@@ -11,7 +11,17 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from functools import partial
 from inspect import getfullargspec, unwrap
-from typing import Any, Concatenate, Final, Generic, NamedTuple, ParamSpec, TypeVar, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Final,
+    Generic,
+    NamedTuple,
+    ParamSpec,
+    TypeVar,
+    overload,
+)
 from uuid import UUID
 
 from leveret.client.loops import current_loop
@@ -23,6 +33,7 @@ from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import id_text, new_id, new_untagged_id
 from leveret.task_protocol.results import TaskMeta
+from leveret.tasks.calls.destinations import current_destination
 from leveret.tasks.calls.message_groups import GROUP_HEADER, group_name, ordered_headers
 from leveret.tasks.calls.outbox.starts import PendingStart
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
@@ -39,17 +50,17 @@ from leveret.tasks.protocol import serialization
 from leveret.tasks.result import AsyncResult
 from leveret.tasks.routing import Queue
 from leveret.tasks.runtime import tenants
-from leveret.tasks.runtime.send_guard import SendGuard, send_guard
 from leveret.tasks.runtime.validation import (
     check_arrival,
     convert_arguments,
     convert_result,
     convert_to,
 )
-from leveret.tasks.signature import Signature, SignatureApp
+from leveret.tasks.signature import Signature
 from leveret.tasks.task import send_on_commit
 
 from . import messages
+from .direct_sends import DirectSends
 from .errors import pause_reason
 from .flow import Flow, WorkflowDefinition
 from .following import RunStates
@@ -66,6 +77,9 @@ from .state_reader import (
     read_state,
     revoke_steps,
 )
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -93,7 +107,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     def __init__(
         self,
-        app: SignatureApp,
+        app: App,
         function: Callable[Concatenate[Flow, P], Coroutine[Any, Any, T]],
         name: str,
         keep: float | None = None,
@@ -161,10 +175,10 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     def start(self, id: RunId, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - the same name as in `AsyncResult`
         """Start the run with this ID, or return it if it exists."""
-        if (guard := send_guard.get()) is not None:
-            return self._start_once(guard, id, partial(self.start, id, *args, **kwargs))
+        if isinstance(replay := current_destination.get(), DirectSends):
+            return self._start_once(replay, id, partial(self.start, id, *args, **kwargs))
         run, batch = self._prepare_start(id, args, kwargs)
-        self.app._send(batch)
+        self.app._sender.send(batch)
         return run
 
     async def send(self, *args: P.args, **kwargs: P.kwargs) -> Run[T]:
@@ -173,11 +187,11 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     async def start_async(self, id: RunId, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - as above
         """Start the run with this ID from trio or asyncio code, or return it if it exists."""
-        if send_guard.get() is not None:  # a workflow's code can't await the broker
+        if current_destination.get().is_replay:  # a workflow's code can't await the broker
             return self.start(id, *args, **kwargs)
         await self.app._results.prepare_reply_to()
         run, batch = self._prepare_start(id, args, kwargs)
-        await self.app._send_async(batch)
+        await self.app._sender.publish_async(batch)
         return run
 
     def s(self, *args: P.args, **kwargs: P.kwargs) -> Signature:
@@ -198,8 +212,8 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
         using: the database of the transaction, unless the workflow itself takes this keyword.
         """
-        if (guard := send_guard.get()) is not None:
-            return self._start_once(guard, id, partial(self.start_on_commit, id, *args, **kwargs))
+        if isinstance(replay := current_destination.get(), DirectSends):
+            return self._start_once(replay, id, partial(self.start_on_commit, id, *args, **kwargs))
         run = self.run(id)
         start_id = new_id()
         parameters = getfullargspec(unwrap(self.function))
@@ -318,8 +332,8 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
             tenant=tenants.for_call(headers),
         )
 
-    def _start_once(self, guard: SendGuard, id_: RunId, start: Callable[[], Run[T]]) -> Run[T]:
-        return guard.send_once(
+    def _start_once(self, replay: DirectSends, id_: RunId, start: Callable[[], Run[T]]) -> Run[T]:
+        return replay.send_once(
             self.name, start, lambda run: run.id, lambda first_id: self.run(first_id or id_)
         )
 
@@ -567,14 +581,14 @@ class Run(Generic[T]):
         return batch
 
     def _send(self, record: Record, deadline: Deadline = NO_DEADLINE) -> None:
-        guard = send_guard.get()
-        if guard is not None and record.kind in {records.SIGNAL, records.CANCEL}:
+        replay = current_destination.get()
+        if isinstance(replay, DirectSends) and record.kind in {records.SIGNAL, records.CANCEL}:
             name = f"{record.kind} {self._workflow.name} {record.name}"
-            guard.send_once(name, partial(self._send, record), lambda _: None, lambda _: None)
+            replay.send_once(name, partial(self._send, record), lambda _: None, lambda _: None)
             return
         self._look_up(self._check_exists, deadline)
         deadline.check_caller()
-        self._app._send(self._batch_for_record(record))
+        self._app._sender.send(self._batch_for_record(record))
         if record.kind in {records.SIGNAL, records.CANCEL}:
             self._workflow._sent_records.add_input(self._history_queue)
         if record.kind == records.CANCEL:
@@ -584,11 +598,11 @@ class Run(Generic[T]):
                 )
 
     async def _send_async(self, record: Record) -> None:
-        if send_guard.get() is not None:  # a workflow's code can't await the broker
+        if current_destination.get().is_replay:  # a workflow's code can't await the broker
             self._send(record)
             return
         await self._look_up_async(self._check_exists)
-        await self._app._send_async(self._batch_for_record(record))
+        await self._app._sender.publish_async(self._batch_for_record(record))
         if record.kind in {records.SIGNAL, records.CANCEL}:
             self._workflow._sent_records.add_input(self._history_queue)
         if record.kind == records.CANCEL:
@@ -612,7 +626,7 @@ class Run(Generic[T]):
         return answer
 
     def _start_deadline(self, timeout: float | None) -> Deadline:
-        if send_guard.get() is not None:  # a workflow's code must stay in its thread
+        if current_destination.get().is_replay:  # a workflow's code must stay in its thread
             return Deadline(timeout, min_s=math.inf)
         return Deadline(timeout)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from contextlib import suppress
 from traceback import format_exception
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from leveret.client import (
     AccessRefused,
@@ -43,7 +43,6 @@ from leveret.tasks.execution.step_errors import step_error_to_dict
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import DIRECT_REPLY_HEADER
 from leveret.tasks.routing import Queue
-from leveret.tasks.signature import SignatureApp
 
 from . import messages
 from .delivered import DeliveredRecord
@@ -51,6 +50,9 @@ from .errors import NoAnswer
 from .legacy.consumer_lock import ConsumerLock
 from .lock import OwnerLock, RunLock
 from .options import WAIT_MAX_S
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 UNSTORABLE_ERRORS: Final = (TypeError, ValueError, RecursionError, MessageTooLarge)
 """The errors that are raised when a value can't be serialized or is too large to store."""
@@ -96,7 +98,7 @@ class RunWriter:
     """
 
     def __init__(
-        self, app: SignatureApp, transport: AsyncTransport, run: str, versions: Collection[str] = ()
+        self, app: App, transport: AsyncTransport, run: str, versions: Collection[str] = ()
     ) -> None:
         self._versions = versions
         self.app = app

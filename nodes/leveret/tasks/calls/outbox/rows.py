@@ -20,7 +20,7 @@ from datetime import timedelta
 from functools import partial
 from hashlib import sha256
 from itertools import chain, repeat
-from typing import Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from urllib.parse import unquote
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
@@ -29,9 +29,9 @@ from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.ids import new_id, process_tag
+from leveret.tasks.calls.destinations import OutboxRow
 from leveret.tasks.calls.message_builder import send_after_publish
-from leveret.tasks.calls.planner import UnsentCall, freeze
-from leveret.tasks.calls.producer import Producer
+from leveret.tasks.calls.planner import freeze
 from leveret.tasks.calls.unique import UniqueKey
 from leveret.tasks.endpoint.batch import (
     CHUNK_MESSAGES_MAX,
@@ -45,10 +45,13 @@ from leveret.tasks.protocol import message, serialization
 from leveret.tasks.runtime import tenants
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.signals import Handler, after_task_publish
-from leveret.tasks.signature import Signature, SignatureApp, signature
+from leveret.tasks.signature import Signature, signature
 
 from .caller import CallerContext
 from .stored_messages import decode_batch, decode_request, encode_batch
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 MESSAGES_KEY: Final = "leveret_messages"
 DRAFT_KEY: Final = "leveret_draft"
@@ -71,7 +74,7 @@ _TRACERS: Final = frozenset({"ddtrace", "instana", "opentelemetry"})
 another process may send the row."""
 
 _contexts: Final[OrderedDict[str, tuple[CallerContext, list[Context | None]]]] = OrderedDict()
-_used_brokers: Final[WeakKeyDictionary[Producer, set[_Broker]]] = WeakKeyDictionary()
+_used_brokers: Final[WeakKeyDictionary[App, set[_Broker]]] = WeakKeyDictionary()
 _latest_numbers: Final[dict[str, ReservedNumbers]] = {}
 own_drafts: Final[WeakValueDictionary[str, Draft]] = WeakValueDictionary()
 """This process's reserved drafts by their IDs, for as long as their transactions hold them."""
@@ -93,7 +96,7 @@ class Draft:
 
 
 def own_rows(
-    app: Producer, apps: Sequence[Producer], has: Callable[[str], Any], *, any_name: bool = False
+    app: App, apps: Sequence[App], has: Callable[[str], Any], *, any_name: bool = False
 ) -> Any:
     """Return the condition for an app's rows. Another app may have another broker.
 
@@ -123,7 +126,7 @@ def own_rows(
     return is_own & is_same_vhost
 
 
-def _broker_of(app: Producer) -> _Broker:
+def _broker_of(app: App) -> _Broker:
     urls = split_urls(
         app.conf.broker_write_url or app.conf.broker_url or app.conf.get("broker_host")
     )
@@ -134,7 +137,7 @@ def _broker_of(app: Producer) -> _Broker:
 
 
 def serialize_call(
-    app: Producer,
+    app: App,
     task: Signature,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
@@ -154,24 +157,24 @@ def serialize_call(
         call.options.update(root_id=current[1].root_id, parent_id=current[1].id)
     if (result := freeze(call, app, None)) is None:
         raise ImproperlyConfigured("an empty chain cannot be called")
-    unsent = UnsentCall(app, is_draft=True)
+    row = OutboxRow(app, is_draft=True)
     try:
-        batch, key = _build(app, call, unsent)
+        batch, key = _build(app, call, row)
     except (LookupError, TypeError, ValueError):
-        if not unsent.skipped or any(unsent.skipped):
+        if not row.skipped or any(row.skipped):
             raise
-        unsent = UnsentCall(app)  # the serializer or a router may need the task's method
-        batch, key = _build(app, call, unsent)
+        row = OutboxRow(app)  # the serializer or a router may need the task's method
+        batch, key = _build(app, call, row)
     size = max((len(outgoing.body) for outgoing in batch.messages), default=0)
-    if not unsent.skipped and size > MESSAGE_SIZE_MAX:
+    if not row.skipped and size > MESSAGE_SIZE_MAX:
         raise ValueError(
             f"this call takes {size} bytes, but a broker accepts at most {MESSAGE_SIZE_MAX}. Pass "
             "smaller arguments"
         )
     readable = (
         {CALL_ID_KEY: call.id}
-        if app.conf.task_hide_arguments and not unsent.skipped
-        else _as_json(call, is_needed=any(unsent.skipped))
+        if app.conf.task_hide_arguments and not row.skipped
+        else _as_json(call, is_needed=any(row.skipped))
     )
     broker = _broker_of(app)
     stored = {
@@ -181,10 +184,10 @@ def serialize_call(
         ID_KEY: f"{broker.address}:{new_id()}",
     }
     _used_brokers.setdefault(app, set()).add(broker)
-    stored[DRAFT_KEY if unsent.skipped else MESSAGES_KEY] = encode_batch(batch, key)
+    stored[DRAFT_KEY if row.skipped else MESSAGES_KEY] = encode_batch(batch, key)
     stored[STARTS_KEY] = _start_markers(batch)
     draft = None
-    if None in unsent.skipped:
+    if None in row.skipped:
         stored[RESERVED_KEY] = process_tag()
         draft = own_drafts[stored[ID_KEY]] = Draft(deepcopy(call))
     _keep_context(stored[ID_KEY], batch)
@@ -192,9 +195,9 @@ def serialize_call(
 
 
 def _build(
-    app: Producer, call: Signature, unsent: UnsentCall, **options: object
+    app: App, call: Signature, row: OutboxRow, **options: object
 ) -> tuple[OutgoingBatch, UniqueKey | None]:
-    batch, key = app.build_unsent(call, unsent, **options)
+    batch, key = app._sender.build_row(call, row, options)
     if key is None:  # a dropped copy would never free the key that it has taken
         batch.numbers = _reserve_numbers(len(batch.messages) + bool(app.conf.task_send_sent_event))
     send_after_publish(batch.messages, after_task_publish.filtered(_is_tracer))
@@ -261,7 +264,7 @@ def announce(app: Any, id_: str, messages: Sequence[OutgoingMessage]) -> None:
             send_after_publish([outgoing], signal)
 
 
-def deserialize_call(text: str, app: SignatureApp) -> Signature:
+def deserialize_call(text: str, app: App) -> Signature:
     """Return the signature that `serialize_call` stored as `text`."""
     accept = serialization.content_types(["json"])
     call = serialization.decode(None, text.encode(), accept)
@@ -272,7 +275,7 @@ def deserialize_call(text: str, app: SignatureApp) -> Signature:
     return signature(call, app=app)
 
 
-def find_call(text: str, task_id: str, app: SignatureApp) -> Signature | None:
+def find_call(text: str, task_id: str, app: App) -> Signature | None:
     """Return a row's call if it has this ID."""
     if CALL_ID_KEY not in (stored := json.loads(text)):
         call = deserialize_call(text, app)
@@ -286,7 +289,7 @@ def find_call(text: str, task_id: str, app: SignatureApp) -> Signature | None:
     return None
 
 
-def finish_call(app: Producer, text: str, require_fit: Callable[[str], None]) -> str:
+def finish_call(app: App, text: str, require_fit: Callable[[str], None]) -> str:
     """Return a row's text with the finished messages that it lacks."""
     stored = json.loads(text)
     stored.pop(RESERVED_KEY, None)
@@ -306,17 +309,17 @@ def finish_call(app: Producer, text: str, require_fit: Callable[[str], None]) ->
     return text
 
 
-def _build_final(app: Producer, id_: str, drafted: str | None, call: Signature) -> str:
+def _build_final(app: App, id_: str, drafted: str | None, call: Signature) -> str:
     options = {"add_to_parent": False} if current_call.get() else {}  # the draft has done that
-    unsent = UnsentCall(app)
-    batch, key = _build(app, call, unsent, **options)
+    row = OutboxRow(app)
+    batch, key = _build(app, call, row, **options)
     if drafted:
         draft_batch, draft_key = decode_batch(drafted)
         key = key and (draft_key or key)  # it depends on the tenant, and a header names it
         draft_headers = _headers_by_task_id(draft_batch)
         given = call.options.get("headers") or {}  # the task's method may change these
         # In the call's context, a hook's default must not replace what the method has set.
-        kept = {*message.PROTOCOL_HEADERS, *(unsent.passed_headers if id_ in own_drafts else ())}
+        kept = {*message.PROTOCOL_HEADERS, *(row.passed_headers if id_ in own_drafts else ())}
         for task_id, headers in _headers_by_task_id(batch).items():
             for name, value in draft_headers.get(task_id, {}).items():
                 if name not in kept and (name, value) not in given.items():

@@ -10,12 +10,11 @@ from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
 from functools import cache, cached_property, partial
-from typing import Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks import states
 from leveret.tasks.calls.message_groups import GROUP_HEADER
-from leveret.tasks.calls.producer import Producer
 from leveret.tasks.calls.unique import send_unique
 from leveret.tasks.endpoint.batch import OutgoingMessage, refresh_delays
 from leveret.tasks.endpoint.revocations import release
@@ -37,6 +36,9 @@ from .rows import (
 from .stored_messages import decode_batch, with_reply_to
 from .table import Columns, OutboxTable, Row
 
+if TYPE_CHECKING:
+    from leveret.tasks import App
+
 with suppress(ImportError):  # some Pythons lack SQLite
     from . import sqlite
 
@@ -52,7 +54,7 @@ _Stored: TypeAlias = dict[str, Any]
 class OutboxSender:
     """Sends the calls of one app from the database that has the name `database`."""
 
-    def __init__(self, app: Producer, database: str) -> None:
+    def __init__(self, app: App, database: str) -> None:
         self._app = app
         self.database = database
         self.is_used = False
@@ -208,7 +210,7 @@ def _may_pass(row: Row) -> bool:
     return False
 
 
-def _send_messages(app: Producer, stored: _Stored) -> list[OutgoingMessage]:
+def _send_messages(app: App, stored: _Stored) -> list[OutgoingMessage]:
     batch, key = decode_batch(stored[MESSAGES_KEY])
     batch.is_announced = True
     needs_address = any(one.properties.reply_to == RESULT_STREAM for one in batch.messages)
@@ -217,7 +219,7 @@ def _send_messages(app: Producer, stored: _Stored) -> list[OutgoingMessage]:
     refresh_delays(batch.messages)
     messages = list(batch.messages)
     if key is None:
-        app._send(batch)
+        app._sender.publish(batch)
         return messages
     try:
         send_unique(app, batch, replace(key, raise_on_duplicate=True), app.AsyncResult(key.task_id))

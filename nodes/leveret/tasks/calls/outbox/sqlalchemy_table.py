@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Generator, Mapping
 from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import cached_property, partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
 
 from sqlalchemy import URL, ColumnElement, Connection, Engine, Table, event, inspect
@@ -15,13 +15,15 @@ from sqlalchemy.orm import Session
 from sqlalchemy.pool import NullPool, QueuePool, StaticPool
 from sqlalchemy.util import await_only
 
-from leveret.tasks.calls.producer import Producer
 from leveret.tasks.exceptions import ImproperlyConfigured, OperationalError
 
 from . import log
 from .rows import own_rows
 from .sender import OutboxSender
 from .table import Columns, Row, require_mysql_fit
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
 
 _MYSQL: Final = ("mysql", "mariadb")
 _IDENTITY_QUERIES: Final = {
@@ -76,7 +78,7 @@ class Database:
     """A database or schema with an outbox's table, and its sender."""
 
     def __init__(
-        self, app: Producer, apps: WeakSet[Any], engine: Engine, table: Table, schema: str | None
+        self, app: App, apps: WeakSet[Any], engine: Engine, table: Table, schema: str | None
     ) -> None:
         self._own_rows: Callable[[Any], Any] = lambda has: own_rows(
             app, list(apps), has, any_name=True

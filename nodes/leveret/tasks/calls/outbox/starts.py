@@ -28,8 +28,8 @@ from leveret.tasks.exceptions import OperationalError
 from .rows import start_marker
 
 if TYPE_CHECKING:
+    from leveret.tasks import App
     from leveret.tasks.endpoint.operations import OperationChannel
-    from leveret.tasks.signature import SignatureApp
 
     from .sender import OutboxSender
 
@@ -76,7 +76,7 @@ class PendingStart:
     process has used for calls fails.
     """
 
-    def __init__(self, app: SignatureApp, run: str) -> None:
+    def __init__(self, app: App, run: str) -> None:
         self._app = app
         self._run = run
 

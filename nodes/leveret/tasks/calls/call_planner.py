@@ -1,0 +1,103 @@
+"""Turns one call into a `Plan`: its messages and its result object. Nothing is sent here."""
+
+from __future__ import annotations
+
+from copy import deepcopy
+from typing import TYPE_CHECKING, Any
+
+from leveret.tasks.canvas import add_options, chunks
+from leveret.tasks.endpoint.batch import OutgoingBatch
+from leveret.tasks.endpoint.given_connections import CONNECTION_OPTIONS, require_own_broker
+from leveret.tasks.result import GroupResult
+from leveret.tasks.runtime.current import current_call
+
+from .options import TASK_ATTRIBUTE_OPTIONS, reject_misspelled, validate_options
+from .plan import Plan
+from .planner import (
+    add_message,
+    freeze_incrementally,
+    freeze_single_task,
+    plan_messages_incrementally,
+)
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from leveret.tasks import App
+    from leveret.tasks.protocol.message import Request
+    from leveret.tasks.result import AnyResult
+    from leveret.tasks.signature import Signature
+
+    from .destinations import Destination
+    from .planner import Resumable
+
+
+def plan_call(
+    app: App,
+    call: Signature,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any] | None,
+    options: Mapping[str, Any],
+    destination: Destination,
+) -> Resumable[Plan]:
+    """Plan the call of a signature with further arguments and options."""
+    if not call.options.keys().isdisjoint(CONNECTION_OPTIONS):
+        require_own_broker(app, call.options)
+    if not call.is_through:  # otherwise the signature is already a private copy
+        call = deepcopy(call.group() if isinstance(call, chunks) else call)
+    if options:
+        if call.is_through and app.routes.dialect.none_clears_option:
+            call.options.update(dict.fromkeys(options.keys() & TASK_ATTRIBUTE_OPTIONS))
+        call.options.update({**check_call_options(app, options), **call.stamps})
+    reply_to = None if call.options.get("ignore_result") else destination.reply_to(app, call)
+    may_have_own_id = "task_id" in call.options or call.subtask_type is not None
+    parent = destination.parent()
+    batch = OutgoingBatch()
+    result: AnyResult | None
+    if call.is_through:  # one task, whose overridden methods have run
+        result = freeze_single_task(call, app, reply_to)
+        if args or kwargs:
+            call.take(args, kwargs)
+        if parent is not None:
+            add_options(call, inherited_options(app, parent, call.options))
+            record_child(result, options)
+        add_message(batch, call, app, ())
+    elif (result := (yield from freeze_incrementally(call, app, reply_to))) is not None:
+        inherited = {} if parent is None else inherited_options(app, parent, call.options)
+        if parent is not None:
+            record_child(result, options)
+        yield from plan_messages_incrementally(batch, call, app, args, kwargs, inherited)
+        if isinstance(result, GroupResult) and len(result) == 1:
+            # If a group's only member ends in a group, return that inner group's result.
+            result = result[0] if isinstance(result[0], GroupResult) else result
+    return Plan(call, result, batch, may_have_own_id)
+
+
+def check_call_options(app: App, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the valid options that a caller has passed, without its connection."""
+    if not options.keys().isdisjoint(CONNECTION_OPTIONS):
+        require_own_broker(app, options)
+        options = without_connection(options)
+    return validate_options(reject_misspelled(options))
+
+
+def without_connection(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that don't name a connection."""
+    return {name: value for name, value in options.items() if name not in CONNECTION_OPTIONS}
+
+
+def inherited_options(app: App, parent: Request, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the options that a child task inherits from its parent."""
+    inherited: dict[str, Any] = {"root_id": parent.root_id, "parent_id": parent.id}
+    if not app.conf.task_inherit_parent_priority:
+        return inherited
+    if app.routes.dialect.inherits_priority_as_default:  # the task's and its route's come first
+        return {**inherited, "parent_priority": parent.priority}
+    return {**inherited, "priority": options.get("priority", parent.priority)}
+
+
+def record_child(result: AnyResult, options: Mapping[str, Any]) -> None:
+    """Add a result to the running task's children, unless `trail` or `add_to_parent` is off."""
+    call = current_call.get()
+    if call is not None and call[0].trail and options.get("add_to_parent", True):
+        call[1].children.append(result.as_tuple())

@@ -1,0 +1,166 @@
+"""`Sender`, the part of an app that plans each call and hands it to the current destination."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING, Any
+
+from leveret.tasks.endpoint.async_bridge import run_cooperatively
+from leveret.tasks.endpoint.given_connections import CONNECTION_OPTIONS, other_urls, transport_to
+
+from . import unique
+from .call_planner import plan_call, without_connection
+from .destinations import BROKER, Capture, OutboxRow, current_destination
+from .lazy_chord import send_lazy_chord
+from .message_builder import (
+    add_sent_events,
+    after_publish_notifier,
+    apply_before_publish,
+    build_message,
+)
+from .plan import add_call_times
+from .planner import freeze, run_to_end
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator, Mapping, Sequence
+
+    from leveret.tasks import App
+    from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+    from leveret.tasks.signature import Signature
+
+
+class Sender:
+    """Sends the calls and the other messages of one app."""
+
+    def __init__(self, app: App) -> None:
+        self._app = app
+
+    def call(
+        self,
+        call: Signature,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any] | None,
+        options: Mapping[str, Any],
+    ) -> Any:
+        """Send a signature, and return its result object once its destination has it."""
+        app = self._app
+        destination = current_destination.get()
+        if destination.is_replay:
+            return destination.call_once(app, call, partial(self.call, call, args, kwargs, options))
+        if not options.keys().isdisjoint(CONNECTION_OPTIONS) and self._may_leave(call, options):
+            return self._call_elsewhere(call, args, kwargs, options)
+        plan = run_to_end(plan_call(app, call, args, kwargs, options, destination))
+        return destination.send(app, plan)
+
+    async def call_async(
+        self,
+        call: Signature,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any] | None,
+        options: Mapping[str, Any],
+    ) -> Any:
+        """Send a signature from trio or asyncio code, and return its result object."""
+        app = self._app
+        if current_destination.get().is_replay:  # a workflow's code can't await the broker
+            return app.call(call, args, kwargs, **options)
+        # A batch or a row is finished without awaiting, so it can't take this call.
+        await app._results.prepare_reply_to()
+        plan = await run_cooperatively(plan_call(app, call, args, kwargs, options, BROKER))
+        if (key := plan.complete(app)) is not None:
+            return await unique.send_unique_async(app, plan.batch, key, plan.result)
+        await self.publish_async(plan.batch)
+        return plan.result
+
+    def call_lazy_chord(
+        self,
+        header: Iterator[Any],
+        body: Signature,
+        args: Sequence[Any] | None,
+        kwargs: Mapping[str, Any] | None,
+        options: Mapping[str, Any],
+    ) -> Any:
+        """Send a chord's header while it is generated, and return the chord's result object."""
+        send = partial(send_lazy_chord, self._app, header, body, args or (), kwargs, options)
+        return current_destination.get().call_once(self._app, body, send)
+
+    def freeze(self, call: Signature) -> Any:
+        """Assign IDs to a signature's tasks without sending it, and return its result object."""
+        return freeze(call, self._app, None)
+
+    def message_for(self, call: Signature, chain: Sequence[Mapping[str, Any]]) -> OutgoingMessage:
+        """Return the message that calls a task, or that starts a run of a workflow.
+
+        chain: the steps that follow the task, in reverse order.
+
+        Raises:
+            TypeError, ValueError: an argument can't be serialized, or an option is invalid.
+        """
+        app = self._app
+        workflow = app.workflows.get(call.task)
+        if workflow is None or call.task in app.tasks:
+            return apply_before_publish(*build_message(app, call, chain))
+        return workflow.message_for(call, is_in_chain=bool(chain))
+
+    def build_row(
+        self, call: Signature, row: OutboxRow, options: Mapping[str, Any]
+    ) -> tuple[OutgoingBatch, unique.UniqueKey | None]:
+        """Return a call's messages and unique key for an outbox, without contacting the broker."""
+        plan = row.run(run_to_end, plan_call(self._app, call, (), None, options, row))
+        key = row.run(plan.complete, self._app)
+        plan.batch.queues += row.batch.queues
+        plan.batch.messages[:0] = row.batch.messages
+        add_call_times(plan.batch, is_in_outbox=True)
+        return plan.batch, key
+
+    def withheld(self) -> OutgoingBatch | None:
+        """Return the batch that takes the broker's place, while a call is planned for an outbox."""
+        return current_destination.get().withheld(self._app)
+
+    def send(self, batch: OutgoingBatch) -> None:
+        """Publish messages that need no plan, unless an outbox withholds them."""
+        if (withheld := self.withheld()) is None:
+            self.publish(batch)
+        else:
+            withheld.extend(batch)
+
+    def publish(self, batch: OutgoingBatch) -> None:
+        """Publish messages with their events and signals, and wait until the broker has them.
+
+        Raises:
+            OperationalError: the broker didn't confirm them in time.
+        """
+        add_sent_events(self._app, batch)
+        notify_published = after_publish_notifier(batch)
+        self._app._transports.for_thread().send(batch)
+        notify_published()
+
+    async def publish_async(self, batch: OutgoingBatch) -> None:
+        """Publish messages from trio or asyncio code, as `publish` does."""
+        add_sent_events(self._app, batch)
+        notify_published = after_publish_notifier(batch)
+        await self._app._transports.for_loop().send_async(batch)
+        notify_published()
+
+    def _may_leave(self, call: Signature, options: Mapping[str, Any]) -> bool:
+        """Return whether `options` lead to another broker, and the call can go there."""
+        if isinstance(current_destination.get(), Capture) or self.withheld():
+            return False
+        return bool(other_urls(self._app, options)) and not unique.may_have_key(self._app, call)
+
+    def _call_elsewhere(
+        self,
+        call: Signature,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any] | None,
+        options: Mapping[str, Any],
+    ) -> Any:
+        """Send a call to where the connection in `options` leads."""
+        app = self._app
+        plan = run_to_end(plan_call(app, call, args, kwargs, without_connection(options), BROKER))
+        plan.complete(app)
+        add_sent_events(app, plan.batch)
+        notify_published = after_publish_notifier(plan.batch)
+        with transport_to(app, other_urls(app, options)) as transport:
+            transport.send(plan.batch)
+        notify_published()
+        return plan.result
