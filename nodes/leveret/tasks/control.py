@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, cast
+from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID, uuid4
 
 from leveret.client import NotFound
@@ -110,7 +110,7 @@ class Control:
     """
 
     def __init__(self, app: App) -> None:
-        self.app = cast("App", app)
+        self.app = app
 
     def inspect(
         self,

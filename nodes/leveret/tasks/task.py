@@ -254,19 +254,21 @@ class Task(RunnableTask[P, R, T]):
         options |= {name: value for name, value in given.items() if value is not None}
         with_text_ids(options)
         self.check(args, kwargs)
-        if self.app.conf.task_always_eager:
-            args, kwargs = round_trip_arguments(self.app, self, args, kwargs, options)
+        app = self.app
+        if app.conf.task_always_eager:
+            args, kwargs = round_trip_arguments(app, self, args, kwargs, options)
             return cast("AsyncResult[T]", self.apply(args, kwargs, **options))
         if producer is not None:
             options["producer"] = producer
-        if self.app.has_own_send_task:
+        if app.has_own_send_task:
             if dialects.current.checks_only_own_time_limits:
                 check_time_limits(self.time_limit, self.soft_time_limit)
-            options.setdefault("ignore_result", self.ignores_result(self.app.conf))
-            return self.app.send_task(self.name, args, kwargs, **options)
+            options.setdefault("ignore_result", self.ignores_result(app.conf))
+            return app.send_task(self.name, args, kwargs, **options)
         call = self.signature(args, kwargs)
         call.is_through = True
-        return cast("AsyncResult[T]", self.app.call(call, **options))
+        result: AsyncResult[T] = app.call(call, **options)
+        return result
 
     def delay_on_commit(self, *args: P.args, **kwargs: P.kwargs) -> AsyncResult[T] | None:
         """Send the task to a worker after Django's current transaction has committed."""

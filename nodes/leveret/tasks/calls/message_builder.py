@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextvars import copy_context
 from datetime import datetime
 from functools import cache, partial
-from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.client import Properties
@@ -20,17 +19,17 @@ from leveret.task_protocol.outcomes import SNOOZES_HEADER, retry_count
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.routing import Exchange, Queue, Routes
+from leveret.tasks.routing import Exchange, Queue
 from leveret.tasks.signals import Signal, after_task_publish, before_task_publish
 from leveret.tasks.signature import Signature, as_list
 from leveret.tasks.support.unused_keywords import warn_once
 from leveret.tasks.utils.time import utcoffset
 
+from .defaults import CallDefaults, call_defaults
 from .destinations import BROKER, current_destination
 from .message_groups import group_headers
 from .options import (
     PROPERTY_OPTIONS,
-    TASK_ATTRIBUTE_OPTIONS,
     check_time_limits,
     parse_delivery_mode,
     validate_options,
@@ -62,14 +61,6 @@ _UNSUPPORTED_OPTIONS: Final = frozenset(
     {"confirm_timeout", "declare", "expiration", "immediate", "result_cls", "timeout"}
 )
 """Celery's options that have no effect. Unknown names may be meant for a router."""
-_SETTING_BY_OPTION: Final = {
-    "priority": "task_default_priority",
-    "serializer": "task_serializer",
-    "soft_time_limit": "task_soft_time_limit",
-    "time_limit": "task_time_limit",
-}
-"""The settings that Celery copies to each task, so that they take precedence over its route."""
-_get_task_options: Final = attrgetter(*TASK_ATTRIBUTE_OPTIONS)
 _EVENT_HEADERS: Final = ("root_id", "parent_id", "retries", "eta", "expires")
 """The headers that are copied from a task's message into its `task-sent` event."""
 _EDITABLE_PROPERTIES: Final = (
@@ -83,20 +74,22 @@ _EDITABLE_PROPERTIES: Final = (
 
 
 def build_message(
-    app: App, task: Signature, chain: Sequence[Mapping[str, Any]]
+    app: App,
+    task: Signature,
+    chain: Sequence[Mapping[str, Any]],
+    defaults: CallDefaults | None = None,
 ) -> tuple[Request, OutgoingMessage]:
     """Return the request and the message for one task call.
 
     Raises:
         TypeError, ValueError: an argument can't be serialized, or an option is invalid.
     """
-    conf = app.conf
-    registered_task = app.tasks.find(task.task)
+    defaults = defaults or call_defaults(app, task.task)
+    registered_task = defaults.task
     args = task.args
     kwargs = task.kwargs
-    routes = app.routes
-    options = _merge_options(app, task, registered_task, routes)
-    mode = options.get("delivery_mode") or parse_delivery_mode(conf.task_default_delivery_mode)
+    routes = defaults.routes
+    options = _merge_options(task, defaults)
     now = clock.now()
     request = Request(task.task, options["task_id"], args, kwargs)
     request.origin = _origin_name(os.getpid())
@@ -105,12 +98,9 @@ def build_message(
     request.group = options.get("group_id")
     for name in _COPIED_OPTIONS.intersection(options):
         setattr(request, name, options[name])
-    if conf.task_hide_arguments:
+    if defaults.hides_arguments:
         request._hide_arguments()
-    default_priority = (
-        0 if routes.dialect.settings_override_routes else int(conf.task_default_priority or 0)
-    )
-    request.priority = options.get("priority", default_priority)
+    request.priority = options.get("priority", defaults.priority)
     request.chain = [dict(one) for one in chain] if chain else None
     extra_properties: dict[str, Any] | None = None
     if not _COMMON_OPTIONS.issuperset(options):
@@ -127,9 +117,9 @@ def build_message(
     route = routes.route(options)
     properties, body = message.encode(
         request,
-        serializer=options.get("serializer") or conf.task_serializer,
-        compression=options.get("compression") or conf.task_compression,
-        delivery_mode=mode,
+        serializer=options.get("serializer") or defaults.serializer,
+        compression=options.get("compression") or defaults.compression,
+        delivery_mode=options.get("delivery_mode") or parse_delivery_mode(defaults.delivery_mode),
         now=now,
         extra_properties=extra_properties,
     )
@@ -141,21 +131,22 @@ def build_message(
     )
 
 
-def _merge_options(app: App, call: Signature, task: Any, routes: Routes) -> dict[str, Any]:
+def _merge_options(call: Signature, defaults: CallDefaults) -> dict[str, Any]:
     """Return the valid options of a call: its own, or else its task's, or else its route's."""
     options = dict(call.options)
     args = call.args
     kwargs = call.kwargs
-    if task is not None:
-        if routes.dialect.checks_only_own_time_limits and not call.is_from_send_task:
-            check_time_limits(task.time_limit, task.soft_time_limit)
-        for name, value in zip(TASK_ATTRIBUTE_OPTIONS, _get_task_options(task), strict=True):
-            if routes.dialect.none_clears_option:  # routers then see every option
-                takes_setting = value is None and routes.dialect.settings_override_routes
-                setting = _SETTING_BY_OPTION.get(name) if takes_setting else None
-                options.setdefault(name, getattr(app.conf, setting) if setting else value)
-            elif value is not None and options.get(name) is None:
-                options[name] = value
+    task = defaults.task
+    routes = defaults.routes
+    if (
+        task is not None
+        and routes.dialect.checks_only_own_time_limits
+        and not call.is_from_send_task
+    ):
+        check_time_limits(task.time_limit, task.soft_time_limit)
+    for name, value in defaults.options.items():
+        if name not in options or (options[name] is None and not routes.dialect.none_clears_option):
+            options[name] = value
     route_name = (
         routes.dialect.routes_maps_as_their_task and options.get("route_name")
     ) or call.task
@@ -168,8 +159,8 @@ def _merge_options(app: App, call: Signature, task: Any, routes: Routes) -> dict
     if "parent_priority" in options and options.get("priority") is None:
         options["priority"] = options["parent_priority"]
     options = validate_options(options)
-    if not routes.dialect.checks_only_own_time_limits:
-        check_time_limits(options.get("time_limit"), options.get("soft_time_limit"))
+    if "soft_time_limit" in options and not routes.dialect.checks_only_own_time_limits:
+        check_time_limits(options.get("time_limit"), options["soft_time_limit"])
     return options
 
 

@@ -31,18 +31,17 @@ class Plan:
     batch: OutgoingBatch
     may_have_own_id: bool
 
-    def complete(self, app: App) -> unique.UniqueKey | None:
+    def complete(self, app: App, *, is_in_outbox: bool = False) -> unique.UniqueKey | None:
         """Add the headers that only the outermost call adds, and return the key that it needs."""
-        if self.may_have_own_id:
-            add_call_times(self.batch, is_in_outbox=False)
+        if is_in_outbox or self.may_have_own_id:
+            self._add_call_times(is_in_outbox=is_in_outbox)
         if self.result is None or not unique.may_have_key(app, self.call):
             return None
         return unique.attach_key(app, self.batch, self.call)
 
-
-def add_call_times(batch: OutgoingBatch, *, is_in_outbox: bool) -> None:
-    """Timestamp the calls whose IDs may be reused, so workers can tell if a revocation applies."""
-    for outgoing in batch.messages:
-        headers = outgoing.properties.headers or {}
-        if "task" in headers and (is_in_outbox or not is_generated_id(str(headers.get("id")))):
-            headers[CALLED_AT_HEADER] = int(clock.now().timestamp())
+    def _add_call_times(self, *, is_in_outbox: bool) -> None:
+        """Timestamp the calls whose IDs may be reused, so workers know if a revocation applies."""
+        for outgoing in self.batch.messages:
+            headers = outgoing.properties.headers or {}
+            if "task" in headers and (is_in_outbox or not is_generated_id(str(headers.get("id")))):
+                headers[CALLED_AT_HEADER] = int(clock.now().timestamp())

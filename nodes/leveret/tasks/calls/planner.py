@@ -30,7 +30,6 @@ from leveret.tasks.canvas import (
     split_options,
     upgrade_to_chord,
 )
-from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.endpoint.result_cache import pending_state_message
 from leveret.tasks.exceptions import ImproperlyConfigured
@@ -38,6 +37,7 @@ from leveret.tasks.result import AnyResult, GroupResult
 from leveret.tasks.routing import Queue
 from leveret.tasks.signature import Signature, as_list, to_signatures, with_text_ids
 
+from .defaults import call_defaults
 from .destinations import Capture, current_destination
 from .options import TASK_ATTRIBUTE_OPTIONS
 
@@ -269,12 +269,12 @@ def add_message(
     options = call.options
     if "chain" in options:
         next_steps = [*next_steps, *as_list(options.pop("chain"))]
-    is_tracked = options.get("track_called")
-    if is_tracked is None and options.get("reply_to"):
-        is_tracked = resolve_option(app.tasks.find(call.task), "track_called", app.conf)
+    defaults = call_defaults(app, call.task)
+    if (is_tracked := options.get("track_called")) is None:
+        is_tracked = defaults.is_tracked
     if options.get("reply_to") and is_tracked:
         batch.messages.append(pending_state_message(call, app.conf.result_serializer))
-    batch.messages.append(app._sender.message_for(call, next_steps))
+    batch.messages.append(app._sender.message_for(call, next_steps, defaults))
 
 
 def _find_override(app: App, name: str) -> Callable[..., object] | None:

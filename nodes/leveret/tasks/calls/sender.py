@@ -18,7 +18,6 @@ from .message_builder import (
     apply_before_publish,
     build_message,
 )
-from .plan import add_call_times
 from .planner import freeze, run_to_end
 
 if TYPE_CHECKING:
@@ -28,12 +27,16 @@ if TYPE_CHECKING:
     from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
     from leveret.tasks.signature import Signature
 
+    from .defaults import CallDefaults
+
 
 class Sender:
     """Sends the calls and the other messages of one app."""
 
     def __init__(self, app: App) -> None:
         self._app = app
+        self.defaults: dict[str | None, CallDefaults] = {}
+        """By the task's name, or None for all unknown tasks. Use `call_defaults`."""
 
     def call(
         self,
@@ -87,7 +90,12 @@ class Sender:
         """Assign IDs to a signature's tasks without sending it, and return its result object."""
         return freeze(call, self._app, None)
 
-    def message_for(self, call: Signature, chain: Sequence[Mapping[str, Any]]) -> OutgoingMessage:
+    def message_for(
+        self,
+        call: Signature,
+        chain: Sequence[Mapping[str, Any]],
+        defaults: CallDefaults | None = None,
+    ) -> OutgoingMessage:
         """Return the message that calls a task, or that starts a run of a workflow.
 
         chain: the steps that follow the task, in reverse order.
@@ -98,7 +106,7 @@ class Sender:
         app = self._app
         workflow = app.workflows.get(call.task)
         if workflow is None or call.task in app.tasks:
-            return apply_before_publish(*build_message(app, call, chain))
+            return apply_before_publish(*build_message(app, call, chain, defaults))
         return workflow.message_for(call, is_in_chain=bool(chain))
 
     def build_row(
@@ -106,11 +114,9 @@ class Sender:
     ) -> tuple[OutgoingBatch, unique.UniqueKey | None]:
         """Return a call's messages and unique key for an outbox, without contacting the broker."""
         plan = row.run(run_to_end, plan_call(self._app, call, (), None, options, row))
-        key = row.run(plan.complete, self._app)
         plan.batch.queues += row.batch.queues
         plan.batch.messages[:0] = row.batch.messages
-        add_call_times(plan.batch, is_in_outbox=True)
-        return plan.batch, key
+        return plan.batch, plan.complete(self._app, is_in_outbox=True)
 
     def withheld(self) -> OutgoingBatch | None:
         """Return the batch that takes the broker's place, while a call is planned for an outbox."""

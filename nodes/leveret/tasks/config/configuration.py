@@ -232,6 +232,12 @@ class Configuration(MutableMapping[str, Any]):
         # Programs modify the dictionary that they get, so each app needs its own copy.
         return self._own.setdefault(name, dict(default)) if type(default) is dict else default
 
+    def _values_of(self, names: tuple[str, ...]) -> tuple[Any, ...]:
+        """Return the current values of several settings. None of them may be a dictionary."""
+        if self._source is not _EMPTY_SOURCE or self._unread or self._defaults or self._waiting:
+            return tuple(map(self.__getitem__, names))
+        return tuple(map(self._set.get, names, map(DEFAULTS.get, names)))
+
     def __setitem__(self, name: str, value: object) -> None:
         known = canonical_name(name)
         if known is None and (suggestion := suggest_setting(name)) is not None:
