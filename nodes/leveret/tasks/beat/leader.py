@@ -425,14 +425,10 @@ class Beat:
             }
             for entry in self.entries
         ]
-        batch = OutgoingBatch()
         meta = TaskMeta(str(payload["ask"]), states.SUCCESS, entries)
-        batch.messages.append(
-            state_message(
-                meta, str(payload["reply_to"]), meta.task_id, self.app.conf.result_serializer
-            )
-        )
-        await transport.send(batch)
+        serializer = self.app.conf.result_serializer
+        answer = state_message(meta, str(payload["reply_to"]), meta.task_id, serializer)
+        await transport.send(OutgoingBatch([answer]))
 
     def _statuses(self) -> Iterator[PeriodicStatus]:
         for entry in self.entries:
@@ -665,8 +661,7 @@ class Beat:
             return
         publisher = uuid5(NAMESPACE_OID, f"beat/{self.app.main}/{entry.name}").hex
         notify_published = after_publish_notifier(batch)
-        events = OutgoingBatch()
-        events.messages = sent_events(self.app, batch.messages)
+        events = OutgoingBatch(sent_events(self.app, batch.messages))
         async with transport.connection.channel(publisher=(publisher, sequence)) as channel:
             await transport.send(batch, channel)
             if key is not None:  # same channel, so it is deduplicated together with the tick

@@ -54,9 +54,7 @@ def schedule_batch(
         content_type=content_type, content_encoding=encoding, delivery_mode=2, expiration=expiration
     )
     queue = schedule_queue(app)
-    batch = OutgoingBatch()
-    batch.messages.append(OutgoingMessage("", queue.name, properties, body, queue))
-    return batch
+    return OutgoingBatch([OutgoingMessage("", queue.name, properties, body, queue)])
 
 
 def decode_schedule_message(app: App, message: Message) -> Any:

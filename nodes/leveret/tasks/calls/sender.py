@@ -25,6 +25,7 @@ if TYPE_CHECKING:
 
     from leveret.tasks import App
     from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
+    from leveret.tasks.endpoint.transport import Transport
     from leveret.tasks.signature import Signature
 
     from .defaults import CallDefaults
@@ -129,7 +130,7 @@ class Sender:
         else:
             withheld.extend(batch)
 
-    def publish(self, batch: OutgoingBatch) -> None:
+    def publish(self, batch: OutgoingBatch, transport: Transport | None = None) -> None:
         """Publish messages with their events and signals, and wait until the broker has them.
 
         Raises:
@@ -137,7 +138,7 @@ class Sender:
         """
         add_sent_events(self._app, batch)
         notify_published = after_publish_notifier(batch)
-        self._app._transports.for_thread().send(batch)
+        (transport or self._app._transports.for_thread()).send(batch)
         notify_published()
 
     async def publish_async(self, batch: OutgoingBatch) -> None:
@@ -164,9 +165,6 @@ class Sender:
         app = self._app
         plan = run_to_end(plan_call(app, call, args, kwargs, without_connection(options), BROKER))
         plan.complete(app)
-        add_sent_events(app, plan.batch)
-        notify_published = after_publish_notifier(plan.batch)
         with transport_to(app, other_urls(app, options)) as transport:
-            transport.send(plan.batch)
-        notify_published()
+            self.publish(plan.batch, transport)
         return plan.result

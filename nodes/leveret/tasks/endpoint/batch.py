@@ -9,7 +9,7 @@ from leveret.task_protocol import clock
 from leveret.tasks.protocol.message import delay_ms
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator, Mapping, Sequence
+    from collections.abc import Iterable, Iterator, Mapping, Sequence
     from contextvars import Context
 
     from leveret.client import Properties
@@ -60,9 +60,9 @@ class OutgoingBatch:
 
     __slots__ = ("is_announced", "messages", "numbers", "queues")
 
-    def __init__(self) -> None:
+    def __init__(self, messages: Iterable[OutgoingMessage] = ()) -> None:
         self.queues: list[Queue] = []
-        self.messages: list[OutgoingMessage] = []
+        self.messages = list(messages)
         self.is_announced = False
         """Whether `after_task_publish` is left to an outbox."""
         self.numbers: ReservedNumbers | None = None

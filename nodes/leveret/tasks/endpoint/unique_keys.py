@@ -149,10 +149,8 @@ async def declare_key_queue(
 
 def marker_batch(key: str, id_: str, ttl_ms: int) -> OutgoingBatch:
     """Return the marker message, which records that a key's task has been sent."""
-    batch = OutgoingBatch()
     properties = Properties(delivery_mode=2, expiration=str(ttl_ms), correlation_id=id_)
-    batch.messages.append(OutgoingMessage("", key, properties, b""))
-    return batch
+    return OutgoingBatch([OutgoingMessage("", key, properties, b"")])
 
 
 # Computing the key

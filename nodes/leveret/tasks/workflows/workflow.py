@@ -341,18 +341,12 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         self.check(args, kwargs)
         run = self.run(id_)
         start_id = new_id()
-        batch = OutgoingBatch()
-        batch.messages.append(
-            self.start_message(
-                start_id,
-                run.id,
-                (args, kwargs),
-                self.app._results.reply_to(),
-                tenant=tenants.for_call({}),
-            )
+        reply_to = self.app._results.reply_to()
+        start = self.start_message(
+            start_id, run.id, (args, kwargs), reply_to, tenant=tenants.for_call({})
         )
         run._result = self.app.AsyncResult(start_id)
-        return run, batch
+        return run, OutgoingBatch([start])
 
 
 class Run(Generic[T]):
@@ -576,9 +570,7 @@ class Run(Generic[T]):
         return record
 
     def _batch_for_record(self, record: Record) -> OutgoingBatch:
-        batch = OutgoingBatch()
-        batch.messages.append(messages.history_and_wakeup_message(record, self._history_queue))
-        return batch
+        return OutgoingBatch([messages.history_and_wakeup_message(record, self._history_queue)])
 
     def _send(self, record: Record, deadline: Deadline = NO_DEADLINE) -> None:
         replay = current_destination.get()

@@ -76,9 +76,7 @@ async def publish_confirmed(
     transport: AsyncTransport, *outgoing: OutgoingMessage, owner: Ownership | None = None
 ) -> None:
     """Publish messages, and wait until the broker has stored them."""
-    batch = OutgoingBatch()
-    batch.messages += outgoing
-    await transport.send(batch, owner=owner)
+    await transport.send(OutgoingBatch(outgoing), owner=owner)
 
 
 def _choose_lock(connection: Connection, run: str) -> RunLock:

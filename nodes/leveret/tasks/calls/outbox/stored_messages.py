@@ -39,10 +39,9 @@ def encode_batch(batch: OutgoingBatch, key: UniqueKey | None) -> str:
 def decode_batch(text: str) -> tuple[OutgoingBatch, UniqueKey | None]:
     """Return what `encode_batch` was given."""
     table: dict[str, Any] = decode_table(b64decode(text), 0)[0]
-    batch = OutgoingBatch()
+    batch = OutgoingBatch([_restore_message(**one) for one in table["messages"]])
     batch.queues = [_restore_queue(**one) for one in table["queues"]]
     batch.numbers = ReservedNumbers(*table["numbers"]) if table.get("numbers") else None
-    batch.messages = [_restore_message(**one) for one in table["messages"]]
     return batch, table["key"] and UniqueKey(**table["key"])
 
 
