@@ -7,19 +7,16 @@ threads, trio and asyncio can all wait for.
 from __future__ import annotations
 
 import threading
+from collections.abc import Callable, Generator
 from concurrent.futures import Future
 from contextlib import suppress
 from contextvars import copy_context
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 import trio
+from outcome import Error, Outcome
 
 from leveret.client.loops import current_loop
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Generator
-
-    from outcome import Error, Outcome
 
 T = TypeVar("T")
 STEPS_PER_CHECKPOINT: Final = 100

@@ -6,21 +6,31 @@ A worker uses it directly. An app's calls reach it through `LoopTransport`.
 from __future__ import annotations
 
 import logging
-from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Sequence,
+)
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, ExitStack, asynccontextmanager
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import Final, TypeVar
 
 import trio
 
 from leveret.client import (
+    Channel,
     ClientError,
     ConnectFailed,
+    Connection,
     ConnectionClosed,
     PublishRefused,
     connect,
 )
+from leveret.client import Queue as DeclaredQueue
 from leveret.client.core.connection import State
+from leveret.client.core.owners import Owner
 from leveret.client.loops import current_loop
 from leveret.client.lowlevel import (
     close_nowait,
@@ -30,34 +40,19 @@ from leveret.client.lowlevel import (
 )
 from leveret.client.reconnect import Backoff
 from leveret.tasks.protocol.message import RESENT_HEADER
+from leveret.tasks.routing import Queue
 
 from .background import BackgroundTasks
-from .operations import OperationChannel
+from .batch import OutgoingBatch, OutgoingMessage
+from .operations import Operation, OperationChannel
 from .publish_planner import (
     PublishPlanner,
     declare_queue,
     is_mandatory,
 )
 
-if TYPE_CHECKING:
-    from collections.abc import (
-        AsyncGenerator,
-        Awaitable,
-        Callable,
-        Sequence,
-    )
-    from contextlib import AbstractAsyncContextManager
-
-    from leveret.client import Channel, Connection
-    from leveret.client import Queue as DeclaredQueue
-    from leveret.client.core.owners import Owner
-    from leveret.tasks.routing import Queue
-
-    from .batch import OutgoingBatch, OutgoingMessage
-    from .operations import Operation
-
-    Connect = Callable[..., AbstractAsyncContextManager[Connection]]
-    """A function with the signature of `leveret.client.connect`."""
+Connect = Callable[..., AbstractAsyncContextManager[Connection]]
+"""A function with the signature of `leveret.client.connect`."""
 
 log = logging.getLogger("leveret.tasks.native")
 

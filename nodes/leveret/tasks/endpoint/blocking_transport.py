@@ -11,14 +11,16 @@ import os
 import threading
 import time
 from collections.abc import Callable, Coroutine, Generator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from contextvars import copy_context
 from functools import cache, partial
 from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar, cast
 
 import trio
+from outcome import Error, Outcome
 
 from leveret.amqp.blocked import is_cut_off
 from leveret.client import (
@@ -46,7 +48,7 @@ from leveret.tasks.routing import Exchange, Queue
 from . import publish_planner
 from .async_bridge import await_future, await_future_with_timeout, run_in_thread
 from .batch import OutgoingBatch, OutgoingMessage
-from .deadlines import Deadline, start_requests
+from .deadlines import Deadline
 from .direct_reply import DirectReplyReceiver
 from .operations import Operation, OperationChannel
 from .publish_planner import (
@@ -59,7 +61,6 @@ from .publish_planner import (
 from .result_queue import (
     DIRECT_REPLY_QUEUE,
     RESULT_PREFETCH,
-    ResultAckPolicy,
     ResultQueue,
     probe_properties,
     results_error,
@@ -126,17 +127,20 @@ class BlockingTransport(Transport):
     def _reset(self) -> None:
         self._lock = interruptible_lock()
         self._pid = os.getpid()
-        self._connection: Connection | None = None
-        self._channel: Channel | None = None
-        self._idle_channels: list[Channel] = []
-        self._numbered_channels: list[Channel] = []
-        """Idle channels for batches with reserved numbers. Other messages would use those up."""
         self._idle_watches: dict[bool, list[ReusableWatch]] = {False: [], True: []}
         """By their `in_full`."""
-        self._planner = PublishPlanner()
         self._timed_out_outage: int | None = None
         """Identifies the outage during which a call last timed out: the connection's number of
         reconnects at that time."""
+        self._forget_connection()
+
+    def _forget_connection(self) -> None:
+        self._channel: Channel | None = None
+        self._connection: Connection | None = None
+        self._planner = PublishPlanner()
+        self._idle_channels: list[Channel] = []
+        self._numbered_channels: list[Channel] = []
+        """Idle channels for batches with reserved numbers. Other messages would use those up."""
         self._direct_replies: tuple[DirectReplyReceiver, Channel] | None = None
         """The receiver of direct replies and its channel. None unless results come from the result
         stream."""
@@ -161,10 +165,7 @@ class BlockingTransport(Transport):
         if statistics.state == "CLOSED":
             with self._lock:
                 if self._connection is connection:
-                    self._connection = self._channel = self._direct_replies = None
-                    self._planner = PublishPlanner()
-                    self._idle_channels = []
-                    self._numbered_channels = []
+                    self._forget_connection()
         elif statistics.recoveries == self._timed_out_outage:
             # Fail fast, so that repeated calls neither block each time nor fill the memory.
             raise OperationalError(
@@ -221,13 +222,20 @@ class BlockingTransport(Transport):
         Raises:
             OperationalError: the broker is unreachable.
         """
+        try:
+            return self._connected().channel()
+        except ClientError as error:
+            raise self._to_operational_error(error) from error
+
+    def _connected(self) -> Connection:
+        """Return the connection, connecting first if necessary."""
         self._check_connection()
         try:
             self._ensure_channel()
-            assert self._connection is not None
-            return self._connection.channel()
         except ClientError as error:
             raise self._to_operational_error(error) from error
+        assert self._connection is not None
+        return self._connection
 
     def run_operation(self, operation: Operation[T]) -> T:
         with self.channel() as channel:
@@ -250,20 +258,20 @@ class BlockingTransport(Transport):
 
     def start_operation(self, operation: Operation[None], *, must_finish: bool = False) -> None:
         del must_finish
-        trio.lowlevel.start_thread_soon(partial(self.run_operation, operation), lambda _: None)
+        _start_thread(partial(self.run_operation, operation))
 
     @contextmanager
     def _borrow_channel(self) -> Generator[Channel]:
         """Lend an open channel. It is closed if the block fails, which cancels its consumers."""
         self._check_connection()
-        channel = None
+        if self._pid != os.getpid():
+            self._reset()
         idle = self._idle_channels
-        if self._pid == os.getpid():
-            with suppress(IndexError):
-                channel = idle.pop()
-        if channel is None:
+        try:
+            channel = idle.pop()
+        except IndexError:
             channel = self.channel()
-            idle = self._idle_channels
+            idle = self._idle_channels  # it may have connected
         try:
             yield channel
         except GeneratorExit:  # a generator that has borrowed the channel is no longer needed
@@ -291,10 +299,7 @@ class BlockingTransport(Transport):
             with self._borrow_channel() as channel:
                 return run_blocking(operation(OperationChannel(channel)))
 
-        try:
-            return self._retry_until_quorum(run)
-        except ClientError as error:
-            raise self._to_operational_error(error) from error
+        return self._retry_until_quorum(run)
 
     run_deletion = run_on_idle_channel
 
@@ -304,10 +309,7 @@ class BlockingTransport(Transport):
             self._reset()  # a thread of the parent may hold the lock
         with self._lock:
             connection = self._connection
-            self._connection = self._channel = self._direct_replies = None
-            self._planner = PublishPlanner()
-            self._idle_channels = []
-            self._numbered_channels = []
+            self._forget_connection()
         if connection is not None:
             connection.close()
 
@@ -315,17 +317,18 @@ class BlockingTransport(Transport):
         """Call `request`, and retry it while the cluster has no quorum.
 
         Raises:
-            ClientError: the request failed for another reason, or the timeout has passed.
+            OperationalError: the request failed for another reason, or the timeout has passed.
         """
         deadline = time.monotonic() + time_left(self._timeout_s)
         while True:
             try:
                 return request()
-            except ConnectionClosed:
+            except ClientError as error:
                 connection = self._connection
                 is_closed = connection is None or connection.statistics().state == "CLOSED"
-                if is_closed or time.monotonic() > deadline:
-                    raise
+                may_retry = isinstance(error, ConnectionClosed) and not is_closed
+                if not may_retry or time.monotonic() > deadline:
+                    raise self._to_operational_error(error) from error
             time.sleep(RETRY_DELAY_S)
 
     # Calls. `_declare_for` and `_publish_and_wait` block, so they are for `run_blocking`.
@@ -473,19 +476,11 @@ class BlockingTransport(Transport):
         Raises:
             OperationalError: the broker is unreachable.
         """
-        with self._borrow_channel():
-            assert self._connection is not None
-            return self._connection.capabilities.is_leveret
+        return self._connected().capabilities.is_leveret
 
     @property
     def has_watches(self) -> bool:
-        self._check_connection()
-        try:
-            self._ensure_channel()
-        except ClientError as error:
-            raise self._to_operational_error(error) from error
-        assert self._connection is not None
-        return self._connection.capabilities.key_watches
+        return self._connected().capabilities.key_watches
 
     def consume_results(
         self,
@@ -518,11 +513,11 @@ class BlockingTransport(Transport):
         except ClientError as error:
             raise self._to_operational_error(error) from error
 
-        ack_policy = ResultAckPolicy(result_queue)
+        ack_turns = result_queue.ack_turns()
 
         def on_message(message: Message) -> None:
             receiver.on_message(message)
-            if ack_policy.should_ack():
+            if next(ack_turns):
                 message.ack(multiple=True)
 
         def on_consumer_end() -> None:
@@ -542,10 +537,10 @@ class BlockingTransport(Transport):
         return self.run_on_idle_channel(poll)
 
     def start_poll(self, task_ids: Sequence[str], take: Callable[[StoredMessages], T]) -> Future[T]:
-        return start_requests(lambda: take(self.poll(*task_ids)), InterruptibleFuture())
+        return _start_thread(lambda: take(self.poll(*task_ids)))
 
     def start_reading(self, read: Callable[[], Coroutine[object, None, None]]) -> Future[None]:
-        return start_requests(lambda: run_blocking(read()), Future())
+        return _start_thread(lambda: run_blocking(read()))
 
     async def run_watch(self, watcher: ResultWatcher[Any]) -> None:
         pid = os.getpid()
@@ -565,10 +560,7 @@ class BlockingTransport(Transport):
                 prefetch=RESULT_PREFETCH,
                 arguments={WATCH_ARGUMENT: True},
             )
-            try:
-                deliveries = self._retry_until_quorum(consume)
-            except ClientError as error:
-                raise self._to_operational_error(error) from error
+            deliveries = self._retry_until_quorum(consume)
             watcher.send_changes = partial(
                 lowlevel.change_blocking_watch, deliveries, watcher.next_request
             )
@@ -609,10 +601,7 @@ class BlockingTransport(Transport):
                 raise results_error(error) from error
 
         read = partial(self._read_with_watch, keys, start, in_full=in_full)
-        try:
-            watch, stored = self._retry_until_quorum(read)
-        except ClientError as error:
-            raise self._to_operational_error(error) from error
+        watch, stored = self._retry_until_quorum(read)
         idle = self._idle_watches[in_full]
         try:
             yield stored, receive
@@ -626,8 +615,7 @@ class BlockingTransport(Transport):
     def _read_with_watch(
         self, keys: Sequence[str], start: Operation[Deliveries], *, in_full: bool
     ) -> tuple[ReusableWatch, StoredMessages]:
-        self._check_connection()
-        self._ensure_channel()  # A forked child drops its parent's watches here.
+        self._connected()  # A forked child drops its parent's watches here.
         while True:
             with ExitStack() as on_failure:
                 try:
@@ -701,6 +689,23 @@ class BlockingTransport(Transport):
                 yield stored, receive
         except ClientError as error:
             raise self._to_operational_error(error) from error
+
+
+def _start_thread(function: Callable[[], T]) -> Future[T]:
+    """Run a function in an idle or a new thread, which doesn't delay the program's exit."""
+    future: Future[T] = InterruptibleFuture()
+
+    def finish(ended: Outcome[T]) -> None:
+        try:
+            if isinstance(ended, Error):
+                future.set_exception(ended.error)
+            else:
+                future.set_result(ended.unwrap())
+        except InvalidStateError:
+            return  # it is cancelled
+
+    trio.lowlevel.start_thread_soon(partial(copy_context().run, function), finish)
+    return future
 
 
 def _close_after(error: BaseException, channel: Channel) -> None:

@@ -10,10 +10,9 @@ import builtins
 import threading
 import time
 from collections.abc import Callable, Generator
-from concurrent.futures import Future, InvalidStateError
-from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from contextvars import ContextVar, copy_context
-from functools import partial
 from math import inf
 from typing import Final, TypeVar
 
@@ -35,22 +34,6 @@ _caller_id: Final[ContextVar[int | None]] = ContextVar("leveret_caller_id", defa
 def caller_thread_id() -> int:
     """Return the ID of the thread that is waiting for the current requests."""
     return _caller_id.get() or threading.get_ident()
-
-
-def start_requests(requests: Callable[[], T], done: Future[T]) -> Future[T]:
-    """Run `requests` in a new thread. Return `done`, which gets their outcome."""
-
-    def run() -> None:
-        with suppress(InvalidStateError):  # it is cancelled
-            try:
-                done.set_result(context.run(requests))
-            except BaseException as error:  # noqa: BLE001 - raised in the caller
-                done.set_exception(error)
-
-    context = copy_context()
-    context.run(_caller_id.set, caller_thread_id())
-    start_thread(threading.Thread(target=run, name="leveret.tasks request", daemon=True))
-    return done
 
 
 class BrokerTimeout(TimeoutError, OperationalError):
@@ -101,8 +84,14 @@ class Deadline:
         if self._requests_s >= threading.TIMEOUT_MAX:
             return requests()
         done: Future[outcome.Outcome[T]] = InterruptibleFuture()
+        context = copy_context()
+        context.run(_caller_id.set, caller_thread_id())
+
+        def run() -> None:
+            done.set_result(outcome.capture(context.run, requests))
+
         try:
-            start_requests(partial(outcome.capture, requests), done)
+            start_thread(threading.Thread(target=run, name="leveret.tasks request", daemon=True))
             ended = done.result(self._requests_left_s)
         except BaseException as error:
             self._has_caller_left = True

@@ -10,7 +10,7 @@ import builtins
 import os
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
@@ -82,8 +82,9 @@ class EndRefresher:
     @contextmanager
     def _waiting_for(self, request: Future[None]) -> Generator[Future[None]]:
         try:
-            with suppress(builtins.TimeoutError, OperationalError):
-                yield request
+            yield request
+        except (builtins.TimeoutError, OperationalError):
+            return  # the cached end is the answer
         finally:
             if not request.done():
                 self._missed = os.getpid(), request

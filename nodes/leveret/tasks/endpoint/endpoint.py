@@ -5,32 +5,20 @@ It holds everything that results and signatures need from an app, so they don't 
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from types import TracebackType
+from typing import Self
 
 from leveret.client import connect
+from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.routing import Routes
 
-from .async_transport import AsyncTransport
+from .async_transport import AsyncTransport, Connect
 from .loop_transport import LoopTransport
 from .results import Results
 from .transports import Transports
 from .urls import add_url_parameters, configured_urls
-
-if TYPE_CHECKING:
-    from collections.abc import AsyncGenerator, Iterable
-    from types import TracebackType
-
-    from leveret.tasks.config.configuration import Configuration
-
-    from .async_transport import Connect
-
-
-class Revoker(Protocol):
-    """The part of `app.control` that result objects use to revoke their tasks."""
-
-    def revoke(self, task_id: str | Iterable[str], *, terminate: bool, **options: Any) -> object:
-        """Revoke tasks. With `terminate`, also stop those that are running."""
 
 
 class Endpoint:
@@ -38,8 +26,6 @@ class Endpoint:
 
     main: the app's name.
     """
-
-    control: Revoker
 
     def __init__(self, main: str | None, conf: Configuration) -> None:
         self.main = main

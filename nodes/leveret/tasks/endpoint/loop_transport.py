@@ -3,15 +3,24 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import (
+    AsyncIterable,
+    Callable,
+    Coroutine,
+    Generator,
+    Sequence,
+)
 from concurrent.futures import Future
 from contextlib import AsyncExitStack, contextmanager, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
 from leveret.client import (
+    Channel,
     ClientError,
     ConsumerCancelled,
 )
+from leveret.client.core.message import BaseMessage
 from leveret.client.loops import current_loop
 from leveret.client.lowlevel import (
     ack_nowait,
@@ -19,12 +28,14 @@ from leveret.client.lowlevel import (
 )
 from leveret.extensions.key_watches import WATCH_ARGUMENT
 from leveret.task_protocol.names import RESULT_STREAM
+from leveret.tasks.config.configuration import Configuration
 from leveret.tasks.exceptions import OperationalError
 
 from .async_bridge import await_future
 from .async_transport import AsyncTransport, retry_until_quorum
+from .batch import OutgoingBatch
 from .direct_reply import DirectReplyReceiver
-from .operations import OperationChannel
+from .operations import Operation, OperationChannel
 from .publish_planner import (
     declare_result_queue,
     publish_error,
@@ -32,30 +43,13 @@ from .publish_planner import (
 from .result_queue import (
     DIRECT_REPLY_QUEUE,
     RESULT_PREFETCH,
-    ResultAckPolicy,
+    ResultQueue,
     probe_properties,
     results_error,
 )
 from .result_store import StoredMessages, poll_stored, watch_states
 from .result_watcher import LINGER_S, ResultWatcher
 from .transport import Transport
-
-if TYPE_CHECKING:
-    from collections.abc import (
-        AsyncIterable,
-        Callable,
-        Coroutine,
-        Generator,
-        Sequence,
-    )
-
-    from leveret.client import Channel
-    from leveret.client.core.message import BaseMessage
-    from leveret.tasks.config.configuration import Configuration
-
-    from .batch import OutgoingBatch
-    from .operations import Operation
-    from .result_queue import ResultQueue
 
 log = logging.getLogger("leveret.tasks.native")
 
@@ -187,7 +181,7 @@ class LoopTransport(Transport):
         async def consume() -> None:
             async with self._connection.channel() as channel, AsyncExitStack() as stack:
                 await declare_result_queue(OperationChannel(channel), result_queue)
-                ack_policy = ResultAckPolicy(result_queue)
+                ack_turns = result_queue.ack_turns()
                 deliveries = await stack.enter_async_context(
                     channel.consume(name, prefetch=RESULT_PREFETCH, **options)
                 )
@@ -205,7 +199,7 @@ class LoopTransport(Transport):
                     if message.offset is not None:
                         options["offset"] = message.offset + 1
                     receiver.on_message(message)
-                    if ack_policy.should_ack():
+                    if next(ack_turns):
                         await message.ack(multiple=True)
 
         async def keep_consuming() -> None:

@@ -45,6 +45,8 @@ CACHED_RESULTS_MAX: Final = 10_000
 """The cache's size limit. Beyond it, the oldest results without a handle are evicted."""
 SMALL_RESULT_BYTES_MAX: Final = 2048
 """A larger result is cached only while it has a handle, if it can be read from the broker again."""
+Listener = Callable[[dict[str, Any]], object]
+"""Gets each state of a task, in wire format."""
 
 
 class ResultPin:
@@ -124,8 +126,7 @@ class ResultCache:
     def __init__(self) -> None:
         self._lock = interruptible_lock()
         self._metas: OrderedDict[str, TaskMeta] = OrderedDict()
-        self._waiters: dict[str, list[Future[TaskMeta]]] = {}
-        self._listeners: dict[Future[TaskMeta], Callable[[dict[str, Any]], object]] = {}
+        self._waiters: dict[str, dict[Future[TaskMeta], Listener | None]] = {}
         self._pins: WeakValueDictionary[str, ResultPin] = WeakValueDictionary()
         self._evicted_ids: OrderedDict[str, None] = OrderedDict()
         """The IDs of finished tasks whose results were evicted."""
@@ -225,28 +226,25 @@ class ResultCache:
                 meta.date_done = now
             self._metas[meta.task_id] = meta
             self._metas.move_to_end(meta.task_id)
-            waiting = self._waiters.get(meta.task_id, [])
-            listeners = [self._listeners[one] for one in waiting if one in self._listeners]
+            # A copy, because it is used outside the lock.
+            waiting = self._waiters.get(meta.task_id, {}).copy()
             if is_ready:
                 self._waiters.pop(meta.task_id, None)
-                for future in waiting:
-                    self._listeners.pop(future, None)
             # A call adds at most one result, so evicting up to two lets an oversized cache shrink.
             # The cache can grow beyond its limit while `AsyncResult` objects pin their results.
             for _ in range(min(len(self._metas) - CACHED_RESULTS_MAX, 2)):
                 self._evict_oldest()
-        for listener in listeners:
+        for listener in filter(None, waiting.values()):
             _notify_listener(listener, meta)
         for future in waiting if is_ready else ():
             if future.set_running_or_notify_cancel():
                 future.set_result(meta)
 
     def _evict_oldest(self) -> None:
-        oldest = next(iter(self._metas))
-        if oldest in self._pins:
+        if (oldest := next(iter(self._metas))) in self._pins:
             self._metas.move_to_end(oldest)
-            return
-        self._evict(oldest)
+        else:
+            self._evict(oldest)
 
     def _evict(self, task_id: str) -> None:
         meta = self._metas.pop(task_id)
@@ -286,9 +284,7 @@ class ResultCache:
             meta = self._metas.get(task_id)
         return states.PENDING if meta is None else meta.status
 
-    def when_ready(
-        self, task_id: str, listener: Callable[[dict[str, Any]], object] | None = None
-    ) -> Future[TaskMeta]:
+    def when_ready(self, task_id: str, listener: Listener | None = None) -> Future[TaskMeta]:
         """Return a future that completes when the task has finished.
 
         listener: called with the cached state and with each later one, in wire format.
@@ -300,9 +296,7 @@ class ResultCache:
                 cached = self._metas.get(task_id)
                 if listener is None or cached is None or cached is notified:
                     if cached is None or not cached.is_ready:
-                        self._waiters.setdefault(task_id, []).append(future)
-                        if listener is not None:
-                            self._listeners[future] = listener
+                        self._waiters.setdefault(task_id, {})[future] = listener
                         return future
                     break
             # Call the listener outside the lock, because it may read other results.
@@ -320,8 +314,6 @@ class ResultCache:
         """Fail the futures that wait for these tasks."""
         with self._lock:
             waiting = [one for task_id in list(task_ids) for one in self._waiters.pop(task_id, ())]
-            for future in waiting:
-                self._listeners.pop(future, None)
         for future in waiting:
             if future.set_running_or_notify_cancel():
                 future.set_exception(error)
@@ -329,12 +321,10 @@ class ResultCache:
     def cancel_wait(self, task_id: str, future: Future[TaskMeta]) -> None:
         """Unregister a future that `when_ready` returned."""
         with self._lock:
-            self._listeners.pop(future, None)
-            waiting = self._waiters.get(task_id)
-            if waiting is not None and future in waiting:
-                waiting.remove(future)
-                if not waiting:
-                    del self._waiters[task_id]
+            waiting = self._waiters.get(task_id, {})
+            waiting.pop(future, None)
+            if not waiting:
+                self._waiters.pop(task_id, None)
 
     def forget(self, task_id: str) -> None:
         """Remove a task's state from the cache."""
@@ -345,7 +335,7 @@ class ResultCache:
                     token.complete_since = None
 
 
-def _notify_listener(listener: Callable[[dict[str, Any]], object], meta: TaskMeta) -> None:
+def _notify_listener(listener: Listener, meta: TaskMeta) -> None:
     try:
         listener(meta.to_wire())
     except Exception:

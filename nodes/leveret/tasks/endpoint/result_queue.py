@@ -7,7 +7,9 @@ results go to a queue of the calling process, and can be read only once.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import cycle
 from typing import Any, Final
 from uuid import uuid4
 
@@ -47,25 +49,14 @@ class ResultQueue:
         """Whether this is the shared stream, which holds the results of all processes."""
         return self.queue.name == RESULT_STREAM
 
+    def ack_turns(self) -> Iterator[bool]:
+        """Return for each result whether to acknowledge it and all earlier ones.
 
-class ResultAckPolicy:
-    """Decides when to acknowledge results.
-
-    In a stream, an acknowledgement only grants credit, so an occasional one is enough. A queue
-    redelivers unacknowledged results, so each is acknowledged.
-    """
-
-    def __init__(self, result_queue: ResultQueue) -> None:
-        self._ack_interval = RESULT_PREFETCH // 4 if result_queue.is_stream else 1
-        self._until_next_ack = self._ack_interval
-
-    def should_ack(self) -> bool:
-        """Count a result, and return whether to acknowledge it and all earlier ones."""
-        self._until_next_ack -= 1
-        if self._until_next_ack:
-            return False
-        self._until_next_ack = self._ack_interval
-        return True
+        In a stream, an acknowledgement only grants credit, so an occasional one is enough. A queue
+        redelivers unacknowledged results, so each is acknowledged.
+        """
+        interval = RESULT_PREFETCH // 4 if self.is_stream else 1
+        return cycle([number == interval for number in range(1, interval + 1)])
 
 
 def choose_result_queue(conf: Configuration, *, supports_result_stream: bool) -> ResultQueue:

@@ -242,10 +242,6 @@ async def _receive(
     return message
 
 
-async def _publish_empty(channel: OperationChannel, stream: str, properties: Properties) -> None:
-    await channel.publish(b"", stream, properties=properties)
-
-
 async def watch_states(
     channel: OperationChannel,
     task_ids: Sequence[str],
@@ -273,9 +269,8 @@ async def start_index(channel: OperationChannel, stream: str = RESULT_STREAM) ->
 
 async def await_earlier_results(channel: OperationChannel) -> None:
     """Wait until the results that have already reached the broker can be read."""
-    await _publish_empty(
-        channel, RESULT_STREAM, Properties(headers={FILTER_VALUE_HEADER: new_id()})
-    )
+    marker = Properties(headers={FILTER_VALUE_HEADER: new_id()})
+    await channel.publish(b"", RESULT_STREAM, properties=marker)
 
 
 async def read_after(channel: OperationChannel, delay_s: float, key: str) -> StoredMessages:
@@ -287,12 +282,10 @@ async def read_after(channel: OperationChannel, delay_s: float, key: str) -> Sto
 
 async def delete_key(channel: OperationChannel, key: str, stream: str = RESULT_STREAM) -> None:
     """Delete a key's messages. The process that called the task also drops its cached result."""
-    if not is_valid_key(key):
-        return
-    headers = {**result_headers(key, None), DELETE_HEADER: True}
-    await _publish_empty(
-        channel, stream, Properties(correlation_id=key, delivery_mode=2, headers=headers)
-    )
+    if is_valid_key(key):
+        headers = {**result_headers(key, None), DELETE_HEADER: True}
+        tombstone = Properties(correlation_id=key, delivery_mode=2, headers=headers)
+        await channel.publish(b"", stream, properties=tombstone)
 
 
 async def delete_result(channel: OperationChannel, task_id: str, *, may_be_late: bool) -> None:

@@ -6,22 +6,18 @@ task, and gives them to each task's listener.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Final, Generic, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeVar
 
 from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.client.core.key_watch import WatchedKeys
+from leveret.client.core.message import BaseMessage
+from leveret.extensions.key_watches import Watch
 
 from .result_store import StoredMessages, is_valid_key
-from .watch_fallback import GroupedConsumers, StartWatch
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Sequence
-
-    from leveret.client.core.message import BaseMessage
-    from leveret.extensions.key_watches import Watch
 
 LINGER_S: Final = 0.5
 """How long an unused watch stays, so that consecutive waits share it."""
@@ -41,6 +37,16 @@ class StateListener(Protocol):
 
     def close(self) -> None:
         """Free everything, because nobody waits any more."""
+
+
+class Fallback(Protocol):
+    """Takes the place of the watch, and passes the states of its tasks to the watcher."""
+
+    def add(self, task_id: str) -> None:
+        """Read a task's states until `remove` is called."""
+
+    def remove(self, task_id: str) -> None:
+        """Undo `add`."""
 
 
 L = TypeVar("L", bound=StateListener)
@@ -73,7 +79,7 @@ class ResultWatcher(Generic[L]):
         self._lock = interruptible_lock()
         self._tasks: dict[str, _WatchedTask[L]] = {}
         self._keys = WatchedKeys(start)
-        self._fallback: GroupedConsumers | None = None
+        self._fallback: Fallback | None = None
         self._has_started = self._is_closed = False
         self.send_changes: Callable[[], None] = lambda: None
         """Makes the transport send `next_request`. Never called with the lock."""
@@ -92,7 +98,7 @@ class ResultWatcher(Generic[L]):
             elif is_valid_key(task_id):
                 self._keys.add(task_id)
             else:
-                self._on_caught_up([task_id])
+                self.on_caught_up([task_id])
             task.user_count += 1
             must_start = not self._has_started
             self._has_started = True
@@ -135,13 +141,14 @@ class ResultWatcher(Generic[L]):
         """Close the watcher, and pass an error to all listeners."""
         with self._lock:
             self._is_closed = True
-        self._fail_tasks(error, self._tasks)
+        self.fail_tasks(error, self._tasks)
 
     def _on_reading_ended(self, reading: Future[None]) -> None:
         if (error := reading.exception()) is not None:
             self.fail(error)
 
-    def _fail_tasks(self, error: BaseException, task_ids: Iterable[str]) -> None:
+    def fail_tasks(self, error: BaseException, task_ids: Iterable[str]) -> None:
+        """Stop reading these tasks, and pass an error to their listeners."""
         with self._lock:
             listeners = [self._forget(id_) for id_ in list(task_ids) if id_ in self._tasks]
         for listener in listeners:
@@ -189,14 +196,14 @@ class ResultWatcher(Generic[L]):
 
     # Without a watch
 
-    def fall_back(self, start: StartWatch) -> None:
-        """Read with consumers whose keys are fixed."""
+    def fall_back(self, fallback: Fallback) -> None:
+        """Read all present and future tasks through `fallback`."""
         with self._lock:
-            self._fallback = GroupedConsumers(start, self._on_caught_up, self._fail_tasks)
+            self._fallback = fallback
             for task_id in list(self._tasks):
                 self._fallback.add(task_id)
 
-    def _on_caught_up(self, task_ids: Iterable[str]) -> None:
+    def on_caught_up(self, task_ids: Iterable[str]) -> None:
         """Note that `on_message` has got all stored messages of these tasks."""
         with self._lock:
             stored = self._take_stored(task_ids)

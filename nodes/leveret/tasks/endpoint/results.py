@@ -11,10 +11,14 @@ import logging
 import os
 import sys
 import time
+from collections.abc import Callable, Iterable
+from concurrent.futures import Future
 from functools import partial
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+from uuid import UUID
 
 from leveret.client.blocking.waits import run_within
+from leveret.client.core.message import BaseMessage
 from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.ids import id_text, is_celery_address, is_own_id
 from leveret.task_protocol.names import RESULT_STREAM
@@ -27,28 +31,20 @@ from leveret.tasks.protocol import serialization
 
 from .async_bridge import await_future, run_in_thread
 from .batch import OutgoingBatch
+from .deadlines import Deadline
 from .direct_reply import result_store_wait_s
 from .end_refresh import EndRefresher
+from .loop_transport import LoopTransport
 from .operations import OperationChannel
 from .result_cache import SAVED, SMALL_RESULT_BYTES_MAX, ResultCache, state_message
 from .result_queue import DELETE_HEADER, choose_result_queue
-from .result_store import delete_result, read_after, read_stored, start_index
+from .result_store import StoredMessages, delete_result, read_after, read_stored, start_index
 from .result_watcher import L, ResultWatcher
 from .state_listeners import RECENT_STATES, AwaitedTask, FollowedTask
+from .transport import Transport
+from .transports import AppSettings, Transports
 from .urls import DJANGO_DB, external_backend, is_shared_with_celery, results_enabled
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
-    from concurrent.futures import Future
-    from uuid import UUID
-
-    from leveret.client.core.message import BaseMessage
-
-    from .deadlines import Deadline
-    from .loop_transport import LoopTransport
-    from .result_store import StoredMessages
-    from .transport import Transport
-    from .transports import AppSettings, Transports
+from .watch_fallback import WatchFallback
 
 log = logging.getLogger("leveret.tasks.endpoint")
 
@@ -315,10 +311,10 @@ class Results:
         self, task_id: str, make_listener: Callable[[str], L], start: int, *, blocks: bool
     ) -> tuple[L, Callable[[], None]]:
         """blocks: the caller's thread will wait, so its event loop can't do the reading."""
-        transport: Transport = self._transports.for_loop()
+        transport = self._transports.blocking if blocks else self._transports.for_loop()
         queue = transport.result_queues.get(os.getpid())
         # Finding out about the broker or reading the tables blocks, so it needs a thread.
-        has_only_stream = not blocks and queue is not None and queue.is_stream and not self.tables
+        has_only_stream = queue is not None and queue.is_stream and not self.tables
         if not has_only_stream:
             transport = self._transports.blocking
         key = os.getpid(), start
@@ -337,25 +333,16 @@ class Results:
     ) -> Future[None]:
         """Choose between a watch and the fallback, for all tasks that a connection watches."""
 
-        def has_stream() -> bool:
+        def prepare(task_ids: list[str]) -> bool:
+            self._load_rows(task_ids)
             return has_only_stream or self.reply_to() == RESULT_STREAM
 
         async def read() -> None:
-            if not self.tables and has_stream() and transport.has_watches:
+            may_watch = has_only_stream or (not self.tables and self.reply_to() == RESULT_STREAM)
+            if may_watch and transport.has_watches:
                 await transport.run_watch(watcher)
             else:
-                watcher.fall_back(
-                    lambda *group: transport.start_reading(partial(read_group, *group))
-                )
-
-        async def read_group(
-            task_ids: list[str], on_caught_up: Callable[[], None], until: Future[None]
-        ) -> None:
-            self._load_rows(task_ids)
-            if has_stream():
-                await transport.watch_states(task_ids, watcher.on_message, on_caught_up, until)
-            else:
-                watcher.on_no_stream(task_ids)
+                watcher.fall_back(WatchFallback(watcher, transport, prepare))
 
         return transport.start_reading(read)
 

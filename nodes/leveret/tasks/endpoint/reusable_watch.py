@@ -7,25 +7,21 @@ its own proof that it has seen all confirmed states.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from queue import Empty, SimpleQueue
-from typing import TYPE_CHECKING, Final, cast
+from typing import Final, cast
 
 from leveret.client import ConsumerCancelled, TimedOut, lowlevel
+from leveret.client.blocking import Channel, Deliveries, Message
 from leveret.client.blocking.waits import wait_for_item
 from leveret.client.core.key_watch import WatchedKeys
 from leveret.client.errors import copy_error
 from leveret.extensions.key_watches import WATCH_ARGUMENT
 from leveret.task_protocol.names import RESULT_STREAM
 
+from .operations import OperationChannel
 from .result_queue import RESULT_PREFETCH
 from .result_store import POLLED_STATES_MAX, StoredMessages, is_valid_key
-
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from leveret.client.blocking import Channel, Deliveries, Message
-
-    from .operations import OperationChannel
 
 MESSAGES_PER_ACK: Final = RESULT_PREFETCH // 10
 """In a stream, an acknowledgement only gives credit. One for each message would wake the node."""

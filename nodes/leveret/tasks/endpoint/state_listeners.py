@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from typing import Final
 
 from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
+from leveret.client.core.message import BaseMessage
 from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.results import TaskMeta
 
 from .result_cache import ResultCache, discarded_error
 from .result_store import counted
-
-if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
-    from concurrent.futures import Future
-
-    from leveret.client.core.message import BaseMessage
 
 RECENT_STATES: Final = 16
 """How many stored states a follower reads. If there may be more, it also polls for an end."""

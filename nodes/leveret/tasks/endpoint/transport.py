@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import Future
+from typing import Any, Protocol, TypeVar
 
-if TYPE_CHECKING:
-    from collections.abc import Callable, Coroutine, Sequence
-    from concurrent.futures import Future
+from leveret.client.core.message import BaseMessage
 
-    from leveret.client.core.message import BaseMessage
-
-    from .batch import OutgoingBatch
-    from .operations import Operation
-    from .result_queue import ResultQueue
-    from .result_store import StoredMessages
-    from .result_watcher import ResultWatcher
+from .batch import OutgoingBatch
+from .operations import Operation
+from .result_queue import ResultQueue
+from .result_store import StoredMessages
+from .result_watcher import ResultWatcher
 
 T = TypeVar("T")
 

@@ -4,23 +4,19 @@ from __future__ import annotations
 
 import os
 import sys
+from collections.abc import Generator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TYPE_CHECKING, Final, Protocol
+from threading import RLock
+from typing import Final, Protocol
 
 from leveret.client.blocking.interruptible import interruptible_lock
+from leveret.tasks.config.configuration import Configuration
 
 from .blocking_transport import BlockingTransport
 from .loop_transport import LoopTransport
-
-if TYPE_CHECKING:
-    from collections.abc import Generator
-    from threading import RLock
-
-    from leveret.tasks.config.configuration import Configuration
-
-    from .result_queue import ResultQueue
-    from .transport import Transport
+from .result_queue import ResultQueue
+from .transport import Transport
 
 _own_transport: Final[ContextVar[LoopTransport | None]] = ContextVar("own_transport", default=None)
 """The transport of the `open` block that the current code has entered last."""
@@ -102,7 +98,9 @@ class Transports:
     @property
     def is_reconnecting(self) -> bool:
         """Whether the caller's requests may have to wait for a connection."""
-        return any(one and one.is_reconnecting for one in (self._blocking, self.opened))
+        if (blocking := self._blocking) is not None and blocking.is_reconnecting:
+            return True
+        return (opened := self.opened) is not None and opened.is_reconnecting
 
     @property
     def is_in_opened_loop(self) -> bool:

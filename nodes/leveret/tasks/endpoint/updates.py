@@ -5,10 +5,12 @@ from __future__ import annotations
 import builtins
 import threading
 import time
+from collections.abc import Callable
+from concurrent.futures import Future
 from contextlib import suppress
 from dataclasses import dataclass
 from math import inf
-from typing import TYPE_CHECKING, Any, Protocol, Self
+from typing import Any, Protocol, Self
 from weakref import finalize
 
 import trio
@@ -19,13 +21,8 @@ from leveret.tasks import states
 from leveret.tasks.exceptions import TimeoutError  # noqa: A004 - Celery's name
 
 from .async_bridge import await_future
-
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from concurrent.futures import Future
-
-    from .endpoint import Endpoint
-    from .state_listeners import FollowedTask
+from .endpoint import Endpoint
+from .state_listeners import FollowedTask
 
 
 @dataclass(frozen=True)

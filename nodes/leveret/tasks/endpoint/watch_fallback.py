@@ -1,4 +1,4 @@
-"""Waits for many results with few consumers, where a watch can't be used.
+"""Reads the awaited results where a watch can't: on RabbitMQ, older formats and Django's tables.
 
 Each consumer needs a channel, and its keys are fixed. So the awaited tasks are kept in groups, each
 with one consumer, and a new group absorbs the smaller ones.
@@ -16,12 +16,11 @@ from typing import Any, Final
 from leveret.client.blocking.interruptible import interruptible_lock
 
 from .result_store import KEYS_PER_CONSUMER_MAX
+from .result_watcher import ResultWatcher
+from .transport import Transport
 
 UNMERGED_GROUPS_MAX: Final = 8
 """Up to this many groups, none is absorbed, because that means looking up its results again."""
-StartWatch = Callable[[list[str], Callable[[], None], Future[None]], Future[Any]]
-"""Starts reading the states of some tasks until the given future is done, and calls the function
-once it has caught up. The returned future holds the error that ends the reading."""
 
 
 @dataclass(eq=False)
@@ -31,22 +30,21 @@ class _Group:
     """Cancelled when nobody needs the group any more."""
 
 
-class GroupedConsumers:
-    """Reads the states of awaited tasks over one connection. It is thread-safe.
+class WatchFallback:
+    """Reads the states of a watcher's tasks over one connection. It is thread-safe.
 
-    on_caught_up: called with the IDs of the tasks whose stored states have all been read.
-    on_error: called with the IDs of the tasks whose states can no longer be read, and the reason.
+    prepare: caches the rows of some tasks, and returns whether the broker has a result stream.
     """
 
     def __init__(
         self,
-        start: StartWatch,
-        on_caught_up: Callable[[list[str]], None],
-        on_error: Callable[[BaseException, list[str]], None],
+        watcher: ResultWatcher[Any],
+        transport: Transport,
+        prepare: Callable[[list[str]], bool],
     ) -> None:
-        self._start = start
-        self._on_caught_up = on_caught_up
-        self._on_error = on_error
+        self._watcher = watcher
+        self._transport = transport
+        self._prepare = prepare
         self._lock = interruptible_lock()
         self._ungrouped: dict[str, None] = {}
         self._group_of: dict[str, _Group] = {}
@@ -89,14 +87,20 @@ class GroupedConsumers:
             task_ids = sorted(group.task_ids)
         for other in absorbed:
             other.is_wanted.cancel()
-
-        def on_caught_up() -> None:
-            self._on_caught_up(task_ids)
-            self._start_next_group(group)
-
-        reading = self._start(task_ids, on_caught_up, group.is_wanted)
+        reading = self._transport.start_reading(partial(self._read, group, task_ids))
         group.is_wanted.add_done_callback(lambda _: reading.cancel())
         reading.add_done_callback(partial(self._on_end, group))
+
+    async def _read(self, group: _Group, task_ids: list[str]) -> None:
+        def on_caught_up() -> None:
+            self._watcher.on_caught_up(task_ids)
+            self._start_next_group(group)
+
+        if self._prepare(task_ids):
+            take = self._watcher.on_message
+            await self._transport.watch_states(task_ids, take, on_caught_up, group.is_wanted)
+        else:
+            self._watcher.on_no_stream(task_ids)
 
     def _absorb_into(self, group: _Group) -> list[_Group]:
         """Move the tasks of groups that aren't larger, so that each task moves only a few times."""
@@ -121,5 +125,5 @@ class GroupedConsumers:
             for task_id in task_ids:
                 del self._group_of[task_id]
         if error is not None:
-            self._on_error(error, task_ids)
+            self._watcher.fail_tasks(error, task_ids)
         self._start_next_group(group)

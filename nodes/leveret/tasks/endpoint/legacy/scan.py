@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
-from typing import Any, Final
+from typing import Final
 
 from leveret.client import Properties
 from leveret.client.core.message import BaseMessage
@@ -28,72 +28,47 @@ async def scan(
     add: Callable[[str, BaseMessage], None],
     forget: Callable[[str], None],
 ) -> AnyDeliveries:
-    """Pass the keys' messages to `add`, and return the consumer. Each attempt calls `forget`."""
-    markers = StreamReadMarkers(*keys)
+    """Pass the keys' messages to `add`, and return the consumer. Each attempt calls `forget`.
+
+    The reader publishes a start marker before it subscribes, and an end marker afterwards. If it
+    sees only the end marker, it started too late, because the caller's or the reader's clock is
+    ahead of the broker's. It then reads again, from the stream's first message.
+    """
+    marker = new_id()
+    start = Properties(headers={FILTER_VALUE_HEADER: marker})
+    end = Properties(headers={FILTER_VALUE_HEADER: marker}, correlation_id=_END_MARKER_ID)
+    arguments = filter_arguments(*keys, marker)
     wanted = set(keys)
-    await channel.publish(b"", stream, properties=markers.start_properties)
-    deliveries = None
-    for options in markers.read_attempts():
-        if deliveries is not None:
-            await channel.cancel(deliveries)
+
+    async def read_from(offset: str | datetime) -> tuple[AnyDeliveries, bool]:
         for key in keys:
             forget(key)
-        deliveries = await channel.consume(stream, prefetch=RESULT_PREFETCH, **options)
-        await channel.publish(b"", stream, properties=markers.end_properties)
-        while not markers.is_end(message := await receive(channel, deliveries)):
-            if (found := message.properties.correlation_id) in wanted:
-                add(found, message)
-    assert deliveries is not None
+        deliveries = await channel.consume(
+            stream, prefetch=RESULT_PREFETCH, offset=offset, arguments=arguments
+        )
+        await channel.publish(b"", stream, properties=end)
+        saw_start = False
+        while True:
+            message = await receive(channel, deliveries)
+            key = message.properties.correlation_id or ""
+            if message.headers.get(FILTER_VALUE_HEADER) == marker:
+                if key == _END_MARKER_ID:
+                    return deliveries, saw_start
+                saw_start = True
+            elif key in wanted:
+                add(key, message)
+
+    await channel.publish(b"", stream, properties=start)
+    deliveries, saw_start = await read_from(_offset_of_calls(*keys, marker))
+    if not saw_start:
+        await channel.cancel(deliveries)
+        deliveries, _ = await read_from("first")
     return deliveries
 
 
-class StreamReadMarkers:
-    """A start and an end marker that delimit one scan of a stream that has no index.
-
-    The reader publishes the start marker before it subscribes, and the end marker afterwards.
-
-    If a read sees only the end marker, it started too late, because the caller's or the reader's
-    clock is ahead of the broker's. The next attempt then reads from the stream's first message.
-    """
-
-    def __init__(self, *ids: str) -> None:
-        self._ids = ids
-        self._filter_value = new_id()
-        self._saw_start = False
-        self.start_properties = Properties(headers={FILTER_VALUE_HEADER: self._filter_value})
-        self.end_properties = Properties(
-            headers={FILTER_VALUE_HEADER: self._filter_value}, correlation_id=_END_MARKER_ID
-        )
-
-    def read_attempts(self) -> Iterator[dict[str, Any]]:
-        """Yield the consume options for each attempt to read the stream.
-
-        The first attempt starts near the tasks' call time. If it misses the start marker, a second
-        attempt starts at the beginning of the stream.
-        """
-        yield _consume_options_since(*self._ids, self._filter_value)
-        if not self._saw_start:
-            yield {
-                "offset": "first",
-                "arguments": filter_arguments(*self._ids, self._filter_value),
-            }
-
-    def is_end(self, message: BaseMessage) -> bool:
-        """Return whether `message` is the end marker. Remember if it is the start marker."""
-        if message.headers.get(FILTER_VALUE_HEADER) != self._filter_value:
-            return False
-        is_last = message.properties.correlation_id == _END_MARKER_ID
-        self._saw_start |= not is_last
-        return is_last
-
-
-def _consume_options_since(*ids: str) -> dict[str, Any]:
-    """Return the consume options to read the given tasks' states since they were called."""
-    times = [timestamp_of(id_) for id_ in ids]
-    offset: object = "first"
-    known_times = [at for at in times if at is not None]
-    if len(known_times) == len(ids):
-        offset = datetime.fromtimestamp(min(known_times), UTC) - timedelta(
-            seconds=CLOCK_SKEW_MARGIN_S
-        )
-    return {"offset": offset, "arguments": filter_arguments(*ids)}
+def _offset_of_calls(*ids: str) -> str | datetime:
+    """Return an offset from before these tasks were called."""
+    times = [at for id_ in ids if (at := timestamp_of(id_)) is not None]
+    if len(times) < len(ids):
+        return "first"
+    return datetime.fromtimestamp(min(times), UTC) - timedelta(seconds=CLOCK_SKEW_MARGIN_S)
