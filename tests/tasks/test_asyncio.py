@@ -10,6 +10,7 @@ import trio
 
 from leveret.tasks import App
 from leveret.tasks.endpoint import shared_loop
+from leveret.tasks.endpoint.transports import Transports
 from leveret.tasks.exceptions import (
     ImproperlyConfigured,
     OperationalError,
@@ -300,7 +301,7 @@ def url():
 
 def test_an_open_app_needs_no_second_connection_and_no_thread(url, monkeypatch):
     app, add, relay = farm(url)
-    monkeypatch.setattr(App, "link", None)
+    monkeypatch.setattr(Transports, "blocking", None)
 
     async def main():
         opened = app.open()

@@ -159,8 +159,10 @@ async def test_others_see_a_result_as_soon_as_the_caller_has_it(app, add, levere
         result = await add.send(2, 2)
         await result
         # As another process: this one has the result.
-        with App("other", broker=app.conf.broker_url, set_as_current=False) as other:
-            found = await trio.to_thread.run_sync(lambda: list(other.link.read_states(result.id)))
+        url = app.conf.broker_url
+        with App("other", broker=url, backend="rpc://", set_as_current=False) as other:
+            other._results.is_pushed = lambda _: False
+            found = await trio.to_thread.run_sync(lambda: other.AsyncResult(result.id).history)
 
         assert 1 == len(found)
 
