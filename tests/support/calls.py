@@ -9,13 +9,14 @@ from types import FrameType
 from typing import Any
 
 
-def calls_of(work: Callable[[], object]) -> int:
-    """Return how many functions of Python or C `work` calls."""
+def calls_of(work: Callable[[], object], *, counts_c: bool = True) -> int:
+    """Return how many functions of Python, and by default of C, `work` calls."""
     count = 0
+    events = {"call", "c_call"} if counts_c else {"call"}
 
     def note(_frame: object, event: str, _: object) -> None:
         nonlocal count
-        count += event in {"call", "c_call"}
+        count += event in events
 
     before = sys.getprofile()
     was_collecting = gc.isenabled()

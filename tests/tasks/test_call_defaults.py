@@ -1,0 +1,65 @@
+"""A call does little work, but still follows every change of its task and of the settings."""
+
+from functools import partial
+from itertools import cycle
+from types import SimpleNamespace
+
+import pytest
+
+from leveret.tasks import Task
+from leveret.tasks.endpoint.blocking_transport import BlockingTransport
+from tests.support.calls import calls_of
+
+PYTHON_CALLS_MAX = 88
+
+
+@pytest.fixture
+def sent(app, monkeypatch):
+    """The messages that reach the transport."""
+    messages = []
+    monkeypatch.setattr(BlockingTransport, "send", lambda _, batch: messages.extend(batch.messages))
+    monkeypatch.setattr(app._results, "reply_to", lambda: "replies")
+    return messages
+
+
+def test_a_plain_delay_reaches_its_transport_in_few_python_calls(app, sent):
+    add = app.task(name="add")(lambda x, y: x + y)
+    add.delay(2, 2)
+
+    calls = calls_of(partial(add.delay, 2, 2), counts_c=False)
+
+    assert 2 == len(sent)
+    assert calls <= PYTHON_CALLS_MAX
+
+
+def test_a_call_follows_changes_of_the_task_and_the_settings(app, sent):
+    ping = app.task(name="ping")(lambda: None)
+    source = SimpleNamespace(task_default_priority=2)
+
+    def priority():
+        ping.delay()
+        return sent[-1].properties.priority
+
+    assert 0 == priority()
+    app.conf.task_default_priority = 1
+    assert 1 == priority()
+    del app.conf["task_default_priority"]
+    app.config_from_object(source)
+    assert 2 == priority()
+    source.task_default_priority = 3
+    assert 3 == priority()
+    ping.priority = 4
+    assert 4 == priority()
+
+
+def test_each_call_reads_a_property_of_its_task_once(app, sent):
+    queues = cycle(["left", "right"])
+
+    class Alternating(Task):
+        queue = property(lambda _: next(queues))
+
+    ping = app.task(name="ping", base=Alternating)(lambda: None)
+    for _ in range(4):
+        ping.delay()
+
+    assert ["left", "left", "right", "right"] == sorted(one.routing_key for one in sent)
