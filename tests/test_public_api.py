@@ -71,7 +71,7 @@ def problems(before, now):
             yield f"{name} is now required"
 
 
-@pytest.mark.parametrize("commit", [released.COMMITS[key] for key in (1, 3, 4, 6, 7, 8, 9, 10)])
+@pytest.mark.parametrize("commit", [released.COMMITS[key] for key in (1, 3, 4, *range(6, 12))])
 def test_the_names_and_signatures_of_a_release_still_work(tmp_path, commit):
     environment = released.environment(tmp_path, commit)
     # The installed package would supply the packages that the release lacks.
