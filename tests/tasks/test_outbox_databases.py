@@ -303,7 +303,7 @@ def test_a_run_is_known_once_its_start_has_committed(run):
         def refuse(batch):
             raise OperationalError("the broker is down")
 
-        flows._send = refuse
+        flows._sender.publish = refuse
         stuck = committed("stuck")
         with pytest.raises(OperationalError, match="has committed"):
             stuck._start.wait(limit_s=0)
@@ -466,7 +466,7 @@ class Shop(ExitStack):
         super().__init__()
         self.sent = []
         self.finished = []
-        app.reply_to = lambda: "replies"
+        app._results.reply_to = lambda: "replies"
         app._sender.publish = lambda batch: self.sent.append(
             json.loads(batch.messages[0].body)[0][0]
         )

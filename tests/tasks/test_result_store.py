@@ -205,7 +205,7 @@ def test_a_poll_reads_as_much_after_many_states_as_after_a_few(monkeypatch):
         batch.messages.append(
             state_message(final, RESULT_STREAM, result.id, "json", finished_attempt=0)
         )
-        one._send(batch)
+        one._sender.publish(batch)
         read.clear()
 
         assert (states.SUCCESS, "hay") == (result.state, result.get(10))
