@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from leveret.actors import Account, current_fair_queue
+from leveret.actors import Account, current_fair_queue, paced, pacing
 from leveret.actors.fair_queue import ANY_VHOST, SLICE_S, Lane
 from leveret.broker.connections.pending_logins import PendingLogin, PortLogins
 
@@ -233,3 +233,20 @@ async def test_a_returning_client_gets_more_time_only_if_it_would_have_to_wait(
 
     assert queue.longest_wait_s(lane) > 0.5
     assert delayed == [name for name in "ab" if queue.allowance_ms(name)]
+
+
+async def test_paced_work_takes_no_slice_after_its_last_item(
+    mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    order = []
+
+    async def wait_for_slice() -> None:
+        order.append("wait")
+
+    monkeypatch.setattr(pacing, "wait_for_slice", wait_for_slice)
+
+    async for item in paced(["first", "last"]):
+        order.append(item)
+        mock_clock.jump(2 * SLICE_S)
+
+    assert ["first", "wait", "last"] == order

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from contextlib import suppress
 from itertools import count
+from operator import length_hint
 from typing import TYPE_CHECKING, Final, Generic, Self, TypeAlias, TypeVar
 
 import trio
@@ -205,7 +206,8 @@ class _PacedIterator:
         return self
 
     async def __anext__(self) -> object:
-        if _has_slice_ended(self._started_s + SLICE_S):
+        # A wait after the last item would take a whole slice from the work that needs it.
+        if _has_slice_ended(self._started_s + SLICE_S) and length_hint(self._items, 1):
             await wait_for_slice()
             self._started_s = _now_s()
         for item in self._items:
