@@ -9,13 +9,16 @@ import trio
 
 from leveret.broker.queues.leader.sessions import SessionKeeper
 from leveret.client import connect
+from leveret.management.operations.workflows.history import load_history
 from leveret.management.task_services.revocations.store import RevocationStore
 from leveret.management.task_services.workflows import revoked_steps, step_revocation
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.result_reader import Report
 from leveret.tasks import chord, group
+from leveret.tasks.endpoint.revocations import revoke
 from leveret.tasks.worker.claim import StartClaim
+from leveret.tasks.workflows import writer
 from leveret.testing.tasks import worker
 from tests.support.http_api import managed
 from tests.tasks.endings.jobs import Action, Plan
@@ -227,6 +230,11 @@ async def test_a_node_revokes_all_tasks_of_a_run_after_its_caller_has_left(
         await trio.sleep(step_revocation.WAIT_S - 1)
         revoked.extend(request.ids)
 
+    async def load_slowly(context, run):
+        await trio.sleep(40)
+        return await load_history(context, run)
+
+    monkeypatch.setattr(step_revocation, "load_history", load_slowly)
     monkeypatch.setattr(step_revocation, "KEYS_MAX", 1)
     monkeypatch.setattr(step_revocation, "serve_revocations", revoke_slowly)
 
@@ -249,7 +257,37 @@ async def test_a_node_revokes_all_tasks_of_a_run_after_its_caller_has_left(
             await trio.sleep(5)
         async with app.open():
             await run.cancel_async()
-        assert 1 == len(revoked)
-        await trio.sleep(20)
+        assert [] == revoked
+        await trio.sleep(100)
 
     assert 4 == len(set(revoked))
+
+
+async def test_a_worker_revokes_the_tasks_of_a_run_in_batches(app, autojump_clock, monkeypatch):
+    requests = []
+
+    async def revoke_slowly(channel, ids, **options):
+        requests.append(ids)
+        await trio.sleep(1)
+        return await revoke(channel, ids, **options)
+
+    monkeypatch.setattr(writer, "revoke", revoke_slowly)
+
+    @app.task(queue="unread")
+    async def mail():
+        pass
+
+    @app.workflow
+    async def newsletter(flow):
+        await flow.gather(*[flow.call(mail) for _ in range(10)])
+
+    async with managed() as here:
+        app.conf.broker_url = here.cluster.url
+        async with worker(app, here.cluster.url, queues=["celery"]):
+            run = await newsletter.send()
+            await trio.sleep(5)
+            await run.cancel_async()
+            await trio.sleep(5)
+
+    assert len(requests) <= 2
+    assert 10 == len(set().union(*requests))

@@ -7,6 +7,8 @@ from contextlib import suppress
 from traceback import format_exception
 from typing import TYPE_CHECKING, Final
 
+import trio
+
 from leveret.client import (
     AccessRefused,
     ClientError,
@@ -103,6 +105,9 @@ class RunWriter:
         self.run = run
         self.lock = _choose_lock(transport.connection, run)
         self._transport = transport
+        self._unstored_revocations: dict[str, set[str]] = {}
+        """The keys of the tasks whose revocation is only announced, by its signal."""
+        self._revocation_lock = trio.Lock()
         self.start_id: str | None = None
         self.epoch = ""
         """The history's epoch when this worker took over the run. The records that it writes are
@@ -189,14 +194,24 @@ class RunWriter:
             if terminate:
                 await self._terminate_task(key)
             # Only now, because the broker has refused the announcement of a former owner.
-            await self._transport.run_operation(
-                lambda channel: revoke(channel, [key], signal=signal, is_relayed=True)
-            )
+            await self._store_revocation(key, signal)
         elif step.step == "workflow":
             cancel = records.cancel_record(is_forced=is_forced, terminates=terminate)
             cancel.id = records.child_cancel_id(key, cancel.name + cancel.reason)
             child = records.history_queue_name(step.name, step.child or key)
             await self.send(messages.history_and_wakeup_message(cancel, child))
+
+    async def _store_revocation(self, key: str, signal: str) -> None:
+        """Store a revocation, in one request with all that have added up during the last one."""
+        unstored = self._unstored_revocations.setdefault(signal, set())
+        unstored.add(key)
+        async with self._revocation_lock:
+            if key in unstored:
+                keys = sorted(unstored)
+                await self._transport.run_operation(
+                    lambda channel: revoke(channel, keys, signal=signal, is_relayed=True)
+                )
+                unstored.difference_update(keys)
 
     async def _terminate_task(self, task_id: str) -> None:
         request = {"method": "revoke", "arguments": {"task_id": [task_id], "terminate": True}}

@@ -31,8 +31,8 @@ log = logging.getLogger(__name__)
 
 WAIT_S: Final = 5.0
 """How long a caller waits. The work goes on without it."""
-RUN_TIMEOUT_S: Final = 30.0
-"""How long to wait for the history of one run."""
+PUBLISH_TIMEOUT_S: Final = 30.0
+"""How long a child's queue may take to store its cancel, while the other children wait."""
 BATCH_CHILDREN: Final = 16
 """How many children are cancelled at once. Their tasks share the requests that revoke them."""
 
@@ -64,14 +64,14 @@ async def _revoke_with_children(context: NodeContext, root: Queue, is_done: trio
     seen = {root.uid}
 
     async def cancel(child: _Child) -> None:
-        with _left_to_worker(child.run), trio.fail_after(RUN_TIMEOUT_S):
+        with _left_to_worker(child.run):
             history = await load_history(context, child.run)
             # Anybody who may write to the parent can name any run as its child.
             if history.start and history.start.reply_to == child.parent_name:
                 history.add(await _cancel_child(context, child.parent, child.run, child.key))
                 cancelled.append((child.run, history))
 
-    with _left_to_worker(root), trio.fail_after(RUN_TIMEOUT_S):
+    with _left_to_worker(root):
         cancelled.append((root, await load_history(context, root)))
     while cancelled or children:
         ids: list[str] = []
@@ -132,5 +132,6 @@ async def _cancel_child(context: NodeContext, parent: History, child: Queue, key
     cancel.id = records.child_cancel_id(key, cancel.name + cancel.reason)
     cancel.run = child.name
     wakeups = records.wakeup_queue_name(records.split_history_queue_name(child.name)[0])
-    await publish_records(context, child.vhost, [cancel], child.name, wakeups)
+    with trio.fail_after(PUBLISH_TIMEOUT_S):
+        await publish_records(context, child.vhost, [cancel], child.name, wakeups)
     return cancel
