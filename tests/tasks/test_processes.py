@@ -10,12 +10,13 @@ from leveret.tasks import signals
 from leveret.tasks.exceptions import SoftTimeLimitExceeded, TaskRevokedError, WorkerLostError
 
 FARM = """
-import contextlib, multiprocessing, os, socket, time
+import contextlib, multiprocessing, os, signal, socket, time
 from leveret.tasks import App
 
 app = App("farm", backend="rpc://", set_as_current=False)
 if multiprocessing.parent_process() is not None:
     time.sleep(3)
+    signal.signal(signal.SIGTERM, lambda *_: os._exit(1))
 
 @app.task(time_limit=2)
 def quick():
@@ -57,6 +58,16 @@ def wait_in_hook(task, state, value, id_, args, *_):
 @app.task(pool="processes", after_return=wait_in_hook)
 def cleans_up(path):
     pass
+
+@app.task(bind=True, pool="processes")
+def polls(self, path):
+    try:
+        while not self.is_terminated():
+            open(path, "a").close()
+            time.sleep(60)
+    finally:
+        time.sleep(1.2)  # longer than other terminated tasks may take
+        note_hook(self)
 
 @app.task(pool="processes")
 def dies():
@@ -123,3 +134,13 @@ async def test_limits_hold_for_the_task_and_not_for_its_process(
             while not hooks.read_text():  # noqa: ASYNC110 - as above
                 await trio.sleep(0.01)
             assert "hook" == hooks.read_text()  # it had begun, so it has run to its end
+            hooks.unlink()
+            terminated = await slow_farm.polls.send(str(hooks))
+            while not hooks.exists():  # noqa: ASYNC110 - as above
+                await trio.sleep(0.01)
+            running.registry.revoke([terminated.id], terminate=True)
+            with pytest.raises(TaskRevokedError):
+                await terminated
+            while not hooks.read_text():  # noqa: ASYNC110 - as above
+                await trio.sleep(0.01)
+            assert "hook" == hooks.read_text()  # its `finally` block has run to its end

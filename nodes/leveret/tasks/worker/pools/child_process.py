@@ -99,6 +99,7 @@ def run_spawned_child(app_name: str, connection: Connection, log_level: int) -> 
     Thread(target=_exit_with_parent, daemon=True).start()
     app = find_app(app_name)
     app.import_modules()
+    loop.install_signal_handlers()  # again, because a module may have installed its own
     app.runs_tasks = True  # a hook may connect
     lifespan = app._lifespan.take_child_hooks()
     loop.may_lack_hooks = bool(app._lifespan.startup_hooks)
@@ -134,6 +135,8 @@ class _TaskLoop:
         self.is_stop_due = False
         """Whether this process knows that its task is terminated."""
         self._is_finishing = False
+        self._has_checked = False
+        """Whether the task looks out for a terminate, whose signal usually overtakes its check."""
         self._calls_errbacks = calls_errbacks
         self._pipe = ChildPipe(fd, is_blocking=True)
         self._send_lock = interruptible_lock()
@@ -143,11 +146,15 @@ class _TaskLoop:
         # The worker learns of our death when the pipe closes, so no other process may hold it.
         os.set_inheritable(fd, False)
         os.register_at_fork(after_in_child=self._leave_after_fork)
+        self.install_signal_handlers()
+        self._task_count = 0
+        sys.unraisablehook = partial(self._on_unraisable, sys.unraisablehook)
+
+    def install_signal_handlers(self) -> None:
+        """Handle the signals with which the worker interrupts a task."""
         for number in _STOP_SIGNALS:
             signal.signal(number, self._on_stop_signal)
         signal.signal(SOFT_LIMIT_SIGNAL, self._on_soft_limit)
-        self._task_count = 0
-        sys.unraisablehook = partial(self._on_unraisable, sys.unraisablehook)
 
     def run(self, app: App) -> None:
         """Run tasks until the worker closes the pipe."""
@@ -178,7 +185,7 @@ class _TaskLoop:
         self._task_count += 1
         request.report_state = partial(self._report_state, task, request)
         request.task_context = self
-        self.is_in_doubt = self.is_stop_due = self._is_finishing = False
+        self.is_in_doubt = self.is_stop_due = self._is_finishing = self._has_checked = False
         try:
             if task.is_async:
                 return trio.run(run_with_time_limits, task, request, (None, soft_s))
@@ -210,6 +217,7 @@ class _TaskLoop:
 
     def notice_terminate(self) -> bool:
         """Return whether the task is terminated. If so, leave it to the current code to stop."""
+        self._has_checked = True
         if is_terminated := self.is_terminated:
             is_shielded.set(True)
             self._ask_for_time()
@@ -229,7 +237,7 @@ class _TaskLoop:
 
     def _take_stop(self) -> bool:
         """Return whether the signal of a terminate must raise an exception."""
-        if not self.is_stop_due and is_shielded.get():
+        if not self.is_stop_due and (self._has_checked or is_shielded.get()):
             self._ask_for_time()
         self.is_stop_due = True
         return take_stop()

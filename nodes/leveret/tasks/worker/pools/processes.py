@@ -53,7 +53,7 @@ EXIT_POLL_INTERVAL_S: Final = 0.01
 TERMINATE_TIMEOUT_S: Final = 1.0
 """How long a terminated task may clean up before its process is killed."""
 FINISH_TIMEOUT_S: Final = 30.0
-"""The same for a task that runs its hooks, or has noticed the terminate by itself."""
+"""The same for a task that runs its hooks, or that checks `is_terminated()`."""
 
 
 def describe_exit(code: int | None) -> str:
