@@ -20,7 +20,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, Final, TypeVar, cast
 
 import trio
-from outcome import Error, Outcome
+from outcome import Error, Outcome, Value
 
 from leveret.amqp.blocked import is_cut_off
 from leveret.client import (
@@ -697,10 +697,10 @@ def _start_thread(function: Callable[[], T]) -> Future[T]:
 
     def finish(ended: Outcome[T]) -> None:
         try:
-            if isinstance(ended, Error):
+            if isinstance(ended, Value):
+                future.set_result(ended.value)
+            elif isinstance(ended, Error):
                 future.set_exception(ended.error)
-            else:
-                future.set_result(ended.unwrap())
         except InvalidStateError:
             return  # it is cancelled
 

@@ -19,6 +19,7 @@ from leveret.tasks.exceptions import OperationalError
 from . import deadlines
 from .async_bridge import await_future_with_timeout
 
+_NO_ANSWER: Final = builtins.TimeoutError, OperationalError
 _current_call: Final[ContextVar[_Call | None]] = ContextVar("leveret_results_call", default=None)
 
 
@@ -58,14 +59,24 @@ class EndRefresher:
     def refresh(self, task_id: str, start: Callable[[list[str]], Future[None]]) -> None:
         """Wait for the request that `start` makes, if one is due."""
         if ids := self._take_due_ids(task_id):
-            with self._waiting_for(start(ids)) as request:
+            request = start(ids)
+            try:
                 request.result(deadlines.REQUESTS_MIN_S)
+            except _NO_ANSWER:
+                return
+            finally:
+                self._note_if_missed(request)
 
     async def refresh_async(self, task_id: str, start: Callable[[list[str]], Future[None]]) -> None:
         """Like `refresh`, for trio and asyncio."""
         if ids := self._take_due_ids(task_id):
-            with self._waiting_for(start(ids)) as request:
+            request = start(ids)
+            try:
                 await await_future_with_timeout(request, deadlines.REQUESTS_MIN_S)
+            except _NO_ANSWER:
+                return
+            finally:
+                self._note_if_missed(request)
 
     def _take_due_ids(self, task_id: str) -> list[str]:
         if self._missed is not None:
@@ -79,12 +90,6 @@ class EndRefresher:
             return sorted(filter(self._is_stale, call.asked_ids))
         return [] if task_id in call.asked_ids else [task_id]  # a callback may read any result
 
-    @contextmanager
-    def _waiting_for(self, request: Future[None]) -> Generator[Future[None]]:
-        try:
-            yield request
-        except (builtins.TimeoutError, OperationalError):
-            return  # the cached end is the answer
-        finally:
-            if not request.done():
-                self._missed = os.getpid(), request
+    def _note_if_missed(self, request: Future[None]) -> None:
+        if not request.done():
+            self._missed = os.getpid(), request

@@ -122,7 +122,10 @@ class OperationChannel:
         return self._channel.get(queue)
 
     async def ack(self, message: AnyMessage) -> None:
-        await completed(message.ack())
+        if isinstance(message, Message):
+            await message.ack()
+        else:
+            message.ack()
 
     async def nack(self, message: AnyMessage) -> None:
         await completed(message.nack())
@@ -154,7 +157,10 @@ class OperationChannel:
         return None
 
     async def cancel(self, deliveries: AnyDeliveries) -> None:
-        await completed(deliveries.cancel())
+        if isinstance(deliveries, Deliveries):
+            await deliveries.cancel()
+        else:
+            deliveries.cancel()
 
     async def sleep(self, seconds: float) -> None:
         if isinstance(self._channel, Channel):

@@ -392,9 +392,7 @@ class Results:
         elif not (may_hide and self.look_up(id_, is_poll=True).is_ready):
             outgoing = state_message(meta, reply_to, id_, conf.result_serializer)
             self.cache_own(meta, reply_to, (outgoing.properties.headers or {})[TIMESTAMP_HEADER])
-            batch = OutgoingBatch()
-            batch.messages.append(outgoing)
-            self._transports.for_thread().send(batch)
+            self._transports.for_thread().send(OutgoingBatch([outgoing]))
         if tables := self.tables:
             tables.store_state(conf, TaskMeta(id_, state, value, traceback))
 
