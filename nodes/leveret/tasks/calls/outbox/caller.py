@@ -64,8 +64,9 @@ def _without_resources(values: dict[str, Any]) -> dict[str, Any]:
 
 
 def _tenant_databases() -> dict[str, Any]:
-    has_tenants = "django_tenants.postgresql_backend.base" in sys.modules
-    databases = sys.modules["django.db"].connections.all() if has_tenants else ()
+    if "django_tenants.postgresql_backend.base" not in sys.modules:
+        return {}
+    databases = sys.modules["django.db"].connections.all()
     return {database.alias: database for database in databases if hasattr(database, "set_tenant")}
 
 

@@ -151,11 +151,14 @@ def serialize_call(
         ImproperlyConfigured: there is nothing to call.
     """
     call = deepcopy(task).clone(args, kwargs, **(options or {}))
-    if (countdown := call.options.pop("countdown", None)) is not None:  # it counts from now
+    countdown = call.options.pop("countdown", None)
+    if countdown is not None:  # count from now, not from when the relay sends it
         call.options["eta"] = clock.now() + timedelta(seconds=float(countdown))
-    if (current := current_call.get()) is not None and not current[1].called_directly:
+    current = current_call.get()
+    if current is not None and not current[1].called_directly:
         call.options.update(root_id=current[1].root_id, parent_id=current[1].id)
-    if (result := freeze(call, app, None)) is None:
+    result = freeze(call, app, None)
+    if result is None:
         raise ImproperlyConfigured("an empty chain cannot be called")
     row = OutboxRow(app, is_draft=True)
     try:
@@ -171,13 +174,12 @@ def serialize_call(
             f"this call takes {size} bytes, but a broker accepts at most {MESSAGE_SIZE_MAX}. Pass "
             "smaller arguments"
         )
-    readable = (
-        {CALL_ID_KEY: call.id}
-        if app.conf.task_hide_arguments and not row.skipped
-        else _as_json(call, is_needed=any(row.skipped))
-    )
+    if app.conf.task_hide_arguments and not row.skipped:
+        readable = {CALL_ID_KEY: call.id}
+    else:
+        readable = _as_json(call, is_needed=any(row.skipped))
     broker = _broker_of(app)
-    stored = {
+    stored: dict[str, Any] = {
         **readable,
         APP_KEY: app.main,
         VHOST_KEY: broker.vhost,
@@ -277,13 +279,13 @@ def deserialize_call(text: str, app: App) -> Signature:
 
 def find_call(text: str, task_id: str, app: App) -> Signature | None:
     """Return a row's call if it has this ID."""
-    if CALL_ID_KEY not in (stored := json.loads(text)):
+    stored = json.loads(text)
+    if CALL_ID_KEY not in stored:
         call = deserialize_call(text, app)
         return call if call.id == task_id else None
     for outgoing in decode_batch(stored[MESSAGES_KEY])[0].messages:
-        if (headers := outgoing.properties.headers or {}).get(
-            "id"
-        ) == task_id and "task" in headers:
+        headers = outgoing.properties.headers or {}
+        if headers.get("id") == task_id and "task" in headers:
             request = decode_request(outgoing)
             return Signature(request.task, request.args, request.kwargs, task_id=task_id, app=app)
     return None

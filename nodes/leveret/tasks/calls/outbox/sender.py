@@ -9,8 +9,8 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterable
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import replace
-from functools import cache, cached_property, partial
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from functools import cached_property, partial
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks import states
@@ -51,6 +51,14 @@ ERROR_LENGTH_MAX: Final = 10_000
 _Stored: TypeAlias = dict[str, Any]
 
 
+class _Attempt(NamedTuple):
+    """The outcome of sending a row."""
+
+    row: Row
+    error_columns: Columns | None
+    messages: list[OutgoingMessage]
+
+
 class OutboxSender:
     """Sends the calls of one app from the database that has the name `database`."""
 
@@ -66,9 +74,7 @@ class OutboxSender:
         """The rows that somebody waits for. They are sent first."""
         self._crashed_callers: set[str] = set()
         self._adopted: deque[Draft] = deque(maxlen=CONTEXTS_MAX)
-        self._undeleted: tuple[Row, Callable[[], Columns | None], list[OutgoingMessage]] | None = (
-            None
-        )
+        self._undeleted: _Attempt | None = None
 
     @cached_property
     def _deferred(self) -> sqlite.DeferredChanges:
@@ -81,8 +87,10 @@ class OutboxSender:
             OperationalError: the broker didn't confirm the call.
         """
         while True:
-            urgent_id = None if self._undeleted else min(self.urgent_ids.copy(), default=None)
-            self.urgent_ids -= {urgent_id}
+            urgent_id = None
+            if self._undeleted is None:
+                with suppress(KeyError):
+                    urgent_id = self.urgent_ids.pop()
             with self._oldest(table, urgent_id) as row:
                 if urgent_id is not None and not (row and row.id == urgent_id and _may_pass(row)):
                     continue
@@ -90,7 +98,8 @@ class OutboxSender:
                     self._crashed_callers.clear()
                     return False
                 self.is_used = True
-                if MESSAGES_KEY in (stored := _parse(row)):
+                stored = _parse(row)
+                if MESSAGES_KEY in stored:
                     sent = self._send_row(table, row, stored)
                     break
                 if table.sqlite_file and not self._may_have_finisher(stored):
@@ -99,7 +108,8 @@ class OutboxSender:
             if self._is_reserved(row, stored):
                 time.sleep(RESERVATION_POLL_S)
                 return True
-            with sqlite.closed_gate(table.sqlite_file) if table.sqlite_file else nullcontext():
+            gate = sqlite.closed_gate(table.sqlite_file) if table.sqlite_file else nullcontext()
+            with gate:
                 table.replace(row, partial(self._finished_columns, table, row))
         if ID_KEY in stored:
             announce(self._app, stored[ID_KEY], sent)
@@ -154,31 +164,38 @@ class OutboxSender:
     @contextmanager
     def _oldest(self, table: OutboxTable, first_id: int | None) -> Generator[Row | None]:
         after = None if first_id is None else first_id - 1
-        with nullcontext() if table.sqlite_file is None else self._sqlite_lock:
-            with (
-                self._deferred.oldest(table, after)
-                if table.sqlite_file
-                else table.oldest(after) as row
-            ):
+        lock = nullcontext() if table.sqlite_file is None else self._sqlite_lock
+        oldest = partial(self._deferred.oldest, table) if table.sqlite_file else table.oldest
+        with lock:
+            with oldest(after) as row:
                 yield row
             self._undeleted = None
 
     def _replace(self, table: OutboxTable, row: Row, change: Callable[[], Columns | None]) -> None:
-        (self._deferred if table.sqlite_file else table).replace(row, change)
+        target = self._deferred if table.sqlite_file else table
+        target.replace(row, change)
 
     def _send_row(self, table: OutboxTable, row: Row, stored: _Stored) -> list[OutgoingMessage]:
         attempt = self._undeleted  # if the deletion has failed, only that is repeated
-        if attempt is None or attempt[0] != row:
-            sent: list[OutgoingMessage] = []
-            step = partial(
-                self._or_error, row, lambda: sent.extend(_send_messages(self._app, stored))
-            )
-            attempt = self._undeleted = row, cache(step), sent
-        _, send_once, messages = attempt
+        if attempt is not None and attempt.row != row:
+            attempt = None
+
+        def send_once() -> Columns | None:
+            nonlocal attempt
+            if attempt is None:
+                attempt = self._send(row, stored)
+                self._undeleted = attempt
+            return attempt.error_columns
+
         if table.sqlite_file is not None:  # SQLite's only lock must not wait for the broker
             send_once()
         self._replace(table, row, send_once)
-        return messages
+        return attempt.messages if attempt else []
+
+    def _send(self, row: Row, stored: _Stored) -> _Attempt:
+        sent: list[OutgoingMessage] = []
+        error_columns = self._or_error(row, lambda: sent.extend(_send_messages(self._app, stored)))
+        return _Attempt(row, error_columns, sent)
 
     def _or_error(self, row: Row, step: Callable[[], Columns | None]) -> Columns | None:
         """Return what `step` returns, or else the columns of a row that can never be sent."""

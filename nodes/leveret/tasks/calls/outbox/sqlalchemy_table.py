@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Generator, Mapping
-from contextlib import ExitStack, closing, contextmanager, nullcontext
+from contextlib import ExitStack, closing, contextmanager
 from functools import cached_property, partial
 from typing import TYPE_CHECKING, Any, Final
 from weakref import WeakSet
@@ -80,9 +80,8 @@ class Database:
     def __init__(
         self, app: App, apps: WeakSet[Any], engine: Engine, table: Table, schema: str | None
     ) -> None:
-        self._own_rows: Callable[[Any], Any] = lambda has: own_rows(
-            app, list(apps), has, any_name=True
-        )
+        self._app = app
+        self._apps = apps
         self.definition = table
         self.schema = schema
         name = str(engine.url.set(query={}))  # a query may have a password
@@ -123,7 +122,8 @@ class Database:
     def oldest_row(self) -> Any:
         """Return the query for the app's oldest pending row. A worker may have another app name."""
         columns = self.definition.c
-        is_own = self._own_rows(partial(columns.call.contains, autoescape=True))
+        has = partial(columns.call.contains, autoescape=True)
+        is_own = own_rows(self._app, list(self._apps), has, any_name=True)
         query = self.definition.select().where(columns.error.is_(None), is_own)
         return query.order_by(columns.id).limit(1)
 
@@ -134,7 +134,8 @@ class Database:
             if self.is_shared or self.is_in_memory or _has_spare_connection(self.engine.pool):
                 yield stack.enter_context(self.engine.connect())
             else:
-                stack.callback((pool := self.engine.pool.recreate()).dispose)
+                pool = self.engine.pool.recreate()
+                stack.callback(pool.dispose)
                 yield stack.enter_context(Connection(self.engine, pool.connect()))
 
     @cached_property
@@ -241,14 +242,15 @@ def _is_in_memory(url: URL) -> bool:
 
 
 def _has_open_transaction(pool: Any) -> bool:
-    # Returning StaticPool's connection would roll it back. A thread's connection has a counter.
-    with (
-        nullcontext(pool.connection)
-        if isinstance(pool, StaticPool)
-        else closing(pool.connect()) as pooled
-    ):
-        is_always_open = getattr(pooled.driver_connection, "autocommit", None) is False
-        return getattr(pooled.driver_connection, "in_transaction", False) and not is_always_open
+    if isinstance(pool, StaticPool):  # returning its connection would roll that back
+        return _is_in_transaction(pool.connection.driver_connection)
+    with closing(pool.connect()) as pooled:  # a thread's connection has a counter
+        return _is_in_transaction(pooled.driver_connection)
+
+
+def _is_in_transaction(connection: object) -> bool:
+    is_always_open = getattr(connection, "autocommit", None) is False
+    return getattr(connection, "in_transaction", False) and not is_always_open
 
 
 def _has_spare_connection(pool: object) -> bool:
@@ -295,9 +297,8 @@ class SessionTable(EngineTable):
 
     def _update(self, row: Row, columns: Columns) -> bool:
         update = self._table.update().where(self._matches(row)).values(columns)
-        return bool(
-            self._begin().execute(update, execution_options=self._database.options).rowcount
-        )
+        updated = self._begin().execute(update, execution_options=self._database.options)
+        return bool(updated.rowcount)
 
     def _begin(self) -> Connection:
         if not self._session.in_transaction():

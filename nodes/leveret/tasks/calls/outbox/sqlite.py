@@ -69,10 +69,10 @@ def _lock(file: str, suffix: str, script: str, **options: Any) -> Generator[sqli
                     os.chown(path, -1 if os.geteuid() else database.st_uid, database.st_gid)
             connection.executescript(script)
         except sqlite3.Error as error:
-            advice = (
-                "" if "is locked" in str(error) else ". Check its owner, permissions and folder"
-            )
-            raise sqlite3.OperationalError(f"cannot use {path}: {error}{advice}") from error
+            text = f"cannot use {path}: {error}"
+            if "is locked" not in str(error):
+                text += ". Check its owner, permissions and folder"
+            raise sqlite3.OperationalError(text) from error
         yield connection
 
 
@@ -109,7 +109,8 @@ class DeferredChanges:
                 )
             with _lock(file, "-outbox-changes", _OPEN_STORE, isolation_level=None) as store:
                 self._store = store
-                yield (row := self._find(table, store, after))
+                row = self._find(table, store, after)
+                yield row
                 self._has_unwritten = bool(
                     store.execute("SELECT 1 FROM changes LIMIT 1").fetchall()
                 )

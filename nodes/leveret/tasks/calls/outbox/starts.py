@@ -59,13 +59,11 @@ def _find(sender: OutboxSender, find: Callable[[str], bool], run: str, deadline:
 def _in_thread(function: Callable[[], T]) -> Future[Outcome[T]]:
     """Call a function in a new thread. A pool would take no work once the main thread has ended."""
     future: Future[Outcome[T]] = Future()
-    start_thread(
-        threading.Thread(
-            target=lambda: future.set_result(capture(function)),
-            name="leveret outbox search",
-            daemon=True,
-        )
-    )
+
+    def run() -> None:
+        future.set_result(capture(function))
+
+    start_thread(threading.Thread(target=run, name="leveret outbox search", daemon=True))
     return future
 
 
@@ -83,10 +81,11 @@ class PendingStart:
     def wait(self, deadline: Deadline = NO_DEADLINE, limit_s: float | None = None) -> None:
         """Block while the start is in an outbox. The default limit is `task_publish_timeout`."""
         pauses = self._pauses(limit_s)
-        while self._searches() and not self._app._transports.for_thread().run_operation(
-            self._has_arrived
-        ):
-            if not (pause_s := next(pauses, 0)):
+        while self._searches():
+            if self._app._transports.for_thread().run_operation(self._has_arrived):
+                return
+            pause_s = next(pauses, 0)
+            if not pause_s:
                 return
             time.sleep(pause_s)
             deadline.check_caller()
@@ -96,7 +95,9 @@ class PendingStart:
         next_pause = partial(next, self._pauses(limit_s), 0)
         check = self._app._transports.for_loop().run_check_async
         while self._searches() and not await check(self._has_arrived):
-            if not (pause_s := (await await_future(_in_thread(next_pause))).unwrap()):
+            searched = await await_future(_in_thread(next_pause))
+            pause_s = searched.unwrap()
+            if not pause_s:
                 return
             await current_loop().sleep(pause_s)
 
@@ -116,7 +117,8 @@ class PendingStart:
         began_s = time.monotonic()
         for_unused = Deadline(UNUSED_WAIT_S)
         while self._is_pending(for_unused):
-            if (waited_s := time.monotonic() - began_s) > limit_s:
+            waited_s = time.monotonic() - began_s
+            if waited_s > limit_s:
                 workflow, id_ = records.split_history_queue_name(self._run)
                 raise OperationalError(
                     f"the start of run {id_} of {workflow} has committed, but the outbox hasn't "
@@ -129,11 +131,14 @@ class PendingStart:
         for_used = Deadline(self._app.conf.task_publish_timeout)
         answers: dict[Future[Outcome[bool]], OutboxSender] = {}
         for sender, find in self._searches():
-            if (deadline := for_used if sender.is_used else for_unused).wait_s:
-                answers[_in_thread(partial(_find, sender, find, self._run, deadline))] = sender
+            deadline = for_used if sender.is_used else for_unused
+            if deadline.wait_s:
+                answer = _in_thread(partial(_find, sender, find, self._run, deadline))
+                answers[answer] = sender
         with suppress(TimeoutError):
             for answer in as_completed(answers, for_unused.wait_s):
-                if isinstance(found := answer.result(), Value) and found.value:
+                found = answer.result()
+                if isinstance(found, Value) and found.value:
                     return True
         for answer, sender in answers.items():
             try:

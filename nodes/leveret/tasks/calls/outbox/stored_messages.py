@@ -18,17 +18,7 @@ from leveret.tasks.routing import Exchange, Queue, binding
 def encode_batch(batch: OutgoingBatch, key: UniqueKey | None) -> str:
     """Return the messages, their queues and numbers, and the key as an AMQP table in Base64."""
     table: dict[str, Any] = {
-        "messages": [
-            {
-                "exchange": one.exchange,
-                "routing_key": one.routing_key,
-                "properties": one.properties.encode(len(one.body)),
-                "body": one.body,
-                "queue": one.queue and _describe_queue(one.queue),
-                "declare": one.declare,
-            }
-            for one in batch.messages
-        ],
+        "messages": [_describe_message(one) for one in batch.messages],
         "queues": [_describe_queue(one) for one in batch.queues],
         "key": key and asdict(key),
         "numbers": batch.numbers and list(batch.numbers),
@@ -43,6 +33,17 @@ def decode_batch(text: str) -> tuple[OutgoingBatch, UniqueKey | None]:
     batch.queues = [_restore_queue(**one) for one in table["queues"]]
     batch.numbers = ReservedNumbers(*table["numbers"]) if table.get("numbers") else None
     return batch, table["key"] and UniqueKey(**table["key"])
+
+
+def _describe_message(outgoing: OutgoingMessage) -> dict[str, Any]:
+    return {
+        "exchange": outgoing.exchange,
+        "routing_key": outgoing.routing_key,
+        "properties": outgoing.properties.encode(len(outgoing.body)),
+        "body": outgoing.body,
+        "queue": outgoing.queue and _describe_queue(outgoing.queue),
+        "declare": outgoing.declare,
+    }
 
 
 def _restore_message(properties: bytes, body: bytes, queue: Any, **fields: Any) -> OutgoingMessage:
@@ -95,10 +96,14 @@ def with_reply_to(outgoing: OutgoingMessage, reply_to: str) -> OutgoingMessage:
     """
     if outgoing.routing_key == RESULT_STREAM:
         return outgoing._replace(routing_key=reply_to)
-    if (properties := outgoing.properties).reply_to == RESULT_STREAM:
+    properties = outgoing.properties
+    if properties.reply_to == RESULT_STREAM:
         properties.reply_to = reply_to
     headers = properties.headers or {}
-    if "task" not in headers or not (request := decode_request(outgoing)).has_follow_ups:
+    if "task" not in headers:
+        return outgoing
+    request = decode_request(outgoing)
+    if not request.has_follow_ups:
         return outgoing
     args, kwargs, follow_ups = message.body_of(request)
     _replace_reply_to(follow_ups, reply_to)
