@@ -7,6 +7,7 @@ import sqlite3
 import threading
 from contextlib import ExitStack
 from pathlib import Path
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
@@ -456,6 +457,28 @@ def test_a_query_cache_neither_hides_a_row_nor_repeats_it(run):
     """)
 
 
+@on_sqlite
+@pytest.mark.parametrize("run", ["django"], indirect=True)
+def test_a_sender_uses_djangos_pool_only_if_its_own_connection_is_refused(run):
+    run("""
+        kind = type(connections["default"])
+        connect, attempts = kind.get_new_connection, []
+
+        def connect_only_in_pool(database, parameters):  # SQLite has no pool of its own
+            attempts.append("pool" in database.settings_dict["OPTIONS"])
+            if not attempts[-1]:
+                raise database.Database.OperationalError("too many connections")
+            parameters.pop("pool", None)
+            return connect(database, parameters)
+
+        connections.settings["default"]["OPTIONS"]["pool"] = True
+        kind.get_new_connection = connect_only_in_pool
+        call(1)
+        until(lambda: app.sent)
+        assert [False, True] == attempts[:2]
+    """)
+
+
 # SQLAlchemy's sessions
 
 
@@ -742,6 +765,15 @@ def test_calls_are_found_and_sent_while_requests_hold_the_whole_pool(app, shop):
         assert [True] == [find("plain") for _, find in shop.outbox._searches(app)]
         wake()
         shop.check()
+
+
+@on_sqlite
+def test_calls_are_sent_through_the_pool_if_the_database_refuses_another_connection(shop):
+    engine = shop.engine(shop.north.url, pool_size=1, max_overflow=0)
+    engine.connect().close()
+    event.listen(engine, "do_connect", Mock(side_effect=sqlite3.OperationalError("too many")))
+    shop.commit_one_of_two(Session(engine))
+    shop.check()
 
 
 @on_sqlite

@@ -143,10 +143,28 @@ def _new_relay(send: Callable[[], bool], using: str) -> OutboxRelay:
 
 def _use_own_connection(using: str) -> None:
     """Keep a new thread away from the pool, which requests may hold while they wait for it."""
-    settings = connections[using].settings_dict
-    options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
-    if options != settings["OPTIONS"] or not settings["AUTOCOMMIT"]:
-        connections[using].settings_dict = {**settings, "OPTIONS": options, "AUTOCOMMIT": True}
+    database = connections[using]
+    if not database.settings_dict["AUTOCOMMIT"]:
+        database.settings_dict = {**database.settings_dict, "AUTOCOMMIT": True}
+    if not database.settings_dict["OPTIONS"].get("pool"):
+        return
+    with_pool = database.settings_dict
+    options = {name: value for name, value in with_pool["OPTIONS"].items() if name != "pool"}
+    without_pool = {**with_pool, "OPTIONS": options}
+    connect = database.get_new_connection
+
+    def get_new_connection(parameters: dict[str, Any]) -> Any:
+        database.settings_dict = without_pool
+        try:
+            return connect(parameters)
+        except database.Database.Error:  # the pool may have all connections that the server allows
+            database.settings_dict = with_pool
+            pool = getattr(database, "pool", None)
+            if getattr(pool, "closed", False):  # it has none, and would only delay the error
+                raise
+            return connect(parameters)
+
+    database.get_new_connection = get_new_connection
 
 
 def _databases() -> list[str]:

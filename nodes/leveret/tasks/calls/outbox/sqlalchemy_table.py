@@ -129,14 +129,20 @@ class Database:
 
     @contextmanager
     def connect(self) -> Generator[Connection]:
-        """Yield a connection. If the program may need the pool's, open another one."""
+        """Yield a connection. If the program may need the pool's, try to open another one."""
         with ExitStack() as stack:
             if self.is_shared or self.is_in_memory or _has_spare_connection(self.engine.pool):
                 yield stack.enter_context(self.engine.connect())
-            else:
-                pool = self.engine.pool.recreate()
-                stack.callback(pool.dispose)
-                yield stack.enter_context(Connection(self.engine, pool.connect()))
+                return
+            pool = self.engine.pool.recreate()
+            stack.callback(pool.dispose)
+            try:
+                connection = Connection(self.engine, pool.connect())
+            except self.engine.dialect.loaded_dbapi.Error:
+                if not isinstance(pool, QueuePool):
+                    raise
+                connection = self.engine.connect()  # its pool may have all that the server allows
+            yield stack.enter_context(connection)
 
     @cached_property
     def sqlite_file(self) -> str | None:
