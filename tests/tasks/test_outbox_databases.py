@@ -6,6 +6,7 @@ import os
 import sqlite3
 import threading
 from contextlib import ExitStack
+from functools import cache
 from pathlib import Path
 from unittest.mock import Mock
 from uuid import uuid4
@@ -695,6 +696,24 @@ def test_a_sender_has_its_own_connection_if_the_pool_shares_one(shop, poolclass)
         assert 2 == sum(iter(shop.outbox.send_one, False))
     assert not shop.outbox.send_one()
     shop.check()
+
+
+@on_sqlite
+@pytest.mark.parametrize("poolclass", [StaticPool, SingletonThreadPool])
+@pytest.mark.parametrize("has_one_connection", [False, True])
+def test_starting_sends_the_rows_left_behind_a_creator(app, shop, poolclass, has_one_connection):
+    def connect():
+        return sqlite3.connect(shop.north.url.database, check_same_thread=False)
+
+    creator = cache(connect) if has_one_connection else connect
+    shop.outbox.engine = shop.engine("sqlite://", poolclass=poolclass, creator=creator)
+    stored = rows.serialize_call(app, shop.tasks["plain"].s("left"))[1]
+    with shop.north.begin() as connection:
+        connection.execute(shop.outbox.table.insert().values(call=stored))
+    shop.outbox.start()
+    shop.outbox.close()
+    assert ["left"] == shop.sent
+    assert has_one_connection == shop.outbox._database(shop.outbox.engine, {}).is_shared
 
 
 @on_sqlite

@@ -20,7 +20,7 @@ from weakref import WeakSet, WeakValueDictionary, finalize
 
 from . import signals
 from .app.base import _apps
-from .calls.outbox import OUTBOX_TABLE_NAME
+from .calls.outbox import OUTBOX_TABLE_NAME, log
 from .calls.outbox.relay import OutboxRelay
 from .calls.outbox.rows import Draft, serialize_call
 from .calls.outbox.sender import OutboxSender
@@ -348,8 +348,16 @@ class Outbox:
         return True
 
     def _on_worker_ready(self, sender: Any, **_: object) -> None:
-        if self.engine is not None and sender.app is self.app:
-            self.start()
+        if self.engine is None or sender.app is not self.app:
+            return
+        own = self._database(self.engine, self.engine.get_execution_options())
+        if own.has_creator and own.is_shared:  # the worker's tasks may be using that connection
+            log.warning(
+                "this worker doesn't send the calls that other processes leave in the outbox. Let "
+                "the engine's creator open a new connection each time. Database: %s",
+                own.sender.database,
+            )
+        self._relay.wake()
 
     def _searches(self, app: App) -> list[Search]:
         if app is not self.app:
@@ -366,7 +374,7 @@ class Outbox:
         ]
 
     def _search(self, database: Database, marker: str) -> bool:
-        if database.is_in_memory and database is not self._private:
+        if database.is_pooled_in_memory and database is not self._private:
             # The callers may hold the only connection that has the rows.
             return database in self._with_calls or database.sender.database in self._unfinished
         if is_pending := database.hurry_row(marker):
@@ -380,7 +388,7 @@ class Outbox:
                 "the outbox does not know which database to use: create it with Outbox(app, "
                 "metadata, engine=engine)"
             )
-        self._relay.wake()
+        self._send_from(self._database(self.engine, self.engine.get_execution_options()))
 
     def close(self) -> None:
         """Send the committed calls if the broker takes them, and stop. The exit does this too."""

@@ -90,13 +90,19 @@ class Database:
         schemas = engine.get_execution_options().get("schema_translate_map") or {}
         self.options: dict[str, Any] = {"schema_translate_map": {**schemas, table.schema: schema}}
         self.engine = engine
-        self.is_in_memory = _is_in_memory(engine.url)
-        # A program's own `creator` may always return the same connection.
-        has_creator = getattr(engine.pool._creator, "__module__", "") != "sqlalchemy.engine.create"
-        self.is_shared = (self.is_in_memory or has_creator) and not isinstance(
-            engine.pool, QueuePool | NullPool
-        )
+        self._has_exclusive_pool = isinstance(engine.pool, QueuePool | NullPool)
+        self.is_pooled_in_memory = self._has_exclusive_pool and _is_in_memory(engine.url)
+        creator_module = getattr(engine.pool._creator, "__module__", "")
+        self.has_creator = creator_module != "sqlalchemy.engine.create"
+
+    @cached_property
+    def is_shared(self) -> bool:
         """Whether only the program's connection reaches the rows, so no other thread may send."""
+        if self._has_exclusive_pool:
+            return False
+        if self.has_creator:
+            return _creates_no_second_connection(self.engine)
+        return _is_in_memory(self.engine.url)
 
     def require_fit(self, connection: Connection, text: str, copies: int) -> None:
         """Raise ValueError unless the database would store all of the text."""
@@ -131,7 +137,8 @@ class Database:
     def connect(self) -> Generator[Connection]:
         """Yield a connection. If the program may need the pool's, try to open another one."""
         with ExitStack() as stack:
-            if self.is_shared or self.is_in_memory or _has_spare_connection(self.engine.pool):
+            needs_pool = self.is_shared or self.is_pooled_in_memory
+            if needs_pool or _has_spare_connection(self.engine.pool):
                 yield stack.enter_context(self.engine.connect())
                 return
             pool = self.engine.pool.recreate()
@@ -245,6 +252,20 @@ class EngineTable:
 def _is_in_memory(url: URL) -> bool:
     is_named = url.database and ":memory:" not in url.database and url.query.get("mode") != "memory"
     return url.get_backend_name() == "sqlite" and not is_named
+
+
+def _creates_no_second_connection(engine: Engine) -> bool:
+    """Return whether the program's `creator` has only one connection, or a database in memory."""
+    create: Any = engine.pool._invoke_creator
+    try:
+        first = create(None)
+        second = create(None)
+    except Exception:  # noqa: BLE001 - it has tried to connect. The sender will report the error
+        return False
+    if first is second:
+        return True
+    with closing(first), closing(second):
+        return engine.name == "sqlite" and not sqlite_files(first)["main"]
 
 
 def _has_open_transaction(pool: Any) -> bool:
