@@ -796,6 +796,15 @@ def test_calls_are_sent_through_the_pool_if_the_database_refuses_another_connect
 
 
 @on_sqlite
+def test_a_table_without_a_schema_is_left_to_the_search_path(shop):
+    statements = []
+    event.listen(shop.north, "before_cursor_execute", lambda *args: statements.append(args[2]))
+    shop.commit_one_of_two(Session(shop.north))
+    shop.check()
+    assert not [statement for statement in statements if "main.leveret_outbox" in statement]
+
+
+@on_sqlite
 def test_old_rows_of_any_name_are_sent_unless_their_app_is_known(shop):
     other = App("other", broker="amqp://other.invalid", set_as_current=False)
     with shop.north.begin() as connection:

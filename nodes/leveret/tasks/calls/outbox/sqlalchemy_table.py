@@ -88,7 +88,10 @@ class Database:
         self.sender = OutboxSender(app, f"{name} (schema {schema})" if schema else name)
         self.awaited_connections = WeakSet[Connection]()
         schemas = engine.get_execution_options().get("schema_translate_map") or {}
-        self.options: dict[str, Any] = {"schema_translate_map": {**schemas, table.schema: schema}}
+        schemas = {**schemas, table.schema: schema}
+        if schemas == {None: None}:  # SQLAlchemy would name a schema, and bypass the search path
+            schemas = {}
+        self.options: dict[str, Any] = {"schema_translate_map": schemas}
         self.engine = engine
         self._has_exclusive_pool = isinstance(engine.pool, QueuePool | NullPool)
         self.is_pooled_in_memory = self._has_exclusive_pool and _is_in_memory(engine.url)
