@@ -273,6 +273,17 @@ def test_a_database_that_was_never_used_cannot_fail_or_hold_up_a_search(app, mon
         is_over.set()
 
 
+def test_a_failed_search_is_no_error_if_the_run_has_arrived_meanwhile(app):
+    used = sender.OutboxSender(app, "busy")
+    used.is_used = True
+    start = starts.PendingStart(app, "run")
+    start._searches = lambda: [(used, Mock(side_effect=TimeoutError))]
+    transport = Mock(**{"run_operation.side_effect": [False, True]})
+    with patch.object(app._transports, "for_thread", return_value=transport):
+        start.wait()
+    assert 2 == transport.run_operation.call_count
+
+
 def test_the_error_of_an_outage_keeps_its_released_text(app):
     @app.workflow
     async def order(flow):

@@ -116,7 +116,13 @@ class PendingStart:
         limit_s = self._app.conf.task_publish_timeout if limit_s is None else limit_s
         began_s = time.monotonic()
         for_unused = Deadline(UNUSED_WAIT_S)
-        while self._is_pending(for_unused):
+        while True:
+            try:
+                if not self._is_pending(for_unused):
+                    return
+            except OperationalError:
+                yield FIRST_PAUSE_S  # the start may have reached the broker during the search
+                raise
             waited_s = time.monotonic() - began_s
             if waited_s > limit_s:
                 workflow, id_ = records.split_history_queue_name(self._run)
