@@ -1,5 +1,6 @@
 """Calls that are made if, and only if, their transaction is committed."""
 
+import json
 import threading
 import time
 from contextlib import nullcontext
@@ -169,6 +170,20 @@ def test_a_row_that_outlives_its_confirm_is_queued_once(app, leveret_blocking_br
 async def test_a_row_that_a_worker_sends_again_is_queued_once(app, leveret_worker, shop):
     async with leveret_worker(app):
         assert 2 == await trio.to_thread.run_sync(queued_after_two_rows_are_sent_twice, app, shop)
+
+
+def test_a_row_from_1_4_keeps_the_publisher_that_its_release_used(app, shop, monkeypatch):
+    engine, _, outbox = shop
+    monkeypatch.setattr(rows, "_reserve_numbers", lambda _: None)
+    text = rows.serialize_call(app, app.signature("pack"))[1]
+    with engine.begin() as database:
+        database.execute(outbox.table.insert().values(call=text))
+    publishers = []
+    app._results.reply_to = lambda: "replies"
+    app._sender.publish = lambda batch: publishers.extend(batch.step_through_chunks())
+    outbox.engine = engine
+    assert outbox.send_one()
+    assert [(f"outbox/{json.loads(text)[rows.ID_KEY]}/0", 1)] == publishers
 
 
 def check_cost_of_rows(app, shop):

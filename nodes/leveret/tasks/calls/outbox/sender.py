@@ -16,7 +16,12 @@ from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks import states
 from leveret.tasks.calls.message_groups import GROUP_HEADER
 from leveret.tasks.calls.unique import send_unique
-from leveret.tasks.endpoint.batch import OutgoingMessage, refresh_delays
+from leveret.tasks.endpoint.batch import (
+    CHUNK_MESSAGES_MAX,
+    OutgoingMessage,
+    ReservedNumbers,
+    refresh_delays,
+)
 from leveret.tasks.endpoint.revocations import release
 from leveret.tasks.exceptions import DuplicateTaskError, OperationalError
 from leveret.tasks.execution.runner import exception_to_dict
@@ -236,6 +241,9 @@ def _send_messages(app: App, stored: _Stored) -> list[OutgoingMessage]:
     refresh_delays(batch.messages)
     messages = list(batch.messages)
     if key is None:
+        if batch.numbers is None and ID_KEY in stored:  # 1.4.0 gave each row its own publisher
+            publisher = f"outbox/{stored[ID_KEY]}/0"
+            batch.numbers = ReservedNumbers(publisher, first=1, stop=1 + CHUNK_MESSAGES_MAX)
         app._sender.publish(batch)
         return messages
     try:
