@@ -87,6 +87,7 @@ def farm(tmp_path):
         table.update(was)
 
 
+@pytest.mark.unwatched("the policy adds a dead-letter exchange, to which unsigned tasks go")
 async def test_unsigned_tasks_and_commands_are_ignored(farm, leveret_worker, autojump_clock):
     app = signed_app(farm, "ann")
     ran = []
