@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from leveret.client import connect
@@ -68,6 +69,27 @@ async def test_stalled_work_is_listed_until_it_is_resolved(autojump_clock) -> No
         for name in "shovel", "processor":
             await api.call("DELETE", f"/api/parameters/{name}/%2F/p")
         assert set() == await problems(api)
+
+
+@pytest.mark.parametrize(("configured", "remedy"), [(1, "limits.connections"), (50, "ulimit -n")])
+async def test_a_full_node_is_a_problem_but_stays_in_service(
+    autojump_clock, configured: int, remedy: str
+) -> None:
+    async def checks() -> list[int]:
+        names = "below-node-connection-limit", "is-in-service"
+        return [(await here.api.call("GET", f"/api/health/checks/{one}")).status for one in names]
+
+    async with managed(**{"limits.connections": configured}) as here:
+        here.parts[1].listener.connection_limiter.connections_max = 1  # as few open files would
+        async with connect(here.cluster.url):
+            await trio.sleep(1)
+            [problem] = await here.api.get("/api/problems")
+            assert ("connection_limit", "high") == (problem["kind"], problem["level"])
+            assert remedy in problem["remedy"]
+            assert [503, 200] == await checks()
+
+        assert set() == await problems(here.api)
+        assert [200, 200] == await checks()
 
 
 async def test_a_group_without_its_prefix_is_refused(autojump_clock) -> None:

@@ -29,7 +29,8 @@ class ConnectionLimiter:
     """Enforces a node's limits on authenticated and unauthenticated connections."""
 
     def __init__(self, connections_max: int, unauthenticated_max: int) -> None:
-        self._connections_max = connections_max
+        self.connections_max = connections_max
+        """The limit in effect, which the limit on open files may have lowered."""
         self._unauthenticated_max = unauthenticated_max
         self._unauthenticated_scopes: dict[trio.CancelScope, None] = {}
         self._authenticated_count = 0
@@ -39,11 +40,11 @@ class ConnectionLimiter:
     @property
     def is_full(self) -> bool:
         """Whether logged-in clients occupy all slots."""
-        return self._authenticated_count >= self._connections_max
+        return self._authenticated_count >= self.connections_max
 
     @property
     def _login_slots(self) -> int:
-        left = max(self._connections_max - self._authenticated_count, UNAUTHENTICATED_MIN)
+        left = max(self.connections_max - self._authenticated_count, UNAUTHENTICATED_MIN)
         return min(self._unauthenticated_max, left)
 
     def room_at(self, port: PortLogins) -> int:

@@ -19,6 +19,7 @@ function linkOf({ kind, vhost, subject }) {
   if (kind === "hanging_task") return ["Show the tasks", pageUrl(["tasks"], { vhost })];
   if (kind.startsWith("policy_") && !subject.startsWith("operator ")) return ["Show the policies", pageUrl(["policies"])];
   if (kind === "unroutable") return ["Show the exchange", pageUrl(["exchanges", vhost, subject])];
+  if (kind === "connection_limit") return ["Show the connections", pageUrl(["connections"])];
   if (kind === "link" || kind === "processor") return [`Show the ${kind}s`, pageUrl([`${kind}s`])];
   return kind === "node_down" ? ["Show the nodes", pageUrl(["cluster"])] : [];
 }

@@ -195,7 +195,7 @@ async def health(context: NodeContext) -> NodeHealth:
     return NodeHealth(
         phase=context.phase,
         connections=context.listener.connections,
-        connections_max=context.config.limits.connections,
+        connections_max=context.listener.connection_limiter.connections_max,
         amqp=[str(address) for address in context.endpoints.amqp],
         amqp_tls=[str(address) for address in context.endpoints.amqp_tls],
         mqtt=[str(address) for address in context.endpoints.mqtt],
@@ -395,6 +395,8 @@ async def check_local_alarms(call: ApiCall, reply: list[AlarmInfo]) -> object:
 )
 async def check_service(_: ApiCall, reply: NodeHealth) -> object:
     """Check that the node serves clients. This call is for load balancers, and needs no login."""
+    # A full node passes. A leak fills all nodes alike, and if all were out of service, a load
+    # balancer would also cut off the page on which the operator can close the connections.
     if reply.phase != "serving":
         return failed_check_reply(f"the node is {reply.phase}")
     if reply.is_disk_slow:

@@ -15,6 +15,7 @@ NO_CONSUMER: Final = "no_consumer"
 _LEVEL_BY_KIND: Final = {
     **dict.fromkeys(("node_down", "slow_disk", "disk_filling", "slow_link", "clock"), "high"),
     **dict.fromkeys(("format_held", "queue_paused", "hanging_task", "more"), "low"),
+    "connection_limit": "high",
     "overloaded": "high",
     "policy_outdated": "low",
     "starved": "high",

@@ -29,7 +29,7 @@ from .nodes import (
     placement_problems,
     resource_problems,
 )
-from .overload import overload_problems
+from .overload import connection_limit_problems, overload_problems
 from .policies import policy_problems
 from .queues import queue_problems
 from .readers import StalledSubscriptionFinder
@@ -111,6 +111,7 @@ async def local_problems(context: NodeContext) -> list[Problem]:
         *placement_problems(context),
         *resource_problems(context),
         *certificate_problems(context),
+        *connection_limit_problems(context),
         *await overload_problems(context),
     ]
     async with memory.lock:

@@ -1,4 +1,4 @@
-"""Reports a node whose clients ask for more than it can do."""
+"""Reports a node whose clients ask for more work or more connections than it has room for."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from leveret.actors import paced
 from leveret.actors.fair_queue import Lane
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import Problem
+from leveret.node.machine.descriptor_limit import descriptors_needed
 from leveret.node.plurals import Count
 
 CAUSES_SHOWN_MAX: Final = 3
@@ -32,6 +33,31 @@ async def overload_problems(context: NodeContext) -> list[Problem]:
     if causes := await _busiest_clients(context):
         text += f" The load comes from {'; '.join(causes)}."
     return [Problem("overloaded", me, text, _REMEDY)]
+
+
+def connection_limit_problems(context: NodeContext) -> list[Problem]:
+    """Return a problem that names the limit to raise, if this node refuses new clients."""
+    limiter = context.listener.connection_limiter
+    if not limiter.is_full:
+        return []
+    me = context.identity.name
+    allowed = Count(limiter.connections_max, "connections")
+    configured = context.config.limits.connections
+    if limiter.connections_max < configured:
+        reason = f"its limit on open files allows only {allowed:,}"
+        change = f"raise that limit (`ulimit -n`) to {descriptors_needed(configured)}"
+    else:
+        reason = f"it has reached its limit of {allowed:,}"
+        change = "raise limits.connections"
+    return [
+        Problem(
+            "connection_limit",
+            me,
+            f"{me} refuses new clients, because {reason}.",
+            "Look for a program that leaks connections, with `leveret ctl list_connections`. If "
+            f"you need them all, add nodes, or {change} and restart the node.",
+        )
+    ]
 
 
 async def _busiest_clients(context: NodeContext) -> list[str]:
