@@ -133,7 +133,7 @@ def test_a_failure_that_was_read_needs_no_broker(monkeypatch):
             assert ("FAILURE", "FAILURE") == (result.state, end_by_get(result))
 
 
-def test_known_failures_share_one_request_and_wait_only_once_for_a_silent_broker(url, monkeypatch):
+def test_known_failures_share_two_requests_and_wait_only_once_for_a_silent_broker(url, monkeypatch):
     may_answer = threading.Event()
     asked = []
     with another_process(url) as app:
@@ -156,7 +156,10 @@ def test_known_failures_share_one_request_and_wait_only_once_for_a_silent_broker
         may_answer.set()
         publish(url, "known 2", "SUCCESS:9")
         assert "hay" == results.get(60, propagate=False)[2]
-        assert [3] == asked
+        assert [1, 2] == asked
+        asked.clear()
+        assert results.failed()
+        assert [1] == asked
 
         may_answer.clear()
         monkeypatch.setattr(deadlines, "REQUESTS_MIN_S", 0)
@@ -168,7 +171,7 @@ def test_known_failures_share_one_request_and_wait_only_once_for_a_silent_broker
         finally:
             may_answer.set()
         app._results._end_refresher._missed[1].result(60)
-        assert [3, 1] == asked
+        assert [1, 1] == asked
 
         monkeypatch.setattr(deadlines, "REQUESTS_MIN_S", 60)
         publish(url, "known 0", "SUCCESS:9")

@@ -1,13 +1,15 @@
 """Limits the wait for reading cached ends again, in case an operator has retried their calls.
 
-That is rare, and the cache has an answer. So a call asks once, for all its results, and waits only
-briefly. While a request that a caller has given up is unanswered, nobody asks or waits.
+That is rare, and the cache has an answer. So a call waits only briefly, and asks at most twice: for
+its first result, at which many calls stop, and then for all others. While a request that a caller
+has given up is unanswered, nobody asks or waits.
 """
 
 from __future__ import annotations
 
 import builtins
 import os
+import time
 from collections.abc import Callable, Generator, Iterable
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -29,12 +31,14 @@ class _Call:
     def __init__(self, list_ids: Callable[[], Iterable[str]]) -> None:
         self.list_ids: Callable[[], Iterable[str]] | None = list_ids
         """None after the call. Threads that it has started keep a copy of its context."""
-        self.asked_ids: set[str] | None = None
+        self.asked_ids: set[str] = set()
+        self.wait_left_s = deadlines.REQUESTS_MIN_S
+        """The time that the first request has left for the second."""
 
 
 @contextmanager
 def refreshing_together(list_ids: Callable[[], Iterable[str]]) -> Generator[None]:
-    """Let the block read the cached ends of these tasks again at most once, in one request."""
+    """Let the block read the cached ends of these tasks again at most once, in two requests."""
     if (outer := _current_call.get()) is not None and outer.list_ids is not None:
         yield
         return
@@ -42,7 +46,8 @@ def refreshing_together(list_ids: Callable[[], Iterable[str]]) -> Generator[None
     try:
         yield
     finally:
-        call.list_ids = call.asked_ids = None
+        call.list_ids = None
+        call.asked_ids = set()
 
 
 class EndRefresher:
@@ -58,38 +63,49 @@ class EndRefresher:
 
     def refresh(self, task_id: str, start: Callable[[list[str]], Future[None]]) -> None:
         """Wait for the request that `start` makes, if one is due."""
-        if ids := self._take_due_ids(task_id):
+        ids, wait_s = self._take_due(task_id)
+        if ids:
             request = start(ids)
+            end_s = time.monotonic() + wait_s
             try:
-                request.result(deadlines.REQUESTS_MIN_S)
+                request.result(wait_s)
             except _NO_ANSWER:
                 return
             finally:
-                self._note_if_missed(request)
+                self._end_wait(request, end_s)
 
     async def refresh_async(self, task_id: str, start: Callable[[list[str]], Future[None]]) -> None:
         """Like `refresh`, for trio and asyncio."""
-        if ids := self._take_due_ids(task_id):
+        ids, wait_s = self._take_due(task_id)
+        if ids:
             request = start(ids)
+            end_s = time.monotonic() + wait_s
             try:
-                await await_future_with_timeout(request, deadlines.REQUESTS_MIN_S)
+                await await_future_with_timeout(request, wait_s)
             except _NO_ANSWER:
                 return
             finally:
-                self._note_if_missed(request)
+                self._end_wait(request, end_s)
 
-    def _take_due_ids(self, task_id: str) -> list[str]:
+    def _take_due(self, task_id: str) -> tuple[list[str], float]:
+        """Return the IDs to ask for now, and how long to wait for the answer."""
         if self._missed is not None:
             pid, request = self._missed
             if pid == os.getpid() and not request.done():
-                return []
+                return [], 0
         if (call := _current_call.get()) is None or call.list_ids is None:
-            return [task_id]
-        if call.asked_ids is None:
-            call.asked_ids = {task_id, *call.list_ids()}
-            return sorted(filter(self._is_stale, call.asked_ids))
-        return [] if task_id in call.asked_ids else [task_id]  # a callback may read any result
+            return [task_id], deadlines.REQUESTS_MIN_S
+        if task_id in call.asked_ids:
+            return [], 0
+        if len(call.asked_ids) != 1:  # the first result, or any other that a callback reads
+            call.asked_ids.add(task_id)
+            return [task_id], deadlines.REQUESTS_MIN_S
+        rest = {task_id, *call.list_ids()} - call.asked_ids
+        call.asked_ids |= rest
+        return sorted(filter(self._is_stale, rest)), call.wait_left_s
 
-    def _note_if_missed(self, request: Future[None]) -> None:
+    def _end_wait(self, request: Future[None], end_s: float) -> None:
+        if (call := _current_call.get()) is not None:
+            call.wait_left_s = max(end_s - time.monotonic(), 0)
         if not request.done():
             self._missed = os.getpid(), request
