@@ -65,7 +65,6 @@ from leveret.management.task_services.workflows.cleaner import RunCleaner
 from leveret.management.task_services.workflows.expiry import is_replaceable_run
 from leveret.management.task_services.workflows.revoked_steps import serve_revoked_steps
 from leveret.management.task_services.workflows.run_states import RunStateReader
-from leveret.management.task_services.workflows.step_revocation import serve_step_revocations
 from leveret.management.task_services.workflows.watchdog import RunWatchdog
 from leveret.node.alarms import Alarms
 from leveret.node.auth_backends.chain import AuthChain
@@ -434,7 +433,9 @@ async def _run_broker(
                 stack, services, nursery, partial(handle_management_request, operations)
             )
             await listeners.bind(exit_stack)
-            context = _build_context(stack, services, listeners, supervisor, peer_address, rpc)
+            context = _build_context(
+                stack, services, listeners, supervisor, peer_address, rpc, nursery=nursery
+            )
             context.has_run_before = has_run_before
             register_operations(operations, context, OPERATIONS.values())
             operations.auditor = OperationAuditor(context).run
@@ -497,7 +498,6 @@ async def _run_broker(
                 nursery.start_soon(context.links.run)
                 nursery.start_soon(RunWatchdog(context).run)
                 nursery.start_soon(RunCleaner(context).run)
-                nursery.start_soon(serve_step_revocations, context)
                 nursery.start_soon(serve_revoked_steps, context)
                 nursery.start_soon(report_when_confirmed, context)
                 if is_managed:
@@ -658,6 +658,8 @@ def _build_context(
     supervisor: Supervisor,
     peer_address: Address | None,
     rpc: ClusterRpc,
+    *,
+    nursery: trio.Nursery,
 ) -> NodeContext:
     """Create the node's maintenance services and the context for management operations."""
     endpoints = replace(
@@ -668,6 +670,7 @@ def _build_context(
         config=with_bound_ports(stack.config, endpoints),
         identity=stack.identity,
         started_s=trio.current_time(),
+        nursery=nursery,
         clock=stack.clock,
         disk=stack.disk,
         journal=stack.journal,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -11,7 +10,6 @@ from typing import TYPE_CHECKING, NamedTuple
 import trio
 
 from leveret.broker.global_parameters import cluster_display_name
-from leveret.catalog.model import Queue
 from leveret.task_protocol.histories.history import History
 
 if TYPE_CHECKING:
@@ -90,19 +88,6 @@ class RunRequests:
         return runs
 
 
-class StepRevocations:
-    """The cancelled runs whose tasks a background service is asked to revoke."""
-
-    def __init__(self) -> None:
-        self._sender, self.requests = trio.open_memory_channel[tuple[Queue, trio.Event]](math.inf)
-
-    def add(self, run: Queue) -> trio.Event:
-        """Return an event that is set when the service has finished with this run."""
-        is_done = trio.Event()
-        self._sender.send_nowait((run, is_done))
-        return is_done
-
-
 @dataclass(kw_only=True)
 class NodeContext:
     """The components of a running node. The boot code keeps `phase` and `endpoints` current."""
@@ -111,6 +96,8 @@ class NodeContext:
     identity: Identity
     started_s: float
     """The node's start time, on trio's clock."""
+    nursery: trio.Nursery
+    """Runs work that outlasts its request, until the node stops. Such work must not raise."""
     clock: ClusterClock
     disk: Disk
     journal: Journal
@@ -149,7 +136,6 @@ class NodeContext:
     step_tasks: StepTaskIndex
     run_states: OrderedDict[int, KnownRunState] = field(default_factory=OrderedDict)
     followed_runs: dict[int, FollowedRun] = field(default_factory=dict)
-    step_revocations: StepRevocations = field(default_factory=StepRevocations)
     runs_with_revocations: RunRequests = field(default_factory=RunRequests)
     cancelled_runs: RunRequests = field(default_factory=RunRequests)
     """The runs whose wake-ups should overtake the others, in the queues that this node leads."""

@@ -47,15 +47,10 @@ class _Child(NamedTuple):
 async def revoke_steps(context: NodeContext, run: Queue) -> None:
     """Have this node act on the cancel in a run's history, and wait briefly for that."""
     if context.services.supports_format(Format.RUN_STATES):
+        is_done = trio.Event()
+        context.nursery.start_soon(_revoke_with_children, context, run, is_done)
         with trio.move_on_after(WAIT_S):
-            await context.step_revocations.add(run).wait()
-
-
-async def serve_step_revocations(context: NodeContext) -> None:
-    """Carry out the requests of `revoke_steps`, until cancelled."""
-    async with trio.open_nursery() as nursery:
-        async for run, is_done in context.step_revocations.requests:
-            nursery.start_soon(_revoke_with_children, context, run, is_done)
+            await is_done.wait()
 
 
 async def _revoke_with_children(context: NodeContext, root: Queue, is_done: trio.Event) -> None:
