@@ -161,6 +161,50 @@ async def test_a_task_that_blocks_the_loop_is_revoked_while_others_run(
         await wait_for(cancelled)
 
 
+async def test_a_terminate_ends_a_function_that_has_reported_success(app, leveret_worker):
+    started = threading.Event()
+    ended = threading.Event()
+
+    @app.task(bind=True)
+    async def preview(self):
+        try:
+            self.update_state(state="SUCCESS", meta="ready")
+            started.set()
+            await asyncio.Event().wait()
+        finally:
+            ended.set()
+
+    async with leveret_worker(app) as worker:
+        result = await preview.send()
+        await wait_for(started)
+        worker.registry.revoke([result.id], terminate=True)
+        await wait_for(ended)
+
+
+async def test_a_task_that_a_terminate_spares_ends_at_its_deadline(
+    app, leveret_worker, monkeypatch
+):
+    monkeypatch.setattr("leveret.tasks.worker.attempt.FINISH_TIMEOUT_S", 0.05)
+    started = threading.Event()
+    ended = threading.Event()
+
+    @app.task(bind=True)
+    async def stubborn(self):
+        started.set()
+        while not self.is_terminated():  # blocks the loop, so the task notices first
+            ended.wait(0.001)
+        try:
+            await asyncio.Event().wait()
+        finally:
+            ended.set()
+
+    async with leveret_worker(app) as worker:
+        result = await stubborn.send()
+        await wait_for(started)
+        worker.registry.revoke([result.id], terminate=True)
+        await wait_for(ended)
+
+
 async def test_a_task_cannot_end_the_loop(app, leveret_worker):
     @app.task
     async def misbehave(how):

@@ -2,12 +2,15 @@
 
 import multiprocessing
 import signal
+import threading
 
 import pytest
 import trio
 
 from leveret.tasks import signals
 from leveret.tasks.exceptions import SoftTimeLimitExceeded, TaskRevokedError, WorkerLostError
+from leveret.tasks.worker.pools.solo import MainThreadRunner
+from tests.support.waiting import WITHIN_S
 
 FARM = """
 import contextlib, multiprocessing, os, signal, socket, time
@@ -69,6 +72,18 @@ def polls(self, path):
         time.sleep(1.2)  # longer than other terminated tasks may take
         note_hook(self)
 
+def hang(task, *_):
+    open(task.request.args[0], "a").close()
+    time.sleep(600)
+
+@app.task(pool="processes", on_success=hang)
+def hangs_after(path):
+    pass
+
+@app.task(time_limit=2, before_start=hang)
+def hangs_before(path):
+    pass
+
 @app.task(pool="processes")
 def dies():
     os._exit(7)
@@ -91,7 +106,7 @@ async def test_limits_hold_for_the_task_and_not_for_its_process(
 
     async with leveret_worker(slow_farm.app, app_name="slow_farm", concurrency=1) as running:
         [ready] = multiprocessing.active_children()
-        with trio.fail_after(60):
+        with trio.fail_after(120):
             first = await (await slow_farm.quick.send())
             assert ready.pid == first  # it was there before the first task
             with pytest.raises(SoftTimeLimitExceeded):
@@ -144,3 +159,41 @@ async def test_limits_hold_for_the_task_and_not_for_its_process(
             while not hooks.read_text():  # noqa: ASYNC110 - as above
                 await trio.sleep(0.01)
             assert "hook" == hooks.read_text()  # its `finally` block has run to its end
+            hooks.unlink()
+            killed = await slow_farm.hangs_after.send(str(hooks))
+            while not hooks.exists():  # noqa: ASYNC110 - as above
+                await trio.sleep(0.01)
+            running.registry.revoke([killed.id], terminate=True, signum=signal.SIGKILL)
+            with pytest.raises(TaskRevokedError):
+                await killed
+            hooks.unlink()
+            monkeypatch.setattr("leveret.tasks.worker.attempt.FINISH_TIMEOUT_S", 600)
+            terminated = await slow_farm.hangs_before.send(str(hooks))
+            while not hooks.exists():  # noqa: ASYNC110 - as above
+                await trio.sleep(0.01)
+            running.registry.revoke([terminated.id], terminate=True)
+            while multiprocessing.active_children():  # noqa: ASYNC110 - its time limit kills it
+                await trio.sleep(0.01)
+
+
+def test_the_solo_pool_interrupts_spared_code_after_its_delay():
+    runner = MainThreadRunner()
+    started = threading.Event()
+    delays_s = [0.0, 0.01]
+
+    def hang():
+        started.set()
+        threading.Event().wait(WITHIN_S)
+
+    async def main():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(runner.run, hang, delays_s.pop)
+            await trio.to_thread.run_sync(started.wait)
+            nursery.cancel_scope.cancel()
+
+    handler = signal.getsignal(signal.SIGUSR1)
+    try:
+        runner.serve(main)
+    finally:
+        signal.signal(signal.SIGUSR1, handler)
+    assert [] == delays_s

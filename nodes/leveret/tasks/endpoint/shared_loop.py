@@ -37,13 +37,13 @@ _lock: Final = interruptible_lock()
 
 
 async def run_on_asyncio(
-    function: Callable[[], Awaitable[T]], may_cancel: Callable[[], bool] | None = None
+    function: Callable[[], Awaitable[T]], stop_delay_s: Callable[[], float] | None = None
 ) -> T:
     """Run a coroutine on the shared loop, and return its result. Call this from trio.
 
     Cancellation is passed on. If the coroutine catches it and returns, its result still counts.
 
-    may_cancel: asked in the coroutine's context, just before the cancellation would reach it.
+    stop_delay_s: returns how long to put off a cancellation. It runs in the coroutine's context.
     """
     import asyncio  # noqa: PLC0415 - for programs that use it
 
@@ -61,7 +61,7 @@ async def run_on_asyncio(
         try:
             await wait_for_job(job.done)
         except BaseException:  # a cancellation, possibly in an exception group
-            dispatcher.cancel(job, may_cancel)
+            dispatcher.cancel(job, stop_delay_s)
             with trio.move_on_after(CLEANUP_TIMEOUT_S, shield=True):
                 await wait_for_job(job.done)
             if not isinstance(job.outcome, Value):
@@ -149,9 +149,13 @@ class _Dispatcher:
         self._submitted = []
         self._loop.call_soon_threadsafe(self._start, jobs)
 
-    def cancel(self, job: _Job, may_cancel: Callable[[], bool] | None) -> None:
+    def cancel(self, job: _Job, stop_delay_s: Callable[[], float] | None) -> None:
         def cancel_task() -> None:
-            if job.task and (may_cancel is None or may_cancel()):
+            if job.task is None:
+                return
+            if stop_delay_s is not None and (delay_s := stop_delay_s()):
+                self._loop.call_later(delay_s, job.task.cancel)
+            else:
                 job.task.cancel()
 
         job.is_cancelled = True

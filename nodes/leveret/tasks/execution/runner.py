@@ -39,7 +39,7 @@ from leveret.tasks.runtime import hook_thread
 from leveret.tasks.runtime.async_library import ASYNCIO, TRIO, explain_wrong_library, run_on
 from leveret.tasks.runtime.current import current_call
 from leveret.tasks.runtime.runnable import RunnableTask
-from leveret.tasks.runtime.termination import is_shielded, may_interrupt
+from leveret.tasks.runtime.termination import is_shielded, stop_delay_s
 from leveret.tasks.signature import Signature
 from leveret.tasks.support import hooks
 from leveret.tasks.support.public_data import printable
@@ -258,7 +258,7 @@ async def run_async_task(
         await task.app._lifespan.start()
     library = task._choose_async_library(task.app.conf)
     run = partial(_run_in_current_loop, task, request, library, on_start)
-    return await run_on(library, run, partial(may_interrupt, request.task_context))
+    return await run_on(library, run, partial(stop_delay_s, request.task_context))
 
 
 async def _run_in_current_loop(

@@ -59,10 +59,12 @@ def choose_library(function: Callable[..., object], setting: str) -> str:
 
 
 async def run_on(
-    library: str, function: Callable[[], Awaitable[T]], may_cancel: Callable[[], bool] | None = None
+    library: str,
+    function: Callable[[], Awaitable[T]],
+    stop_delay_s: Callable[[], float] | None = None,
 ) -> T:
-    """Run an async function on `library`. Call this from trio. `may_cancel` is for asyncio."""
-    return await (function() if library == TRIO else run_on_asyncio(function, may_cancel))
+    """Run an async function on `library`. Call this from trio. `stop_delay_s` is for asyncio."""
+    return await (function() if library == TRIO else run_on_asyncio(function, stop_delay_s))
 
 
 async def run_async_function(

@@ -1,12 +1,17 @@
 """Decides whether a terminate may interrupt a task's code, in every pool.
 
-It stops a function once, unless the function has found out by itself. It never stops a hook.
+It stops a function once, unless the function has found out by itself. It spares hooks.
+Whatever it spares must end by the `deadline_s` of its task context.
 """
 
 from __future__ import annotations
 
+import time
 from contextvars import ContextVar
 from typing import Any, Final
+
+FINISH_TIMEOUT_S: Final = 30.0
+"""How long a terminate spares a hook, or a function that checks `is_terminated()`."""
 
 is_shielded: Final = ContextVar("leveret_is_shielded", default=False)
 """Whether the current code is a hook, or knows of the terminate. Each thread and coroutine of a
@@ -21,9 +26,17 @@ def take_stop() -> bool:
     return True
 
 
-def may_interrupt(task_context: Any) -> bool:
-    """Return whether to pass a cancellation on to the current code.
+def time_left_s(task_context: Any) -> float:
+    """Return how long the code that a terminate has spared may still run."""
+    deadline_s: float = task_context.deadline_s
+    return max(deadline_s - time.monotonic(), 0.0)
 
-    Time limits and the worker's shutdown cancel it too, and they always may.
+
+def stop_delay_s(task_context: Any) -> float:
+    """Return how long to wait before a cancellation is passed on to the current code.
+
+    Time limits and the worker's shutdown cancel it too, and they never wait.
     """
-    return task_context is None or not task_context.is_terminated or take_stop()
+    if task_context is None or not task_context.is_terminated or take_stop():
+        return 0.0
+    return time_left_s(task_context)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from collections.abc import Callable
 from enum import Enum, auto
 from typing import Any
@@ -16,6 +17,7 @@ from leveret.tasks.exceptions import TaskRevokedError
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.execution.step_errors import is_step
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.runtime.termination import FINISH_TIMEOUT_S
 from leveret.tasks.task import Task
 
 from .claim import Resource, StartClaim
@@ -102,7 +104,8 @@ class Attempt:
     def revoke(self, *, terminate: bool, signum: int) -> None:
         """End the attempt as REVOKED, unless its outcome has effects already.
 
-        A function that has started runs on, except with `terminate`.
+        A function that has started runs on, except with `terminate`. Only SIGKILL cuts short the
+        hooks of an outcome that counts.
         """
         claim = self.claim
         context = self.request.task_context
@@ -118,12 +121,15 @@ class Attempt:
             context.is_revoked = True
             if not is_step(self.request):
                 self.report_revoked(is_terminated=terminate)
-        if is_running and (not terminate or claim.is_committed):
+        is_kill = signum == signal.SIGKILL
+        if is_running and not terminate:
+            return
+        if is_running and claim.is_finishing and (not is_kill or context.is_building):
             return
         if terminate:
             self.terminate_signal = signum
             if context:
-                context.is_terminated = context.is_stop_due = True
+                context.terminate(within_s=0.0 if is_kill else FINISH_TIMEOUT_S)
         claim.close()
         self.cancel_scope.cancel()
 

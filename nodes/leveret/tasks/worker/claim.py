@@ -47,6 +47,8 @@ class StartClaim:
         """Whether a cancel has come first, so that the function's outcome has no effect."""
         self.is_committed = False
         """Whether the function's outcome has come first, so that a cancel has no effect."""
+        self.is_finishing = False
+        """Whether the outcome is committed and the function has ended, so that only hooks run."""
         self.result: OutgoingMessage | None = None
         """The result that the caller may already have. It is final, even after a termination."""
         self.has_outcome = False
@@ -88,16 +90,20 @@ class StartClaim:
         with self._lock:
             if self.is_closed or self.is_revoked:
                 return
-            self.is_committed = True
+            self.is_committed = self.is_finishing = True
             self.result = result
             if self._journal is not None:
                 self._journal.task_replied(self._request, result)
         self.has_replied = send()
 
-    def commit(self) -> bool:
-        """Let the function's outcome have effects. Return False if a cancel has come first."""
+    def commit(self, *, has_ended: bool = True) -> bool:
+        """Let the function's outcome have effects. Return False if a cancel has come first.
+
+        has_ended: False if the function has reported its success itself, and may run on.
+        """
         with self._lock:
             self.is_committed = not self.is_revoked
+            self.is_finishing |= self.is_committed and has_ended
         return self.is_committed
 
     # In the event loop

@@ -77,7 +77,7 @@ class ProgressReporter:
             # Only the first final state is kept, so this one would hide the task's real result.
             request.failure = state, meta
             return
-        if state == states.SUCCESS and not self._attempt.claim.commit():
+        if state == states.SUCCESS and not self._attempt.claim.commit(has_ended=False):
             return
         request.direct_reply_to = None  # a direct reply could overtake this state
         self._unsent.extend(messages)

@@ -8,6 +8,7 @@ the worker asks for. Only the worker talks to the broker, so a crash has the sam
 from __future__ import annotations
 
 import sys
+import time
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -44,6 +45,8 @@ class TaskContext:
     is_terminated = False
     is_stop_due = False
     """Whether the function must not begin, because a terminate came during the hooks before it."""
+    deadline_s = float("inf")
+    """When the code that a terminate spares must have ended, on the clock `time.monotonic`."""
 
     def __init__(
         self,
@@ -116,6 +119,16 @@ class TaskContext:
         return None
 
     # In the event loop
+
+    @property
+    def is_building(self) -> bool:
+        """Whether the task has paused, and its follow-ups are being prepared."""
+        return self.has_paused and not self.is_closed
+
+    def terminate(self, within_s: float) -> None:
+        """Record a terminate, which spares no code for longer than `within_s`."""
+        self.deadline_s = min(self.deadline_s, time.monotonic() + within_s)
+        self.is_terminated = self.is_stop_due = True
 
     async def next_call(self, reply: Any) -> Any:
         """Return the next function for the task to call, or None if the task may end.

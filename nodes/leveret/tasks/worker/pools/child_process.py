@@ -204,6 +204,7 @@ class _TaskLoop:
     build_next_attempt = staticmethod(follow_ups.build_next_attempt)
 
     is_revoked = False  # only the worker knows
+    deadline_s = 0.0  # a time limit never waits, and the worker enforces that of a terminate
 
     @property
     def is_terminated(self) -> bool:

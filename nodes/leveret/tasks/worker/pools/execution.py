@@ -14,6 +14,7 @@ from __future__ import annotations
 import ctypes
 import os
 import threading
+import time
 from collections.abc import Awaitable, Callable, Iterable, Sized
 from functools import partial
 from typing import Any, Final, Protocol, TypeVar
@@ -36,7 +37,7 @@ from leveret.tasks.execution.runner import (
     run_with_time_limits,
 )
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.runtime.termination import may_interrupt
+from leveret.tasks.runtime.termination import stop_delay_s
 from leveret.tasks.task import Task
 from leveret.tasks.worker.autoscale import CONCURRENCY_MAX
 
@@ -58,7 +59,7 @@ abandoned at a hard time limit and are still running."""
 
 class _RunFunction(Protocol):
     def __call__(
-        self, function: Callable[[], T], may_kill: Callable[[], bool], /
+        self, function: Callable[[], T], stop_delay_s: Callable[[], float], /
     ) -> Awaitable[T]: ...
 
 
@@ -143,7 +144,7 @@ class ExecutionPools:
         if self._run_function is None:
             await thread_pool.run_sync_in_thread(function, abandon_on_cancel=True)
         else:
-            await self._run_function(function, lambda: True)
+            await self._run_function(function, lambda: 0.0)
 
     def enforced_limits(self, task: Task[..., Any, Any], limits: TimeLimits) -> TimeLimits:
         """Return those of a task's time limits that its pool enforces."""
@@ -252,6 +253,8 @@ class ExecutionPools:
                 else await fail_abandoned_task(task, request, result)
             )
         await on_start(os.getpid())
+        if limits[0]:
+            request.task_context.deadline_s = time.monotonic() + limits[0]
         if task.is_async:
             return await run_with_time_limits(task, request, limits, before_call)
 
@@ -261,7 +264,7 @@ class ExecutionPools:
 
         if self._run_function is not None:
             with trio.move_on_after(limits[0] or float("inf")):
-                return await self._run_function(call, partial(may_interrupt, request.task_context))
+                return await self._run_function(call, partial(stop_delay_s, request.task_context))
         elif in_time := await self._run_in_thread(call, limits):
             return in_time
         return await fail_abandoned_task(task, request, TimeLimitExceeded(limits[0]))

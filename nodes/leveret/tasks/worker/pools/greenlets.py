@@ -130,10 +130,10 @@ def _adapted_namespaces() -> Iterator[dict[str, Any]]:
     yield threads.RunSync.__init__.__globals__
 
 
-async def run_in_greenlet(function: Callable[[], T], may_kill: Callable[[], bool]) -> T:
+async def run_in_greenlet(function: Callable[[], T], stop_delay_s: Callable[[], float]) -> T:
     """Run a function in a new greenlet. Cancellation raises `TaskKilled` in it.
 
-    may_kill: asked in the function's context, just before that.
+    stop_delay_s: returns how long to put that off. It runs in the function's context.
     """
     token = trio.lowlevel.current_trio_token()
     has_finished = trio.Event()
@@ -147,10 +147,14 @@ async def run_in_greenlet(function: Callable[[], T], may_kill: Callable[[], bool
                 token.run_sync_soon(has_finished.set)
 
     def kill() -> None:
-        if greenlet.gr_context is None or greenlet.gr_context.copy().run(may_kill):
+        context = greenlet.gr_context
+        if context is not None and (delay_s := context.copy().run(stop_delay_s)):
+            gevent.spawn_later(delay_s, greenlet.kill, TaskKilled, block=False)
+        else:
             greenlet.throw(TaskKilled)
 
-    greenlet = sys.modules["gevent"].spawn(run)
+    gevent = sys.modules["gevent"]
+    greenlet = gevent.spawn(run)
     try:
         await has_finished.wait()
     except trio.Cancelled:

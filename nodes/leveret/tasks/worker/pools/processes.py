@@ -27,6 +27,7 @@ from leveret.tasks.app import App
 from leveret.tasks.exceptions import TimeLimitExceeded, WorkerLostError
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.runtime.termination import time_left_s
 
 from .child_pipe import ChildPipe
 from .child_process import (
@@ -52,8 +53,8 @@ EXIT_TIMEOUT_S: Final = 2.0
 EXIT_POLL_INTERVAL_S: Final = 0.01
 TERMINATE_TIMEOUT_S: Final = 1.0
 """How long a terminated task may clean up before its process is killed."""
-FINISH_TIMEOUT_S: Final = 30.0
-"""The same for a task that runs its hooks, or that checks `is_terminated()`."""
+KILL_POLL_INTERVAL_S: Final = 0.1
+"""How often to check whether a second terminate, with SIGKILL, has ended a task's extra time."""
 
 
 def describe_exit(code: int | None) -> str:
@@ -142,16 +143,19 @@ class _ChildProcess:
         if self.process.pid and self.process.is_alive():
             os.kill(self.process.pid, number)
 
-    async def terminate(self, number: int) -> None:
-        """Send a signal that should end the running task, and wait briefly for that."""
+    async def terminate(self, number: int, request: Request) -> None:
+        """Send a signal that should end the running task, and wait for that if it asks for time."""
         scope = trio.move_on_after(TERMINATE_TIMEOUT_S, shield=True)
         with scope, suppress(EOFError, OSError):
             await self.pipe.send_async(b"")  # shows that the signal isn't for the process group
             self.send_signal(number)
             kind, _ = await self.receive_reply()
             if kind == FINISHING_MESSAGE:
-                scope.deadline = trio.current_time() + FINISH_TIMEOUT_S
-                await self.receive_reply()
+                scope.deadline = float("inf")
+                while left_s := time_left_s(request.task_context):
+                    with trio.move_on_after(min(left_s, KILL_POLL_INTERVAL_S)):
+                        await self.receive_reply()
+                        return
 
     def worker_lost_error(self) -> WorkerLostError:
         """Return an error that describes how the child died."""
@@ -234,7 +238,10 @@ class ProcessPool:
                 await on_start(child.process.pid or 0)
                 before_call()
                 is_untouched = False
-                message = request.to_values(), limits[1], time.monotonic()
+                sent_at = time.monotonic()
+                if limits[0]:
+                    request.task_context.deadline_s = sent_at + limits[0]
+                message = request.to_values(), limits[1], sent_at
                 await child.pipe.send_async(pickle.dumps(message))
                 has_started = True
                 result = await child.wait_for_result(request, limits)
@@ -244,7 +251,7 @@ class ProcessPool:
                 return child.worker_lost_error()
             except trio.Cancelled:
                 if has_started and (signum := terminate_signal()) is not None:
-                    await child.terminate(signum)
+                    await child.terminate(signum, request)
                 raise
             finally:
                 self._release(child, is_usable=is_untouched or result is not None)

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import signal
 import threading
+import time
+from _thread import start_new_thread
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import suppress
@@ -32,7 +34,7 @@ class MainThreadRunner:
     def __init__(self) -> None:
         self._jobs: SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = SimpleQueue()
         self._running: Future[Any] | None = None
-        self._may_kill: dict[Future[Any] | None, Callable[[], bool]] = {}
+        self._stop_delays: dict[Future[Any] | None, Callable[[], float]] = {}
         """Has the job that was cancelled last while it ran."""
 
     def serve(self, main: Callable[[], Awaitable[None]]) -> None:
@@ -53,10 +55,10 @@ class MainThreadRunner:
                 self._running = None
         outcomes[0].unwrap()
 
-    async def run(self, function: Callable[[], T], may_kill: Callable[[], bool]) -> T:
+    async def run(self, function: Callable[[], T], stop_delay_s: Callable[[], float]) -> T:
         """Run a function in the main thread. Cancellation raises `TaskKilled` in it.
 
-        may_kill: asked in the function's context, just before that.
+        stop_delay_s: returns how long to put that off. It runs in the function's context.
         """
         future: Future[Outcome[T]] = Future()
         self._jobs.put((function, future))
@@ -64,12 +66,26 @@ class MainThreadRunner:
             return (await await_future(future)).unwrap()
         except trio.Cancelled:
             if not future.cancel():
-                self._may_kill = {future: may_kill}
-                signal.pthread_kill(threading.main_thread().ident or 0, _INTERRUPT_SIGNAL)
+                self._stop_delays = {future: stop_delay_s}
+                _interrupt_main_thread()
             raise
 
     def _on_interrupt(self, *_: object) -> None:
-        may_kill = self._may_kill.get(self._running)
-        if may_kill is not None and may_kill():
-            self._running = None
-            raise TaskKilled
+        stop_delay_s = self._stop_delays.get(self._running)
+        if stop_delay_s is None:
+            return
+        if delay_s := stop_delay_s():
+            # `Thread` takes locks, which the interrupted code may hold.
+            start_new_thread(self._interrupt_after, (delay_s, self._running))
+            return
+        self._running = None
+        raise TaskKilled
+
+    def _interrupt_after(self, delay_s: float, job: Future[Any] | None) -> None:
+        time.sleep(delay_s)
+        if self._running is job:
+            _interrupt_main_thread()
+
+
+def _interrupt_main_thread() -> None:
+    signal.pthread_kill(threading.main_thread().ident or 0, _INTERRUPT_SIGNAL)
