@@ -10,7 +10,7 @@ from leveret.tasks import Task
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from tests.support.calls import calls_of
 
-PYTHON_CALLS_MAX = 88
+PYTHON_CALLS_MAX = 136
 
 
 @pytest.fixture
@@ -22,14 +22,15 @@ def sent(app, monkeypatch):
     return messages
 
 
-def test_a_plain_delay_reaches_its_transport_in_few_python_calls(app, sent):
+def test_a_plain_delay_makes_few_python_calls_until_its_confirm(app, leveret_blocking_broker):
+    pytest.importorskip("leveret.amqp._fields", reason="it isn't compiled here")
+    app.conf.broker_url = leveret_blocking_broker.url
     add = app.task(name="add")(lambda x, y: x + y)
-    add.delay(2, 2)
 
-    calls = calls_of(partial(add.delay, 2, 2), counts_c=False)
+    with app:  # The first call connects, and an early confirm changes the count a little.
+        counts = [calls_of(partial(add.delay, 2, 2), counts_c=False) for _ in range(10)]
 
-    assert 2 == len(sent)
-    assert calls <= PYTHON_CALLS_MAX
+    assert min(counts) <= PYTHON_CALLS_MAX
 
 
 def test_a_call_follows_changes_of_the_task_and_the_settings(app, sent):
@@ -50,6 +51,9 @@ def test_a_call_follows_changes_of_the_task_and_the_settings(app, sent):
     assert 3 == priority()
     ping.priority = 4
     assert 4 == priority()
+    app.conf.task_default_delivery_mode = "transient"
+    ping.delay()
+    assert 1 == sent[-1].properties.delivery_mode
 
 
 def test_each_call_reads_a_property_of_its_task_once(app, sent):

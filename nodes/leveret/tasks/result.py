@@ -804,7 +804,7 @@ AnyResult = AsyncResult[Any] | GroupResult[Any]
 
 def _resolve_app(result: object, app: Endpoint | None) -> App:
     """Return `app` if given, otherwise the result class's own app or the current app."""
-    return cast("App", app or getattr(result, "app", None) or current_app())
+    return app or getattr(result, "app", None) or current_app()  # type: ignore[return-value]
 
 
 def result_from_tuple(r: Any, app: Endpoint | None = None) -> AnyResult:

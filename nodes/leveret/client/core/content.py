@@ -54,7 +54,11 @@ class HeaderTemplate:
 
         Raise TypeError or ValueError if a value doesn't fit its AMQP type.
         """
-        self._encoded_properties = properties.encode(0)[12:]
+        try:
+            self._encoded_properties = properties.encode(0)[12:]
+        except (TypeError, ValueError, AttributeError):
+            _check_each(properties)
+            raise
 
     def encode(self, body_size: int) -> bytes:
         """Return the header payload for a body of `body_size` bytes."""
@@ -81,27 +85,23 @@ def header_template(properties: Properties | None) -> HeaderTemplate:
             f"{type(properties).__name__}"
         )
     if properties.headers is not None:
-        return _build_template(properties)
+        return HeaderTemplate(properties)
     values = _property_values(properties)
     template = _template_cache.get(values)
     if template is None:
-        template = _build_template(properties)
+        template = HeaderTemplate(properties)
         if len(_template_cache) >= _TEMPLATE_CACHE_MAX:
             _template_cache.clear()
         _template_cache[values] = template
     return template
 
 
-def _build_template(properties: Properties) -> HeaderTemplate:
-    """Build a template. If that fails, raise an error that names the invalid property."""
-    try:
-        return HeaderTemplate(properties)
-    except (TypeError, ValueError, AttributeError):
-        for name, _ in PROPERTIES:
-            value = getattr(properties, name)
-            try:
-                Properties(**{name: value}).encode(0)
-            except (TypeError, ValueError, AttributeError) as error:
-                kind = ValueError if isinstance(error, ValueError) else TypeError
-                raise kind(f"the property {name} cannot be {value!r}: {error}") from None
-        raise
+def _check_each(properties: Properties) -> None:
+    """Raise an error that names the first invalid property."""
+    for name, _ in PROPERTIES:
+        value = getattr(properties, name)
+        try:
+            Properties(**{name: value}).encode(0)
+        except (TypeError, ValueError, AttributeError) as error:
+            kind = ValueError if isinstance(error, ValueError) else TypeError
+            raise kind(f"the property {name} cannot be {value!r}: {error}") from None

@@ -6,12 +6,13 @@ values with those from which the defaults were made.
 
 from __future__ import annotations
 
+from functools import cached_property
 from operator import attrgetter, is_
 from typing import TYPE_CHECKING, Any, Final
 
 from leveret.tasks.config.task_options import resolve_option
 
-from .options import TASK_ATTRIBUTE_OPTIONS
+from .options import TASK_ATTRIBUTE_OPTIONS, parse_delivery_mode
 
 if TYPE_CHECKING:
     from leveret.tasks import App, Task
@@ -66,11 +67,16 @@ class CallDefaults:
         self.priority = (
             0 if dialect.settings_override_routes else int(conf.task_default_priority or 0)
         )
-        self.delivery_mode: object = conf.task_default_delivery_mode
+        self._delivery_mode: object = conf.task_default_delivery_mode
         self.serializer: str = conf.task_serializer
         self.compression: str | None = conf.task_compression
         self.hides_arguments: bool = conf.task_hide_arguments
         self.is_tracked: bool = resolve_option(task, "track_called", conf)
+
+    @cached_property
+    def delivery_mode(self) -> int:
+        """The setting's number. An invalid one fails only the calls that have no mode."""
+        return parse_delivery_mode(self._delivery_mode)
 
 
 def call_defaults(app: App, name: str) -> CallDefaults:

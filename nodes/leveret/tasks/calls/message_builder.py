@@ -28,12 +28,7 @@ from leveret.tasks.utils.time import utcoffset
 from .defaults import CallDefaults, call_defaults
 from .destinations import BROKER, current_destination
 from .message_groups import group_headers
-from .options import (
-    PROPERTY_OPTIONS,
-    check_time_limits,
-    parse_delivery_mode,
-    validate_options,
-)
+from .options import PROPERTY_OPTIONS, check_time_limits, validate_options
 
 if TYPE_CHECKING:
     from leveret.tasks import App
@@ -119,7 +114,7 @@ def build_message(
         request,
         serializer=options.get("serializer") or defaults.serializer,
         compression=options.get("compression") or defaults.compression,
-        delivery_mode=options.get("delivery_mode") or parse_delivery_mode(defaults.delivery_mode),
+        delivery_mode=options.get("delivery_mode") or defaults.delivery_mode,
         now=now,
         extra_properties=extra_properties,
     )
@@ -247,11 +242,6 @@ def apply_before_publish(request: Request, outgoing: OutgoingMessage) -> Outgoin
         outgoing.queue,
         context=context,
     )
-
-
-def add_sent_events(app: App, batch: OutgoingBatch) -> None:
-    """Add `task-sent` events for the batch's tasks, if `task_send_sent_event` is on."""
-    batch.messages += sent_events(app, batch.messages)
 
 
 def sent_events(app: App, messages: Iterable[OutgoingMessage]) -> list[OutgoingMessage]:

@@ -13,10 +13,10 @@ from .call_planner import plan_call, without_connection
 from .destinations import BROKER, Capture, OutboxRow, current_destination
 from .lazy_chord import send_lazy_chord
 from .message_builder import (
-    add_sent_events,
     after_publish_notifier,
     apply_before_publish,
     build_message,
+    sent_events,
 )
 from .planner import freeze, run_to_end
 
@@ -136,14 +136,14 @@ class Sender:
         Raises:
             OperationalError: the broker didn't confirm them in time.
         """
-        add_sent_events(self._app, batch)
+        batch.messages += sent_events(self._app, batch.messages)
         notify_published = after_publish_notifier(batch)
         (transport or self._app._transports.for_thread()).send(batch)
         notify_published()
 
     async def publish_async(self, batch: OutgoingBatch) -> None:
         """Publish messages from trio or asyncio code, as `publish` does."""
-        add_sent_events(self._app, batch)
+        batch.messages += sent_events(self._app, batch.messages)
         notify_published = after_publish_notifier(batch)
         await self._app._transports.for_loop().send_async(batch)
         notify_published()

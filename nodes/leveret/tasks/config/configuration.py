@@ -15,6 +15,7 @@ import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping
 from contextlib import contextmanager
+from functools import partial
 from itertools import chain
 from threading import get_ident
 from typing import Any, Final
@@ -56,7 +57,12 @@ class SettingsSource:
 
     def __init__(self, source: object, namespace: str | None = None) -> None:
         self._source = import_by_name(source) if isinstance(source, str) else source
-        self._mapping = self._source if isinstance(self._source, Mapping) else None
+        self._read: Callable[[str, object], object] = (
+            self._source.get
+            if isinstance(self._source, Mapping)
+            else partial(getattr, self._source)
+        )
+        """Returns the raw value of a key, or else its second argument."""
         self._prefix = f"{namespace.rstrip('_').upper()}_" if namespace else ""
         self._converted_values: dict[str, tuple[object, object]] = {}
         self._source_keys: dict[str, str] = {}
@@ -66,9 +72,7 @@ class SettingsSource:
         for key in self._keys():
             name = self._setting_name(key)
             first_key = self._source_keys.get(name)
-            if first_key is not None and self._read_raw_value(first_key) != self._read_raw_value(
-                key
-            ):
+            if first_key is not None and self._read(first_key, None) != self._read(key, None):
                 log.warning(
                     "%s and %s are two names for the same setting, but have different values. The "
                     "app uses the value of %s",
@@ -98,19 +102,14 @@ class SettingsSource:
                 self._misspelled[key] = suggestion
         return name or key
 
-    def _read_raw_value(self, key: str) -> object:
-        if self._mapping is not None:
-            return self._mapping.get(key, _MISSING)
-        return getattr(self._source, key, _MISSING)
-
     def get(self, name: str) -> object:
         """Return the setting's current value, or `_MISSING`."""
         key = self._source_keys.get(name) or (
             f"{self._prefix}{name.upper()}" if self._prefix else name
         )
-        value = self._read_raw_value(key)
+        value = self._read(key, _MISSING)
         if value is _MISSING and name == "timezone":
-            value = self._read_raw_value("TIME_ZONE")  # Django's, as in Celery
+            value = self._read("TIME_ZONE", _MISSING)  # Django's, as in Celery
         if value is _MISSING:
             return value
         cached = self._converted_values.get(name)

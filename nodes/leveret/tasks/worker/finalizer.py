@@ -31,10 +31,7 @@ from leveret.tasks.calls.chord_queue import (
     CompleteHeader,
     make_part,
 )
-from leveret.tasks.calls.message_builder import (
-    add_sent_events,
-    sent_events,
-)
+from leveret.tasks.calls.message_builder import sent_events
 from leveret.tasks.canvas import (
     chord_memberships,
     errbacks_of,
@@ -398,7 +395,7 @@ class TaskFinalizer:
         """Send follow-up messages, with their `task-sent` events."""
         if request.delivery_info["redelivered"]:  # an earlier run may have sent them already
             _mark_as_resent(batch)
-        add_sent_events(self._app, batch)
+        batch.messages += sent_events(self._app, batch.messages)
         await self._send_with_retry(request, batch, request.task_context, has_failed=has_failed)
 
     async def _send_with_retry(
