@@ -454,13 +454,10 @@ class Control:
                                 break
                 count += channel.purge_queue(queue.name)
         for key, id_ in keys.items():
-            self._release_key(key, id_)
+            self.app._transports.blocking.run_operation(partial(release_key, key=key, id_=id_))
         return count
 
     discard_all = purge
-
-    def _release_key(self, key: str, id_: str) -> None:
-        self.app._transports.blocking.run_operation(lambda channel: release_key(channel, key, id_))
 
 
 def flatten_reply(reply: Iterable[Mapping[str, Any]]) -> dict[str, Any]:

@@ -81,9 +81,7 @@ class _StampWalker:
             inherited = self._merge_with(headers, visitor.on_chord_header_start(task, **headers))
             task.kwargs["header"] = self._stamp_all(task.tasks, inherited)
             visitor.on_chord_header_end(task, **headers)
-            body = task.body
-            self.stamp(body, self._merge_with(headers, visitor.on_chord_body(task, **headers)))
-            task.kwargs["body"] = body
+            self.stamp(task.body, self._merge_with(headers, visitor.on_chord_body(task, **headers)))
         else:
             stamps = self._merge_with(headers, visitor.on_signature(task, **headers))
             names = [*stamps[STAMP_NAMES_OPTION], *task.options.get(STAMP_NAMES_OPTION, ())]

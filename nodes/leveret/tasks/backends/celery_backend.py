@@ -296,8 +296,8 @@ class LeveretBackend(KeyValueStoreBackend):
 
     # Reading
 
-    def _read(self, ids: Sequence[str], *, in_full: bool = False) -> StoredMessages:
-        with _celery_errors(), self._watch(ids, in_full=in_full) as (stored, _):
+    def _read(self, ids: Sequence[str]) -> StoredMessages:
+        with _celery_errors(), self._watch(ids, in_full=False) as (stored, _):
             return stored
 
     def _watch(

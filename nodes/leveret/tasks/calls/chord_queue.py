@@ -326,7 +326,8 @@ class ChordQueue:
                 return
             count: int | None = 0
             if length > read_count:
-                count = await self._try_to_complete(layout, length, on_complete)
+                complete = partial(self._complete_from_queue, layout, length, on_complete)
+                count = await self._on_new_channel(complete)
             else:
                 checks += 1
             if count is None:
@@ -338,22 +339,12 @@ class ChordQueue:
                 await channel.sleep(RETRY_DELAY_S)
             length = await self._length(channel)
 
-    async def _try_to_complete(
-        self,
-        layout: Mapping[str, Any],
-        length: int,
-        on_complete: Callable[[CompleteHeader], object],
-    ) -> int | None:
-        return await self._on_new_channel(
-            lambda channel: self._complete_from_queue(channel, layout, length, on_complete)
-        )
-
     async def _complete_from_queue(
         self,
-        channel: OperationChannel,
         layout: Mapping[str, Any],
         length: int,
         on_complete: Callable[[CompleteHeader], object],
+        channel: OperationChannel,
     ) -> int | None:
         """Complete the chord and return None, or else return how many messages were read."""
         try:

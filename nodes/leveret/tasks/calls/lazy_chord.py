@@ -22,6 +22,7 @@ from leveret.tasks.canvas import (
 )
 from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.result import AnyResult, GroupResult
+from leveret.tasks.results.base import root_result
 from leveret.tasks.signature import Signature, maybe_signature
 
 from .call_planner import check_call_options, inherited_options, record_child
@@ -32,7 +33,6 @@ from .planner import (
     freeze,
     plan_chord,
     require_result,
-    root_result,
     run_to_end,
 )
 

@@ -34,6 +34,7 @@ from leveret.tasks.endpoint.batch import OutgoingBatch
 from leveret.tasks.endpoint.result_cache import pending_state_message
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.result import AnyResult, GroupResult
+from leveret.tasks.results.base import root_result
 from leveret.tasks.routing import Queue
 from leveret.tasks.signature import Signature, as_list, to_signatures, with_text_ids
 
@@ -96,7 +97,7 @@ def freeze_incrementally(
         distribute_options(steps, task.options)
         previous_result: AnyResult | None = None
         for step in steps:
-            result = yield from freeze_incrementally(step, app, reply_to)
+            result = require_result((yield from freeze_incrementally(step, app, reply_to)))
             root_result(result).parent = previous_result
             previous_result = result
         task.tasks = steps
@@ -158,14 +159,6 @@ def require_result(result: AnyResult | None) -> AnyResult:
         raise ImproperlyConfigured(
             "a group or chord cannot contain an empty chain, because such a chain has no result"
         )
-    return result
-
-
-def root_result(result: AnyResult | None) -> AnyResult:
-    """Follow `parent` links to the first result of a chain."""
-    result = require_result(result)
-    while result.parent is not None:
-        result = result.parent
     return result
 
 

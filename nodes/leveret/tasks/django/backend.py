@@ -141,7 +141,7 @@ class LeveretBackend(BaseTaskBackend):
         """Send a task to a worker."""
         self.validate_task(task)
         id_ = new_id()
-        result = self._to_task_result(task, id_, args, kwargs, enqueued_at=None)
+        result = self._to_task_result(task, id_, args, kwargs)
         when = task.run_after
         if when is not None and timezone.is_naive(when):  # a project without USE_TZ
             when = timezone.make_aware(when, timezone.get_default_timezone())
@@ -194,7 +194,6 @@ class LeveretBackend(BaseTaskBackend):
         kwargs: Mapping[str, Any],
         *,
         meta: TaskMeta | None = None,
-        enqueued_at: datetime | None = None,
     ) -> Any:
         meta = meta or TaskMeta(id_)
         started = [at for state, at in meta.history if state == states.STARTED]
@@ -208,7 +207,7 @@ class LeveretBackend(BaseTaskBackend):
             task=task,
             id=id_,
             status=_STATUS_BY_STATE.get(meta.status, TaskResultStatus.RUNNING),
-            enqueued_at=meta.history[0][1] if meta.history else enqueued_at,
+            enqueued_at=meta.history[0][1] if meta.history else None,
             started_at=started[0] if started else None,
             finished_at=meta.date_done,
             last_attempted_at=started[-1] if started else None,

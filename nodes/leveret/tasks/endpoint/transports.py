@@ -53,7 +53,10 @@ class Transports:
 
     @property
     def blocking(self) -> BlockingTransport:
-        """The transport that has its own threads. It connects on first use."""
+        """The transport that has its own threads. It connects on first use.
+
+        Only it lends blocking channels, so remote control and kombu's connections always use it.
+        """
         if (transport := self._blocking) is not None:
             return transport  # an event loop must not wait for the lock
         with self.lock:

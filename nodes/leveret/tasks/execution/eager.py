@@ -44,6 +44,7 @@ from leveret.tasks.exceptions import ChordError
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.result import AnyResult, EagerResult, GroupResult
+from leveret.tasks.results.base import root_result
 from leveret.tasks.runtime.lifespan import Lifespan
 from leveret.tasks.runtime.runnable import RunnableTask, current_call
 from leveret.tasks.signature import Signature, as_list, maybe_signature
@@ -118,15 +119,9 @@ def _apply_chain(
         else:
             result = apply(step, (previous.get(),))
         assert result is not None, "a step is never itself a chain"
-        _root_result(result).parent = previous
+        root_result(result).parent = previous
         previous = result
     return previous
-
-
-def _root_result(result: AnyResult) -> AnyResult:
-    while result.parent is not None:
-        result = result.parent
-    return result
 
 
 def _propagate_failure(previous: AnyResult) -> EagerResult[Any]:
@@ -149,7 +144,7 @@ def _apply_chord(
         _call_errbacks(body.app, errbacks_of(body), request, reason, None)
         result = EagerResult(request.id, reason, states.FAILURE)
     if result is not None:
-        _root_result(result).parent = parts
+        root_result(result).parent = parts
     return result
 
 

@@ -109,6 +109,13 @@ class ResultBase:
             yield node, node.get(**options)
 
 
+def root_result(result: AnyResult) -> AnyResult:
+    """Follow `parent` links to the first result of a chain."""
+    while result.parent is not None:
+        result = result.parent
+    return result
+
+
 def control_options(
     connection: object, signal: str | None, timeout: float | None, *, wait: bool
 ) -> dict[str, Any]:

@@ -67,16 +67,11 @@ async def run_on(
     return await (function() if library == TRIO else run_on_asyncio(function, stop_delay_s))
 
 
-async def run_async_function(
-    function: Callable[[], Any], setting: str, coroutine: Awaitable[Any] | None = None
-) -> Any:
-    """Run an async function on the library that it needs. Call this from trio.
-
-    coroutine: what `function` has returned, if it was called already.
-    """
+async def run_async_function(function: Callable[[], Any], setting: str) -> Any:
+    """Run an async function on the library that it needs. Call this from trio."""
     library = choose_library(function, setting)
     try:
-        return await run_on(library, function if coroutine is None else lambda: coroutine)
+        return await run_on(library, function)
     except Exception as error:
         explain_wrong_library(error, library)
         raise

@@ -256,7 +256,6 @@ def task_for_step(app: Any, name: str) -> Task[..., Any, Any]:
     """Return the unregistered task that signal handlers and log formats see for a step or a run."""
     base = app.Task if tenants.is_used() else Task  # its handlers call methods of that class
     options = {"base": base, "name": name, "ignore_result": True, "is_workflow_step": True}
-    task: Any = task_from_function(lambda: None, options)
+    task = task_from_function(lambda: None, options)
     task._app = app
-    found: Task[..., Any, Any] = task
-    return found
+    return task

@@ -168,7 +168,7 @@ class StepCaller:
         former_name = calls.short_name(target)
         if isinstance(target, Signature) and target.subtask_type is None:
             merged = target.clone(call.args, call.keywords)
-            target = self._workflow_named(merged.task) or merged
+            target = self._workflow.app.workflows.get(merged.task) or merged
             call = partial(target, *merged.args, **merged.kwargs)
         kind: StepKind = "function"
         qualname = ""
@@ -231,10 +231,6 @@ class StepCaller:
                     name,
                 )
 
-    def _workflow_named(self, name: str) -> WorkflowDefinition | None:
-        found: WorkflowDefinition | None = getattr(self._workflow.app, "workflows", {}).get(name)
-        return found
-
     def _key_name(self) -> str:
         """Return the name of the running branch's next key, which no other step has."""
         branch = self._scheduler.running_branch
@@ -261,10 +257,8 @@ class StepCaller:
         step.opened_ms = self._replay.now_ms
         return step
 
-    def _await_step(
-        self, kind: StepKind, name: str, key_name: str = "", **fields: Any
-    ) -> Awaitable[Any]:
-        return suspend_branch(self._new_step(kind, name, key_name, **fields))
+    def _await_step(self, kind: StepKind, name: str, **fields: Any) -> Awaitable[Any]:
+        return suspend_branch(self._new_step(kind, name, **fields))
 
 
 class Flow(StepCaller):
