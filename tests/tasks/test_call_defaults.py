@@ -56,6 +56,17 @@ def test_a_call_follows_changes_of_the_task_and_the_settings(app, sent):
     assert 1 == sent[-1].properties.delivery_mode
 
 
+def test_an_overridden_signature_may_return_a_chain(app, sent):
+    class Logged(Task):
+        def signature(self, *args, **options):
+            return super().signature(*args, **options) | app.signature("log")
+
+    add = app.task(name="add", base=Logged)(lambda x, y: x + y)
+    add.apply_async((2, 2), priority=1)
+
+    assert ["add"] == [message.properties.headers["task"] for message in sent]
+
+
 def test_each_call_reads_a_property_of_its_task_once(app, sent):
     queues = cycle(["left", "right"])
 

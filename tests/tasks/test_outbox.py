@@ -677,6 +677,21 @@ def test_publish_handlers_reach_the_broker_only_when_the_call_is_sent(app, shop,
     assert [0, 0] == spans
 
 
+def test_a_call_from_a_key_function_waits_for_the_commit(app, shop, sent):
+    engine, _, outbox = shop
+
+    def key():
+        app.send_task("audit")
+        return "one"
+
+    pack = app.task(name="pack", unique=key)(lambda: None)
+    with Session(engine) as session:
+        outbox.delay(session, pack)
+        session.rollback()
+
+    assert [] == sent
+
+
 def test_sqlite_takes_writes_while_the_sender_waits_for_the_broker(app, shop, sent, monkeypatch):
     engine, order, outbox = shop
 

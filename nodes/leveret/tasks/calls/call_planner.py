@@ -54,7 +54,7 @@ def plan_call(
     parent = destination.parent()
     batch = OutgoingBatch()
     result: AnyResult | None
-    if call.is_through:  # one task, whose overridden methods have run
+    if call.is_through and call.subtask_type is None:  # its overridden methods have run
         result = freeze_single_task(call, app, reply_to)
         if args or kwargs:
             call.take(args, kwargs)

@@ -31,15 +31,15 @@ class Plan:
     batch: OutgoingBatch
     may_have_own_id: bool
 
-    def complete(self, app: App, *, is_in_outbox: bool = False) -> unique.UniqueKey | None:
+    def complete(self, app: App) -> unique.UniqueKey | None:
         """Add the headers that only the outermost call adds, and return the key that it needs."""
-        if is_in_outbox or self.may_have_own_id:
-            self._add_call_times(is_in_outbox=is_in_outbox)
+        if self.may_have_own_id:
+            self.add_call_times(is_in_outbox=False)
         if self.result is None or not unique.may_have_key(app, self.call):
             return None
         return unique.attach_key(app, self.batch, self.call)
 
-    def _add_call_times(self, *, is_in_outbox: bool) -> None:
+    def add_call_times(self, *, is_in_outbox: bool) -> None:
         """Timestamp the calls whose IDs may be reused, so workers know if a revocation applies."""
         for outgoing in self.batch.messages:
             headers = outgoing.properties.headers or {}

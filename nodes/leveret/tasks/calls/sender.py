@@ -115,9 +115,11 @@ class Sender:
     ) -> tuple[OutgoingBatch, unique.UniqueKey | None]:
         """Return a call's messages and unique key for an outbox, without contacting the broker."""
         plan = row.run(run_to_end, plan_call(self._app, call, (), None, options, row))
+        key = row.run(plan.complete, self._app)  # a key's function may call tasks, too
         plan.batch.queues += row.batch.queues
         plan.batch.messages[:0] = row.batch.messages
-        return plan.batch, plan.complete(self._app, is_in_outbox=True)
+        plan.add_call_times(is_in_outbox=True)
+        return plan.batch, key
 
     def withheld(self) -> OutgoingBatch | None:
         """Return the batch that takes the broker's place, while a call is planned for an outbox."""
