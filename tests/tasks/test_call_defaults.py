@@ -10,7 +10,8 @@ from leveret.tasks import Task
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from tests.support.calls import calls_of
 
-PYTHON_CALLS_MAX = 136
+PYTHON_CALLS_MAX = 143
+"""A twentieth above the count."""
 
 
 @pytest.fixture
@@ -54,6 +55,20 @@ def test_a_call_follows_changes_of_the_task_and_the_settings(app, sent):
     app.conf.task_default_delivery_mode = "transient"
     ping.delay()
     assert 1 == sent[-1].properties.delivery_mode
+
+
+def test_an_overridden_outgoing_changes_the_message(app, sent, monkeypatch):
+    build = app.outgoing
+
+    def outgoing(task, *, chain):
+        message = build(task, chain=chain)
+        message.properties.headers["tenant"] = "north"
+        return message
+
+    monkeypatch.setattr(app, "outgoing", outgoing)
+    app.send_task("add")
+
+    assert "north" == sent[0].properties.headers["tenant"]
 
 
 def test_an_overridden_signature_may_return_a_chain(app, sent):

@@ -1,8 +1,11 @@
-"""Names that releases had on `App`, and that now belong to its parts. Nothing here uses them."""
+"""Names that releases had on `App`, and that now belong to its parts.
+
+Leveret itself calls only `outgoing`, because a subclass may change the messages there.
+"""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 
 from leveret.task_protocol.ids import id_text
 from leveret.tasks import states
@@ -36,6 +39,10 @@ class Forwarders(Endpoint):
     def outgoing(self, task: Signature, *, chain: Sequence[Mapping[str, Any]]) -> OutgoingMessage:
         """See `Sender.message_for`."""
         return self._sender.message_for(task, chain)
+
+    @property
+    def _has_own_outgoing(self) -> bool:
+        return getattr(self.outgoing, "__func__", None) is not _ORIGINAL_OUTGOING
 
     def call_coming(
         self,
@@ -110,3 +117,6 @@ class Forwarders(Endpoint):
     def forget_result(self, task_id: str | UUID) -> None:
         """See `Results.forget`."""
         self._results.forget(task_id)
+
+
+_ORIGINAL_OUTGOING: Final = Forwarders.outgoing

@@ -641,7 +641,7 @@ class Beat:
             if not batch.messages:  # the wrapper chose not to send it
                 return
         else:
-            batch.messages.append(self.app._sender.message_for(call, ()))
+            batch.messages.append(self.app.outgoing(call, chain=()))
         key = (
             unique.attach_key(self.app, batch, call)
             if unique.may_have_key(self.app, call)

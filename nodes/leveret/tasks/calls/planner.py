@@ -267,7 +267,10 @@ def add_message(
         is_tracked = defaults.is_tracked
     if options.get("reply_to") and is_tracked:
         batch.messages.append(pending_state_message(call, app.conf.result_serializer))
-    batch.messages.append(app._sender.message_for(call, next_steps, defaults))
+    if app._has_own_outgoing:
+        batch.messages.append(app.outgoing(call, chain=next_steps))
+    else:
+        batch.messages.append(app._sender.message_for(call, next_steps, defaults))
 
 
 def _find_override(app: App, name: str) -> Callable[..., object] | None:

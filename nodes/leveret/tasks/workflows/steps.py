@@ -525,7 +525,7 @@ class StepExecutor:
         }
         if self._tenant:
             options["headers"] = tenants.to_headers(self._tenant) | (options.get("headers") or {})
-        outgoing = app._sender.message_for(
+        outgoing = app.outgoing(
             Signature(step.name, call.args, call.keywords, options, app=app), chain=()
         )
         assert outgoing.properties.headers is not None
