@@ -168,6 +168,7 @@ def _parse_single_url(url: str, tls: ssl.SSLContext | None, name: str) -> Connec
         is_heartbeat_chosen=parameters.is_heartbeat_chosen,
         fallback_heartbeat_s=parameters.fallback_heartbeat_s,
         uses_alarm_reserve=parameters.uses_alarm_reserve,
+        allows_quick_takeover=parameters.allows_quick_takeover,
         frame_max=parameters.frame_max,
         channel_max=parameters.channel_max,
         connection_name=name or parameters.name,

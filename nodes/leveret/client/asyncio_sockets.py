@@ -26,7 +26,7 @@ class TcpStream(asyncio.Protocol):
 
     def __init__(self, connected_socket: socket.socket) -> None:
         loop = current_loop()
-        self._socket = connected_socket
+        self._socket = self.tcp_socket = connected_socket
         """For `send_now`. The transport gets a duplicate, because it may close that at any time."""
         self._unread: deque[bytes] = deque()
         self._unread_bytes = 0
@@ -119,6 +119,7 @@ class TlsStream:
 
     def __init__(self, stream: TcpStream, context: ssl.SSLContext, server_name: str | None) -> None:
         self._stream = stream
+        self.tcp_socket = stream.tcp_socket
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=server_name)

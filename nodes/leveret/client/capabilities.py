@@ -26,6 +26,7 @@ class Capabilities:
     run_states: bool = False
     revocations: bool = False
     failures_after_ack: bool = False
+    keep_alives: bool = False
 
     @property
     def is_leveret(self) -> bool:

@@ -16,6 +16,7 @@ from random import Random
 from typing import Final, Self
 
 from leveret.amqp import HEARTBEAT
+from leveret.extensions.liveness import CHECK_INTERVAL_S, LossDetector
 
 from . import sockets
 from .address import Address, ConnectionTarget, parse_url
@@ -355,6 +356,7 @@ class Connection(ConnectionIO):
         if core.state is State.CLOSED:
             stream.close()
             return False, ConnectionLost("the connection was closed by the program")
+        core.wire.keep_alives.loss_detector = LossDetector(sockets.tcp_socket_of(stream))
         self._stream = stream
         self._unsent = b""
         try:
@@ -379,6 +381,7 @@ class Connection(ConnectionIO):
 
             nursery.start_soon(self._write_loop, stream, stop)
             nursery.start_soon(self._heartbeat_loop, stop)
+            nursery.start_soon(self._keep_alive_loop, stop)
             if self._password_file is not None:
                 nursery.start_soon(self._password_file_loop)
             with handshake:
@@ -441,7 +444,7 @@ class Connection(ConnectionIO):
                         # A heartbeat doesn't count as traffic, or else every second heartbeat would
                         # be skipped.
                         if data != HEARTBEAT:
-                            core.heartbeats.has_sent = True
+                            core.on_sent()
                         await stream.send_all(data)
                 if not data:
                     if self._drained is not None:
@@ -459,6 +462,17 @@ class Connection(ConnectionIO):
         while True:
             await self._loop.sleep(POLL_INTERVAL_S)
             self._follow_password_file()
+
+    async def _keep_alive_loop(self, stop: Callable[[ClientError], None]) -> None:
+        """Send keep-alives once they have started, and stop the session if its node is lost."""
+        core = self._core
+        keep_alives = core.wire.keep_alives
+        await self._loop.wait_for(core.logged_in)
+        await self._loop.wait_for(keep_alives.started)
+        while keep_alives.are_running:
+            await self._loop.sleep(CHECK_INTERVAL_S)
+            if (error := core.on_keep_alive_check()) is not None:
+                stop(error)
 
     async def _heartbeat_loop(self, stop: Callable[[ClientError], None]) -> None:
         """Send heartbeats while idle, and stop the session if the broker stays silent."""

@@ -16,6 +16,8 @@ import trio
 if TYPE_CHECKING:
     from collections.abc import Awaitable, Callable, Mapping
 
+    from leveret.extensions.liveness import TcpSocket
+
     from .address import Address
 
 DISCONNECT_ERRORS: Final = (OSError, trio.BrokenResourceError, trio.ClosedResourceError)
@@ -35,12 +37,17 @@ class Stream(Protocol):
         """Close the stream at once."""
 
 
+def tcp_socket_of(stream: Stream) -> TcpSocket | None:
+    """Return the socket under a stream. A stream from a program's own `dial` may have none."""
+    return getattr(stream, "tcp_socket", None)
+
+
 class TcpStream:
     """A plain TCP stream that uses the raw socket directly, to avoid needless task switches."""
 
     def __init__(self, connected_socket: trio.socket.SocketType) -> None:
         connected_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._socket = connected_socket
+        self._socket = self.tcp_socket = connected_socket
         self._raw_socket: socket.socket | None = getattr(connected_socket, "_sock", None)
         """The underlying socket, or None for an in-memory socket."""
 
@@ -80,6 +87,7 @@ class TlsStream:
 
     def __init__(self, stream: trio.SSLStream[trio.SocketStream]) -> None:
         self._stream = stream
+        self.tcp_socket = stream.transport_stream.socket
         self._error: ssl.SSLError | None = None
         """An error that is raised once the data before it has been returned."""
 

@@ -32,6 +32,7 @@ _KNOWN_PARAMETERS: Final = (
     "name",
     "alarm_reserve",
     "fallback_heartbeat",
+    "quick_takeover",
 )
 _PARAMETER_ALIASES: Final = {
     "auth": "auth_mechanism",
@@ -120,6 +121,7 @@ class UrlParameters:
         self.is_heartbeat_chosen = "heartbeat" in self._values
         self.fallback_heartbeat_s = self._parse_int("fallback_heartbeat", 0)
         self.uses_alarm_reserve = bool(self._parse_int("alarm_reserve", 0))
+        self.allows_quick_takeover = bool(self._parse_int("quick_takeover", 1))
         self.channel_max = self._parse_int("channel_max", 0)
         self.frame_max = self._parse_int("frame_max", 131_072)
         if 0 < self.frame_max < FRAME_MIN:

@@ -10,7 +10,7 @@ from leveret.actors import tell
 from leveret.amqp.delivery import Record, content_header_with_int64
 from leveret.broker.queues.delivery_ids import tag_suffixes
 from leveret.broker.queues.messages import ConfirmedSettle, LocalConsumer, split_by_redelivered
-from leveret.broker.queues.protocol import AdjustPrefetch, Requeue, StreamCredit
+from leveret.broker.queues.protocol import AdjustPrefetch, MarkSilent, Requeue, StreamCredit
 from leveret.broker.stream_arguments import OFFSET_ARGUMENT
 from leveret.storage import ALL_RECORDS
 
@@ -164,6 +164,14 @@ class DeliveryHandler:
         """Give this channel's resumable consumers only the time that a healthy client needs."""
         for session in self._sessions():
             session.has_short_grace = True
+
+    def set_silent(self, *, is_silent: bool) -> None:
+        """Tell the consumers' queues that the client has gone silent, or speaks again."""
+        for entry in self._consumers.values():
+            consumer = entry.consumer
+            if consumer.stream is None:
+                consumer.is_silent = is_silent
+                send_to_queue(self._connection, entry.uid, MarkSilent(consumer.number, is_silent))
 
     def _sessions(self) -> list[LocalSession]:
         consumers = [entry.consumer for entry in self._consumers.values()]

@@ -23,6 +23,7 @@ from leveret.broker.queues.protocol import (
     ChangeWatch,
     DeliveriesWritten,
     MarkFailed,
+    MarkSilent,
     Outcome,
     Reject,
     Requeue,
@@ -45,6 +46,7 @@ MessageToQueue = (
     | Settle
     | ConfirmedSettle
     | MarkFailed
+    | MarkSilent
     | Outcome
     | Reject
     | Requeue

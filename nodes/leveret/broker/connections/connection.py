@@ -47,12 +47,14 @@ from leveret.broker.publishing.publisher_sequence import PublisherSequence
 from leveret.broker.queues.leader.consumer import WINDOW_BYTES, WINDOW_MESSAGES
 from leveret.broker.queues.messages import ConsumerCancelled, ConsumerFailed, Deliver, LeaderChanged
 from leveret.broker.queues.protocol import DeliveriesWritten
+from leveret.extensions import liveness
 from leveret.task_protocol.histories.records import is_history_queue
 
 from .codec import Codec
 from .context import ConnectionContext
 from .deadlines import ClientTimer
 from .descriptions import DescribeConnection
+from .liveness import LivenessMonitor
 from .messages import (
     Blocked,
     CallInActor,
@@ -68,7 +70,7 @@ from .messages import (
 from .output import ConnectionOutput
 from .outside_login import wait_for_expiry
 from .slow_readers import SlowReaderMonitor
-from .sockets import DISCONNECT_ERRORS
+from .sockets import DISCONNECT_ERRORS, tcp_socket_of
 
 log = logging.getLogger(__name__)
 
@@ -99,6 +101,9 @@ FLUSH_THRESHOLD_BYTES: Final = 4 << 20
 """The size of buffered deliveries at which the output is flushed immediately.
 
 This bounds memory use, because sending may make a copy of the whole output."""
+
+LIVENESS_PHASES: Final = 5
+"""How often per interval the node wakes up to check all clients with keep-alives."""
 
 C = TypeVar("C", bound=Channel)
 
@@ -755,9 +760,9 @@ class ConnectionActor(Actor[object], Generic[C]):
     def _send_heartbeats(self, interval_s: float, *, phases: int = 0) -> None:
         """Start sending heartbeats. See `TimerWheel.call_every` for `phases`."""
         timers = self.services.timers
-        self._timers += (timers.call_every(interval_s, self._send_heartbeat, phases=phases),)
+        self._timers += (timers.call_every(interval_s, self.send_heartbeat, phases=phases),)
 
-    def _send_heartbeat(self) -> None:
+    def send_heartbeat(self) -> None:
         """Send a heartbeat. If no other output is waiting, the actor needn't run for that."""
         output = self._output
         is_ending = self._is_closed or self._hangs_up_after_send
@@ -780,7 +785,7 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     def _check_and_send_heartbeat(self) -> None:
         self._check_heartbeats()
-        self._send_heartbeat()
+        self.send_heartbeat()
 
     def _check_heartbeats(self) -> None:
         if self.flow.has_missed_heartbeats():
@@ -794,6 +799,31 @@ class ConnectionActor(Actor[object], Generic[C]):
             extra={"connection": self.session.name},
         )
         self._abort()
+
+    def _monitor_liveness(self, *, may_abort: bool) -> None:
+        """Start to expect keep-alives. See `LivenessMonitor`."""
+        detector = liveness.LossDetector(tcp_socket_of(self._stream))
+        check = LivenessMonitor(self, detector, may_abort=may_abort).check
+        timers = self.services.timers
+        interval_s = liveness.CHECK_INTERVAL_S
+        self._timers += (timers.call_every(interval_s, check, phases=LIVENESS_PHASES),)
+
+    def set_silent(self, *, is_silent: bool) -> None:
+        """Tell the client's queues that it has gone silent, or speaks again."""
+        for channel in self._channels.values():
+            channel.delivery_handler.set_silent(is_silent=is_silent)
+
+    def abort_lost_client(self) -> None:
+        """End the connection of a client that has been cut off for longer than a grace period."""
+        log.warning(
+            "closed a client's connection, because its machine does not answer; other consumers "
+            "will get its messages",
+            extra={"connection": self.session.name},
+        )
+        self.flow.has_input_ended = True
+        for channel in self._channels.values():
+            channel.delivery_handler.shorten_grace()
+        current_fair_queue().call_step(self.flow.account, self._abort)
 
     def _abort(self) -> None:
         """End the connection, even while a send is waiting for the client."""

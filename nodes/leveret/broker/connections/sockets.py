@@ -105,6 +105,7 @@ class TlsStream(TlsSocket):
 
     def __init__(self, client: trio.socket.SocketType, context: ssl.SSLContext) -> None:
         super().__init__(TcpStream(client), context, server_side=True)
+        self.tcp_socket = client
 
     async def do_handshake(self, account: Account | None = None) -> None:
         """Perform the TLS handshake. May raise one of `DISCONNECT_ERRORS`."""
@@ -140,3 +141,10 @@ class TlsStream(TlsSocket):
         with suppress(*DISCONNECT_ERRORS):
             self._flush_now()
         await self._tcp.close()
+
+
+def tcp_socket_of(stream: ByteStream) -> trio.socket.SocketType | None:
+    """Return the socket under a plain or TLS stream, or None for another kind of stream."""
+    if isinstance(stream, TlsStream):
+        return stream.tcp_socket
+    return stream.socket if isinstance(stream, TcpStream) else None

@@ -157,6 +157,8 @@ class LeaderProxy:
             request.consumer.is_subscribed = False
         for leader_message in _encode_request(request, number):
             self._send_to_leader(leader_message)
+        if isinstance(request, Attach) and request.consumer.is_silent:
+            self._send_to_leader(protocol.MarkSilent(request.consumer.number, is_silent=True))
         if type(request) is Attach and request.completes_session:
             report = protocol.SessionReported(request.consumer.number, number)
             if request.is_reattach:  # An empty command is applied after this node's earlier acks.

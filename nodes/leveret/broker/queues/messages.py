@@ -140,6 +140,7 @@ class LocalConsumer:
         "durability",
         "exclusive",
         "get_unacked_sequences",
+        "is_silent",
         "is_subscribed",
         "no_ack",
         "number",
@@ -182,6 +183,8 @@ class LocalConsumer:
         self.is_subscribed = tag is not None
         """Whether the consumer gets new deliveries. A cancelled one only holds unacknowledged
         messages."""
+        self.is_silent = False
+        """Whether its client has stopped sending keep-alives."""
         self.durability = Durability.SYNCED
         self.no_ack = no_ack
         self.exclusive = exclusive

@@ -200,6 +200,13 @@ class AdjustPrefetch(_WireMessage, frozen=True, tag="adjust"):
     paused: bool
 
 
+class MarkSilent(_WireMessage, frozen=True, tag="silent"):
+    """A consumer's client has gone silent, or speaks again. An older leader ignores this."""
+
+    consumer: int
+    is_silent: bool
+
+
 class ClaimHeld(_WireMessage, frozen=True, tag="claim"):
     """Lists some of a consumer's unacknowledged messages, ahead of its `Attach`.
 
@@ -512,6 +519,7 @@ FromChannel = (
     | Annotate
     | MarkFailed
     | AdjustPrefetch
+    | MarkSilent
     | Outcome
 )
 """The messages that a channel sends to its queue's actor, which passes them on to the leader."""

@@ -305,7 +305,7 @@ class QueueActor(Actor[QueueMessage]):
             case RetryCongested():
                 if self._leader is not None:
                     self._leader.on_congestion_timer()
-            case protocol.DeliveriesWritten() | protocol.ChangeWatch():
+            case protocol.DeliveriesWritten() | protocol.ChangeWatch() | protocol.MarkSilent():
                 self._send_to_leader(message)
             case protocol.Release():
                 self._proxy.release(message, is_leader=self._leader is not None)

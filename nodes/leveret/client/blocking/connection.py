@@ -32,6 +32,7 @@ from leveret.client.password_file import POLL_INTERVAL_S
 from leveret.client.reconnect import ReconnectPolicy, log_connection_lost
 from leveret.client.results import ConnectionStatistics, connection_statistics
 from leveret.client.transport_errors import describe_transport_error
+from leveret.extensions.liveness import CHECK_INTERVAL_S, LossDetector
 
 from .channel import Channel
 from .connection_io import FLUSH_DELAY_S, ConnectionIO
@@ -301,13 +302,15 @@ class Connection(ConnectionIO):
     def _run_session(self, transport: SocketTransport, deadline: float) -> ClientError:
         """Read and write until the transport fails or closes, and return the reason."""
         core = self._core
-        heartbeat_at = flush_at = float("inf")
+        keep_alives = core.wire.keep_alives
+        keep_alives.loss_detector = LossDetector(transport.tcp_socket)
+        heartbeat_at = keep_alive_at = flush_at = float("inf")
         poll_at = float("inf") if self._password_file is None else 0.0
         while True:
             now = time.monotonic()
             if self._is_flush_scheduled and flush_at == float("inf"):
                 flush_at = now + FLUSH_DELAY_S
-            next_at = min(heartbeat_at, deadline, flush_at, poll_at)
+            next_at = min(heartbeat_at, keep_alive_at, deadline, flush_at, poll_at)
             transport.wait(max(min(next_at, now + 60) - now, 0))
             data = None
             if not core.is_buffer_full:
@@ -326,6 +329,8 @@ class Connection(ConnectionIO):
                     deadline = self._session_deadline(deadline, time.monotonic)
                     if heartbeat_at == float("inf") and core.logged_in.is_done:
                         heartbeat_at = now + core.heartbeats.tick_s
+                    if keep_alive_at == float("inf") and keep_alives.are_running:
+                        keep_alive_at = now + CHECK_INTERVAL_S
                 if transport.unsent_bytes:
                     transport.send(b"")
                 if data or now >= flush_at:
@@ -345,6 +350,11 @@ class Connection(ConnectionIO):
                 if now >= heartbeat_at:
                     heartbeat_at = now + core.heartbeats.tick_s
                     if (error := core.on_heartbeat_tick()) is not None:
+                        return error
+                    self._flush()
+                if now >= keep_alive_at:
+                    keep_alive_at = now + CHECK_INTERVAL_S
+                    if (error := core.on_keep_alive_check()) is not None:
                         return error
                     self._flush()
             if core.is_buffer_full:

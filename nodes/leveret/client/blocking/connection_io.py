@@ -140,7 +140,7 @@ class ConnectionIO(BaseConnection):
         data = self._core.wire.take_output()
         if data:
             if data != HEARTBEAT:
-                self._core.heartbeats.has_sent = True
+                self._core.on_sent()
             try:
                 transport.send(data)
             except OSError as error:

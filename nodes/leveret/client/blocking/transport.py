@@ -21,7 +21,7 @@ class SocketTransport:
     def __init__(self, connected_socket: socket.socket) -> None:
         connected_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         connected_socket.setblocking(False)
-        self._socket = connected_socket
+        self._socket = self.tcp_socket = connected_socket
         self.is_tls = isinstance(connected_socket, ssl.SSLSocket)
         self._unsent = b""
         self._wakeup_reader, self._wakeup_writer = socket.socketpair()

@@ -39,6 +39,7 @@ from leveret.client.errors import (
     connection_error,
     copy_error,
 )
+from leveret.extensions import liveness
 from leveret.extensions.deletion_notices import CONTROL_CHANNEL, DELETION_NOTICES
 
 from .channel import CHANNEL_CLOSE, ChannelCore
@@ -123,6 +124,7 @@ class ConnectionCore:
         self.login_count = 0
         self._has_several_addresses = False
         self._has_quick_heartbeats = False
+        self._allows_quick_takeover = False
         self._awaits_first_byte = False
 
     @property
@@ -243,6 +245,23 @@ class ConnectionCore:
         if heartbeats.is_broker_dead:
             return ConnectionLost(f"the broker was silent for {heartbeats.silent_s:g} s")
         return None
+
+    def on_keep_alive_check(self) -> ConnectionLost | None:
+        """Queue a keep-alive if one is due. Return an error if the broker's machine is lost."""
+        keep_alives = self.wire.keep_alives
+        if keep_alives.check():
+            self.send_heartbeat()
+            self.heartbeats.has_sent = True
+        # After a cut, TCP may need longer to find the connection closed than the node waits.
+        if self._allows_quick_takeover and keep_alives.loss_detector.check():
+            return ConnectionLost(
+                f"the broker's machine did not answer for {liveness.LOST_AFTER_S:g} s"
+            )
+        return None
+
+    def on_sent(self) -> None:
+        """Note that the client has sent something other than a heartbeat."""
+        self.heartbeats.has_sent = self.wire.keep_alives.has_sent = True
 
     def on_connection_lost(self, error: ClientError) -> None:
         """Handle a broken connection.
@@ -521,12 +540,20 @@ class ConnectionCore:
             and not login.is_heartbeat_chosen
             and (self._has_several_addresses or (isinstance(nodes, list) and len(nodes) > 1))
         )
+        keep_alives = self.wire.keep_alives
+        keep_alives.is_offered = known.keep_alives and login.heartbeat_s > 0
+        # A client that can't notice a cut itself would be back too late after a short one.
+        notices_cuts = self._has_quick_heartbeats or liveness.HAS_TCP_INFO
+        self._allows_quick_takeover = login.allows_quick_takeover and notices_cuts
         self.login_count += 1
         extensions: Table = {
             failover.QUICK_HEARTBEATS: self._has_quick_heartbeats,
             failover.CLIENT_ID: self.failover_id,
             failover.LOGIN_COUNT: self.login_count,
             failover.STREAM_STARTS: self.wire.is_robust,
+            liveness.KEEP_ALIVES: keep_alives.is_offered,
+            liveness.KEEP_ALIVES_STARTED: keep_alives.are_running,
+            liveness.QUICK_TAKEOVER: self._allows_quick_takeover,
             DELETION_NOTICES: self.wire.is_robust,
             ALARM_RESERVE: login.uses_alarm_reserve,
         }

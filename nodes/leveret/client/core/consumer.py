@@ -22,6 +22,7 @@ from leveret.client.errors import (
     OwnershipLost,
     is_transient,
 )
+from leveret.extensions.liveness import KEEP_ALIVES_ARGUMENT
 from leveret.extensions.resumption import (
     ID_SEPARATOR,
     OFFER_ARGUMENT,
@@ -309,6 +310,8 @@ class ChannelConsumers:
                 self._send_call(MethodCall(self.qos, spec.BasicQosOk, is_internal=True))
         arguments = consumer.wire_arguments
         wire = self._settlements.wire
+        if SESSION_ARGUMENT in arguments or KEEP_ALIVES_ARGUMENT in arguments:
+            wire.keep_alives.start()
         may_resume_later = (
             wire.capabilities.is_leveret and not wire.capabilities.resumable_consumers
         )

@@ -39,6 +39,7 @@ class Login:
     identity: the identity to request with EXTERNAL, by default the certificate's subject.
     is_heartbeat_chosen: the program has set `heartbeat_s`, so quick heartbeats stay off.
     fallback_heartbeat_s: replaces a `heartbeat_s` that isn't chosen, without quick heartbeats.
+    allows_quick_takeover: the node may end the connection once this machine seems lost.
     """
 
     user: str
@@ -50,6 +51,7 @@ class Login:
     is_heartbeat_chosen: bool = False
     fallback_heartbeat_s: int = 0
     uses_alarm_reserve: bool = False
+    allows_quick_takeover: bool = True
     frame_max: int = 131_072
     channel_max: int = 0
     connection_name: str = ""

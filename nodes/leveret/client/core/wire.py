@@ -14,6 +14,8 @@ from leveret.amqp.frames import encode_method
 from leveret.client.capabilities import Capabilities
 from leveret.client.errors import ClientError, ConnectionLost
 
+from .keep_alives import KeepAlives
+
 MESSAGE_SIZE_MAX: Final = 512 * 1024 * 1024
 """The largest body that the client accepts, in bytes. No RabbitMQ version allows more."""
 
@@ -43,6 +45,7 @@ class Wire:
         self.body_size_max = MESSAGE_SIZE_MAX
         """The largest body that the broker is known to accept, in bytes."""
         self.capabilities = Capabilities()
+        self.keep_alives = KeepAlives()
         self.broker_deduplicates = False
         """Whether the broker detects resent messages by their sequence numbers, and drops
         duplicates."""

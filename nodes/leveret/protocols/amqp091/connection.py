@@ -28,7 +28,9 @@ from leveret.broker.connections.connection import CLOSE_TIMEOUT_S, ConnectionAct
 from leveret.broker.connections.messages import CallInActor
 from leveret.broker.connections.protocol_handler import ProtocolHandler
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
+from leveret.extensions import liveness
 from leveret.extensions.deletion_notices import CONTROL_CHANNEL, DELETION_NOTICES
+from leveret.extensions.resumption import SESSION_ARGUMENT
 
 from .channel import Amqp091Channel, with_cause
 from .handshake import Handshake
@@ -58,6 +60,7 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
     _protocol: ServerConnection
     _pending_secrets: tuple[bytes, ...] = ()
     _unsent_deletions: set[Resource] | None = None
+    _expects_keep_alives = False
 
     # Failover and alarms
 
@@ -72,6 +75,14 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
         if session.failover_key:
             reconnections = self.services.reconnections
             reconnections.add(session.failover_key, session.login_count, self._abort)
+        if session.client_properties.get(liveness.KEEP_ALIVES_STARTED) is True:
+            self._expect_keep_alives()
+
+    def _expect_keep_alives(self) -> None:
+        properties = self.session.client_properties
+        if properties.get(liveness.KEEP_ALIVES) is True and not self._expects_keep_alives:
+            self._expects_keep_alives = True
+            self._monitor_liveness(may_abort=properties.get(liveness.QUICK_TAKEOVER) is True)
 
     def on_stopped(self) -> None:
         """Forget the client's failover key and declarations, too."""
@@ -170,6 +181,10 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
                 self._on_channel_open(event.channel, method)
             case MethodReceived(method=spec.ChannelClose()):
                 self._close_channel(event.channel)
+            case MethodReceived(method=spec.BasicConsume(arguments=arguments)):
+                if SESSION_ARGUMENT in arguments or liveness.KEEP_ALIVES_ARGUMENT in arguments:
+                    self._expect_keep_alives()
+                self._pass_to_channel(event.channel, Amqp091Channel.receive_method, event.method)
             case MethodReceived() if not isinstance(event.method, spec.ChannelCloseOk):
                 self._pass_to_channel(event.channel, Amqp091Channel.receive_method, event.method)
             case ChannelFailed() if event.channel in self._channels:

@@ -29,6 +29,7 @@ from leveret.broker.connections.login import (
     parse_credentials,
 )
 from leveret.broker.connections.sockets import DISCONNECT_ERRORS
+from leveret.extensions.liveness import KEEP_ALIVES
 
 CLOSE_OK_TIMEOUT_S: Final = 3.0
 """The timeout for connection.close-ok from a refused client. RabbitMQ uses the same value."""
@@ -52,6 +53,7 @@ CAPABILITIES: Final[dict[str, Value]] = {
     "outcomes": True,
     "failures_after_ack": True,
     QUICK_HEARTBEATS: True,
+    KEEP_ALIVES: True,
 }
 
 M = TypeVar("M", bound="Method")

@@ -11,6 +11,7 @@ from leveret.amqp.errors import IN_EXCLUSIVE_USE
 from leveret.amqp.spec import CONNECTION_FORCED
 from leveret.client import ClientError, ConnectionClosed, ConnectionLost, lowlevel
 from leveret.client.errors import is_transient
+from leveret.extensions.liveness import KEEP_ALIVES_ARGUMENT
 from leveret.tasks.endpoint.async_transport import RETRY_DELAY_S, is_closed
 
 if TYPE_CHECKING:
@@ -39,7 +40,9 @@ async def hold_lock(
         try:
             await transport.declare(lock)
             async with transport.connection.channel() as channel:
-                deliveries = channel.consume(lock.name, exclusive=True)
+                deliveries = channel.consume(
+                    lock.name, exclusive=True, arguments={KEEP_ALIVES_ARGUMENT: True}
+                )
                 await lowlevel.start_consumer(deliveries, is_resumable=False)
                 retakes_left = RETAKES_MAX
                 async with trio.open_nursery() as nursery:

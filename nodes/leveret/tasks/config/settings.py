@@ -129,6 +129,7 @@ SETTINGS: Final[dict[str, Setting]] = {
     "broker_login_method": Setting(),
     "broker_password": Setting(),
     "broker_port": Setting(),
+    "broker_quick_takeover": Setting(default=True, parser=parse_bool),
     "broker_read_url": Setting(is_used=False),
     "broker_url": Setting(),
     "broker_use_ssl": Setting(default=False, parser=_parse_tls),

@@ -74,6 +74,8 @@ class Endpoint:
             given["heartbeat"] = conf.broker_heartbeat or 0
         if conf.is_set("broker_connection_timeout") and conf.broker_connection_timeout:
             given["connection_timeout"] = max(int(conf.broker_connection_timeout * 1000), 1)
+        if not conf.broker_quick_takeover:
+            given["quick_takeover"] = 0
         if self.runs_tasks:
             given["alarm_reserve"] = 1
         urls = configured_urls(conf, preferred)

@@ -48,6 +48,7 @@ class Consumer:
         "held_messages",
         "is_away",
         "is_parked",
+        "is_skipped",
         "key",
         "newest_delivered",
         "no_ack",
@@ -119,6 +120,8 @@ class Consumer:
         self._window_scaler: WindowScaler | None = None
         self.paused = False
         """Whether the consumer's channel has reached its own prefetch limit."""
+        self.is_skipped = False
+        """Whether its client is silent, while another consumer's isn't."""
         self.is_parked = False
         """Whether the consumer has no credit, and has left the round robin until it has some."""
         self.reads_ahead = False
@@ -158,7 +161,7 @@ class Consumer:
 
     def available_credit(self) -> int:
         """Return how many messages may be delivered to this consumer now."""
-        if self.paused or self.unwritten_bytes >= self.window_bytes:
+        if self.paused or self.is_skipped or self.unwritten_bytes >= self.window_bytes:
             return 0
         room = self.window_messages - self.unwritten_count
         if self.prefetch and not self.no_ack:

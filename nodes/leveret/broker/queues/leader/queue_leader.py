@@ -850,6 +850,8 @@ class QueueLeader(Leader):
                 self.dispatcher.unpark(consumer)
                 # The channel now has a channel-wide prefetch limit, which rules out read-ahead.
                 consumer.reads_ahead = False
+            case protocol.MarkSilent() if consumer:
+                self.dispatcher.set_silent(consumer, is_silent=message.is_silent)
             case protocol.EnableReadAhead() if consumer:
                 consumer.reads_ahead = node != self._context.node
                 self._may_read_ahead |= consumer.reads_ahead
