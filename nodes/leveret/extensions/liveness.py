@@ -9,7 +9,6 @@ Spec: docs/reference/amqp.md, "Liveness".
 
 from __future__ import annotations
 
-import socket
 import struct
 import sys
 from contextlib import suppress
@@ -44,11 +43,13 @@ assert GRACE_S + CHECKS_PER_KEEP_ALIVE * CHECK_INTERVAL_S <= LOST_AFTER_S
 assert LOST_AFTER_S + CHECK_INTERVAL_S + RECONNECT_S < TAKEOVER_S
 
 HAS_TCP_INFO: Final = sys.platform == "linux"
-TCP_INFO: Final = 11
+_IPPROTO_TCP: Final = 6
+_TCP_INFO: Final = 11
 TCP_INFO_FIELDS: Final = struct.Struct("=3xB20xI16xI4xII")
 """From Linux's `tcp_info`: probes, unacked, last_data_sent, last_data_recv and last_ack_recv."""
 _TCP_RTO_MAX_MS: Final = 44
-_RETRANSMIT_INTERVAL_MAX_MS: Final = 1_000
+_SHORT_BACKOFF_MAX_MS: Final = 1_000
+_USUAL_BACKOFF_MAX_MS: Final = 120_000
 _OPTION_ERRORS: Final = (OSError, NotImplementedError)
 """What a socket raises if it lacks an option, is closed, or exists only in memory."""
 
@@ -81,6 +82,7 @@ class LossDetector:
         """Without a socket, or without `TCP_INFO`, the peer never counts as lost."""
         self._tcp = tcp if HAS_TCP_INFO else None
         self._unanswered_checks = 0
+        self._backoff_max_ms = _USUAL_BACKOFF_MAX_MS
         self.state: TcpState | None = None
         """The result of the last `check`, if the kernel has told it."""
 
@@ -99,17 +101,23 @@ class LossDetector:
 
         Otherwise the pauses double, so the kernel is late to see the start or the end of a cut.
         """
-        if self._tcp is not None:
+        self._set_backoff_max(_SHORT_BACKOFF_MAX_MS)
+
+    def restore_backoff(self) -> None:
+        """Undo `limit_backoff`, which would cause needless retransmissions on a slow network."""
+        self._set_backoff_max(_USUAL_BACKOFF_MAX_MS)
+
+    def _set_backoff_max(self, max_ms: int) -> None:
+        if self._tcp is not None and max_ms != self._backoff_max_ms:
+            self._backoff_max_ms = max_ms
             with suppress(*_OPTION_ERRORS):
-                self._tcp.setsockopt(
-                    socket.IPPROTO_TCP, _TCP_RTO_MAX_MS, _RETRANSMIT_INTERVAL_MAX_MS
-                )
+                self._tcp.setsockopt(_IPPROTO_TCP, _TCP_RTO_MAX_MS, max_ms)
 
     def _read_state(self) -> TcpState | None:
         if self._tcp is None:
             return None
         try:
-            info = self._tcp.getsockopt(socket.IPPROTO_TCP, TCP_INFO, TCP_INFO_FIELDS.size)
+            info = self._tcp.getsockopt(_IPPROTO_TCP, _TCP_INFO, TCP_INFO_FIELDS.size)
             probes, unacked, sent_ms, data_ms, ack_ms = TCP_INFO_FIELDS.unpack(info)
         except (*_OPTION_ERRORS, struct.error):
             self._tcp = None

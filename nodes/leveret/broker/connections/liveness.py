@@ -53,6 +53,7 @@ class LivenessMonitor:
         if flow.received_bytes != self._received_bytes:
             self._received_bytes = flow.received_bytes
             self._unread_checks = self._silent_checks = 0
+            self._detector.restore_backoff()
             self._set_silent(is_silent=False)
             return
         self._unread_checks += 1
