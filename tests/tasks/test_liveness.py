@@ -1,4 +1,4 @@
-"""A node tells a lost worker from a silent one. The clock and the kernel's answers are simulated."""
+"""A node tells a lost worker from a silent one. The clock and the kernel are simulated."""
 
 from __future__ import annotations
 

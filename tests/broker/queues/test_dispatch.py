@@ -495,6 +495,7 @@ class DispatcherMachine(RuleBasedStateMachine):
         self.number = 0
         self.delivered_before: set[int] = set()
         self.suspect_below = 1
+        self.silent: set[Consumer] = set()
 
     @rule(count=st.integers(1, 5))
     def publish(self, count: int) -> None:
@@ -511,7 +512,10 @@ class DispatcherMachine(RuleBasedStateMachine):
     def dispatch(self) -> None:
         before = {s for c in self.consumers.values() for s in c.held_messages}
         order = []
-        for _, deliveries in self.dispatcher.dispatch():
+        speaking = set(self.consumers.values()) - self.silent
+        takers = speaking or set(self.consumers.values())
+        for taker, deliveries in self.dispatcher.dispatch():
+            assert taker in takers
             for delivery in deliveries:
                 order.append(delivery.sequence)
                 assert delivery.sequence not in before
@@ -520,6 +524,15 @@ class DispatcherMachine(RuleBasedStateMachine):
                     or delivery.sequence < self.suspect_below
                 )
         self.delivered_before.update(order)
+        if ready(self.dispatcher):
+            assert all(0 < one.prefetch <= len(one.held_messages) for one in takers)
+
+    @precondition(lambda self: self.consumers)
+    @rule(data=st.data())
+    def go_silent_or_speak(self, data: st.DataObject) -> None:
+        chosen = self.consumers[data.draw(st.sampled_from(sorted(self.consumers)))]
+        self.silent ^= {chosen}
+        self.dispatcher.set_silent(chosen, is_silent=chosen in self.silent)
 
     @precondition(lambda self: self.consumers)
     @rule(data=st.data())

@@ -25,6 +25,7 @@ RELEASED: list[tuple[Message, tuple[object, ...]]] = [
     (protocol.Requeue(4, [5], delivered=False), ("back", 4, (5,), False)),
     (protocol.Reject(4, [5]), ("reject", 4, (5,))),
     (protocol.AdjustPrefetch(4, 10, paused=True), ("adjust", 4, 10, True)),
+    (protocol.MarkSilent(4, is_silent=True), ("silent", 4, True)),
     (protocol.ClaimHeld(4, [5]), ("claim", 4, (5,))),
     (
         protocol.Attach(1, 4, True, 10, False, False, -1, 0, None, 30, [5]),
