@@ -154,7 +154,7 @@ def look(visitor: Visitor) -> None:
     visitor.go("/tasks")
     visitor.see("has expired")
     visitor.see("falling behind")
-    visitor.find("//section[h2='Workers']//td[4][normalize-space()]")  # it has reported
+    visitor.find("//section[h2='Workers']//td[6][normalize-space()]")  # it has reported
     take(visitor, "tasks")
 
 

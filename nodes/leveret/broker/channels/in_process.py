@@ -396,6 +396,9 @@ class InProcessChannel(Actor[object]):
         """Report that the consumer's queue has failed. Each request raises its own error."""
         self.on_consumer_lost()
 
+    def register_as_worker(self) -> None:
+        """Do nothing, because no worker runs inside a node."""
+
     def depend_on(self, record: int, part_count: int) -> None:
         """Do nothing, because no output leaves the node from here."""
 

@@ -80,6 +80,9 @@ class Connection(Protocol):
     def on_channel_error(self, channel: int, error: AmqpError) -> None:
         """Close a channel, or the whole connection, because of `error`."""
 
+    def register_as_worker(self) -> None:
+        """List this client among the node's task workers."""
+
     def make_delivery_encoder(self, channel: int, tag: str) -> DeliveryEncoder:
         """Return the encoder for a new consumer's deliveries."""
 

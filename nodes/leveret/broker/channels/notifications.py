@@ -29,7 +29,6 @@ from leveret.broker.queues.protocol import (
     Requeue,
     StreamCredit,
 )
-from leveret.consensus import Durability
 
 from .consumer_entry import ConsumerEntry
 from .interfaces import Connection
@@ -84,9 +83,9 @@ def report_consumer_event(
     services = connection.services
     services.counters.consumers += 1 if key == "consumer.created" else -1
     consumer = entry.consumer
-    # Workers don't say what they are, but only they combine these options.
-    if consumer.session is not None and consumer.durability is Durability.WRITTEN:
+    if consumer.is_worker and key == "consumer.created":
         services.counters.worker_queues.add(entry.uid)
+        connection.register_as_worker()
     events = services.events
     if not events.has_subscribers:
         return

@@ -42,6 +42,12 @@ class UnackedMessages(OrderedDict[int, UnackedMessage]):
     last_tag = 0
     """The channel's newest delivery tag."""
 
+    @property
+    def call_count(self) -> int:
+        """How many are calls of tasks. A worker has a channel for them, so the oldest tells."""
+        oldest = next(iter(self.values()), None)
+        return len(self) if oldest is not None and oldest.consumer.is_worker else 0
+
     def take(
         self, tags: Iterable[AckedTag], taken: list[UnackedMessage], count_max: float = math.inf
     ) -> Sequence[AckedTag]:

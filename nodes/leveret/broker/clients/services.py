@@ -16,6 +16,7 @@ from leveret.broker.announcements.system_publisher import SystemPublisher
 from leveret.broker.arguments import decode_arguments
 from leveret.broker.catalog_guard import CatalogGuard
 from leveret.broker.client_waits import ClientWaits
+from leveret.broker.clients.worker_roster import WorkerRoster
 from leveret.broker.connection_counts import ConnectionCounts
 from leveret.broker.direct_reply_to import RETURN_QUEUE, ReplyRouter
 from leveret.broker.directory import ActorDirectory
@@ -114,6 +115,7 @@ class BrokerServices:
         "system_publisher",
         "system_queues",
         "timers",
+        "workers",
     )
 
     def __init__(
@@ -197,6 +199,7 @@ class BrokerServices:
         )
         self.connection_counts = ConnectionCounts(catalog, links)
         self.reconnections = Reconnections(links, self.supports_format)
+        self.workers = WorkerRoster(self.now_ms)
         self.client_waits = ClientWaits(node, links, directory)
         self.links = links
         self.lapses = links.delivery_leases.lapses

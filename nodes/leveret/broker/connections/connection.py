@@ -138,6 +138,7 @@ class ConnectionActor(Actor[object], Generic[C]):
         "exclusive_queues",
         "flow",
         "frame_max",
+        "liveness",
         "out",
         "permissions",
         "services",
@@ -186,6 +187,7 @@ class ConnectionActor(Actor[object], Generic[C]):
         self.unsent_leases = self._output.deliveries.leases
         self._event_pacer = Pacer(flow.account)
         self._is_monitoring_slow_reader = False
+        self.liveness: LivenessMonitor | None = None
         self._timers: tuple[RepeatingTimer, ...] = ()
         self._channels_with_confirms: dict[int, Channel] = {}
         self._channels_to_flush: dict[int, Channel] = {}
@@ -688,6 +690,7 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     def _release_resources(self) -> None:
         """Close all channels, requeueing their messages, and delete the exclusive queues."""
+        self.services.workers.remove(self, is_lost=not self._is_close_requested)
         for number in list(self._channels):
             self._drop_channel(number)
         self.exclusive_queues.delete_all_nowait()
@@ -735,6 +738,7 @@ class ConnectionActor(Actor[object], Generic[C]):
         for timer in self._timers:
             timer.cancel()
         self._timers = ()
+        self.liveness = None
         self._output.close()
         self.permissions.on_renewed = lambda: None
 
@@ -803,10 +807,19 @@ class ConnectionActor(Actor[object], Generic[C]):
     def _monitor_liveness(self, *, may_abort: bool) -> None:
         """Start to expect keep-alives. See `LivenessMonitor`."""
         detector = liveness.LossDetector(tcp_socket_of(self._stream))
-        check = LivenessMonitor(self, detector, may_abort=may_abort).check
+        self.liveness = LivenessMonitor(self, detector, may_abort=may_abort)
+        check = self.liveness.check
         timers = self.services.timers
         interval_s = liveness.CHECK_INTERVAL_S
         self._timers += (timers.call_every(interval_s, check, phases=LIVENESS_PHASES),)
+
+    def register_as_worker(self) -> None:
+        """List this client among the node's task workers."""
+        self.services.workers.add(self)
+
+    def count_held_calls(self) -> int:
+        """Return how many calls of tasks the client hasn't acknowledged."""
+        return sum(channel.ack_handler.unacked.call_count for channel in self._channels.values())
 
     def set_silent(self, *, is_silent: bool) -> None:
         """Tell the client's queues that it has gone silent, or speaks again."""

@@ -43,7 +43,12 @@ class LivenessMonitor:
         self._unread_checks = 0
         """The checks since the node last read anything, whoever is to blame."""
         self._silent_checks = 0
-        self._is_silent = False
+        self.is_silent = False
+
+    @property
+    def since_heard_ms(self) -> int:
+        """The time since this node last read anything from the client."""
+        return round(self._unread_checks * CHECK_INTERVAL_S * 1000)
 
     def check(self) -> None:
         """Count one check, and act on it."""
@@ -82,6 +87,6 @@ class LivenessMonitor:
         return state is not None and state.since_data_s < CHECKS_PER_KEEP_ALIVE * CHECK_INTERVAL_S
 
     def _set_silent(self, *, is_silent: bool) -> None:
-        if is_silent != self._is_silent:
-            self._is_silent = is_silent
+        if is_silent != self.is_silent:
+            self.is_silent = is_silent
             self._connection.set_silent(is_silent=is_silent)

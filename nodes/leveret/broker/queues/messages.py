@@ -220,6 +220,11 @@ class LocalConsumer:
         """A weak reference to the channel's method that lists a consumer's unacknowledged
         messages."""
 
+    @property
+    def is_worker(self) -> bool:
+        """Whether it is a task worker's. They don't say so, but only they combine these options."""
+        return self.session is not None and self.durability is Durability.WRITTEN
+
     def unacked_sequences(self) -> list[int]:
         """Return the sequence numbers of this consumer's unacknowledged messages."""
         holding = None if self.get_unacked_sequences is None else self.get_unacked_sequences()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
+from collections.abc import Iterable
 from heapq import nlargest
 from operator import attrgetter
 from typing import Any, Final, TypeVar
@@ -12,9 +13,8 @@ import msgspec
 
 from leveret.actors import paced
 from leveret.amqp.errors import AmqpError
-from leveret.broker.access import ResourceRefused
 from leveret.broker.channels.operations import revoked_calls
-from leveret.broker.outside_users import settle
+from leveret.broker.clients.worker_roster import WorkerInfo
 from leveret.extensions.revocations import Release, Revoke, Revoked
 from leveret.management.operations.access_rules import MANAGEMENT, VHOST_CONTENTS_ACCESS
 from leveret.management.operations.catalog_access import read_catalog_requiring
@@ -31,6 +31,7 @@ from leveret.management.operations.http_call import (
     bad_request,
     check_json_size,
 )
+from leveret.management.operations.monitoring.workers import check_may_see_workers, list_workers
 from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.listing import QueueInfo, list_queues
 from leveret.management.operations.queues.task_flow import (
@@ -43,11 +44,11 @@ from leveret.management.operations.queues.task_flow import (
 from leveret.management.operations.routing.publishing import publish, publish_as_caller
 from leveret.management.operations.rows import JsonObject, pick_fields
 from leveret.management.operations.sampling.rates import HISTORY_INTERVAL_MS, HISTORY_SLOTS_MAX
-from leveret.management.operations.table import OperationError, current_principal
+from leveret.management.operations.table import OperationError
 from leveret.management.operations.task_limits import format_limit, reached_limits
 from leveret.task_protocol import states
 from leveret.task_protocol.calls import call_message
-from leveret.task_protocol.events import EXCHANGE, Task, Worker
+from leveret.task_protocol.events import Task, Worker
 from leveret.task_protocol.ids import new_untagged_id
 from leveret.task_protocol.names import (
     CHORD_QUEUE_PREFIX,
@@ -77,12 +78,7 @@ async def list_chords(context: NodeContext, vhost: str) -> list[JsonObject]:
     parts.
     """
     model = await read_catalog_requiring(context, vhost=vhost)
-    try:
-        user = current_principal.get().subject
-        check = context.access.check_resource
-        await settle(user, lambda: check(user, vhost, "exchange", EXCHANGE, "read"))
-    except ResourceRefused as error:
-        raise OperationError("forbidden", str(error)) from None
+    await check_may_see_workers(context, vhost)
     queues = model.queues(vhost)
     waiting = (queue for queue in queues if queue.name.startswith(CHORD_QUEUE_PREFIX))
     names = [queue.name for queue in nlargest(CHORDS_MAX, waiting, key=attrgetter("uid"))]
@@ -125,8 +121,9 @@ async def list_tasks(
     stored_states = sum((one.by_state for one in everything.totals.values()), Counter[str]())
     del stored_states[states.RETRY]
     state_counts = stored_states | Counter(task.state for task in seen.tasks.values())
+    connections = await call.invoke(list_workers, vhost=vhost)
     result: JsonObject = {
-        "workers": [_worker_json(one) for one in sorted(seen.workers.values(), key=_hostname)],
+        "workers": _workers_json(seen.workers.values(), connections.rows),
         "queues": sorted(watch.queues),
         "states": dict(sorted(state_counts.items())),
         "totals": [_totals_json(*one) for one in sorted(everything.totals.items())],
@@ -289,18 +286,35 @@ async def enable_task_events(context: NodeContext, vhost: str) -> None:
             raise OperationError("refused", text) from None
 
 
-def _hostname(worker: Worker) -> str:
-    return str(worker.hostname)
+def _workers_json(reported: Iterable[Worker], connections: list[WorkerInfo]) -> list[JsonObject]:
+    """Join what the workers' events say with what the nodes know about their connections."""
+    from_events = {str(worker.hostname): worker for worker in reported}
+    # If workers share a name, the row shows the one that needs attention.
+    silent_last = sorted(connections, key=lambda worker: worker.state == "silent")
+    from_nodes = {worker.name: worker for worker in silent_last}
+    return [
+        _worker_json(from_events.get(name) or Worker(name), from_nodes.get(name))
+        for name in sorted(from_events.keys() | from_nodes.keys())
+    ]
 
 
-def _worker_json(worker: Worker) -> JsonObject:
-    return {
+def _worker_json(worker: Worker, connection: WorkerInfo | None) -> JsonObject:
+    row: JsonObject = {
         "name": worker.hostname,
         "is_alive": worker.alive,
         "active": worker.active,
         "processed": worker.processed,
         "software": f"{worker.sw_ident or ''} {worker.sw_ver or ''}".strip(),
+        "state": "online" if worker.alive else "offline",
+        "last_heard_ms": int(worker.heard_at * 1000) or None,
+        "held_calls": None,
     }
+    if connection is not None:
+        row |= pick_fields(connection, "state", "held_calls")
+        row["last_heard_ms"] = connection.last_heard_ms or row["last_heard_ms"]
+        if not worker.heard_at:  # A healthy worker may send no events.
+            row["is_alive"] = connection.state == "online"
+    return row
 
 
 def _totals_json(name: str, totals: TaskTotals) -> JsonObject:

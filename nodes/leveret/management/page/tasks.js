@@ -15,9 +15,11 @@ import { toText } from "./values.js";
 const BADGE_KINDS = { SUCCESS: "good", FAILURE: "bad", RETRY: "warning", REVOKED: "warning", REJECTED: "warning" };
 
 const WORKER_COLUMNS = [
-  { name: "Worker", render: (worker) => html`<${Name} value=${worker.name} />${!worker.is_alive && html` <${Badge} kind="bad">offline</${Badge}>`}` },
-  { name: "Running", isNumber: true, render: (worker) => formatNumber(worker.active) },
-  { name: "Received", isNumber: true, render: (worker) => formatNumber(worker.processed) },
+  { name: "Worker", render: (worker) => html`<${Name} value=${worker.name} />${worker.state !== "online" && html` <${Badge} kind=${worker.state === "silent" ? "warning" : "bad"}>${worker.state}</${Badge}>`}` },
+  { name: "Last heard", render: (worker) => (worker.last_heard_ms ? formatAgo(worker.last_heard_ms) : "–") },
+  { name: "Held calls", isNumber: true, render: (worker) => formatNumber(worker.held_calls) },
+  { name: "Running", isNumber: true, isWideOnly: true, render: (worker) => formatNumber(worker.active) },
+  { name: "Received", isNumber: true, isWideOnly: true, render: (worker) => formatNumber(worker.processed) },
   { name: "Software", isWideOnly: true, render: (worker) => worker.software },
 ];
 

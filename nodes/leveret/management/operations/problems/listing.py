@@ -34,6 +34,7 @@ from .policies import policy_problems
 from .queues import queue_problems
 from .readers import StalledSubscriptionFinder
 from .work import link_problems, processor_problems, run_problems
+from .workers import silent_worker_problems
 
 log = logging.getLogger(__name__)
 
@@ -137,6 +138,7 @@ async def local_problems(context: NodeContext) -> list[Problem]:
 async def _vhost_problems(context: NodeContext) -> list[Problem]:
     """Return the worst and oldest few problems of each kind in each virtual host."""
     found = await long_work_problems(context)
+    found += silent_worker_problems(context)
     exists = context.catalog.model.queue_by_uid
     found += (one for uid, one in context.problems.background.items() if exists(uid))
     for check in (

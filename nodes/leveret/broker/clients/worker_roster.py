@@ -1,0 +1,116 @@
+"""The task workers that are connected to this node, and those that have recently left it."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from typing import Final, Literal, Protocol
+
+import msgspec
+
+from leveret.extensions.resumption import GRACE_S
+
+from .session import Session
+
+DEPARTURE_KEPT_MS: Final = 600_000
+DEPARTURES_MAX: Final = 1_000
+"""Beyond this, the node forgets the oldest departures early."""
+
+WorkerState = Literal["online", "silent", "lost", "stopped"]
+
+
+class WorkerInfo(msgspec.Struct, frozen=True, kw_only=True):
+    """What a node knows about a worker's connection."""
+
+    name: str
+    vhost: str
+    state: WorkerState
+    last_heard_ms: int | None
+    """None if the worker sends no keep-alives."""
+    held_calls: int
+    """The calls that it hasn't acknowledged, whether they are running or prefetched."""
+    disconnected_ms: int | None = None
+
+
+class Liveness(Protocol):
+    """What a client's keep-alives have shown."""
+
+    is_silent: bool
+
+    @property
+    def since_heard_ms(self) -> int:
+        """The time since this node last read anything from the client."""
+
+
+class WorkerConnection(Protocol):
+    """What the roster reads from a connection, whose actor may be stuck in a send."""
+
+    session: Session
+
+    @property
+    def liveness(self) -> Liveness | None:
+        """None if the client sends no keep-alives."""
+
+    def count_held_calls(self) -> int:
+        """Return how many calls the worker hasn't acknowledged."""
+
+
+class WorkerRoster:
+    """Knows which connections are workers. It describes them only when somebody asks."""
+
+    def __init__(self, now_ms: Callable[[], int]) -> None:
+        self._now_ms = now_ms
+        self._connected: dict[int, WorkerConnection] = {}
+        self._departures: OrderedDict[tuple[str, str], WorkerInfo] = OrderedDict()
+        """By virtual host and name, oldest first. A stop is kept too, because another node may
+        still remember that it has lost the same worker."""
+
+    def add(self, connection: WorkerConnection) -> None:
+        """Note that a connection is a worker's."""
+        self._connected[connection.session.number] = connection
+
+    def remove(self, connection: WorkerConnection, *, is_lost: bool) -> None:
+        """Record the end of a connection, if it is a worker's."""
+        if self._connected.pop(connection.session.number, None) is None:
+            return
+        worker = msgspec.structs.replace(
+            self._describe(connection),
+            state="lost" if is_lost else "stopped",
+            disconnected_ms=self._now_ms(),
+        )
+        self._departures[worker.vhost, worker.name] = worker
+        self._departures.move_to_end((worker.vhost, worker.name))
+        if len(self._departures) > DEPARTURES_MAX:
+            self._departures.popitem(last=False)
+
+    def connected(self) -> list[WorkerInfo]:
+        """Return the connected workers."""
+        return list(map(self._describe, self._connected.values()))
+
+    def silent(self) -> Iterator[WorkerInfo]:
+        """Yield the connected workers that have stopped sending keep-alives."""
+        return map(self._describe, filter(_is_silent, self._connected.values()))
+
+    def departed(self) -> Iterator[WorkerInfo]:
+        """Yield the workers whose connections have recently ended."""
+        now_ms = self._now_ms()
+        for worker in self._departures.values():
+            age_ms = now_ms - (worker.disconnected_ms or 0)
+            if age_ms < GRACE_S * 1000:
+                yield worker
+            elif age_ms < DEPARTURE_KEPT_MS:
+                yield msgspec.structs.replace(worker, held_calls=0)
+
+    def _describe(self, connection: WorkerConnection) -> WorkerInfo:
+        liveness = connection.liveness
+        return WorkerInfo(
+            name=connection.session.client_name,
+            vhost=connection.session.vhost,
+            state="silent" if _is_silent(connection) else "online",
+            last_heard_ms=None if liveness is None else self._now_ms() - liveness.since_heard_ms,
+            held_calls=connection.count_held_calls(),
+        )
+
+
+def _is_silent(connection: WorkerConnection) -> bool:
+    return connection.liveness is not None and connection.liveness.is_silent

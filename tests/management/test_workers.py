@@ -1,0 +1,78 @@
+"""The list of workers, and the problem of a silent one, also if nobody was looking at the fault."""
+
+from __future__ import annotations
+
+from functools import partial
+from unittest.mock import ANY
+
+import trio
+
+from leveret.client import connect
+from leveret.tasks import App
+from leveret.testing.tasks import worker
+from tests.support.http_api import Managed, managed
+from tests.support.management.requests import ctl
+from tests.support.tasks.machines import Machine
+
+
+async def listed(here: Managed) -> list[tuple[str, str, int]]:
+    rows = (await ctl(here, "list_workers", vhost="/")).rows
+    return [(one.name, one.state, one.held_calls) for one in rows]
+
+
+async def test_a_silent_worker_is_a_problem_and_a_lost_one_is_listed_until_it_is_back(
+    autojump_clock,
+) -> None:
+    machine = Machine()
+    may_end = trio.Event()
+    app = App("farm", set_as_current=False)
+
+    @app.task(name="wait", shared=False)
+    async def wait() -> None:
+        await may_end.wait()
+
+    connect_to = partial(connect, dial=machine.dial)
+    async with managed(2) as here:
+        await trio.sleep(5)  # until the nodes have agreed on their format
+        async with worker(app, here.cluster.urls[1], hostname="spot", connect_to=connect_to):
+            await wait.send()
+            await trio.sleep(2)
+            assert [("spot", "online", 1)] == await listed(here)
+            assert [] == await here.api.get("/api/problems")
+
+            machine.freeze()
+            frozen_ms = here.parts[1].services.now_ms()
+            await trio.sleep(5)
+            [problem] = await here.api.get("/api/problems")
+            [row] = (await here.api.get("/api/tasks/%2F"))["workers"]
+            assert 'Worker "spot" is silent, and holds 1 call.' == problem["text"]
+            assert ("silent", 1, False) == (row["state"], row["held_calls"], row["is_alive"])
+            assert abs(row["last_heard_ms"] - frozen_ms) <= 1500
+
+            await ctl(here, "close_all_connections", reason="a test")
+            await trio.sleep(20)
+            assert [("spot", "lost", 0)] == await listed(here)
+            assert ["backlog"] == [one["kind"] for one in await here.api.get("/api/problems")]
+
+            may_end.set()
+            async with worker(App("new", set_as_current=False), here.cluster.url, hostname="spot"):
+                assert ["online"] == [state for _, state, _ in await listed(here)]
+            assert [] == await listed(here)
+            machine.recover()
+
+
+async def test_a_worker_without_events_is_alive_and_is_forgotten_after_its_stop(
+    autojump_clock,
+) -> None:
+    app = App("farm", set_as_current=False)
+    async with managed() as here:
+        async with worker(app, here.cluster.url, hostname="watched"):
+            await here.api.get("/api/tasks/%2F")  # Only the first look asks the workers.
+        async with worker(app, here.cluster.url, hostname="quiet", heartbeats=False):
+            await trio.sleep(10)
+            rows = (await here.api.get("/api/tasks/%2F"))["workers"]
+            assert [("quiet", "online", True, ""), ("watched", "offline", False, ANY)] == [
+                (row["name"], row["state"], row["is_alive"], row["software"]) for row in rows
+            ]
+
+        assert [] == await listed(here)
