@@ -456,6 +456,56 @@ async def test_a_value_larger_than_the_broker_takes_is_a_failure(app, autojump_c
     assert [20_000, 20_000, 5_000] == runs
 
 
+@pytest.mark.parametrize("is_async", [True, False])
+@pytest.mark.parametrize("fault", ["result", "hook", "callback", "chain", "queue"])
+async def test_a_failure_after_the_return_is_reported_everywhere(
+    app, autojump_clock, caplog, fault, is_async
+):
+    errors = []
+
+    def write(_):
+        return ["x" * (20_000 if fault in {"result", "callback"} else 1)]
+
+    async def write_async(unused):
+        return write(unused)
+
+    @app.task
+    async def note(request, error, traceback):
+        errors.append(request.id)
+
+    @app.task
+    async def length(text):
+        return len(text)
+
+    task = app.task(write_async if is_async else write)
+    call = task.s(None).on_error(note.s())
+    if fault == "hook":
+        task.on_success = lambda value, *_: value.append(object())
+    elif fault == "callback":
+        call.link(length.s())
+    elif fault == "chain":
+        call.set(chain=[{"task": "length", "args": 5}])
+    elif fault == "queue":
+        call.link(length.s().set(queue="stream"))
+    caplog.set_level("INFO", "celery.app.trace")
+    async with (
+        broker(settings={"amqp.max_message_size_bytes": 10_000}) as farm,
+        worker(app, farm.url),
+        connect(farm.url) as connection,
+        connection.channel() as channel,
+    ):
+        await channel.declare_queue("stream", arguments={"x-queue-type": "stream"})
+        result = await call.send()
+        await trio.sleep(10)
+        assert states.FAILURE == result.state
+        kept = await channel.get("celery.failed-calls.celery")
+        await kept.ack()
+
+    assert [result.id] == errors == [kept.headers["id"]]
+    ends = [line.partition(f"[{result.id}] ")[2].split(" ")[0] for line in caplog.messages]
+    assert (1, 0) == (ends.count("raised"), ends.count("succeeded"))
+
+
 async def test_a_task_that_waits_for_its_turn_can_be_revoked(app, leveret_worker, autojump_clock):
     @app.task(rate_limit="1/m")
     async def tick():

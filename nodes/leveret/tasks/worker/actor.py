@@ -217,7 +217,12 @@ class WorkerActor(Actor[WorkerMessage]):
         result = None
         ending = Ending()
         try:
-            result = await self.pipeline.executor.execute(attempt, action)
+            try:
+                result = await self.pipeline.executor.execute(attempt, action)
+            except Exception as error:
+                result = self.pipeline.reporter.fail_after_error(attempt, error)
+                if result is None:
+                    raise
             ending = await self.pipeline.reporter.report_and_settle(attempt, result)
         finally:
             self.ref.send(Ended(attempt, result, ending))

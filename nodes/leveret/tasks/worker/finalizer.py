@@ -62,7 +62,7 @@ from leveret.tasks.workflows.messages import convert_result_for_destination
 from leveret.tasks.workflows.progress import step_reports
 
 from . import follow_ups
-from .attempt import revoked_result
+from .attempt import revoked_result, task_label
 from .brief_results import cut_results, is_call
 from .delays import limit_blocking_delay
 from .duplicates import DELIVERY_HEADER, RETRIED_ATTEMPT_HEADER, attempt_number
@@ -93,11 +93,14 @@ REPLY_RETRY_TIMEOUT_S: Final = 60.0
 """The timeout for publishing a result to a caller's own queue. Retries end after it, because that
 queue may have been lost with its node."""
 
+STORED_FRAMES_MAX: Final = 3
+"""The worker's own outer frames mean nothing to a caller. The log has them all."""
+CERTAIN_RESULT_BYTES: Final = 1024
+"""No broker is expected to refuse a result of this size."""
+
+_SERIALIZATION_ERRORS: Final = (TypeError, ValueError, RecursionError, OverflowError)
 _PLACEHOLDER_TASK: Final = RunnableTask[..., Any, Any]()
 """Stands in for a task that is not registered here."""
-_PERMANENT_ERRORS: Final = (PreconditionFailed, AccessRefused)
-"""The errors that running the task again wouldn't fix, such as a message that is too large or a
-queue with different arguments."""
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -176,9 +179,17 @@ class TaskFinalizer:
         ):
             batch = OutgoingBatch()
             details = task_result.state, task_result.value
-            self._add_result(
-                batch, request, task, *details, ends_attempt=True, runtime_s=task_result.runtime_s
-            )
+            try:
+                self._add_result(
+                    batch,
+                    request,
+                    task,
+                    *details,
+                    ends_attempt=True,
+                    runtime_s=task_result.runtime_s,
+                )
+            except Exception:  # noqa: BLE001 - `finalize` meets the same error, and fails the call
+                return
             for result in batch.messages:
                 self._direct_replies.send_from_thread(request, result, claim)
 
@@ -202,16 +213,18 @@ class TaskFinalizer:
         is_rejected: bool = False,
         attempt: Attempt | None = None,
         ending: Ending | None = None,
-    ) -> TaskResult:
-        """Publish a task's result and follow-ups. Return the result that was reported.
+        on_success: Callable[[Request, Any, TaskResult], None] | None = None,
+    ) -> TaskResult | None:
+        """Publish a task's result and follow-ups.
 
-        If the follow-ups can't be sent, for example because a value can't be serialized, the task
-        is reported as failed instead.
+        If that can never work, for example because a value can't be serialized, return the failure
+        that the caller must report instead. A call that has failed or is revoked keeps that end.
 
         is_rejected: the message will be rejected. If it is replayed from a dead-letter queue, the
             task must run again.
         attempt: has the result if the task's thread has made it final. If its own message can
             serve as the retry, that message is settled here, and `ending` says so.
+        on_success: called once nothing can turn a success into a failure any more.
 
         Raises:
             ClientError: the broker didn't accept the messages.
@@ -220,36 +233,39 @@ class TaskFinalizer:
         if (
             task is not None
             and not (attempt and attempt.claim.result)
-            and self._has_nothing_to_publish(request, task, result)
+            and is_plain_success(request, result)
+            and (
+                self._app._results.destination(request.reply_to) is None
+                or task.is_ignored(self._app.conf, request, result.state)
+            )
         ):
-            return result
+            if on_success is not None:
+                on_success(request, task, result)
+            return None
         # Follow-up tasks belong to the caller's trace.
         with extracted(request.headers) if request.headers else nullcontext():
             children = list(request.children)
             try:
                 await self._publish_result(
-                    request, task, result, is_rejected=is_rejected, attempt=attempt, ending=ending
+                    request,
+                    task,
+                    result,
+                    is_rejected=is_rejected,
+                    attempt=attempt,
+                    ending=ending,
+                    on_success=on_success,
                 )
             except Exception as error:
-                is_transient = isinstance(error, ClientError | RequeueMessage)
-                if result.is_failure or (is_transient and not isinstance(error, _PERMANENT_ERRORS)):
+                if _may_pass(error, result):
                     raise
-                log.exception(
-                    "could not send the follow-up tasks of task %s[%s]", request.task, request.id
-                )
                 request.children = children
-                failed = TaskResult(states.FAILURE, error, format_exc(), result.runtime_s)
-                await self._publish_result(request, task, failed, is_rejected=False)
-                return failed
-            return result
-
-    def _has_nothing_to_publish(
-        self, request: Request, task: Task[..., Any, Any], result: TaskResult
-    ) -> bool:
-        return is_plain_success(request, result) and (
-            self._app._results.destination(request.reply_to) is None
-            or task.is_ignored(self._app.conf, request, result.state)
-        )
+                if result.state not in states.PROPAGATE_STATES:
+                    text = format_exc(limit=-STORED_FRAMES_MAX)
+                    return TaskResult(states.FAILURE, error, text, result.runtime_s)
+                _log_lost_follow_ups(request, error)
+                request.callbacks = request.errbacks = request.chain = request.chord = None
+                await self._publish_result(request, task, result, is_rejected=is_rejected)
+            return None
 
     async def _publish_result(
         self,
@@ -260,6 +276,7 @@ class TaskFinalizer:
         is_rejected: bool,
         attempt: Attempt | None = None,
         ending: Ending | None = None,
+        on_success: Callable[[Request, Any, TaskResult], None] | None = None,
     ) -> None:
         # Send the result last, because a stored result means that the task needn't run again.
         result = OutgoingBatch()
@@ -272,14 +289,18 @@ class TaskFinalizer:
             runtime_s=task_result.runtime_s,
         )
         batch = None
-        if task_result.state != states.SUCCESS or request.has_follow_ups:
+        replied = attempt.claim.result if attempt and task_result.state == states.SUCCESS else None
+        if task_result.state != states.SUCCESS or (replied is None and request.has_follow_ups):
             batch = request.task_context and await request.task_context.take_prepared(task_result)
             batch = batch or await self.prepare_follow_ups(request, task, task_result)
         if task_result.state == states.SUCCESS:
-            if attempt is None or attempt.claim.result is None:
-                add_final_state(task_result.state, task_result.value)
+            if replied is not None:
+                result.messages.append(replied)
             else:
-                result.messages.append(attempt.claim.result)
+                try:
+                    add_final_state(task_result.state, task_result.value)
+                except _SERIALIZATION_ERRORS as error:
+                    raise unstorable_result_error(error, request.reply_to) from error.__cause__
         elif task_result.is_snooze:
             await self._ownership.confirm(request)  # another worker may have a second copy
             add_final_state(states.SNOOZED, None)
@@ -319,6 +340,10 @@ class TaskFinalizer:
         if batch and (batch.messages or batch.queues):
             has_failed = task_result.state in states.PROPAGATE_STATES
             await self._send_follow_ups(request, batch, has_failed=has_failed)
+        # If possible, the log and the monitors learn of a success before its caller.
+        may_be_too_large = result.messages and len(result.messages[0].body) > CERTAIN_RESULT_BYTES
+        if on_success is not None and not may_be_too_large:
+            on_success(request, task, task_result)
         if (
             request.direct_reply_to is not None
             and result.messages
@@ -330,12 +355,14 @@ class TaskFinalizer:
         try:
             await self._send_with_retry(request, result)
         except MessageTooLarge as error:
+            request.chain = request.chord = None  # they have gone on, so they can't fail with it
+            if task_result.state == states.SUCCESS:
+                raise unstorable_result_error(error, request.reply_to) from error.__cause__
             result.messages.clear()
-            reply_to = request.reply_to if task_result.state == states.SUCCESS else None
-            add_final_state(
-                states.FAILURE, exception_to_dict(unstorable_result_error(error, reply_to))
-            )
+            add_final_state(states.FAILURE, exception_to_dict(error))
             await self._send_with_retry(request, result)
+        if on_success is not None and may_be_too_large:
+            on_success(request, task, task_result)
 
     async def prepare_follow_ups(
         self, request: Request, task: Task[..., Any, Any] | None, result: TaskResult
@@ -509,7 +536,12 @@ class TaskFinalizer:
         """Call a failed task's errbacks, and fail the rest of its chain and its chord."""
         if result.is_failure:  # as in Celery, not for a revoked task
             await self._call_errbacks(batch, request, request.errbacks or (), result)
-        await self._fail_successors(batch, request, request, result)
+        try:
+            await self._fail_successors(batch, request, request, result)
+        except Exception as error:
+            if _may_pass(error, result):
+                raise
+            _log_lost_follow_ups(request, error)  # the errbacks in `batch` can still be sent
 
     async def _fail_successors(
         self, batch: OutgoingBatch, request: Request, call: Request, result: TaskResult
@@ -708,10 +740,10 @@ class TaskFinalizer:
             outgoing = state_message(
                 meta, *addressing, finished_attempt=attempt, run_headers=run_headers
             )
-        except (TypeError, ValueError, RecursionError) as error:
-            if is_explicit:
+        except _SERIALIZATION_ERRORS as error:
+            if is_explicit or state == states.SUCCESS:
                 raise
-            # The task ran, but its value can't be serialized, so report that error instead.
+            # The details of this state can't be serialized, so report that error instead.
             meta.status = states.FAILURE
             meta.result = exception_to_dict(error)
             meta.extended = {}
@@ -719,6 +751,23 @@ class TaskFinalizer:
                 meta, *addressing, finished_attempt=attempt, run_headers=run_headers
             )
         batch.messages += convert_result_for_destination(outgoing, request.id, meta.status)
+
+
+def _may_pass(error: Exception, result: TaskResult) -> bool:
+    """Return whether a call should run again after this error, instead of failing for good."""
+    if isinstance(error, AccessRefused):
+        return result.is_failure  # otherwise nobody might learn of the failure
+    is_transient = isinstance(error, ClientError | RequeueMessage)
+    return is_transient and not isinstance(error, PreconditionFailed)
+
+
+def _log_lost_follow_ups(request: Request, error: Exception) -> None:
+    log.error(
+        "the worker could not prepare the follow-ups of task %s (callbacks, chain or chord), so "
+        "they will not run",
+        task_label(request),
+        exc_info=error,
+    )
 
 
 def _is_cancel(state: str, value: Any) -> bool:

@@ -10,6 +10,7 @@ import logging
 import pickle
 import signal
 from contextlib import suppress
+from traceback import format_exception
 from typing import Any, Final
 
 import trio
@@ -18,7 +19,6 @@ from leveret.client import (
     AlreadySettled,
     ClientError,
     Message,
-    MessageTooLarge,
     OwnershipLost,
     outcomes,
 )
@@ -93,10 +93,7 @@ class ResultReporter:
                 await delivery.release()
             return
         # The message is malformed, or Leveret has a bug. The second time, it fails for good.
-        log.error("an unexpected error prevented the worker from processing a task", exc_info=error)
-        headers = delivery.headers
-        details = {"task_id": headers.get("id"), "request": delivery, "exception": error}
-        signals.task_internal_error.send(headers.get("task"), **details)
+        _report_internal_error(delivery, error)
         with suppress(AlreadySettled):
             await (
                 self._refuse(delivery, queue, error) if delivery.redelivered else delivery.nack()
@@ -179,6 +176,15 @@ class ResultReporter:
         await self._failed_calls.remove_original(queue, delivery, is_kept=is_kept)
 
     # Attempts
+
+    def fail_after_error(self, attempt: Attempt, error: Exception) -> TaskResult | None:
+        """Return the failure of an attempt that has raised `error`, unless it may run again."""
+        delivery = attempt.delivery
+        may_run_again = not (delivery.redelivered or delivery.is_settled)
+        if may_run_again or isinstance(error, ClientError | RequeueMessage):
+            return None
+        _report_internal_error(delivery, error)
+        return TaskResult(states.FAILURE, error, "".join(format_exception(error)))
 
     async def report_and_settle(self, attempt: Attempt, result: TaskResult) -> Ending:
         """Report an attempt's result, and then settle its message."""
@@ -267,14 +273,16 @@ class ResultReporter:
     ) -> TaskResult:
         """Log and publish a task's result, and send its signals and events.
 
-        Return the result that was reported, which is a failure if the follow-ups can't be sent.
+        Return what was reported, which is a failure if the result or a follow-up can't be sent.
 
         Raises:
             ClientError: the broker didn't accept the messages.
             RequeueMessage: the worker began to shut down first.
         """
         delivery = None if attempt is None else attempt.delivery
-        trace.log_result(request, task, result)
+        is_success = result.state == states.SUCCESS
+        if not is_success:
+            trace.log_result(request, task, result)
         if self._ownership.is_interrupted(request):
             await self._ownership.confirm(request)  # before monitors hear of the result
         if result.state == states.FAILURE:  # first, because a stored result ends redeliveries
@@ -292,32 +300,28 @@ class ResultReporter:
             signum = next(named, signum) if is_terminated else None
             details = {"terminated": is_terminated, "signum": signum, "expired": is_expired}
             signals.task_revoked.send(task, request=request, **details)
+        if not is_success:
+            self._worker.events.task_finished(request, result)
+        failure = await self._finalizer.finalize(
+            request,
+            task,
+            result,
+            is_rejected=is_rejected,
+            attempt=attempt,
+            ending=ending,
+            on_success=self._announce_success if is_success else None,
+        )
+        if failure is None:
+            return result
+        log.warning(
+            "could not send the result or the follow-up tasks of task %s, so it fails",
+            task_label(request),
+        )
+        return await self._report_result(task, request, failure, attempt, is_rejected=is_rejected)
+
+    def _announce_success(self, request: Request, task: Any, result: TaskResult) -> None:
+        trace.log_result(request, task, result)
         self._worker.events.task_finished(request, result)
-        try:
-            reported = await self._finalizer.finalize(
-                request, task, result, is_rejected=is_rejected, attempt=attempt, ending=ending
-            )
-        except Exception as error:
-            is_permanent = isinstance(error, MessageTooLarge)
-            if isinstance(error, ClientError | RequeueMessage) and not is_permanent:
-                raise
-            log.exception(
-                "the worker could not prepare the follow-ups of task %s (callbacks, chain or "
-                "chord), so they will not run",
-                task_label(request),
-            )
-            request.callbacks = request.errbacks = request.chain = request.chord = None
-            failed = result if result.is_failure else TaskResult(states.FAILURE, error)
-            reported = await self._finalizer.finalize(
-                request, task, failed, is_rejected=is_rejected
-            )
-        if reported is not result and not result.is_failure:
-            await self._failed_calls.keep(
-                request, reported, delivery, has_run=task is not None, is_rejected=is_rejected
-            )
-        if reported is not result and KEY_HEADER in request.headers:
-            await self._unique_keys.on_result(request, reported)
-        return reported
 
     async def report_lost_task(self, pickled_request: bytes, exit_reason: str) -> None:
         """Report the failure of an early-acknowledged task whose worker process died.
@@ -352,3 +356,10 @@ class ResultReporter:
             if (value := resolve_option(task, name, conf)) is not None:
                 return bool(value)
         return True
+
+
+def _report_internal_error(delivery: Message, error: Exception) -> None:
+    log.error("an unexpected error prevented the worker from processing a task", exc_info=error)
+    headers = delivery.headers
+    details = {"task_id": headers.get("id"), "request": delivery, "exception": error}
+    signals.task_internal_error.send(headers.get("task"), **details)
