@@ -20,7 +20,7 @@ log = logging.getLogger("leveret.consensus")
 
 def set_up(form: str, level: str = "info") -> io.StringIO:
     stream = io.StringIO()
-    set_up_logging(level, format=form, stream=stream)
+    set_up_logging(level, format=form, handler=logging.StreamHandler(stream))
     return stream
 
 
@@ -99,7 +99,7 @@ def test_octets_that_are_no_text_are_escaped() -> None:
 @pytest.mark.parametrize("form", ["text", "json"])
 def test_the_stack_of_an_exception_is_logged_once(form: str) -> None:
     stream = set_up(form)
-    set_up_logging(format=form, stream=stream)
+    set_up_logging(format=form, handler=logging.StreamHandler(stream))
 
     try:
         raise OSError("the disk is on fire")  # noqa: TRY301 - to have a stack

@@ -96,20 +96,19 @@ def set_up_logging(
     *,
     format: str = "text",  # noqa: A002 - the setting's name
     color: bool = True,
-    stream: TextIO | None = None,
+    handler: logging.StreamHandler[TextIO] | None = None,
     process: int | None = None,
 ) -> None:
-    """Send all log records to `stream` (default: stderr), replacing existing handlers.
+    """Send all log records to `handler` (default: one for stderr), replacing existing handlers.
 
     level, format, color: as in the `logging` section of a node's configuration.
     process: the process number to include in each line, if the node has several processes.
     """
-    target = sys.stderr if stream is None else stream
-    handler = logging.StreamHandler(target)
+    handler = handler or logging.StreamHandler(sys.stderr)
     if format == "json":
         handler.setFormatter(JsonFormatter(process=process))
     else:
-        color = color and target.isatty() and "NO_COLOR" not in os.environ
+        color = color and handler.stream.isatty() and "NO_COLOR" not in os.environ
         handler.setFormatter(TextFormatter(color=color, process=process))
     root = logging.getLogger()
     for old in root.handlers[:]:

@@ -6,7 +6,7 @@ import logging
 import os
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, redirect_stderr, redirect_stdout
+from contextlib import contextmanager, redirect_stderr, redirect_stdout, suppress
 from pathlib import Path
 from typing import Final
 
@@ -17,6 +17,7 @@ from leveret.tasks import App, signals
 from leveret.tasks.app.log import ConfiguredFormatter, has_handler
 from leveret.tasks.config import dialects
 from leveret.tasks.utils.log import get_logger, task_logger
+from leveret.tasks.worker.log_file import LogFile, LogFileHandler
 
 LEVEL_NAMES: Final = frozenset({"DEBUG", "INFO", "WARN", "WARNING", "ERROR", "CRITICAL", "FATAL"})
 
@@ -33,7 +34,7 @@ def setting_up_logging(level: str, file: Path | None, app: App) -> Iterator[None
         yield
         return
     number = _parse_level(level)
-    _send_output_to(file)
+    send_output_to(file)
     yield
     get_logger("leveret")  # handlers of the logger `celery` get the worker's own lines
     with translate_project_errors():
@@ -50,7 +51,8 @@ def set_up_worker_logging(level: str, file: Path | None, app: App | None = None)
         with translate_project_errors():  # reading `app.conf` imports the project's settings
             keeps_handlers = app is not None and app.conf.worker_hijack_root_logger is False
             if not (keeps_handlers and has_handler(root)):
-                set_up_logging(stream=file.open("a", buffering=1) if file else None)
+                log_file = send_output_to(file)
+                set_up_logging(handler=None if log_file is None else LogFileHandler(log_file))
                 if app is not None:
                     ours = root.handlers[0].formatter or logging.Formatter()
                     root.handlers[0].setFormatter(ConfiguredFormatter(app.conf, ours))
@@ -58,7 +60,7 @@ def set_up_worker_logging(level: str, file: Path | None, app: App | None = None)
         logging.getLogger("asyncio").setLevel(logging.WARNING)
         signals.after_setup_logger.send(logger=root, **details)
         signals.after_setup_task_logger.send(logger=task_logger, **details)
-    _send_output_to(file)
+    send_output_to(file)
 
 
 @contextmanager
@@ -77,9 +79,16 @@ def _parse_level(text: str) -> int:
     return logging.getLevelNamesMapping()[name]
 
 
-def _send_output_to(file: Path | None) -> None:
+def send_output_to(file: Path | None) -> LogFile | None:
     """Redirect the output of tasks and their subprocesses to the log file, if there is one."""
-    if file is not None:
-        with file.open("a") as stream:
-            os.dup2(stream.fileno(), sys.stdout.fileno())
-            os.dup2(stream.fileno(), sys.stderr.fileno())
+    if file is None:
+        return None
+    current = LogFile.current
+    return current if current and current.path == str(file.absolute()) else LogFile(file)
+
+
+def has_output(file: Path | None) -> bool:
+    """Return whether the output goes to the log file already, as it does after `--detach`."""
+    with suppress(OSError):
+        return file is not None and os.path.samestat(file.stat(), os.fstat(2))
+    return False

@@ -69,7 +69,10 @@ def receive_stop_signals(child: SupervisedProcess | None = None) -> AsyncIterato
         faulthandler.register(signal.SIGUSR1, file=2)
     if child is None:
         read_fd, write_fd = os.pipe()
-        for number in (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT):
+        numbers = [signal.SIGINT, signal.SIGTERM, signal.SIGQUIT]
+        if signal.getsignal(signal.SIGHUP) == signal.SIG_DFL:  # it would kill the process
+            numbers.append(signal.SIGHUP)
+        for number in numbers:
             signal.signal(number, lambda number, _: os.write(write_fd, bytes([number])))
         return _read_signals(read_fd)
     ignore_stop_signals()
@@ -152,9 +155,10 @@ class _WorkerSupervisor:
                 time.monotonic() - started_at < QUICK_CRASH_S and not self._is_restart_requested
             )
             quick_crashes = quick_crashes + 1 if is_quick else 0
-            crash_report = self._crash_journal.collect_report(
-                "" if self._is_restart_requested else exit_reason
+            has_crashed = not self._is_restart_requested or (
+                self._crash_journal.is_ready and not self._crash_journal.stopped_cleanly
             )
+            crash_report = self._crash_journal.collect_report(exit_reason if has_crashed else "")
             self._is_restart_requested = False
 
     def _set_up_child(
@@ -203,7 +207,6 @@ class _WorkerSupervisor:
         else:
             self._is_stopping = True
             self._is_restart_requested = False
-        signal_number = signal.SIGTERM if signal_number == signal.SIGHUP else signal_number
         with suppress(OSError):  # the worker has just exited
             os.write(self._signal_pipe, bytes([signal_number]))
             if not self._crash_journal.handles_signals:

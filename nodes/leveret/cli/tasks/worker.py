@@ -30,7 +30,12 @@ from leveret.cli.tasks.app import (
     worker_name,
 )
 from leveret.cli.tasks.daemon import daemon_options, pid_file, start_daemon
-from leveret.cli.tasks.logs import logging_printed_lines, setting_up_logging
+from leveret.cli.tasks.logs import (
+    has_output,
+    logging_printed_lines,
+    send_output_to,
+    setting_up_logging,
+)
 from leveret.cli.tasks.pool_choice import POOL_NAMES, choose_pool, warn_about_pool
 from leveret.cli.tasks.supervisor import fork_supervised, receive_stop_signals
 from leveret.client import connect
@@ -47,7 +52,9 @@ from leveret.tasks.endpoint.async_transport import connect_with_retry
 from leveret.tasks.endpoint.urls import DJANGO_DB, broker_urls, external_backend, results_enabled
 from leveret.tasks.worker import Worker
 from leveret.tasks.worker.autoscale import parse_bounds
+from leveret.tasks.worker.log_file import LogFile
 from leveret.tasks.worker.pools import GEVENT, SOLO, greenlets
+from leveret.tasks.worker.pools.child_process import print_stacks_on_crash
 from leveret.tasks.worker.start_up import start_up
 
 log = logging.getLogger("leveret.tasks")
@@ -261,7 +268,11 @@ def worker(
     if reload:
         trio.run(run_with_reload, [one for one in sys.orig_argv if one != "--reload"], Path.cwd())
         return
+    is_detached = has_output(log_path)
     child = fork_supervised()
+    if is_detached:  # the file may have been rotated since the parent opened it
+        send_output_to(log_path)
+    print_stacks_on_crash()
     # Patching a project that is already imported would break its TLS connections.
     if pool == GEVENT and not _is_project_imported(app_name):
         greenlets.patch_all()
@@ -357,6 +368,7 @@ def beat_command(
     another one takes over if it fails.
     """
     pid_path, log_path = start_daemon("beat")
+    print_stacks_on_crash()
     app, _ = _load_app_and_user_options(app_name, broker)
     _apply_options(app, settings)
     with pid_file(pid_path, os.getpid()), translate_task_errors():
@@ -410,7 +422,8 @@ async def run_until_signalled(
                     return
                 is_cold = is_stopping or number in cold_signals
                 is_stopping = True
-                worker.shut_down(signal.Signals(number).name, is_cold=is_cold)
+                named = signal.SIGTERM if number == signal.SIGHUP else signal.Signals(number)
+                worker.shut_down(named.name, is_cold=is_cold)
                 timeout_s = worker.app.conf.worker_soft_shutdown_timeout or 0
                 if is_cold:
                     nursery.cancel_scope.deadline = trio.current_time() + timeout_s
@@ -423,6 +436,8 @@ async def run_until_signalled(
                     )
 
         nursery.start_soon(listen)
+        if LogFile.current is not None:
+            nursery.start_soon(LogFile.current.keep_following)
         await run()
         nursery.cancel_scope.cancel()
 

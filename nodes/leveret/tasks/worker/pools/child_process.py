@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import faulthandler
 import logging
 import multiprocessing
 import os
@@ -15,6 +16,8 @@ from _thread import start_new_thread
 from contextlib import suppress
 from functools import partial
 from logging.handlers import QueueHandler
+from multiprocessing import resource_tracker
+from pathlib import Path
 from threading import Thread, Timer, main_thread
 from typing import TYPE_CHECKING, Any, Final
 
@@ -40,6 +43,7 @@ from leveret.tasks.runtime.batches import ItemOutcome
 from leveret.tasks.runtime.termination import is_shielded, take_stop
 from leveret.tasks.support import hooks
 from leveret.tasks.worker import follow_ups
+from leveret.tasks.worker.log_file import LogFile
 
 from .child_pipe import ChildPipe
 from .portable import dumps_if_plain, portable, portable_error
@@ -47,6 +51,7 @@ from .portable import dumps_if_plain, portable, portable_error
 if TYPE_CHECKING:
     from collections.abc import Callable
     from multiprocessing.connection import Connection
+    from multiprocessing.process import BaseProcess
 
     from leveret.tasks.app import App
 
@@ -81,6 +86,23 @@ def ignore_stop_signals() -> None:
         signal.signal(number, lambda *_: None)  # subprocesses of tasks would inherit SIG_IGN
 
 
+def print_stacks_on_crash() -> None:
+    """Let a crash, such as a segmentation fault, print the stacks of all threads to stderr."""
+    if not faulthandler.is_enabled():
+        faulthandler.enable(file=2)  # `sys.stderr` may be replaced
+
+
+def start_with_stop_signals_blocked(process: BaseProcess) -> None:
+    """Spawn a child that survives a signal to the process group before it has its handlers."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+    try:
+        resource_tracker.ensure_running()  # its start unblocks some of the signals
+        signal.pthread_sigmask(signal.SIG_BLOCK, _STOP_SIGNALS)
+        process.start()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
 def run_forked_child(app: App, fd: int) -> None:
     """Run tasks in a forked process, which has inherited the app and the log handlers."""
     atexit._clear()  # those handlers belong to the worker
@@ -90,10 +112,17 @@ def run_forked_child(app: App, fd: int) -> None:
         sys.modules["sentry_sdk"].flush()
 
 
-def run_spawned_child(app_name: str, connection: Connection, log_level: int) -> None:
+def run_spawned_child(
+    app_name: str, connection: Connection, log_level: int, log_path: str | None
+) -> None:
     """Run tasks in a new interpreter, which imports the app and logs through the worker."""
     loop = _TaskLoop(os.dup(connection.fileno()), calls_errbacks=False)
     connection.close()
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, _STOP_SIGNALS)
+    print_stacks_on_crash()
+    if log_path is not None:
+        with suppress(OSError):  # then the output stays in the file that the worker has open
+            LogFile(Path(log_path))
     logging.getLogger().addHandler(QueueHandler(loop))  # type: ignore[arg-type]  # it only puts
     logging.getLogger().setLevel(log_level)
     Thread(target=_exit_with_parent, daemon=True).start()
@@ -165,6 +194,8 @@ class _TaskLoop:
             self._send(pickle.dumps((READY_MESSAGE, None)))
             while True:
                 values, soft_s, sent_at = self._pipe.receive()
+                if LogFile.current is not None:
+                    LogFile.current.follow()
                 request = Request.from_values(values)
                 result = self._run_task(app, request, soft_s, sent_at)
                 if self.may_lack_hooks and result.is_failure and app._lifespan.needs_start:

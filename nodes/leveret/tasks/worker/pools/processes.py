@@ -28,6 +28,7 @@ from leveret.tasks.exceptions import TimeLimitExceeded, WorkerLostError
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime.termination import time_left_s
+from leveret.tasks.worker.log_file import LogFile
 
 from .child_pipe import ChildPipe
 from .child_process import (
@@ -41,6 +42,7 @@ from .child_process import (
     STATE_MESSAGE,
     run_forked_child,
     run_spawned_child,
+    start_with_stop_signals_blocked,
 )
 from .fork_server import ForkedProcess, ForkServer
 
@@ -309,11 +311,12 @@ class ProcessPool:
             if self._fork_server is not None:
                 process = self._fork_server.fork(child_end.fileno())
             else:
-                arguments = self._app_path, child_end, logging.getLogger().level
+                log_path = None if LogFile.current is None else LogFile.current.path
+                arguments = self._app_path, child_end, logging.getLogger().level, log_path
                 process = multiprocessing.get_context("spawn").Process(
                     target=run_spawned_child, args=arguments, daemon=True
                 )
-                await trio.to_thread.run_sync(process.start)
+                await trio.to_thread.run_sync(start_with_stop_signals_blocked, process)
             return _ChildProcess(process, ChildPipe(os.dup(own_end.fileno()), is_blocking=False))
 
     async def retire_all(self) -> None:
