@@ -14,7 +14,7 @@ import pytest
 from leveret.tasks.exceptions import WorkerLostError
 
 FARM = """
-import os, signal, time
+import ctypes, os, signal, time
 from leveret.tasks import App
 
 app = App("farm", broker={url!r}, backend="rpc://", set_as_current=False)
@@ -35,6 +35,11 @@ def dies():
 def dies_early():
     note("dies_early")
     os._exit(7)
+
+
+@app.task(pool="processes")
+def segfaults():
+    ctypes.string_at(0)
 
 
 @app.task
@@ -100,7 +105,7 @@ def worker(*options):
 
 
 def test_a_task_that_kills_its_process_fails_and_all_others_are_done(farm):
-    with worker("--pidfile", "w.pid") as started:
+    with worker("--pidfile", "w.pid", "-f", "w.log") as started:
         lost = [farm.dies.apply_async(link_error=farm.note_error.s()) for _ in range(3)]
         others = [farm.works.delay(number) for number in range(10)]
 
@@ -111,14 +116,21 @@ def test_a_task_that_kills_its_process_fails_and_all_others_are_done(farm):
         with pytest.raises(WorkerLostError, match="exit code 7"):
             farm.dies_early.delay().get(timeout=60)
         assert list(range(10)) == [result.get(timeout=60) for result in others]
-        # One process may run two of them before anybody knows of the function.
-        assert farm.notes()["dies"] <= 5
+        # One crash proves nothing against a function, and a second may end an isolated run.
+        assert Path("w.log").read_text().count("process died (signal 9") <= 2
+        assert farm.notes()["dies"] <= 7
         assert 1 == farm.notes()["dies_early"]
         assert 3 == farm.notes()["WorkerLostError"]
         called = farm.calls.delay()
         assert [called.get(timeout=60)] == [child.id for child in called.children]
         assert started.pid == farm.process.delay().get(timeout=60)
         assert started.pid == int(Path("w.pid").read_text())
+        assert "dies has crashed its process, so it is isolated" in Path("w.log").read_text()
+        Path("w.log").rename("w.log.1")
+        with pytest.raises(WorkerLostError, match="SIGSEGV"):
+            farm.segfaults.delay().get(timeout=60)
+        assert " in segfaults\n" in Path("w.log").read_text()
+        assert "segfaults[" not in Path("w.log.1").read_text()
         started.terminate()
         assert 0 == started.wait(60)
     assert not Path("w.pid").exists()

@@ -1,5 +1,6 @@
 """What workers tell each other of tasks that may have killed one of them."""
 
+import json
 import time
 
 import pytest
@@ -7,11 +8,11 @@ import trio
 
 from leveret.client import Properties, connect
 from leveret.tasks import states
-from leveret.tasks.exceptions import WorkerLostError
+from leveret.tasks.exceptions import Reject, WorkerLostError
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker.crash_journal import CrashJournal, CrashReport
 from leveret.tasks.worker.decisions import UNFINISHED_RUNS_MAX
-from leveret.tasks.worker.poison_tasks import CrashCounts, publish_crash_report
+from leveret.tasks.worker.poison_tasks import CrashCounts, _describe_suspects, publish_crash_report
 from leveret.testing.tasks import worker
 
 
@@ -87,6 +88,76 @@ def test_a_record_outlives_its_process():
     assert 2 == len(lost.acknowledged_tasks)
     assert ["amqp://there//"] == record.urls
     assert [] == parent.collect_report("signal 9").suspects
+
+
+@pytest.mark.parametrize("how", ["cold", "warm, then killed", "cancelled", "requeued"])
+async def test_a_call_that_is_given_back_often_is_no_suspect(
+    app, leveret_broker, autojump_clock, how
+):
+    runs = []
+
+    @app.task
+    async def dig():
+        runs.append(how)
+        if len(runs) > UNFINISHED_RUNS_MAX:
+            return "done"
+        await trio.sleep(5 if how == "requeued" else 3600)
+        raise Reject(requeue=True)
+
+    app.conf.broker_url = leveret_broker.url
+    async with app.open():
+        result = await dig.send()
+    while len(runs) <= UNFINISHED_RUNS_MAX:
+        with trio.CancelScope() as scope:
+            async with worker(app, leveret_broker.url, app_name="farm") as running:
+                await trio.sleep(10)
+                counts = running.registry.crash_counts
+                assert counts.unfinished_runs(f"{result.id}.0") <= 1
+                if how in {"cold", "warm, then killed"}:
+                    running.shut_down(is_cold=how == "cold")
+                if how == "warm, then killed" and len(runs) <= UNFINISHED_RUNS_MAX:
+                    await trio.sleep(1)
+                    assert 0 == counts.unfinished_runs(f"{result.id}.0")
+                scope.cancel()
+    async with worker(app, leveret_broker.url):
+        assert "done" == await result
+
+
+def crash(*names, is_early=False, reason="signal 11 (SIGSEGV)"):
+    runs = {f"{name}-call.0": name for name in names}
+    acknowledged = set(runs) if is_early else set()
+    return CrashReport(reason, list(runs.items()), acknowledged_runs=acknowledged)
+
+
+@pytest.mark.parametrize(
+    ("crashes", "isolated"),
+    [
+        ([crash("ask", "open")], []),
+        ([crash("ask")], []),
+        ([crash("ask", "open", is_early=True)], []),
+        ([crash("ask", is_early=True, reason="signal 9 (SIGKILL)")], []),
+        ([crash("open", is_early=True)], ["open"]),
+        ([crash("ask", "open"), crash("open")], ["open"]),
+        ([crash("ask", "open"), crash("ask", "open")], ["ask", "open"]),
+        ([crash("ask", "open"), crash("ask", "open"), crash("open", is_early=True)], ["open"]),
+        ([crash("open", is_early=True), crash("ask", "open"), crash("ask", "open")], ["open"]),
+    ],
+)
+def test_a_task_is_isolated_only_with_evidence(crashes, isolated):
+    counts = CrashCounts()
+    reports = [json.loads(_describe_suspects(one).headers["suspects"]) for one in crashes]
+
+    for report in reports + reports:  # a worker may read the stream twice
+        counts.apply_report(report)
+
+    assert isolated == [name for name in ("ask", "open") if counts.is_isolated(name)]
+
+
+def test_a_crash_of_a_redelivered_call_counts_once():
+    counts = CrashCounts()
+    for names in ([], ["ask"]):  # the start's report, and then the crash's
+        counts.apply_report({"runs": ["1.0"], "names": names, "until": time.time()})
+    assert 1 == counts.unfinished_runs("1.0")
 
 
 def test_runs_are_counted_for_some_hours():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -233,6 +234,23 @@ async def test_a_limit_of_a_task_is_named_while_calls_wait_for_it(
     assert overview["limits"] == [{"task": "feed", "queue": "q", "limit": named}]
     assert all(group["limits"] == [named] for group in groups)
     assert in_progress in (None, [group["in_progress"] for group in groups])
+
+
+async def test_an_isolated_task_is_named_while_its_calls_wait(autojump_clock) -> None:
+    async with managed(1) as here:
+        app = Farm(here.cluster.url, queue="q").app()
+        async with worker(app, here.cluster.url, queues=["q"], app_name="farm") as running:
+            running.pools._processes = None  # a simulated clock can't wait for a real process
+            culprit = {"runs": [], "names": ["feed"], "until": time.time() + 3600}
+            running.registry.crash_counts.apply_report(culprit)
+            results = [await app.tasks["feed"].send("Hazel") for _ in range(6)]
+            await trio.sleep(2)
+            found = await causes(here.api)
+            for result in results:
+                await result
+
+    assert list(found) == ["isolated_task"]
+    assert '"feed" are isolated' in found["isolated_task"]
 
 
 @pytest.mark.parametrize(

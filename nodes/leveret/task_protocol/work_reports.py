@@ -15,6 +15,7 @@ RENEWAL_S: Final = 30
 HANGING_TASK: Final = "hanging_task"
 HANGING_STEP: Final = "hanging_step"
 UNKNOWN_TASK: Final = "unknown_task"
+ISOLATED_TASK: Final = "isolated_task"
 PROGRESS: Final = "progress"
 RUNNING_GROUP: Final = "group"
 AT_MOST: Final = "at_most"
@@ -22,6 +23,8 @@ CLUSTER_RATE_LIMIT: Final = "cluster_rate_limit"
 RATE_LIMIT: Final = "rate_limit"
 LIMITS: Final = (AT_MOST, CLUSTER_RATE_LIMIT, RATE_LIMIT)
 """These kinds name the option of a task for which calls are waiting. `id` is its value."""
+BOTTLENECKS: Final = (*LIMITS, ISOLATED_TASK)
+"""The kinds that explain why a queue's calls are waiting."""
 _KEY_BYTES_MAX: Final = 255
 
 

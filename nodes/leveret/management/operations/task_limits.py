@@ -10,13 +10,13 @@ from .context import NodeContext
 
 
 async def reached_limits(
-    context: NodeContext, vhost: str, queue: str | None = None
+    context: NodeContext, vhost: str, queue: str | None = None, *, kinds: tuple[str, ...] = LIMITS
 ) -> list[WorkReport]:
     """Return the limits for which the calls of one queue, or of all, are waiting."""
     found = set()
     async for binding in paced(list(context.catalog.model.bindings_from(vhost, LEASE_EXCHANGE))):
         report = WorkReport.from_key(binding.routing_key)
-        if report and report.kind in LIMITS and queue in (None, report.queue):
+        if report and report.kind in kinds and queue in (None, report.queue):
             found.add(report)
     return sorted(found)
 

@@ -42,6 +42,7 @@ class CrashReport:
 
     suspects: the attempt key and name of each task that ran in the process.
     acknowledged_tasks: the pickled requests whose messages were already acknowledged.
+    acknowledged_runs: the attempt keys of those among them that ran in the process.
     unstored_results: a pickled (routing key, content header, body) for each direct reply.
     sessions: the queue and session name of each consumer.
     """
@@ -49,6 +50,7 @@ class CrashReport:
     exit_reason: str = ""
     suspects: list[tuple[str, str]] = field(default_factory=list)
     acknowledged_tasks: list[bytes] = field(default_factory=list)
+    acknowledged_runs: set[str] = field(default_factory=set)
     unstored_results: list[bytes] = field(default_factory=list)
     sessions: list[tuple[str, str]] = field(default_factory=list)
 
@@ -177,6 +179,8 @@ class CrashJournal:
                     report.suspects.append((key.decode(), name.decode()))
                 if pickled:
                     report.acknowledged_tasks.append(pickled)
+                if key and pickled:
+                    report.acknowledged_runs.add(key.decode())
             self._memory[offset] = _FREE
         if sessions := self._read_slot(_SESSIONS_OFFSET):
             report.sessions = pickle.loads(sessions)  # noqa: S301 - written by our own process

@@ -1,13 +1,14 @@
 """Isolates tasks that may have crashed a worker, so that they don't crash the next one.
 
 Workers tell each other about suspected tasks by publishing reports. The reports go to the stream
-that also announces revocations, and older workers ignore them. A worker reports three events:
+that also announces revocations, and older workers ignore them. A worker reports four events:
 
-- A worker process died. The process that replaces it reports which tasks were running.
-- A redelivered task starts. This counts the attempt even if the whole container is killed, so that
-  no replacement process can report the crash.
-- An isolated task crashed its process. The task's function must be at fault, so all other calls of
-  this function are isolated, too.
+- A worker process died. The process that replaces it reports which calls were running.
+- A redelivered task starts. This counts the run even if the whole container is killed, so that no
+  replacement process can report the crash.
+- Such a run doesn't count after all, because its worker was told to stop, or has given it back.
+- A task crashed a process in which it ran alone. The task's function must be at fault, so all other
+  calls of this function are isolated, too.
 """
 
 from __future__ import annotations
@@ -15,27 +16,34 @@ from __future__ import annotations
 import json
 import logging
 import pickle
+import signal
 import time
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+import trio
+
 from leveret.client import Channel, ClientError, Properties, connect, lowlevel
 from leveret.task_protocol.names import REVOCATION_STREAM
 from leveret.task_protocol.revocations import STAMPS_HEADER
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.utils.functional import LRUCache
 
 from .batched_lookup import BatchedLookup
 from .crash_journal import CrashReport
 from .duplicates import attempt_key
+from .pools.processes import describe_exit
 
 log = logging.getLogger("leveret.tasks.worker")
 
 SUSPECTS_HEADER: Final = "suspects"
 """The header that holds a crash report, as JSON."""
 SUSPECT_ISOLATION_S: Final = 60.0
+"""How long the tasks that two unexplained crashes have interrupted are isolated. Otherwise further
+calls of the culprit could end each process before the isolated call has shown who is at fault."""
 CULPRIT_ISOLATION_S: Final = 3600.0
 """How long all calls of a task run in their own process after one call has crashed its isolated
 process."""
@@ -43,17 +51,28 @@ TRACKED_RUNS_MAX: Final = 50_000
 COUNT_EXPIRY_S: Final = 6 * 3600.0
 """The time after which a task's count of unfinished runs is reset. Otherwise daily reboots or
 reused IDs would add up as crashes."""
+WITHDRAW_TIMEOUT_S: Final = 2.0
 
 
 def _crash_report_properties(
-    runs: Iterable[str] = (), names: Iterable[str] = (), duration_s: float = 0
+    runs: Iterable[str] = (),
+    names: Iterable[str] = (),
+    duration_s: float = 0,
+    *,
+    withdrawn: Iterable[str] = (),
 ) -> Properties:
     """Return the properties of a crash report message.
 
     runs: the keys of the attempts that started without finishing.
-    names: the names of the tasks to isolate for `duration_s` seconds.
+    names: the tasks of these runs. Without runs, the culprits to isolate for `duration_s` seconds.
+    withdrawn: the keys of reported runs that don't count.
     """
-    payload = {"runs": sorted(runs), "names": sorted(set(names)), "until": time.time() + duration_s}
+    payload = {
+        "runs": sorted(runs),
+        "names": sorted(set(names)),
+        "until": time.time() + duration_s,
+        "withdrawn": sorted(withdrawn),
+    }
     # The empty stamps make older workers revoke nothing.
     return Properties(
         headers={STAMPS_HEADER: "{}", SUSPECTS_HEADER: json.dumps(payload)}, delivery_mode=2
@@ -80,17 +99,21 @@ async def publish_crash_report(channel: Channel, report: CrashReport) -> None:
         await channel.publish(body, routing_key, properties=Properties.decode(header))
         report.unstored_results.pop()
     if report.suspects:
-        runs, names = zip(*report.suspects, strict=True)
-        await channel.publish(
-            b"",
-            REVOCATION_STREAM,
-            properties=_crash_report_properties(runs, names, SUSPECT_ISOLATION_S),
-        )
+        await channel.publish(b"", REVOCATION_STREAM, properties=_describe_suspects(report))
         report.suspects.clear()
     with suppress(ClientError):  # then the tasks wait for the end of the grace period
         while report.sessions:
             await lowlevel.abandon_session(channel, *report.sessions[-1])
             report.sessions.pop()
+
+
+def _describe_suspects(report: CrashReport) -> Properties:
+    runs, names = zip(*report.suspects, strict=True)
+    # A call that was acknowledged early doesn't run again, so it can't show its fault in isolation.
+    is_only_suspect = len(runs) == 1 and runs[0] in report.acknowledged_runs
+    if is_only_suspect and report.exit_reason != describe_exit(-signal.SIGKILL):
+        return _crash_report_properties(names=names, duration_s=CULPRIT_ISOLATION_S)
+    return _crash_report_properties(runs, names, SUSPECT_ISOLATION_S)
 
 
 class CrashCounts:
@@ -101,15 +124,23 @@ class CrashCounts:
         >>> until = time.time() + 60
         >>> suspects.apply_report({"runs": ["7.0"], "names": ["crash"], "until": until})
         >>> suspects.unfinished_runs("7.0"), suspects.is_isolated("crash")
-        (1, True)
+        (1, False)
     """
 
     def __init__(self) -> None:
         self._unfinished_runs: OrderedDict[str, tuple[int, float]] = OrderedDict()
         """For each attempt key, the number of runs that started without finishing, and the time of
         the latest report."""
-        self._isolated_until: dict[str, float] = {}
+        self._started_runs = LRUCache(TRACKED_RUNS_MAX)
+        """The keys whose latest run was counted at its start, so its crash adds nothing."""
+        self._applied_reports = LRUCache(TRACKED_RUNS_MAX)
+        """A worker reads the stream again after its channel has failed."""
+        self._culprits: dict[str, float] = {}
         """For each task name, the time until which all its calls are isolated."""
+        self._suspects: dict[str, float] = {}
+        """The same for the tasks of repeated crashes, while no culprit explains those."""
+        self._interrupted: dict[str, float] = {}
+        """For each task name, the time until which a further crash makes it a suspect."""
 
     def apply_report(self, payload: Mapping[str, Any]) -> None:
         """Update the counts from a crash report.
@@ -118,19 +149,57 @@ class CrashCounts:
             LookupError, TypeError, ValueError: it is malformed.
         """
         until = float(payload["until"])
-        runs, names = ([str(one) for one in list(payload[part])] for part in ("runs", "names"))
+        runs = tuple(map(str, payload["runs"]))
+        names = tuple(map(str, payload["names"]))
+        withdrawn = tuple(map(str, payload.get("withdrawn", ())))
+        fingerprint = hash((until, runs, names, withdrawn))
+        if fingerprint in self._applied_reports:
+            return
+        self._applied_reports[fingerprint] = None
         for run in runs:
-            count, reported_at = self._unfinished_runs.pop(run, (0, 0.0))
-            self._unfinished_runs[run] = (
-                (count + 1 if until - reported_at < COUNT_EXPIRY_S else 1),
-                until,
-            )
-            if len(self._unfinished_runs) > TRACKED_RUNS_MAX:
-                self._unfinished_runs.popitem(last=False)
-        if until > time.time():
-            self._isolated_until.update(
-                {name: max(until, self._isolated_until.get(name, 0)) for name in names}
-            )
+            if not names:
+                self._started_runs[run] = None
+            elif run in self._started_runs:
+                del self._started_runs[run]
+                continue
+            self._count(run, 1, until)
+        for run in withdrawn:
+            self._started_runs.pop(run, None)
+            self._count(run, -1, until)
+        if names and until > time.time():
+            if runs:
+                self._on_crash(names, until)
+            else:
+                self._on_culprits(names, until)
+
+    def _count(self, run: str, change: int, now: float) -> None:
+        count, reported_at = self._unfinished_runs.pop(run, (0, 0.0))
+        if now - reported_at >= COUNT_EXPIRY_S:
+            count = 0
+        if count + change > 0:
+            self._unfinished_runs[run] = count + change, now
+        if len(self._unfinished_runs) > TRACKED_RUNS_MAX:
+            self._unfinished_runs.popitem(last=False)
+
+    def _on_crash(self, names: Sequence[str], until: float) -> None:
+        now = time.time()
+        if any(self._culprits.get(name, 0) > now for name in names):
+            return
+        for name in names:
+            if self._interrupted.get(name, 0) > now:
+                if not self.is_isolated(name):
+                    _log_isolation(name, "was running in two crashes of a worker", until)
+                self._suspects[name] = until
+            self._interrupted[name] = until
+
+    def _on_culprits(self, names: Sequence[str], until: float) -> None:
+        for name in names:
+            known_until = self._culprits.get(name, 0)
+            if known_until < time.time():
+                _log_isolation(name, "has crashed its process", until)
+                self._suspects.clear()
+                self._interrupted.clear()
+            self._culprits[name] = max(until, known_until)
 
     def unfinished_runs(self, key: str) -> int:
         """Return how often an attempt is known to have started without finishing."""
@@ -139,11 +208,18 @@ class CrashCounts:
 
     def is_isolated(self, name: str) -> bool:
         """Return whether all calls of the task `name` must run isolated now."""
-        until = self._isolated_until.get(name)
-        if until is not None and until < time.time():
-            del self._isolated_until[name]
+        if name not in self._culprits and name not in self._suspects:
             return False
-        return until is not None
+        return max(self._culprits.get(name, 0), self._suspects.get(name, 0)) > time.time()
+
+
+def _log_isolation(name: str, reason: str, until: float) -> None:
+    log.warning(
+        "task %s %s, so it is isolated: for up to %.0f s, its calls run in processes of their own",
+        name,
+        reason,
+        until - time.time(),
+    )
 
 
 class SuspectReporter:
@@ -152,16 +228,44 @@ class SuspectReporter:
     def __init__(self, transport: AsyncTransport) -> None:
         self._transport = transport
         self._rerun_reports = BatchedLookup(self._publish_reruns)
+        self._counted_runs: set[str] = set()
+        """The keys of the reported runs that haven't ended."""
+        self._is_stopping = False
 
     async def report_rerun(self, request: Request) -> None:
         """Report to all workers that a redelivered task is starting again."""
-        await self._rerun_reports.get(attempt_key(request))
+        if not self._is_stopping:
+            key = attempt_key(request)
+            self._counted_runs.add(key)
+            await self._rerun_reports.get(key)
 
     async def _publish_reruns(self, runs: set[str]) -> dict[str, bool]:
-        await self._transport.channel.publish(
-            b"", REVOCATION_STREAM, properties=_crash_report_properties(runs)
-        )
+        properties = _crash_report_properties(runs & self._counted_runs)
+        await self._transport.channel.publish(b"", REVOCATION_STREAM, properties=properties)
         return {}
+
+    async def end_rerun(self, request: Request, *, is_given_back: bool) -> None:
+        """Record the end of a run. It doesn't count if the worker or the task gives it back."""
+        key = attempt_key(request)
+        if key in self._counted_runs:
+            self._counted_runs.remove(key)
+            if is_given_back:
+                await self._withdraw([key])
+
+    async def withdraw_on_stop(self, stop: trio.Event) -> None:
+        """Withdraw the reports as soon as the worker is told to stop, because a kill may follow."""
+        await stop.wait()
+        self._is_stopping = True
+        runs = list(self._counted_runs)
+        self._counted_runs.clear()
+        if runs:
+            await self._withdraw(runs)
+
+    async def _withdraw(self, runs: list[str]) -> None:
+        properties = _crash_report_properties(withdrawn=runs)
+        # If this is lost, the runs count as if the worker's machine had failed.
+        with trio.move_on_after(WITHDRAW_TIMEOUT_S, shield=True), suppress(ClientError):
+            await self._transport.channel.publish(b"", REVOCATION_STREAM, properties=properties)
 
     async def report_culprit(self, request: Request) -> None:
         """Report to all workers that a task crashed its process while isolated."""

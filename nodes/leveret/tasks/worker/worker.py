@@ -312,6 +312,7 @@ class Worker(WorkerState):
                     transport,
                     task_channel,
                     task_nursery,
+                    background=background,
                     ownership=self._start_ownership(transport, background, duplicates),
                     direct_replies=direct_replies,
                 )
@@ -359,6 +360,7 @@ class Worker(WorkerState):
         task_channel: Channel,
         nursery: trio.Nursery,
         *,
+        background: trio.Nursery,
         ownership: TaskOwnership,
         direct_replies: DirectReplySender,
     ) -> Pipeline:
@@ -388,10 +390,12 @@ class Worker(WorkerState):
             failed_calls=FailedCallKeeper(self.app, task_channel, self.held_messages, ownership),
             unique_keys=unique_keys,
         )
+        suspects = SuspectReporter(transport)
+        background.start_soon(suspects.withdraw_on_stop, self._stop_requested)
         conditions = order.StartConditions(
             unique_keys=unique_keys,
             batcher=batch.Batcher(self, nursery),
-            suspects=SuspectReporter(transport),
+            suspects=suspects,
             cluster_limiter=limiter,
             slot_runner=slot.SlotRunner(
                 self,

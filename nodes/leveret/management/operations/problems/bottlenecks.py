@@ -13,7 +13,7 @@ from leveret.catalog.model import Queue
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.task_limits import format_limit
 from leveret.node.plurals import Count
-from leveret.task_protocol.work_reports import RATE_LIMIT, WorkReport
+from leveret.task_protocol.work_reports import ISOLATED_TASK, RATE_LIMIT, WorkReport
 
 NETWORK_ROUND_TRIP_S: Final = 0.005
 """If consumers acknowledge a message within this time, they are limited by network latency rather
@@ -127,6 +127,13 @@ def consumer_bottlenecks(
 
 
 def _task_limit_bottleneck(limit: WorkReport) -> Bottleneck:
+    if limit.kind == ISOLATED_TASK:
+        text = (
+            f'Calls of the task "{limit.name}" are isolated after a crash: each runs in a process '
+            "of its own, which is slower."
+        )
+        remedy = "Find the crash in the workers' logs, and fix its cause. Isolation ends by itself."
+        return Bottleneck("isolated_task", text, remedy)
     text = f'Calls of the task "{limit.name}" are waiting for its limit {format_limit(limit)}.'
     remedy = "To run them sooner, raise the limit. It applies across all workers."
     if limit.kind == RATE_LIMIT:

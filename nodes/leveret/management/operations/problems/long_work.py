@@ -12,10 +12,10 @@ from leveret.management.operations.problem_state import Problem
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.names import LEASE_EXCHANGE
 from leveret.task_protocol.work_reports import (
+    BOTTLENECKS,
     HANGING_AFTER_S,
     HANGING_STEP,
     HANGING_TASK,
-    LIMITS,
     PROGRESS,
     RENEWAL_S,
     UNKNOWN_TASK,
@@ -38,7 +38,7 @@ async def long_work_problems(context: NodeContext) -> list[Problem]:
     memory.reports = reports
     memory.reached_limits = {}
     for vhost, report in reports:
-        if report.kind in LIMITS:
+        if report.kind in BOTTLENECKS:
             memory.reached_limits.setdefault((vhost, report.queue), []).append(report)
     memory.working_queues = {
         (vhost, report.queue)

@@ -28,6 +28,7 @@ from leveret.management.operations.queues.roles import is_delay_queue
 from leveret.management.operations.table import OperationError
 from leveret.management.operations.task_limits import reached_limits
 from leveret.node.plurals import Count
+from leveret.task_protocol.work_reports import BOTTLENECKS
 
 SUBJECT: Final = "Messages"
 
@@ -162,7 +163,7 @@ async def diagnose_local_node(context: NodeContext, uid: int) -> _NodeDiagnosis:
             text = f"This is a delay queue. Messages waiting to expire: {last.ready:,}."
             causes.append(Bottleneck("delayed", text, "They then go to its dead-letter exchange."))
         else:
-            limits = await reached_limits(context, queue.vhost, queue.name)
+            limits = await reached_limits(context, queue.vhost, queue.name, kinds=BOTTLENECKS)
             causes += consumer_bottlenecks(
                 [one for _, one in observations], *rates, context.services.now_ms(), limits
             )

@@ -3,35 +3,77 @@
 `poison_tasks.py` says which calls are suspects.
 """
 
+import logging
 from contextlib import nullcontext
 
+from leveret.task_protocol.work_reports import ISOLATED_TASK, WorkReport
+from leveret.tasks import states
 from leveret.tasks.exceptions import Reject, WorkerLostError
 from leveret.tasks.execution.runner import TaskResult
+from leveret.tasks.worker.attempt import task_label
 from leveret.tasks.worker.decisions import Action
 from leveret.tasks.worker.poison_tasks import SuspectReporter
 from leveret.tasks.worker.pools import fail_abandoned_task
 
 from .start import Proceed, Start
 
+log = logging.getLogger("leveret.tasks.worker")
+
 
 async def isolate(suspects: SuspectReporter, proceed: Proceed, start: Start) -> TaskResult:
-    """Hold one of the places for isolated calls, if the call needs one."""
+    """Count the run of a redelivered call, and isolate the call if it needs that."""
     attempt = start.attempt
-    runs = attempt.facts.unfinished_runs
     if start.action is Action.FAIL:
         attempt.claim.take(in_child=True)
+        runs = attempt.facts.unfinished_runs
         error = WorkerLostError(f"Worker exited prematurely in each of {runs} runs")
         return await fail_abandoned_task(attempt.task, attempt.request, error)
     if attempt.facts.is_redelivered and attempt.facts.acks_late and attempt.facts.can_isolate:
         start.last_steps += (suspects.report_rerun,)  # a call that just waits isn't a suspect
-    if start.action is not Action.ISOLATE:
-        return await proceed(start)
-    # After a batch, only the call's hooks are left, and it has a slot already.
-    async with (
-        nullcontext() if attempt.claim.has_outcome else start.worker.pools.isolation_limiter(runs)
-    ):
-        result = await proceed(start)
-        reason = result.value.reason if isinstance(result.value, Reject) else result.value
-        if isinstance(reason, WorkerLostError):
-            await suspects.report_culprit(attempt.request)
+    is_given_back = True
+    try:
+        if start.action is not Action.ISOLATE:
+            result = await proceed(start)
+        else:
+            result = await _run_isolated(proceed, start)
+            # A process that died before it got the call says nothing about the task.
+            if _has_lost_process(result) and attempt.claim.started_at is not None:
+                await suspects.report_culprit(attempt.request)
+        is_given_back = result.state == states.REJECTED and not _has_lost_process(result)
+    finally:
+        if start.last_steps:
+            await suspects.end_rerun(attempt.request, is_given_back=is_given_back)
     return result
+
+
+async def _run_isolated(proceed: Proceed, start: Start) -> TaskResult:
+    """Run a call in a process of its own. An interrupted call first waits for a place."""
+    attempt = start.attempt
+    worker = start.worker
+    runs = attempt.facts.unfinished_runs
+    if runs:
+        log.warning(
+            "task %s was interrupted by a crash, so it is isolated: it runs again in a process of "
+            "its own",
+            task_label(attempt.request),
+        )
+    elif worker.pools.runs_in_child(attempt.task, start.choose_pool()[0]):
+        return await proceed(start)  # isolation changes nothing, so it explains no backlog
+    report = WorkReport(ISOLATED_TASK, attempt.queue, attempt.task.name)
+    with worker.limit_waits.measure(report, shortest_s=0):
+        # After a batch, only the call's hooks are left, and it has a slot already.
+        if not runs or attempt.claim.has_outcome:
+            return await proceed(start)
+        places = worker.pools.isolation_limiter(runs)
+        # Suspects that wait must not keep other calls from the worker's free slots.
+        with nullcontext() if places.available_tokens else worker.prefetch.room_for(1):
+            await places.acquire()
+        try:
+            return await proceed(start)
+        finally:
+            places.release()
+
+
+def _has_lost_process(result: TaskResult) -> bool:
+    reason = result.value.reason if isinstance(result.value, Reject) else result.value
+    return isinstance(reason, WorkerLostError)

@@ -95,7 +95,7 @@ class ExecutionPools:
         """Limits the number of threads. It is separate from the slots, so that threads abandoned at
         a hard time limit don't block other tasks."""
         self._isolated_limiter = trio.CapacityLimiter(min(concurrency, os.cpu_count() or 1))
-        """Limits isolated tasks, because each needs its own process and memory may be short."""
+        """Limits interrupted calls, because each needs its own process and memory may be short."""
         self._exclusive_limiter = trio.CapacityLimiter(1)
         self._slot_waiter_count = 0
         self._queued_jobs: Sized = ()
@@ -153,7 +153,7 @@ class ExecutionPools:
         return limits[0] if self.celery_pool == GEVENT else None, None
 
     def isolation_limiter(self, runs: int) -> trio.CapacityLimiter:
-        """Return the limiter for a task that runs isolated because it may crash its process.
+        """Return the limiter for a call that runs isolated because a crash has interrupted it.
 
         runs: how often it has started without finishing. If isolation didn't find the culprit,
             because all processes died together, such tasks run one at a time.
