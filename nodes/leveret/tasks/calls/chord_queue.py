@@ -320,7 +320,8 @@ class ChordQueue:
         While a worker reads the parts, the queue looks shorter to the others, so they return. If
         parts were missing, that worker must therefore check whether any have arrived meanwhile.
         """
-        read_count = checks = 0
+        read_count = 0
+        checks = 0
         while length is not None and checks < REQUEUE_CHECKS_MAX:
             if length == read_count or (not read_count and length < layout["size"]):
                 return

@@ -306,7 +306,9 @@ def _do_nothing() -> None:
 
 def send_after_publish(messages: Iterable[OutgoingMessage], signal: Signal) -> None:
     """Tell the handlers of `signal` that these messages have been published."""
-    for outgoing in messages if signal.receivers else ():
+    if not signal.receivers:
+        return
+    for outgoing in messages:
         properties = outgoing.properties
         if "task" in (properties.headers or {}):  # skip result messages
             accept = frozenset({properties.content_type or ""})

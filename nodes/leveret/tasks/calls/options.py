@@ -27,6 +27,7 @@ TASK_ATTRIBUTE_OPTIONS: Final = (
 )
 """Call options whose default comes from the task's attribute of the same name."""
 PRIORITY_MAX: Final = 255
+_INT_OPTION_MAX: Final = 2**31
 NAME_BYTES_MAX: Final = 255
 """The maximum length of an AMQP name, in bytes."""
 
@@ -49,7 +50,7 @@ def _check_destination(name: str, value: Any) -> Any:
 
 
 def _check_int(name: str, value: Any) -> int:
-    maximum = PRIORITY_MAX if name == "priority" else 2**31
+    maximum = PRIORITY_MAX if name == "priority" else _INT_OPTION_MAX
     try:
         number = int(value)
     except (TypeError, ValueError):
@@ -70,7 +71,8 @@ def _check_time_limit(name: str, value: Any) -> float:
 
 
 def _check_links(name: str, value: Any) -> Any:
-    for one in value if isinstance(value, list | tuple) else [value]:
+    links = value if isinstance(value, list | tuple) else [value]
+    for one in links:
         if not isinstance(one, Mapping) or "task" not in one:
             raise TypeError(
                 f"{name} must be a signature, such as add.s(), or a list of signatures, not {one!r}"
@@ -151,9 +153,8 @@ def reject_misspelled(options: Mapping[str, Any]) -> Mapping[str, Any]:
         TypeError: there is no option 'countdwn': did you mean 'countdown'?
     """
     for name in options.keys() - _KNOWN_OPTIONS:
-        if (suggestion := _suggest_option(name)) and name not in (
-            options.get("stamped_headers") or ()
-        ):
+        suggestion = _suggest_option(name)
+        if suggestion and name not in (options.get("stamped_headers") or ()):
             raise TypeError(f"there is no option {name!r}: did you mean {suggestion!r}?")
     return options
 

@@ -111,7 +111,8 @@ def freeze_incrementally(
         return GroupResult(id_, (yield from _freeze_members(task.tasks, app, reply_to)), app=app)
     if isinstance(task, chord):
         task.tasks = list(flatten_group(task.tasks))
-        id_ = task.header_id = task.header_id or new_id()
+        id_ = task.header_id or new_id()
+        task.header_id = id_
         parts: GroupResult[Any] = GroupResult(
             id_, (yield from _freeze_members(task.tasks, app, reply_to)), app=app
         )

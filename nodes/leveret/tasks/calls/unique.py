@@ -47,6 +47,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("leveret.tasks.unique")
 
 DEFAULT_TTL_S: Final = RunnableTask.unique_for
+_DAY_MS: Final = 86_400_000
 
 
 @dataclass(frozen=True)
@@ -231,9 +232,9 @@ def attach_key(app: App, batch: OutgoingBatch, task: Signature) -> UniqueKey | N
     if types := sorted(_types_in(value)):
         value = [value, types]
     unique_for = task.options.get("unique_for")
-    ttl_ms = _ttl_to_ms(
-        unique_for or (DEFAULT_TTL_S if registered_task is None else registered_task.unique_for)
-    )
+    if not unique_for:
+        unique_for = DEFAULT_TTL_S if registered_task is None else registered_task.unique_for
+    ttl_ms = _ttl_to_ms(unique_for)
     raises = task.options.get("raise_on_duplicate")
     if raises is None:
         raises = registered_task is not None and registered_task.raise_on_duplicate
@@ -247,7 +248,7 @@ def attach_key(app: App, batch: OutgoingBatch, task: Signature) -> UniqueKey | N
     # No worker can renew the key before the task is due, so add the delay.
     key = replace(key, ttl_ms=ttl_ms + int(headers.get("x-delay") or 0))
     if key.ttl_ms > KEY_IDLE_EXPIRY_MS:
-        days_max = KEY_IDLE_EXPIRY_MS // 86_400_000
+        days_max = KEY_IDLE_EXPIRY_MS // _DAY_MS
         raise ImproperlyConfigured(
             f"the task {task.task} would hold its unique lock for more than {days_max} days. Use "
             "a shorter countdown, or a shorter unique_for"

@@ -46,7 +46,9 @@ class OutboxRelay:
         self._wakeup = threading.Event()
         self._pid: int | None = None
         self._thread: threading.Thread | None = None
-        self._is_closed = self._is_exiting = self._has_new_calls = False
+        self._is_closed = False
+        self._is_exiting = False
+        self._has_new_calls = False
         self._failed_database: str | None = None
         self._sent_count = 0
 

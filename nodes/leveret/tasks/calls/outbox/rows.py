@@ -132,8 +132,12 @@ def _broker_of(app: App) -> _Broker:
     )
     addresses = [re.sub(r"^.*@|^\w+://|\?.*", "", url).partition("/") for url in urls]  # no secrets
     vhost = unquote(addresses[0][2]) or app.conf.get("broker_vhost") or "/"
-    texts = f"{sorted(host for host, _, _ in addresses)} {vhost}", str(vhost)
-    return _Broker(*(sha256(text.encode()).hexdigest()[:12] for text in texts))
+    address = f"{sorted(host for host, _, _ in addresses)} {vhost}"
+    return _Broker(address=_digest(address), vhost=_digest(str(vhost)))
+
+
+def _digest(text: str) -> str:
+    return sha256(text.encode()).hexdigest()[:12]
 
 
 def serialize_call(
@@ -201,7 +205,10 @@ def _build(
 ) -> tuple[OutgoingBatch, UniqueKey | None]:
     batch, key = app._sender.build_row(call, row, options)
     if key is None:  # a dropped copy would never free the key that it has taken
-        batch.numbers = _reserve_numbers(len(batch.messages) + bool(app.conf.task_send_sent_event))
+        count = len(batch.messages)
+        if app.conf.task_send_sent_event:
+            count += 1
+        batch.numbers = _reserve_numbers(count)
     send_after_publish(batch.messages, after_task_publish.filtered(_is_tracer))
     return batch, key
 
@@ -260,7 +267,9 @@ def announce(app: Any, id_: str, messages: Sequence[OutgoingMessage]) -> None:
         messages = [outgoing._replace(context=context) for outgoing, context in pairs]
         caller.run(partial(send_after_publish, messages, signal))
         return
-    for outgoing in messages if signal.receivers else ():
+    if not signal.receivers:
+        return
+    for outgoing in messages:
         tenant = tenants.is_used() and tenants.from_headers(outgoing.properties.headers or {})
         with tenants.selected(tenant, app.Task) if tenant else nullcontext():
             send_after_publish([outgoing], signal)
@@ -304,10 +313,12 @@ def finish_call(app: App, text: str, require_fit: Callable[[str], None]) -> str:
     else:  # the arguments don't fit JSON, and their process has crashed
         stored[MESSAGES_KEY] = drafted
     try:
-        require_fit(text := json.dumps(stored))
+        text = json.dumps(stored)
+        require_fit(text)
     except ValueError:  # sending doesn't need the signature
         own_keys = {key: value for key, value in stored.items() if key.startswith("leveret_")}
-        require_fit(text := json.dumps(own_keys))
+        text = json.dumps(own_keys)
+        require_fit(text)
     return text
 
 
@@ -321,7 +332,8 @@ def _build_final(app: App, id_: str, drafted: str | None, call: Signature) -> st
         draft_headers = _headers_by_task_id(draft_batch)
         given = call.options.get("headers") or {}  # the task's method may change these
         # In the call's context, a hook's default must not replace what the method has set.
-        kept = {*message.PROTOCOL_HEADERS, *(row.passed_headers if id_ in own_drafts else ())}
+        passed = row.passed_headers if id_ in own_drafts else ()
+        kept = {*message.PROTOCOL_HEADERS, *passed}
         for task_id, headers in _headers_by_task_id(batch).items():
             for name, value in draft_headers.get(task_id, {}).items():
                 if name not in kept and (name, value) not in given.items():

@@ -235,9 +235,10 @@ def _may_pass(row: Row) -> bool:
 def _send_messages(app: App, stored: _Stored) -> list[OutgoingMessage]:
     batch, key = decode_batch(stored[MESSAGES_KEY])
     batch.is_announced = True
-    needs_address = any(one.properties.reply_to == RESULT_STREAM for one in batch.messages)
-    if needs_address and (reply_to := app._results.reply_to()) and reply_to != RESULT_STREAM:
-        batch.messages = [with_reply_to(one, reply_to) for one in batch.messages]
+    if any(one.properties.reply_to == RESULT_STREAM for one in batch.messages):
+        reply_to = app._results.reply_to()
+        if reply_to and reply_to != RESULT_STREAM:
+            batch.messages = [with_reply_to(one, reply_to) for one in batch.messages]
     refresh_delays(batch.messages)
     messages = list(batch.messages)
     if key is None:

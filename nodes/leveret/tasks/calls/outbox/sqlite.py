@@ -58,15 +58,18 @@ def enter_gate(file: str) -> Callable[[], None]:
 @contextmanager
 def _lock(file: str, suffix: str, script: str, **options: Any) -> Generator[sqlite3.Connection]:
     """Lock a file that the database's users may use, and nobody else, like SQLite's own files."""
-    is_new = not (path := Path(file + suffix)).exists()
+    path = Path(file + suffix)
+    is_new = not path.exists()
     with ExitStack() as stack:
         try:
             connection = stack.enter_context(closing(sqlite3.connect(path, **options)))
             if is_new and hasattr(os, "chown"):
                 with suppress(OSError):
                     database = Path(file).stat()
+                    # Copy who may read and write the database. The owner always may.
                     path.chmod(database.st_mode & 0o666 | 0o600)
-                    os.chown(path, -1 if os.geteuid() else database.st_uid, database.st_gid)
+                    owner = -1 if os.geteuid() else database.st_uid  # only root may change it
+                    os.chown(path, owner, database.st_gid)
             connection.executescript(script)
         except sqlite3.Error as error:
             text = f"cannot use {path}: {error}"

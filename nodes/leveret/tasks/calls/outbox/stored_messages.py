@@ -118,5 +118,6 @@ def _replace_reply_to(value: object, reply_to: str) -> None:
         if value.get("reply_to") == RESULT_STREAM:
             value["reply_to"] = reply_to
         value = list(value.values())
-    for part in value if isinstance(value, list | tuple) else ():
-        _replace_reply_to(part, reply_to)
+    if isinstance(value, list | tuple):
+        for part in value:
+            _replace_reply_to(part, reply_to)

@@ -10,6 +10,8 @@ Columns: TypeAlias = dict[str, str]
 ALWAYS_FITS_BYTES: Final = 65535
 """The size of MySQL's TEXT, which tables from before 1.4.0 may have."""
 STATEMENT_BYTES: Final = 1024
+_COLUMN_BYTES: Final = {"text": 2**16, "mediumtext": 2**24}
+_LONGTEXT_BYTES: Final = 2**32
 
 
 class Row(NamedTuple):
@@ -53,7 +55,7 @@ def require_mysql_fit(
         return
     column_type = fetch_one(f"SHOW COLUMNS FROM {table} LIKE 'call'")[1]
     column_type = column_type.decode() if isinstance(column_type, bytes) else column_type
-    if len(text) >= {"text": 2**16, "mediumtext": 2**24}.get(column_type, 2**32):
+    if len(text) >= _COLUMN_BYTES.get(column_type, _LONGTEXT_BYTES):
         raise ValueError(
             f"this call takes {len(text)} bytes, which don't fit the outbox's table. Pass smaller "
             f"arguments, or run: ALTER TABLE {table} MODIFY `call` LONGTEXT NOT NULL"
