@@ -42,7 +42,8 @@ def refreshing_together(list_ids: Callable[[], Iterable[str]]) -> Generator[None
     if (outer := _current_call.get()) is not None and outer.list_ids is not None:
         yield
         return
-    _current_call.set(call := _Call(list_ids))
+    call = _Call(list_ids)
+    _current_call.set(call)
     try:
         yield
     finally:

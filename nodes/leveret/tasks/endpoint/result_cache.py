@@ -96,7 +96,8 @@ def state_message(
         TypeError, ValueError: the value can't be serialized.
     """
     content = meta.to_wire()
-    content_type, encoding, body = encoded = serialization.encode(content, serializer)
+    encoded = serialization.encode(content, serializer)
+    content_type, encoding, body = encoded
     headers = {**(run_headers or {}), **serialization.type_headers(content, encoded)}
     properties = state_properties(
         meta.task_id, meta.status, content_type, encoding, headers, finished_attempt
@@ -236,9 +237,10 @@ class ResultCache:
                 self._evict_oldest()
         for listener in filter(None, waiting.values()):
             _notify_listener(listener, meta)
-        for future in waiting if is_ready else ():
-            if future.set_running_or_notify_cancel():
-                future.set_result(meta)
+        if is_ready:
+            for future in waiting:
+                if future.set_running_or_notify_cancel():
+                    future.set_result(meta)
 
     def _evict_oldest(self) -> None:
         if (oldest := next(iter(self._metas))) in self._pins:

@@ -165,17 +165,19 @@ async def add_skipped_ends(
 
     checked: for each key, the offset before which it has no end. This function maintains it.
     """
-    firsts = {
-        key: messages[0].offset or 0
-        for key, messages in stored.by_key.items()
-        if any(Report.from_headers(message.headers).may_hide_end for message in messages)
-    }
+    firsts: dict[str, int] = {}
+    for key, messages in stored.by_key.items():
+        if any(Report.from_headers(message.headers).may_hide_end for message in messages):
+            firsts[key] = messages[0].offset or 0
     keys = list(firsts)
     ended = set()
     for index in range(0, len(keys), KEYS_PER_CONSUMER_MAX):
         chunk = keys[index : index + KEYS_PER_CONSUMER_MAX]
-        # A higher offset is from a stream that has been deleted since.
-        starts = (start if (start := checked.get(key, 0)) <= firsts[key] else 0 for key in chunk)
+        starts = []
+        for key in chunk:
+            start = checked.get(key, 0)
+            # A higher offset is from a stream that has been deleted since.
+            starts.append(start if start <= firsts[key] else 0)
         arguments: Table = {
             KEY_ARGUMENT: [*chunk],
             HEADERS_ARGUMENT: {STATE_HEADER: [*sorted(states.READY_STATES)]},
@@ -224,7 +226,8 @@ async def _look_up(
     )
     count = 0
     while not (message := await _receive(channel, deliveries)).is_end_marker:
-        if (count := count + 1) == limit:
+        count += 1
+        if count == limit:
             stored.is_partial = True
             break
         stored.add(message.properties.correlation_id or "", message)
@@ -297,11 +300,10 @@ async def delete_result(channel: OperationChannel, task_id: str, *, may_be_late:
         stored = await read_stored(channel, [task_id], cancels=False, newest=True)
         is_stored = any(map(_is_final, stored.by_key.get(task_id, ())))
         for deliveries in stored.consumers:
-            while (
-                not is_stored
-                and (message := await channel.receive(deliveries, LATE_RESULT_TIMEOUT_S))
-                is not None
-            ):
+            while not is_stored:
+                message = await channel.receive(deliveries, LATE_RESULT_TIMEOUT_S)
+                if message is None:
+                    break
                 await channel.ack(message)
                 is_stored = message.properties.correlation_id == task_id and _is_final(message)
             await channel.cancel(deliveries)

@@ -80,7 +80,8 @@ class ResultWatcher(Generic[L]):
         self._tasks: dict[str, _WatchedTask[L]] = {}
         self._keys = WatchedKeys(start)
         self._fallback: Fallback | None = None
-        self._has_started = self._is_closed = False
+        self._has_started = False
+        self._is_closed = False
         self.send_changes: Callable[[], None] = lambda: None
         """Makes the transport send `next_request`. Never called with the lock."""
         self.unused: Future[None] = Future()

@@ -286,7 +286,10 @@ class Results:
         read = partial(read_stored, keys=[task_id], cancels=False)
         with deadline.enter(partial(self._transports.blocking.watch, read)) as (stored, receive):
             has_ended = self._take_stored(task_id, stored).is_ready
-            while not has_ended and (reply := receive(end_s - time.monotonic())) is not None:
+            while not has_ended:
+                reply = receive(end_s - time.monotonic())
+                if reply is None:
+                    break
                 if reply.properties.correlation_id == task_id:
                     self.take_reply(reply)
                     has_ended = self.cache.has_final_state(task_id)
@@ -360,7 +363,10 @@ class Results:
         return tables if tables.are_installed() else None
 
     def _load_rows(self, task_ids: Iterable[str]) -> None:
-        for task_id in task_ids if (tables := self.tables) else ():
+        tables = self.tables
+        if not tables:
+            return
+        for task_id in task_ids:
             if (row := tables.load_final_state(self._app.conf, task_id)) is not None:
                 self.cache.record(row, row.date_done and row.date_done.isoformat())
 

@@ -51,7 +51,9 @@ class ReusableWatch:
         self._inbox: SimpleQueue[Message | list[str] | None] = SimpleQueue()
         """Has messages, lists of keys whose stored messages have arrived, and None at the end."""
         self._message_count = 0
-        self._is_in_use = self._has_messages = self.has_ended = False
+        self._is_in_use = False
+        self._has_messages = False
+        self.has_ended = False
         deliveries.hand_to(self._on_message, self._on_end)
 
     def read(self, keys: Iterable[str], timeout_s: float) -> StoredMessages:

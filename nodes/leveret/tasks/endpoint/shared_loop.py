@@ -56,7 +56,8 @@ async def run_on_asyncio(
         try:
             dispatcher = _dispatcher.get()
         except LookupError:
-            _dispatcher.set(dispatcher := _Dispatcher())
+            dispatcher = _Dispatcher()
+            _dispatcher.set(dispatcher)
         dispatcher.submit(job)
         try:
             await wait_for_job(job.done)

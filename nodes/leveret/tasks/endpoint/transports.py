@@ -43,7 +43,8 @@ class Transports:
 
     def for_thread(self) -> Transport:
         """Return the transport for a call that blocks, and so can't use the caller's own loop."""
-        if self._opened and (opened := self.opened) and not opened.background.is_blocked_by_caller:
+        opened = self.opened if self._opened else None  # usually saves the property's call
+        if opened and not opened.background.is_blocked_by_caller:
             return opened
         return self.blocking
 
@@ -103,12 +104,14 @@ class Transports:
         """Whether the caller's requests may have to wait for a connection."""
         if (blocking := self._blocking) is not None and blocking.is_reconnecting:
             return True
-        return (opened := self.opened) is not None and opened.is_reconnecting
+        opened = self.opened
+        return opened is not None and opened.is_reconnecting
 
     @property
     def is_in_opened_loop(self) -> bool:
         """Whether the current thread runs the loop of the caller's `open` block."""
-        return (opened := self.opened) is not None and opened.background.is_in_loop_thread
+        opened = self.opened
+        return opened is not None and opened.background.is_in_loop_thread
 
     def result_queue(self) -> ResultQueue | None:
         """Return the queue from which the caller's results are already being received."""

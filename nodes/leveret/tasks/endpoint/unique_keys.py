@@ -28,6 +28,9 @@ from .operations import OperationChannel
 
 KEY_TEXT_LENGTH_MAX: Final = 200
 """The length above which `key_text` returns a hash."""
+_TASK_NAME_LENGTH_MAX: Final = 150
+_DIGEST_LENGTH: Final = 32
+"""How much of the task's name and of the key's hash goes into the name of the key's queue."""
 KEY_HEADER: Final = locks.KEY_HEADER
 KEY_TTL_HEADER: Final = "x-unique-for"
 """The task header with the key's time to live, in milliseconds."""
@@ -194,7 +197,8 @@ def key_value(
 def key_queue_name(prefix: str, task: str, value: object) -> str:
     """Return the name of a key's queue. It includes the task's name, to help operators."""
     text = _key_json(task, [task, value])
-    return f"{prefix}{task[:150]}.{sha256(text.encode()).hexdigest()[:32]}"
+    digest = sha256(text.encode()).hexdigest()[:_DIGEST_LENGTH]
+    return f"{prefix}{task[:_TASK_NAME_LENGTH_MAX]}.{digest}"
 
 
 def key_text(task: str, value: object, *, is_hidden: bool = False) -> str:

@@ -80,7 +80,10 @@ class Subscription:
     def next(self, timeout_s: float) -> TaskMeta | None:
         if self._starts_with_stale_end:
             self._app._results.refresh_end(self._key)
-        while not isinstance(taken := self._take(blocks=True), TaskMeta):
+        while True:
+            taken = self._take(blocks=True)
+            if isinstance(taken, TaskMeta):
+                return taken
             if taken is None:
                 self._confirm(
                     self._app._results.look_up(self._key, is_poll=True) if self._is_task else None
@@ -90,7 +93,6 @@ class Subscription:
                 taken.result(min(timeout_s, threading.TIMEOUT_MAX))
             except builtins.TimeoutError:
                 return None
-        return taken
 
     async def next_async(self, timeout_s: float) -> TaskMeta | None:
         loop = current_loop()
@@ -98,14 +100,16 @@ class Subscription:
         if self._starts_with_stale_end:
             await self._app._results.refresh_end_async(self._key)
         with loop.cancel_scope(deadline_s):
-            while not isinstance(taken := self._take(blocks=False), TaskMeta):
+            while True:
+                taken = self._take(blocks=False)
+                if isinstance(taken, TaskMeta):
+                    return taken
                 if taken is None:
                     self._confirm(
                         await self._app._results.poll_async(self._key) if self._is_task else None
                     )
                 else:
                     await await_future(taken)
-            return taken
         return None
 
     @property

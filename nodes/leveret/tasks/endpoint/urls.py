@@ -103,7 +103,8 @@ def split_urls(setting: object) -> list[str]:
     parts: Iterable[object] = (
         setting if isinstance(setting, list | tuple) else [setting or DEFAULT_BROKER_URL]
     )
-    urls = [one.strip() for part in parts for one in str(part).split(";") if one.strip()]
+    pieces = ";".join(map(str, parts)).split(";")
+    urls = [one.strip() for one in pieces if one.strip()]
     return urls or [DEFAULT_BROKER_URL]
 
 
@@ -149,7 +150,8 @@ def urls_with_login(
         path = choose("virtual_host", parts.path[1:])
         return _normalize_url(f"{parts.scheme}://{authority}/{path}?{parts.query}")
 
-    added = {"auth_mechanism": method.lower()} if (method := login.get("login_method")) else {}
+    method = login.get("login_method")
+    added = {"auth_mechanism": method.lower()} if method else {}
     if added.get("auth_mechanism") in {"plain", "amqplain"}:
         added = {}  # both send the password, which is the default
     urls = map(with_login, split_urls(setting or "localhost"))
