@@ -71,7 +71,8 @@ def error_from_state(state: str, whole_args: Sequence[object] = ()) -> Exception
     is_group = ["builtins", "ExceptionGroup"] in packed["classes"]
     if whole_args and packed.get("is_cut") and not is_group:
         packed["args"] = [_pack(argument, DEPTH_MAX, _Budget(math.inf)) for argument in whole_args]
-        if (text := str(Exception(*whole_args))).startswith(packed["text"]):
+        text = str(Exception(*whole_args))
+        if text.startswith(packed["text"]):
             packed["text"] = text
     return _unpack_error(packed)
 
@@ -107,12 +108,16 @@ def add_state(error: BaseException, state: str) -> None:
     # What the constructor has made is better than a stand-in or a cut value.
     for name, value in public_data.attributes(error).items():
         is_argument = any(value is argument for argument in error.args)
-        if name in missing and (
-            (is_argument and not isinstance(value, str | int | float | None))
-            or (packed.get("is_cut") and isinstance(value, str | bytes | list | dict) and value)
-            or _comparable(missing[name])
-            in map(_comparable, _stored_forms(value, _Budget(4 * len(state), text=packed["text"])))
-        ):
+        if name not in missing:
+            continue
+        is_passed_object = is_argument and not isinstance(value, str | int | float | None)
+        may_be_cut = packed.get("is_cut") and isinstance(value, str | bytes | list | dict)
+        if is_passed_object or (may_be_cut and value):
+            del missing[name]
+            continue
+        stored = _comparable(missing[name])
+        budget = _Budget(4 * len(state), text=packed["text"])
+        if stored in map(_comparable, _stored_forms(value, budget)):
             del missing[name]
     _set_attributes(error, missing)
     restore_library_objects(error)
@@ -190,10 +195,10 @@ def _pack_error(error: Exception, depth: int, budget: _Budget) -> dict[str, Any]
         validation: Any = error
         lines = validation_errors.public_lines(validation, budget.text)
         budget.has_left_out = True  # the error itself holds all inputs
-        packed = (
-            ["dict", *([key, _pack(value, depth - 2, budget)] for key, value in line.items())]
-            for line in budget.take(lines)
-        )
+        packed = []
+        for line in budget.take(lines):
+            pairs = [[key, _pack(value, depth - 2, budget)] for key, value in line.items()]
+            packed.append(["dict", *pairs])
         state["validation"] = [validation.title, ["list", *packed]]
     if isinstance(error.__cause__, Exception):
         state["cause"] = _pack(error.__cause__, depth, budget)
@@ -253,8 +258,11 @@ def _pack_object(value: Any, depth: int, budget: _Budget) -> object:
     if issubclass(kind, Exception):
         return ["error", _pack_error(value, depth, budget)]
     if (base := public_data.collection_class(value)) is dict:
-        pairs = budget.take(dict.items(value))
-        return ["dict", *([_pack(part, depth, budget) for part in pair] for pair in pairs)]
+        pairs = [
+            [_pack(key, depth, budget), _pack(item, depth, budget)]
+            for key, item in budget.take(dict.items(value))
+        ]
+        return ["dict", *pairs]
     if base is not None:
         items = budget.take(base.__iter__(value))
         return [base.__name__, *(_pack(item, depth, budget) for item in items)]
@@ -378,7 +386,8 @@ def _new_error(kind: Any, state: dict[str, Any]) -> Exception:
 
 
 def _set_cause(error: BaseException, state: dict[str, Any]) -> None:
-    if isinstance(cause := _unpack(state.get("cause")), Exception):
+    cause = _unpack(state.get("cause"))
+    if isinstance(cause, Exception):
         object.__setattr__(error, "__cause__", cause)
 
 

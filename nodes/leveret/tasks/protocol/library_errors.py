@@ -71,9 +71,12 @@ def error_attributes(error: BaseException, text: str) -> tuple[dict[str, Any], l
         public |= _grpc_attributes(error, hidden)
     if "googleapiclient" in packages and "resp" in public:
         public["resp"] = _headers(public["resp"]) or public["resp"]
-    if "_request" in hidden and request_fields(request := peek(error, "_request"), text):
-        public["_request"] = request  # httpx's property `request` returns it
-    if not issubclass(type(headers := public.get("headers")), dict | None) and _headers(headers):
+    if "_request" in hidden:
+        request = peek(error, "_request")
+        if request_fields(request, text):
+            public["_request"] = request  # httpx's property `request` returns it
+    headers = public.get("headers")
+    if not issubclass(type(headers), dict | None) and _headers(headers):
         public["headers"] = _headers(headers)
     if "urllib3" in packages and public.get("url"):
         public["url"] = _url(public["url"], text)
@@ -141,12 +144,14 @@ def _grpc_metadata(metadata: Any) -> tuple[tuple[str, object], ...]:
 def restore_library_objects(error: Any) -> None:
     """Turn the stored fields of a rebuilt error into the objects that its methods expect."""
     packages = _packages(type(error))
-    if "grpc" in packages and type(state := peek(error, "_state")) is StoredFields:
+    state = peek(error, "_state") if "grpc" in packages else None
+    if type(state) is StoredFields:
         state.condition = nullcontext()  # the call has ended, and a lock can't be pickled
         state.condition.wait = None
     if "grpc" in packages and (aio := sys.modules.get("grpc.aio")):
         for name in _GRPC_METADATA_FIELDS:
-            if type(pairs := peek(error, f"_{name}")) is tuple:
+            pairs = peek(error, f"_{name}")
+            if type(pairs) is tuple:
                 setattr(error, f"_{name}", aio.Metadata(*pairs))
     httplib2 = sys.modules.get("httplib2")
     if "googleapiclient" in packages and httplib2 and type(peek(error, "resp")) is dict:
@@ -177,16 +182,19 @@ def look_alike_methods(module: str) -> dict[str, Callable[[Any], object]]:
 def _aws_response(response: dict[str, Any]) -> dict[str, Any]:
     """Leave out the details of an error, where AWS repeats a refused token or a signed request."""
     kept = dict(response)
-    if isinstance(details := kept.get("Error"), dict):
+    details = kept.get("Error")
+    if isinstance(details, dict):
         kept["Error"] = {name: details[name] for name in details if name in _AWS_ERROR_FIELDS}
-    if isinstance(metadata := kept.get("ResponseMetadata"), dict) and "HTTPHeaders" in metadata:
+    metadata = kept.get("ResponseMetadata")
+    if isinstance(metadata, dict) and "HTTPHeaders" in metadata:
         kept["ResponseMetadata"] = {**metadata, "HTTPHeaders": _headers(metadata["HTTPHeaders"])}
     return kept
 
 
 def response_fields(value: object, text: str) -> tuple[int, dict[str, Any], str, str] | None:
     """Return the status, headers, body and URL of an HTTP response, or None for other objects."""
-    if not issubclass(type(status_code := peek(value, "status_code")), int):
+    status_code = peek(value, "status_code")
+    if not issubclass(type(status_code), int):
         return None
     headers = _headers(peek(value, "headers"))
     url = peek(value, "url") or peek(peek(value, "_request"), "url")
@@ -219,11 +227,13 @@ def _headers(headers: Any) -> dict[str, Any]:
 
 def _body(response: object, headers: dict[str, Any]) -> str:
     """Return as much of a body as is in memory. The property `text` would download the rest."""
-    if type(text := peek(response, "text")) is str:
+    text = peek(response, "text")
+    if type(text) is str:
         return text[:RESPONSE_TEXT_LENGTH_MAX]
-    if type(content := peek(response, "_content") or peek(response, "content")) is not bytes:
+    content = peek(response, "_content") or peek(response, "content")
+    if type(content) is not bytes:
         return ""
-    content = content[: 4 * RESPONSE_TEXT_LENGTH_MAX]
+    content = content[: 4 * RESPONSE_TEXT_LENGTH_MAX]  # a character takes up to four bytes
     kinds = [value for name, value in headers.items() if name.lower() == "content-type"]
     for encoding in peek(response, "encoding"), *_CHARSET_PATTERN.findall(str(kinds)):
         with suppress(LookupError, TypeError):

@@ -432,7 +432,8 @@ def encode(
         TypeError, ValueError, ImproperlyConfigured: an argument can't be serialized.
     """
     content = body_of(request)
-    content_type, encoding, body = encoded = serialization.encode(content, serializer, is_call=True)
+    encoded = serialization.encode(content, serializer, is_call=True)
+    content_type, encoding, body = encoded
     headers: dict[str, Any] = {
         **request.headers,
         **serialization.type_headers(content, encoded),
@@ -519,7 +520,8 @@ def decode(properties: Properties, body: bytes, accept: frozenset[str]) -> Reque
         raise InvalidTaskError("the body of a task must be [args, kwargs, embed]")
     args = decoded[0]
     kwargs = decoded[1]
-    embed = (decoded[2] if len(decoded) == 3 else None) or {}
+    embed = decoded[2] if len(decoded) == 3 else None
+    embed = embed or {}
     if not isinstance(args, (list, tuple)) or not isinstance(kwargs, dict):
         raise InvalidTaskError("a task's args must be a list, and its kwargs must be a dictionary")
     if not isinstance(embed, dict):

@@ -107,9 +107,7 @@ def json_default(value: object) -> object:
         return list(value)
     elif hasattr(value, "__json__"):
         return value.__json__()
-    elif (
-        custom_type := next((one for one in _CUSTOM_ENCODERS if isinstance(value, one)), None)
-    ) is not None:
+    elif (custom_type := _find_custom_type(value)) is not None:
         marker, encoder = _CUSTOM_ENCODERS[custom_type]
         if marker is None:
             return encoder(value)
@@ -123,6 +121,13 @@ def json_default(value: object) -> object:
             "lists, dictionaries, times, dataclasses and models, or choose another serializer"
         )
     return {"__type__": type_name, "__value__": encoded}
+
+
+def _find_custom_type(value: object) -> type | None:
+    for custom_type in _CUSTOM_ENCODERS:
+        if isinstance(value, custom_type):
+            return custom_type
+    return None
 
 
 _TYPE_DECODERS: Final[dict[str, Callable[[Any], object]]] = {

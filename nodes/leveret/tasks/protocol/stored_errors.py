@@ -125,10 +125,10 @@ def with_smaller_state(stored: dict[str, Any], size: int = 0) -> dict[str, Any]:
 
 def with_brief_args(stored: dict[str, Any]) -> dict[str, Any]:
     """Return a serialized exception with only the start of each long argument."""
-    args = [
-        text[:BRIEF_STATE_SIZE] if len(text := str(argument)) > BRIEF_STATE_SIZE else argument
-        for argument in stored.get("exc_message", ())[:BRIEF_ARGS_MAX]
-    ]
+    args = []
+    for argument in stored.get("exc_message", ())[:BRIEF_ARGS_MAX]:
+        text = str(argument)
+        args.append(text[:BRIEF_STATE_SIZE] if len(text) > BRIEF_STATE_SIZE else argument)
     return {**stored, "exc_message": args}
 
 
