@@ -72,6 +72,8 @@ FORCED_CLEANUP_MS: Final = 5_000
 """How long a run may clean up after a forced cancel or its time-out."""
 OWN_RECORD_TIMEOUT_S: Final = 5.0
 """How long a worker waits for a record that it can do without, by releasing the run."""
+WAIT_MIN_S: Final = 0.001
+"""The shortest wait for a run's next record, also if a deadline has already passed."""
 KEY_CHECK_DELAY_MIN_MS: Final = 500
 KEY_CHECK_DELAY_MAX_MS: Final = 60_000
 """The bounds of the time after which a worker checks whether a run still needs its ordered key."""
@@ -135,7 +137,9 @@ class WorkflowActivation:
         self._replay = Replay(
             self._history, workflow.app.conf, is_strict=workflow.pauses_on_changed_arguments
         )
-        self._is_timeout_sent = self._was_queried = self._has_told_followers = False
+        self._is_timeout_sent = False
+        self._was_queried = False
+        self._has_told_followers = False
         self._forced_end_ms: int | None = None
         self._pause_error: BaseException | None = None
         """The error that prevents the code from continuing the run."""
@@ -429,7 +433,7 @@ class WorkflowActivation:
                 steps.start_next_actions()
                 due_ms = steps.next_timer_ms
                 step_s = math.inf if due_ms is None else (due_ms - messages.now_ms()) / 1000
-                wait_s = max(min(step_s, self._timeout_in_s, forced_end_s), 0.001)
+                wait_s = max(min(step_s, self._timeout_in_s, forced_end_s), WAIT_MIN_S)
             is_large = self._stays_as_large_run(steps)
             may_rest = not must_read_first and forced_end_s == math.inf
             if may_rest and steps.is_idle and not reader.unread_messages:
@@ -440,7 +444,7 @@ class WorkflowActivation:
                 ):
                     return list(self._wakeups)
                 parent_s = self._parent_linger_remaining_s(steps) if is_large else math.inf
-                wait_s = min(wait_s, linger_remaining_s, max(parent_s, 0.001))
+                wait_s = min(wait_s, linger_remaining_s, max(parent_s, WAIT_MIN_S))
             self._is_waiting_for_only_step = not must_read_first and steps.has_only_one_step
             wakeup_count = len(self._wakeups)
             await reader.wait(wait_s)
@@ -739,10 +743,11 @@ class WorkflowActivation:
 
     def _recheck_delay_s(self, error: BaseException, count: int) -> float:
         if not isinstance(error, WorkerLostError):
-            return float(min(2 ** min(count, 16), RECHECK_DELAY_MAX_S))
+            exponent = min(count, 16)  # far beyond the maximum, but keeps the power small
+            return float(min(2**exponent, RECHECK_DELAY_MAX_S))
         # All runs in a worker die together with the run that crashed it, so retry each run at a
         # different time.
-        spread = 1 + zlib.crc32(self._history_queue.encode()) / 2**32
+        spread = 1 + zlib.crc32(self._history_queue.encode()) / 2**32  # from 1 to 2
         doublings = min(count + len(self._history.recent_pauses), CRASH_BACKOFF_DOUBLINGS_MAX)
         return float(RECHECK_DELAY_MAX_S * 2**doublings * spread)
 
@@ -791,7 +796,8 @@ class WorkflowActivation:
             reply_to = history.start.reply_to if meta.status == states.SUCCESS else None
             unstorable = unstorable_result_error(error, reply_to)
             result = result if isinstance(result, Error) else Error(unstorable)
-            await self._write_end(meta := to_task_meta(unstorable))
+            meta = to_task_meta(unstorable)
+            await self._write_end(meta)
         if isinstance(result, Error) and not is_cancelled:
             request = Request(*records.split_history_queue_name(self._history_queue), (), {})
             await self._worker.report_failure(request, "a workflow run", result.error)
@@ -824,7 +830,8 @@ class WorkflowActivation:
     async def _write_end(self, meta: TaskMeta, *, is_cancelled: bool = False) -> None:
         end = self._end_with_step
         if end is None:
-            await self._writer.write(end := self._end_record(meta, is_cancelled=is_cancelled))
+            end = self._end_record(meta, is_cancelled=is_cancelled)
+            await self._writer.write(end)
         self._history.add(end)
 
     async def _report_end(self, meta: TaskMeta) -> None:

@@ -65,10 +65,12 @@ class Attempt:
         on_progress: Callable[[object], None],
     ) -> None:
         assert step.call is not None
-        self.is_abandoned = self.has_succeeded = False
+        self.is_abandoned = False
+        self.has_succeeded = False
         self.is_withdrawn = False
         """Whether the function was kept from beginning, so that the attempt doesn't count."""
-        self._has_begun = self._is_interrupted = False
+        self._has_begun = False
+        self._is_interrupted = False
         self._heartbeat_count = 0
         self._begin_lock = threading.Lock()
         self._may_begin = may_begin
@@ -110,12 +112,15 @@ class Attempt:
 
     def abandon(self) -> None:
         """Stop waiting for the function. A coroutine is cancelled, but a thread runs on."""
-        self._should_stop = self.is_abandoned = True
+        self._should_stop = True
+        self.is_abandoned = True
         self._scope.cancel()
 
     def interrupt(self) -> None:
         """Make the attempt raise `Cancelled`. A coroutine is cancelled, but a thread runs on."""
-        self._should_stop = self._is_interrupted = self._may_skip = True
+        self._should_stop = True
+        self._is_interrupted = True
+        self._may_skip = True
         self._scope.cancel()
 
     def withdraw(self) -> None:

@@ -32,12 +32,10 @@ def uncaught_errors(scheduler: BranchScheduler) -> list[BaseException]:
 
 def _skip_clean_up(scheduler: BranchScheduler) -> bool:
     """End the open steps of cancelled branches and `finally` clauses. Return False if none."""
-    clauses = {
-        _clause_at(frame)
-        for branch in scheduler.live_branches
-        if not branch.was_cancelled
-        for frame in user_frames(branch.coroutine)
-    }
+    clauses = set()
+    for branch in scheduler.live_branches:
+        if not branch.was_cancelled:
+            clauses |= {_clause_at(frame) for frame in user_frames(branch.coroutine)}
     if "except" in clauses:
         return False
     cancelled = {branch.waiting_for for branch in scheduler.live_branches if branch.was_cancelled}

@@ -40,7 +40,9 @@ class RunStates:
         self._app = app
         self._run = run
         self._start = PendingStart(app, run)
-        self._status = self._start_id = self._key = ""
+        self._status = ""
+        self._start_id = ""
+        self._key = ""
         self._subscription: Subscription | None = None
         self._silence_s = SILENCE_MIN_S
         self._must_ask = True

@@ -48,7 +48,8 @@ def set_record_value(record: Record, value: object, serializer: str) -> Record:
     Raises:
         TypeError, ValueError: the serializer can't write the value.
     """
-    record.content_type, _, record.body = encoded = serialization.encode(value, serializer)
+    encoded = serialization.encode(value, serializer)
+    record.content_type, _, record.body = encoded
     record.types = serialization.type_headers(value, encoded).get(TYPES_HEADER, "")
     return record
 

@@ -88,9 +88,9 @@ class Nursery:
     async def __aenter__(self) -> Self:
         self._parent = self._scheduler.running_branch
         self._step_id = self._scheduler.next_step_id()
-        self._earlier_interrupt_count = (
-            self._parent.interrupt_count - self._parent.is_cancel_pending
-        )
+        self._earlier_interrupt_count = self._parent.interrupt_count
+        if self._parent.is_cancel_pending:  # it is counted, but will only arrive in this block
+            self._earlier_interrupt_count -= 1
         self._parent.open_nurseries.append(self._join)
         return self
 

@@ -56,10 +56,8 @@ class StepOptions:
         if not self.backoff_factor >= 1:
             raise ValueError(f"backoff_factor must be 1 or more, not {self.backoff_factor!r}")
         for classes in (self.retry_on, self.never_retry_on):
-            if not all(
-                isinstance(one, type)
-                for one in (classes if isinstance(classes, tuple) else [classes])
-            ):
+            listed = classes if isinstance(classes, tuple) else [classes]
+            if not all(isinstance(one, type) for one in listed):
                 raise TypeError(
                     "retry_on and never_retry_on take an exception class or a tuple of them, not "
                     f"{classes!r}"

@@ -57,7 +57,8 @@ class HistoryReader:
         self.unread_messages: deque[Message] = deque()
         self.queries: list[DeliveredRecord] = []
         self.markers = Markers(is_shared=lock.is_exact)
-        self.is_loaded = self.has_signals = False
+        self.is_loaded = False
+        self.has_signals = False
         self.size_bytes = 0
         """An estimate of the history's memory, which also stands for the cost of a replay."""
         self.decoded_bytes = 0
@@ -167,9 +168,10 @@ class HistoryReader:
             history.lost_workers.append(next(written, Record("")))
         self.recent_crash_count = self.markers.count_crashes(self._read_records)
         self.recent_crash_count += self.lock.recent_takeovers
-        if not any(record.epoch for record, _ in self._read_records):
+        has_progress = any(record.epoch for record, _ in self._read_records)
+        if not has_progress and self.lock.takeovers > self.lock.recent_takeovers:
             # The second worker's marker has restarted the broker's count, but is no progress.
-            self.recent_crash_count += self.lock.takeovers > self.lock.recent_takeovers
+            self.recent_crash_count += 1
 
     def _is_first_worker(self, wakeups: list[DeliveredRecord]) -> bool:
         """Return whether no other worker has had this run yet.

@@ -378,7 +378,8 @@ class BranchScheduler:
         elif awaited.call is None:
             self._resume(awaited, Error(Cancelled(CANCELLED_MESSAGE)))
         else:
-            branch.is_cancel_pending = awaited.is_cancelled = True
+            branch.is_cancel_pending = True
+            awaited.is_cancelled = True
             self.changed_steps[awaited] = None
 
     def resume_after_join(self, branch: Branch) -> None:

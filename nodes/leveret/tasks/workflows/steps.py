@@ -597,7 +597,8 @@ class StepExecutor:
             brief = TaskMeta("", states.FAILURE, brief_error_to_dict(error))
             await self.record_result(step, brief, retry_at_ms)
         if not retry_at_ms and not isinstance(error, Cancelled):
-            args, kwargs = (step.call.args, step.call.keywords) if step.call else ((), {})
+            args = step.call.args if step.call else ()
+            kwargs = step.call.keywords if step.call else {}
             request = message.Request(step.name, self._key(step), args, kwargs)
             request.retries = step.failed_attempts
             name, run_id = records.split_history_queue_name(self._writer.run)

@@ -175,7 +175,8 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
     def start(self, id: RunId, /, *args: P.args, **kwargs: P.kwargs) -> Run[T]:  # noqa: A002 - the same name as in `AsyncResult`
         """Start the run with this ID, or return it if it exists."""
-        if isinstance(replay := current_destination.get(), DirectSends):
+        replay = current_destination.get()
+        if isinstance(replay, DirectSends):
             return self._start_once(replay, id, partial(self.start, id, *args, **kwargs))
         run, batch = self._prepare_start(id, args, kwargs)
         self.app._sender.send(batch)
@@ -212,7 +213,8 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
 
         using: the database of the transaction, unless the workflow itself takes this keyword.
         """
-        if isinstance(replay := current_destination.get(), DirectSends):
+        replay = current_destination.get()
+        if isinstance(replay, DirectSends):
             return self._start_once(replay, id, partial(self.start_on_commit, id, *args, **kwargs))
         run = self.run(id)
         start_id = new_id()

@@ -38,7 +38,9 @@ class Markers:
         name = records.SHARED_MARKER if self._is_shared else ""
         starts = (message for record, message in wakeups if record.kind == records.START)
         has_first_worker_died = any(message.redelivered for message in starts)
-        id_ = self.own_id = self._written_id = new_id()
+        id_ = new_id()
+        self.own_id = id_
+        self._written_id = id_
         return Record(records.WORKER_MARKER, id_, name=name, after=int(has_first_worker_died))
 
     def for_release(self) -> list[Record]:
