@@ -252,7 +252,8 @@ def round_trip_arguments(
     """
     serializer = options.get("serializer") or resolve_option(task, "serializer", app.conf)
     sent = [list(args), dict(kwargs)]
-    content_type, _, body = encoded = serialization.encode(sent, serializer, is_call=True)
+    encoded = serialization.encode(sent, serializer, is_call=True)
+    content_type, _, body = encoded
     types = serialization.type_headers(sent, encoded).get(TYPES_HEADER)
     arrived = serialization.decode(content_type, body, frozenset({content_type}), types)
     if types:

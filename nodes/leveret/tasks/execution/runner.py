@@ -493,7 +493,8 @@ def _handle_exception(
         result = TaskResult(states.REJECTED, error, None, runtime_s)
         return _finish(task, request, result, states.REJECTED)
     state = states.RETRY if isinstance(error, Retry) else states.FAILURE
-    if not _commit(task, request, result := TaskResult(state, error, text, runtime_s)):
+    result = TaskResult(state, error, text, runtime_s)
+    if not _commit(task, request, result):
         return result
     if result.is_snooze:
         return _finish(task, request, result, states.SNOOZED)

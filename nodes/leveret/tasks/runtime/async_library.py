@@ -168,12 +168,11 @@ def _library_of_package(package: str) -> str | None:
         return package
     if package == "leveret" or package in sys.stdlib_module_names:
         return None
-    used = {
-        imported.partition(".")[0]
-        for name in list(sys.modules)
-        if name.partition(".")[0] == package
-        for imported in _imported_modules(name)
-    } & {TRIO, ASYNCIO, "anyio", "sniffio"}
+    used: set[str] = set()
+    for name in list(sys.modules):
+        if name.partition(".")[0] == package:
+            used |= {imported.partition(".")[0] for imported in _imported_modules(name)}
+    used &= {TRIO, ASYNCIO, "anyio", "sniffio"}
     return _prefer_trio(used) if len(used) == 1 else None
 
 

@@ -128,12 +128,14 @@ def _taking_one_item(
 
     @wraps(function)
     def run(*args: Any, **kwargs: Any) -> Any:
-        items = items_of(request := task.request, args, kwargs)
+        request = task.request
+        items = items_of(request, args, kwargs)
         return _distribute(request, items, function([*items.values()]) if items else None)
 
     @wraps(function)
     async def run_async(*args: Any, **kwargs: Any) -> Any:
-        items = items_of(request := task.request, args, kwargs)
+        request = task.request
+        items = items_of(request, args, kwargs)
         return _distribute(request, items, await function([*items.values()]) if items else None)
 
     signature = signature_of(function)

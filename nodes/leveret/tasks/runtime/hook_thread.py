@@ -114,7 +114,9 @@ def wait_for(function: Callable[..., Awaitable[T]], /, *args: Any, **kwargs: Any
 
 def wait_for_errback(function: Callable[[], Awaitable[object]]) -> None:
     """Run an async errback on the loop, with the tenant of the current thread, whichever it is."""
-    bridge = _bridge_class()(loop := shared_loop.get_loop(), database)
+    bridge_class = _bridge_class()
+    loop = shared_loop.get_loop()
+    bridge = bridge_class(loop, database)
     outcomes: list[Outcome[object]] = []
     loop.call_soon_threadsafe(loop.create_task, bridge.serve(), context=Context())
     copy_context().run(bridge.run, partial(bridge.wait_for, function), outcomes.append)

@@ -74,7 +74,8 @@ class TypeConverter:
 
     def _parameters(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str]:
         """Return the name of the parameter that gets each argument."""
-        positional = (self._positional + [self._var_positional] * len(args))[: len(args)]
+        extra_count = max(len(args) - len(self._positional), 0)  # these go to `*args`
+        positional = self._positional[: len(args)] + [self._var_positional] * extra_count
         return positional + [name if name in self._names else self._var_keyword for name in kwargs]
 
     def check_arrival(self, sent: Sequence[Any], arrived: Sequence[Any]) -> None:
