@@ -104,6 +104,8 @@ _UNSUPPORTED_ARGUMENTS: Final = ("amqp", "control", "events", "fixups", "loader"
 """The arguments with which a project replaces parts of Celery's app."""
 _BUILT_IN_AMQP: Final = "leveret.tasks.backends.celery_amqp:AMQP"
 """The class with which Celery sends groups as we always do."""
+_ENTRY_DIGEST_LENGTH: Final = 16
+"""How much of the hash of its hidden arguments goes into the name of a schedule's entry."""
 
 _shared_tasks: dict[str, Task[..., Any, Any]] = {}
 _apps: WeakSet[App] = WeakSet()
@@ -315,7 +317,8 @@ class App(Forwarders):
         """
         discovery.alias_main_module()
         run_command = import_by_name("leveret.cli.tasks.embedded:run_command")
-        run_command([str(one) for one in (sys.argv[1:] if argv is None else argv)], self)
+        arguments = sys.argv[1:] if argv is None else argv
+        run_command([str(one) for one in arguments], self)
 
     def worker_main(self, argv: Sequence[str] = ("worker",)) -> None:
         """Run a worker of this app until it stops, with options as on the command line."""
@@ -379,8 +382,9 @@ class App(Forwarders):
         self.finalized = True
         pending = {name for name, one in _shared_tasks.items() if type(one).__base__ is PendingTask}
         _ = self.Task  # imports it, and calls `on_bound` of the pending tasks
-        for name in () if was_finalized else sorted(_shared_tasks.keys() - pending):
-            _shared_tasks[name].on_bound(self)
+        if not was_finalized:
+            for name in sorted(_shared_tasks.keys() - pending):
+                _shared_tasks[name].on_bound(self)
         self._register_tasks_of_other_apps()
         self.on_configure.send(self)
         self._send_after_configure()
@@ -514,7 +518,8 @@ class App(Forwarders):
         given = {"countdown": countdown, "eta": eta, "task_id": task_id}
         options.update((name, value) for name, value in given.items() if value is not None)
         task = Signature(name, args, kwargs, app=self, ignore_result=False)
-        task.is_through = task.is_from_send_task = True
+        task.is_through = True
+        task.is_from_send_task = True
         found: AsyncResult[Any] = self.call(task, **options)
         return found
 
@@ -846,14 +851,16 @@ class App(Forwarders):
         """Call a task on a schedule, and return the name of the schedule's entry."""
         if isinstance(sig, Workflow):
             sig = Signature(sig.name, app=self)
-        call = (sig.s() if isinstance(sig, Task) else sig).clone(args, kwargs, **options)
+        template = sig.s() if isinstance(sig, Task) else sig
+        call = template.clone(args, kwargs, **options)
         shows_arguments = not name and (call.args or call.kwargs)
         readable = name or repr(call)
 
         def name_entry() -> str:
             if not (shows_arguments and self.conf.is_known_true("task_hide_arguments")):
                 return readable
-            return f"{call.task}({key_text(call.task, readable, is_hidden=True)[:16]})"
+            digest = key_text(call.task, readable, is_hidden=True)[:_ENTRY_DIGEST_LENGTH]
+            return f"{call.task}({digest})"
 
         name = name_entry()
         self.periodic[name] = {

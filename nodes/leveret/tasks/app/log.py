@@ -126,16 +126,18 @@ class ConfiguredFormatter(logging.Formatter):
 
     def __init__(self, conf: Any, fallback: logging.Formatter) -> None:
         super().__init__()
-        self._worker_formatter, self._task_formatter = (
-            TaskFormatter(log_format, use_color=False, datefmt=datefmt) if log_format else fallback
-            for log_format, datefmt in (
-                (conf.worker_log_format, conf.worker_log_datefmt),
-                (conf.worker_task_log_format, conf.worker_task_log_datefmt),
-            )
-        )
+
+        def build(log_format: str | None, datefmt: str | None) -> logging.Formatter:
+            if not log_format:
+                return fallback
+            return TaskFormatter(log_format, use_color=False, datefmt=datefmt)
+
+        self._worker_formatter = build(conf.worker_log_format, conf.worker_log_datefmt)
+        self._task_formatter = build(conf.worker_task_log_format, conf.worker_task_log_datefmt)
 
     def format(self, record: logging.LogRecord) -> str:
         logger: logging.Logger | None = logging.getLogger(record.name)
         while logger is not None and logger is not task_logger:
             logger = logger.parent
-        return (self._worker_formatter if logger is None else self._task_formatter).format(record)
+        formatter = self._worker_formatter if logger is None else self._task_formatter
+        return formatter.format(record)

@@ -39,6 +39,8 @@ PAUSED_POLL_INTERVAL_S: Final = 0.1
 ENTRY_POINT_GROUP: Final = "celery.beat_schedulers"
 """The entry point group in which packages register short names for their scheduler classes."""
 EDITABLE_FIELDS: Final = ("task", "args", "kwargs", "options", "schedule")
+_EVENT_PRIORITY: Final = 5
+"""The priority that Celery gives to every event in its heap."""
 
 
 class SchedulingError(Exception):
@@ -285,7 +287,8 @@ class Scheduler:
         self._heap = []
         for entry in self.schedule.values():
             is_due, wait_s = check_due(entry.name, entry.is_due, self.max_interval)
-            self._heap.append(event_t(self._when(entry, 0 if is_due else wait_s), 5, entry))
+            due_at = self._when(entry, 0 if is_due else wait_s)
+            self._heap.append(event_t(due_at, _EVENT_PRIORITY, entry))
         heapq.heapify(self._heap)
 
     def tick(self) -> float:

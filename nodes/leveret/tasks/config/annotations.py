@@ -18,8 +18,11 @@ def find_annotations(setting: Any, task: Any, dialect: Dialect) -> list[Mapping[
     entries = setting if isinstance(setting, list | tuple) else [setting]
     matches = [_match(one, task) for one in entries]
     if dialect.takes_first_annotation:  # for the task, and then for all tasks
-        kinds = zip(*matches, strict=True)
-        return [next((one for one in kind if one is not None), {}) for kind in kinds]
+        firsts: list[Mapping[str, Any]] = []
+        for kind in zip(*matches, strict=True):
+            found = (one for one in kind if one is not None)
+            firsts.append(next(found, {}))
+        return firsts
     return [{**(for_all or {}), **(for_task or {})} for for_task, for_all in matches]
 
 

@@ -282,7 +282,11 @@ class Configuration(MutableMapping[str, Any]):
 
     def first(self, *names: str) -> Any:
         """Return the value of the first of these settings that isn't None."""
-        return next((value for name in names if (value := self.get(name)) is not None), None)
+        for name in names:
+            value = self.get(name)
+            if value is not None:
+                return value
+        return None
 
     def is_set(self, name: str) -> bool:
         """Return whether the setting was set explicitly."""
@@ -369,7 +373,8 @@ def import_by_name(name: str) -> Any:
             raise ImportError(f"there is no module {name!r}: {error}") from error
         found = importlib.import_module(parent)
         attribute = last
-    for part in attribute.split(".") if attribute else ():
+    parts = attribute.split(".") if attribute else []
+    for part in parts:
         try:
             found = getattr(found, part)
         except AttributeError:

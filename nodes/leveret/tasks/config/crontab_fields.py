@@ -85,8 +85,12 @@ class crontab_parser:  # noqa: N801 - Celery's name
         values = list(range(self.min_, self.min_ + self.max_))
         if low is not None:
             begin = self._parse_number(low)
-            # As in cron, `3/5` means every fifth value, starting at 3.
-            end = self._parse_number(high) if high else (values[-1] if step else begin)
+            if high:
+                end = self._parse_number(high)
+            elif step:  # as in cron, `3/5` means every fifth value, starting at 3
+                end = values[-1]
+            else:
+                end = begin
             if end < begin:  # a range such as 22-2 wraps around
                 values = values[begin - self.min_ :] + values[: end - self.min_ + 1]
             else:
