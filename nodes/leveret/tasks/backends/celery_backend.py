@@ -160,11 +160,9 @@ class LeveretBackend(KeyValueStoreBackend):
     def prepare_exception(self, exc: BaseException, serializer: str | None = None) -> Any:
         if (serializer or self.serializer) in EXCEPTION_ABLE_CODECS:
             public = public_error(exc)
-            if (
-                public is exc
-                or survives_pickle(public, exc)
-                or not (state := task_error_state(exc))
-            ):
+            is_intact = public is exc or survives_pickle(public, exc)
+            state = None if is_intact else task_error_state(exc)
+            if not state:
                 return super().prepare_exception(public, serializer)
             return {**self.prepare_exception(exc, "json"), STATE_KEY: state}
         if is_public(exc.args):
@@ -247,7 +245,8 @@ class LeveretBackend(KeyValueStoreBackend):
         has_run = running_id == task_id and state in states.READY_STATES
         # Older releases skip to the end of a long history, where a late state would hide a success.
         is_running = running_id == task_id and _finished_id.get() != task_id
-        may_be_late = (getattr(request, "delivery_info", None) or {}).get("redelivered") or not (
+        delivery_info = getattr(request, "delivery_info", None) or {}
+        may_be_late = delivery_info.get("redelivered") or not (
             is_running or state in states.PROPAGATE_STATES or state == SAVED
         )
         if may_be_late and (self._stored_meta(task_id) or {}).get("status") == states.SUCCESS:
@@ -470,9 +469,8 @@ class LeveretBackend(KeyValueStoreBackend):
         """
         self._ensure_not_eager()
         own_id = str(result.id)
-        watched: dict[str, dict[str, Any] | None] = dict.fromkeys(
-            [*(_unfinished_ids(result._parents()) if propagate else ()), own_id]
-        )
+        parent_ids = _unfinished_ids(result._parents()) if propagate else ()
+        watched: dict[str, dict[str, Any] | None] = dict.fromkeys([*parent_ids, own_id])
         metas = self._arriving_metas(list(watched), timeout, with_history=on_message is not None)
         with closing(metas):
             for meta in metas:

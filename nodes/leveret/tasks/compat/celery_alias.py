@@ -191,11 +191,12 @@ def _install_finder(names: frozenset[str]) -> None:
     sys.meta_path.insert(0, _AliasFinder(names))
     imported_names = [name for name in sys.modules if name.partition(".")[0] in names]
     imported = {name: sys.modules.pop(name) for name in imported_names}
-    if originals := {
+    originals = {
         name: module
         for name, module in imported.items()
         if not str(module.__name__).startswith(_TASKS_PACKAGE)
-    }:
+    }
+    if originals:
         take_over(originals)
 
 

@@ -47,8 +47,10 @@ def installed_attribute(module: ModuleType, alias: str, name: str) -> Any:
     Raises:
         AttributeError: the installed module doesn't have it either, or isn't installed.
     """
-    if name == "__path__" and (spec := installed_spec(alias)) and spec.submodule_search_locations:
-        return []  # ours is a single file, but the installed package has submodules
+    if name == "__path__":
+        spec = installed_spec(alias)
+        if spec and spec.submodule_search_locations:
+            return []  # ours is a single file, but the installed package has submodules
     if name.isidentifier() and not name.startswith("__"):
         if installed_spec(f"{alias}.{name}"):
             return importlib.import_module(f"{alias}.{name}")

@@ -60,7 +60,8 @@ class DjangoDatabase(Database):
             hook_thread.submit_shared_query(partial(close_broken_connections, always_ping=True))
         else:
             self._check_shared_connections()
-        self._sharing_tasks.add(token := object())
+        token = object()
+        self._sharing_tasks.add(token)
         try:
             yield
         finally:

@@ -169,9 +169,11 @@ def _use_own_connection(using: str) -> None:
 
 def _databases() -> list[str]:
     """Return the databases whose calls another thread must send."""
+    if _is_under_test():
+        return []
     return [
         using
-        for using, settings in ({} if _is_under_test() else connections.settings).items()
+        for using, settings in connections.settings.items()
         if settings["ENGINE"] != "django.db.backends.dummy" and not _is_in_memory(using)
     ]
 
@@ -205,7 +207,10 @@ def _first_to_send(rows: Any) -> Row | None:
             return None
         raise
     query = _READ_ONLY_QUERIES.get(database.vendor)
-    return None if not found or (query and _fetch_one(rows.db, query)[0]) else found[0]
+    if not found:
+        return None
+    is_read_only = query and _fetch_one(rows.db, query)[0]
+    return None if is_read_only else found[0]
 
 
 def searches(app: App) -> list[Search]:

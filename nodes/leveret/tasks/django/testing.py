@@ -90,7 +90,9 @@ def shared_databases(*, always_stores_results: bool) -> Generator[None]:
             store_state(writer, task, request, *args, **kwargs)
 
     def check_sent(result: Any) -> None:
-        for alias, connection in own.items() if result and outbox.is_installed() else ():
+        if not result or not outbox.is_installed():
+            return
+        for alias, connection in own.items():
             is_held = connection is connections[alias] and _transaction(connection)
             has_calls = is_held and connection.run_on_commit
             if has_calls and outbox.find_pending_call(result.app, result.id, alias):
