@@ -315,7 +315,8 @@ class chord(_CompositeSignature):  # noqa: N801 - Celery's name
             members = [] if is_lazy else [one.clone() for one in _to_signatures((header,))]
         body = maybe_signature(body)
         task_kwargs = {"kwargs": {}, **(kwargs or {}), "header": members, "body": body}
-        app = app or _find_app([*members, *([] if body is None else [body])])
+        bodies = [] if body is None else [body]
+        app = app or _find_app([*members, *bodies])
         super().__init__(task, args, task_kwargs, options, app=app)
         if is_lazy:
             self._lazy_header = header
@@ -678,7 +679,8 @@ def chord_memberships(task: Signature) -> Iterator[tuple[Mapping[str, Any], str 
     if task.options.get("chord") is not None:
         yield task.options["chord"], task.options.get("group_id")
     members = task.tasks if isinstance(task, chain | group | chord) else []
-    for one in (*members, task.body) if isinstance(task, chord) else members:
+    nested = (*members, task.body) if isinstance(task, chord) else members
+    for one in nested:
         yield from chord_memberships(one)
 
 

@@ -63,7 +63,8 @@ def stamps_of(written: Any) -> dict[str, Any]:
     if isinstance(written, Mapping):
         return dict(written)
     stamps: dict[str, Any] = {}
-    for one in [written] if isinstance(written, str) else written or ():
+    pairs = [written] if isinstance(written, str) else written
+    for one in pairs or ():
         name, equals, value = str(one).partition("=")
         if not name or not equals:
             raise ImproperlyConfigured(f"a stamp must be written as NAME=VALUE, not {one!r}")
@@ -234,7 +235,8 @@ class Control:
         If `terminate` is true, tasks that are already running are stopped too.
         """
         require_own_broker(self.app, options)
-        ids = [id_text(id_) for id_ in ([task_id] if isinstance(task_id, str | UUID) else task_id)]
+        given_ids = [task_id] if isinstance(task_id, str | UUID) else task_id
+        ids = [id_text(id_) for id_ in given_ids]
         unreleased: list[str] = []
         arguments: dict[str, Any] = {"task_id": ids, "terminate": terminate, "signal": signal}
         stored_signal = _signal_to_store(arguments, destination, options)

@@ -549,8 +549,10 @@ class ResultSet(ResultBase, Generic[T]):
         def raise_if_any_failed() -> None:
             if on_interval is not None:
                 on_interval()
+            if not propagate:
+                return
             # Fail fast, without waiting for slow tasks.
-            for later in self.results if propagate else ():
+            for later in self.results:
                 if self.app._results.cache.status(later.id) in states.PROPAGATE_STATES:
                     later.maybe_throw()
 
@@ -811,7 +813,12 @@ def result_from_tuple(r: Any, app: Endpoint | None = None) -> AnyResult:
     """Rebuild a result from the output of `as_tuple`."""
     if isinstance(r, ResultBase):
         return cast("AnyResult", r)
-    (id_, parent), members = r if isinstance(r[0], list | tuple) else ((r[0], None), None)
+    if isinstance(r[0], list | tuple):
+        (id_, parent), members = r
+    else:
+        id_ = r[0]
+        parent = None
+        members = None
     parent_result = result_from_tuple(parent, app) if parent is not None else None
     if members is not None:
         member_results = [result_from_tuple(member, app) for member in members]

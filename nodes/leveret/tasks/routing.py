@@ -62,7 +62,8 @@ class _Entity:
         A queue's exchanges and bindings are declared with it.
         """
         check_unused("declare", unused, "nowait")
-        if is_from_kombu(resolved := self._resolve_channel(channel)):
+        resolved = self._resolve_channel(channel)
+        if is_from_kombu(resolved):
             self.bind(resolved).declare()
         else:
             resolved.declare(self)

@@ -163,7 +163,9 @@ class Signal:
     def send(self, sender: object = None, **said: object) -> list[tuple[Handler, object]]:
         """Call the handlers. Return each handler with its return value or exception."""
         responses: list[tuple[Handler, object]] = []
-        for handler in self._handlers_for(sender) if self.receivers else ():
+        if not self.receivers:  # saves a call in the usual case
+            return responses
+        for handler in self._handlers_for(sender):
             try:
                 response = hooks.call(handler, signal=self._original, sender=sender, **said)
                 if type(response) is CoroutineType and self.name.startswith("worker_"):

@@ -122,7 +122,8 @@ def _is_step(task: object) -> bool:
 def _messaging_attributes(
     operation: str, task_id: str, routing_key: str, route: dict[str, Any]
 ) -> dict[str, str]:
-    exchange, queue = (str(route.get(name) or "") for name in ("exchange", "queue"))
+    exchange = str(route.get("exchange") or "")
+    queue = str(route.get("queue") or "")
     destination = messages.destination_name(routing_key, exchange, routing_key, queue)
     return messages.attributes(operation, destination, routing_key, Properties(message_id=task_id))
 

@@ -84,7 +84,8 @@ def is_data_class(kind: type) -> bool:
 def attributes(value: object) -> dict[str, Any]:
     """Return all attributes of an object, including slots and those of built-in exceptions."""
     found = {}
-    for kind in () if issubclass(type(value), ExceptionGroup) else type(value).__mro__:
+    kinds = () if issubclass(type(value), ExceptionGroup) else type(value).__mro__
+    for kind in kinds:
         for name, member in vars(kind).items():
             if type(member) is MemberDescriptorType and not name.startswith("__"):
                 item = getattr(value, name, None)

@@ -185,7 +185,8 @@ def firstmethod(method: str, on_call: Callable[..., Any] | None = None) -> Calla
 def padlist(container: Iterable[T], size: int, default: Any = None) -> Iterator[T | Any]:
     """Yield the first `size` values of `container`, padded with `default` if it has fewer."""
     values = list(container)[:size]
-    yield from (*values, *[default] * (size - len(values)))
+    padding = [default] * (size - len(values))
+    yield from values + padding
 
 
 def mattrgetter(*attrs: str) -> Callable[[Any], dict[str, Any]]:

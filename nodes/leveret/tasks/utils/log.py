@@ -95,7 +95,10 @@ def set_in_sighandler(value: bool) -> None:  # noqa: FBT001 - as in Celery
 
     In a signal handler, logging could deadlock because the logging lock may already be held.
     """
-    _is_in_sighandler.set() if value else _is_in_sighandler.clear()
+    if value:
+        _is_in_sighandler.set()
+    else:
+        _is_in_sighandler.clear()
 
 
 @contextmanager

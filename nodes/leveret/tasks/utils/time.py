@@ -48,7 +48,8 @@ class LocalTimezone(tzinfo):
         return self.utcoffset(moment) + timedelta(seconds=time.timezone)
 
     def tzname(self, moment: datetime | None) -> str:
-        return time.tzname[bool(self.dst(moment))]
+        standard_name, summer_name = time.tzname
+        return summer_name if self.dst(moment) else standard_name
 
 
 class _TimezoneHelpers:
