@@ -44,7 +44,7 @@ async def test_tasks_waiting_for_a_permit_block_no_other_task(leveret_broker, au
 async def test_a_worker_limits_its_prefetch_of_tasks_that_wait_for_permits(
     leveret_broker, autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr("leveret.tasks.worker.admission.WAITING_TASKS_MAX", 3)
+    monkeypatch.setattr("leveret.tasks.worker.conditions.permits.WAITING_TASKS_MAX", 3)
     farm = Farm(leveret_broker.url, at_most=1)
     app = farm.app()
 

@@ -7,26 +7,27 @@ from typing import Any
 
 from leveret.client import Message, lowlevel
 from leveret.task_protocol import clock
-from leveret.tasks.calls.message_groups import retry_headers
+from leveret.tasks.calls.message_groups import GROUP_LIMIT_HEADER, GROUP_RATE_HEADER, retry_headers
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol import message, serialization
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.task import Task
 
 from .attempt import Attempt
 from .claim import StartClaim
-from .conditions.permits import WAITING_TASKS_MAX, ClusterLimiter
+from .conditions.permits import ClusterLimiter
 from .crash_journal import CrashJournal
 from .decisions import (
+    POSTPONE_MIN_S,
     Action,
     DeliveryFacts,
     decide_action,
 )
-from .delays import overflow_delay_s, postpone
+from .delays import postpone
 from .duplicates import attempt_key
 from .held_messages import RequeueMessage
 from .ownership import TaskOwnership
+from .regrouping import Regrouper, needs_new_group
 from .worker_state import WorkerState
 
 
@@ -60,6 +61,7 @@ class Admission:
         self._transport = transport
         self._ownership = ownership
         self._cluster_limiter = cluster_limiter
+        self._regrouper = Regrouper()
         self._journal = journal
         self._is_acks_late_set = worker.app.conf.is_set("task_acks_late")
         self._can_isolate = worker.pools.has_processes
@@ -127,10 +129,12 @@ class Admission:
         facts.may_be_revoked = stored.can_match and stored.may_include(request)
         facts.is_expired = request.expires is not None and request.expires <= clock.now()
         may_wait = request.eta is not None or self._cluster_limiter.waiting_count
-        facts.delay_s = (
-            self._delay_s(attempt.task, request, attempt.delivery)
-            if may_wait and facts.can_postpone
-            else 0
+        facts.delay_s = self._delay_s(attempt) if may_wait and facts.can_postpone else 0
+        facts.needs_new_group = (
+            (GROUP_LIMIT_HEADER in request.headers or GROUP_RATE_HEADER in request.headers)
+            and facts.can_postpone
+            and not facts.is_expired
+            and needs_new_group(attempt.task, request)
         )
         action = decide_action(facts)
         if self._worker.is_giving_back and action not in {Action.LOOK_UP, Action.SKIP}:
@@ -165,7 +169,7 @@ class Admission:
             request,
             delivery,
             facts.delay_s,
-            retry_headers(request) if request.retries or request._snoozes else None,
+            self._postponed_headers(attempt),
             name=self._ownership.call_name(request, delivery),
         ):
             return None
@@ -173,12 +177,20 @@ class Admission:
             facts.can_postpone = False
         return facts
 
-    def _delay_s(self, task: Task[..., Any, Any], request: Request, delivery: Message) -> float:
+    def _postponed_headers(self, attempt: Attempt) -> dict[str, Any]:
+        request = attempt.request
+        if attempt.facts.needs_new_group:
+            return self._regrouper.new_headers(attempt.task, request)
+        return retry_headers(request) if request.retries or request._snoozes else {}
+
+    def _delay_s(self, attempt: Attempt) -> float:
         """Return how long a task must wait: for its ETA, or because too many wait for permits."""
-        remaining_s = 0.0 if request.eta is None else (request.eta - clock.now()).total_seconds()
+        eta = attempt.request.eta
+        remaining_s = 0.0 if eta is None else (eta - clock.now()).total_seconds()
+        task = attempt.task
         is_limited = not task.ordered_by and (
             task.at_most or task.cluster_rate_limit or task._shared_limits
         )
-        if is_limited and self._cluster_limiter.waiting_count >= WAITING_TASKS_MAX:
-            return max(remaining_s, overflow_delay_s(delivery))
-        return remaining_s
+        if is_limited and remaining_s < POSTPONE_MIN_S:
+            return self._cluster_limiter.overflow_delay_s(attempt)
+        return max(remaining_s, 0.0)

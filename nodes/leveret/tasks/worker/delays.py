@@ -2,7 +2,7 @@
 
 This is needed for ETAs from Celery's callers, which set no broker delay, and when too many tasks
 wait for cluster-wide limits. The retry of an ordered call also returns several times during its
-countdown; see `limit_blocking_delay`.
+countdown; see `limit_blocking_delay`. A call that changes its group returns without a delay.
 """
 
 from __future__ import annotations
@@ -19,10 +19,6 @@ from leveret.tasks.protocol.message import Request
 
 log = logging.getLogger("leveret.tasks.worker")
 
-OVERFLOW_DELAY_S: Final = 5.0
-OVERFLOW_DELAY_MAX_S: Final = 600.0
-"""The maximum delay for a task that is returned to the broker because too many tasks wait in this
-worker."""
 BLOCKING_DELAY_STEP_MS: Final = 2_000
 BLOCKING_DELAY_MAX_MS: Final = 60_000
 
@@ -36,16 +32,6 @@ def limit_blocking_delay(headers: dict[str, Any]) -> None:
     if headers.get(GROUP_FIRST_HEADER) and "x-delay" in headers and headers.get("eta"):
         step_ms = BLOCKING_DELAY_STEP_MS * (1 + headers.get(message.POSTPONED_HEADER, 0))
         headers["x-delay"] = min(headers["x-delay"], step_ms, BLOCKING_DELAY_MAX_MS)
-
-
-def overflow_delay_s(delivery: Message) -> float:
-    """Return the delay for a task that is returned to the broker because too many tasks wait.
-
-    The delay doubles each time the task is postponed.
-    """
-    return min(
-        OVERFLOW_DELAY_S * 2.0 ** min(_next_postpone_count(delivery), 10), OVERFLOW_DELAY_MAX_S
-    )
 
 
 async def postpone(

@@ -5,6 +5,9 @@ unacknowledged while the task runs, so the permit returns if the worker dies. Fo
 worker replaces the permit with a delayed one. So the broker enforces the rate, even while no worker
 is running. A call with several limits holds each permit until it has them all.
 
+A call takes its first permit only once the wait list of each of its limits, and that of its task,
+has admitted it. If one of its limits is full, it leaves its places in the later lists to others.
+
 The number of permits must be exact. So a worker fills a new queue first, and then publishes its
 name through a key, like those of unique tasks. If two workers race, the loser deletes its queue.
 """
@@ -12,11 +15,12 @@ name through a key, like those of unique tasks. If two workers race, the loser d
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict, deque
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, contextmanager, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import islice
 from math import inf
 from secrets import token_hex
 from typing import Any, Final, NamedTuple
@@ -61,13 +65,20 @@ from leveret.tasks.worker.held_messages import RequeueMessage
 from leveret.tasks.worker.worker_state import WorkerState
 
 from .start import Proceed, Start
+from .wait_list import WaitList
 
 log = logging.getLogger("leveret.tasks.worker")
 
 LIMIT_QUEUE_PREFIX: Final = "celery.limit."
 WAITING_TASKS_MAX: Final = 1_000
-"""The maximum number of tasks that wait for permits in one worker. Further tasks go back to the
+"""Once this many calls wait for permits in one worker, those of busy limits go back to the
 broker."""
+WAITING_TASKS_RESERVE: Final = 250
+"""How many more calls may wait whose limits aren't busy, so that a backlog doesn't hold them up."""
+FULL_AFTER_S: Final = 0.1
+"""A limit counts as full if no permit has come for this long."""
+RATE_LEAD_S: Final = 1.0
+"""How long before a rate permit is due a worker asks for it."""
 IDLE_EXPIRY_S: Final = 600.0
 """How long the broker keeps the queues of a limit that no worker uses."""
 REFRESH_INTERVAL_S: Final = IDLE_EXPIRY_S / 4
@@ -119,6 +130,19 @@ class Permit:
     cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
     held: list[HeldPermit] = field(default_factory=list)
     has_slot: bool = False
+    wait_lists: deque[WaitList] = field(default_factory=deque)
+    """The lists of the limits whose permits are still missing, and then that of the task."""
+
+    def suspend_later_places(self) -> None:
+        """Let other calls prepare for the limits after the one that this call waits for."""
+        for wait_list in islice(self.wait_lists, 1, None):
+            wait_list.suspend(self)
+
+    def advance(self) -> None:
+        """Leave the list of the limit whose permit has come."""
+        self.wait_lists.popleft().remove(self)
+        for wait_list in self.wait_lists:
+            wait_list.resume(self)
 
     def try_take_slot(self) -> bool:
         """Take a slot if one is free, and return whether the permit now has one."""
@@ -165,6 +189,7 @@ class PermitPool:
     task_name: str
     permits: int
     period_s: float | None
+    key_option: object
     queue: str = ""
     """The name of the queue that holds the permits."""
     refreshed_at: float = -IDLE_EXPIRY_S
@@ -176,6 +201,19 @@ class PermitPool:
     rate_waiters: deque[RateWaiter] = field(default_factory=deque)
     """The tasks that are waiting for a rate permit."""
     refresh_scope: trio.CancelScope | None = None
+    wait_list: WaitList = field(default_factory=WaitList)
+    askers: set[Permit] = field(default_factory=set)
+    """The admitted calls that need this permit next."""
+    is_full: bool = False
+    turn: trio.Lock = field(default_factory=trio.Lock)
+    """For a slow rate, the call that may ask for its only permit holds this until it starts."""
+    spent_at: float = -inf
+    """When this worker last spent a permit of the rate."""
+
+    @property
+    def is_slow_rate(self) -> bool:
+        """Whether the limit is a rate with one permit, for which calls wait long."""
+        return self.permits == 1 and (self.period_s or 0.0) > RATE_LEAD_S
 
     @property
     def idle_expiry_ms(self) -> int:
@@ -195,7 +233,10 @@ class ClusterLimiter:
         self._worker = worker
         self._transport = transport
         self._nursery = nursery
-        self._pools: OrderedDict[tuple[str, str], PermitPool] = OrderedDict()
+        self._pools: dict[tuple[str, str], PermitPool] = {}
+        self._unused_pools: OrderedDict[tuple[str, str], None] = OrderedDict()
+        self._task_lists = defaultdict[str, WaitList](WaitList)
+        """By the task's name. They keep more calls from preparing than there are slots."""
         self.waiting_count = 0
         """The number of tasks that wait for permits. One with several channels counts for each."""
 
@@ -233,22 +274,35 @@ class ClusterLimiter:
         finally:
             await permit.release()
 
+    def overflow_delay_s(self, attempt: Attempt) -> float:
+        """Return how long the broker should keep a call that has no room here, or 0 if it has."""
+        if self.waiting_count < WAITING_TASKS_MAX:
+            return 0.0
+        task = attempt.task
+        try:
+            names = [pool.name for pool, _ in _pools_of(task, attempt.request, attempt.queue)]
+        except Exception:  # noqa: BLE001 - `hold` fails the call
+            return 0.0
+        pools = filter(None, (self._pools.get((name, task.name)) for name in names))
+        busy_lists = [pool.wait_list for pool in pools if len(pool.wait_list) >= pool.permits]
+        if busy_lists:
+            return max(busy_lists, key=len).schedule_overflow()
+        task_list = self._task_lists[task.name]
+        if task_list and self.waiting_count >= WAITING_TASKS_MAX + WAITING_TASKS_RESERVE:
+            return task_list.schedule_overflow()
+        return 0.0
+
     async def _acquire(
         self, attempt: Attempt, pools: list[tuple[PermitPool, WorkReport]], permit: Permit
     ) -> None:
         weight = max(len(pools) - 1, 1)
         self.waiting_count += weight
         try:
-            for new_pool, report in pools:
-                pool = self._pools.setdefault((new_pool.name, attempt.task.name), new_pool)
-                permit.release_slot()  # the calls that are ahead of it need slots
-                if pool.period_s is not None and new_pool is pools[-1][0]:
-                    waiter = RateWaiter(permit, attempt.delivery, trio.Event())
-                    acquire = partial(self._acquire_rate_permit, pool, waiter, report)
-                else:
-                    acquire = partial(self._hold_permit, pool, permit, report)
-                await self._worker.held_messages.hold_until(acquire)
-            await self._prepare_start(permit)
+            async with AsyncExitStack() as turns:
+                await self._worker.held_messages.hold_until(
+                    partial(self._take_permits, attempt, pools, permit, turns)
+                )
+                await self._prepare_start(permit)
         except ClientError as error:
             await permit.release()
             log.warning(
@@ -261,6 +315,68 @@ class ClusterLimiter:
         finally:
             self.waiting_count -= weight
 
+    async def _take_permits(
+        self,
+        attempt: Attempt,
+        new_pools: list[tuple[PermitPool, WorkReport]],
+        permit: Permit,
+        turns: AsyncExitStack,
+    ) -> None:
+        pools = [(self._use_pool(pool, permit), report) for pool, report in new_pools]
+        task_list = self._task_lists[attempt.task.name]
+        slot_count = int(permit.slots.total_tokens)
+        for pool, _ in pools:
+            pool.wait_list.add(permit, min(pool.permits, slot_count))
+            permit.wait_lists.append(pool.wait_list)
+        task_list.add(permit, slot_count)
+        permit.wait_lists.append(task_list)
+        try:
+            await self._wait_for_slow_rates(pools, turns)
+            for pool, _ in pools:
+                await pool.wait_list.admit(permit)
+            # Like a plain call that waits for a slot, this one makes no room for more deliveries.
+            with self._worker.prefetch.room_for(-1) if task_list.is_full else nullcontext():
+                await task_list.admit(permit)
+            for pool, report in pools:
+                permit.release_slot()  # the calls that are ahead of it need slots
+                with _asking(pool, permit):
+                    if pool.period_s is not None and pool is pools[-1][0]:
+                        waiter = RateWaiter(permit, attempt.delivery, trio.Event())
+                        await self._acquire_rate_permit(pool, waiter, report)
+                    else:
+                        await self._hold_permit(pool, permit, report)
+                permit.advance()
+        finally:
+            for wait_list in permit.wait_lists:
+                wait_list.remove(permit)
+
+    async def _next_token(
+        self, pool: PermitPool, deliveries: Deliveries, report: WorkReport
+    ) -> Message:
+        """Wait for a permit. If that takes a while, the limit counts as full meanwhile."""
+        timer = trio.CancelScope()
+        if not deliveries.buffered:
+            self._nursery.start_soon(_mark_full_soon, pool, timer)
+        try:
+            with self._worker.limit_waits.measure(report):
+                return await anext(deliveries)
+        finally:
+            timer.cancel()
+            pool.is_full = False
+
+    async def _wait_for_slow_rates(
+        self, pools: list[tuple[PermitPool, WorkReport]], turns: AsyncExitStack
+    ) -> None:
+        """Wait without a channel or a permit until a rate that this worker has used is due."""
+        for pool, report in pools:
+            if pool.key_option != pools[0][0].key_option:
+                return  # a call that waits for its own key would keep the turn from other keys
+            if pool.is_slow_rate:
+                assert pool.period_s is not None
+                await turns.enter_async_context(pool.turn)
+                with self._worker.limit_waits.measure(report):
+                    await trio.sleep_until(pool.spent_at + pool.period_s - RATE_LEAD_S)
+
     async def _prepare_start(self, permit: Permit) -> None:
         """Spend the rate permits that a call has held. Spent earlier, they would allow a burst."""
         if any(held.token.is_stale for held in permit.held):
@@ -271,8 +387,6 @@ class ClusterLimiter:
 
     async def _hold_permit(self, pool: PermitPool, permit: Permit, report: WorkReport) -> None:
         """Take a permit from the broker, and hold it until the task ends, or starts for a rate."""
-        self._add_user(pool)
-        permit.cleanup.callback(self._remove_user, pool)
         async with pool.lock:
             while True:
                 await permit.wait_for_free_slot()
@@ -283,8 +397,7 @@ class ClusterLimiter:
                     await stack.enter_async_context(channel)
                     deliveries = channel.consume(queue, prefetch=1)
                     try:
-                        with self._worker.limit_waits.measure(report):
-                            token = await anext(deliveries)
+                        token = await self._next_token(pool, deliveries, report)
                     except NotFound:
                         await self._reset_pool(pool)
                         continue
@@ -302,7 +415,6 @@ class ClusterLimiter:
             RequeueMessage: the connection was lost, so the broker redelivers the message.
         """
         pool.rate_waiters.append(waiter)
-        self._add_user(pool)
         try:
             # Keep the lock between attempts. Otherwise this task could be granted a slot at the end
             # of the line, while the tasks before it wait for that slot.
@@ -318,7 +430,6 @@ class ClusterLimiter:
                     except TransactionLost:
                         continue
         finally:
-            self._remove_user(pool)
             if not waiter.granted.is_set():
                 pool.rate_waiters.remove(waiter)
 
@@ -334,8 +445,7 @@ class ClusterLimiter:
                 while not granted or (
                     deliveries.buffered and len(granted) < len(pool.rate_waiters)
                 ):
-                    with self._worker.limit_waits.measure(report):
-                        token = await anext(deliveries)
+                    token = await self._next_token(pool, deliveries, report)
                     waiting = (one for one in pool.rate_waiters if not one.delivery.is_stale)
                     waiter = next((one for one in waiting if one not in granted), None)
                     if waiter is None or not waiter.permit.try_take_slot():
@@ -349,6 +459,7 @@ class ClusterLimiter:
                     waiter.permit.release_slot()
                 raise
             for waiter in granted:
+                pool.spent_at = trio.current_time()
                 waiter.granted.set()
                 with suppress(ValueError):  # it was cancelled meanwhile
                     pool.rate_waiters.remove(waiter)
@@ -369,29 +480,34 @@ class ClusterLimiter:
             lambda channel: release_key(channel, pool.name, queue, pool.idle_expiry_ms)
         )
 
-    def _add_user(self, pool: PermitPool) -> None:
+    def _use_pool(self, new_pool: PermitPool, permit: Permit) -> PermitPool:
+        """Return the worker's pool of that name, and keep it until `permit` is released."""
+        key = new_pool.name, new_pool.task_name
+        pool = self._pools.setdefault(key, new_pool)
         pool.user_count += 1
+        permit.cleanup.callback(self._remove_user, pool)
         if pool.user_count == 1:
-            self._pools.pop((pool.name, pool.task_name), None)
-            self._pools[pool.name, pool.task_name] = pool
+            self._unused_pools.pop(key, None)
             pool.refresh_scope = trio.CancelScope()
             self._nursery.start_soon(self._refresh_periodically, pool, pool.refresh_scope)
+        return pool
 
     def _remove_user(self, pool: PermitPool) -> None:
         pool.user_count -= 1
         if not pool.user_count and pool.refresh_scope is not None:
             pool.refresh_scope.cancel()
-            while len(self._pools) > CACHED_POOLS_MAX:
-                oldest = next(iter(self._pools.values()))
-                if oldest.user_count:
-                    break
-                del self._pools[oldest.name, oldest.task_name]
+            self._unused_pools[pool.name, pool.task_name] = None
+            if len(self._unused_pools) > CACHED_POOLS_MAX:
+                oldest, _ = self._unused_pools.popitem(last=False)
+                del self._pools[oldest]
 
     async def _refresh_periodically(self, pool: PermitPool, scope: trio.CancelScope) -> None:
         """Keep a limit from expiring in the broker while tasks use it."""
         with scope:
             while True:
                 await trio.sleep(REFRESH_INTERVAL_S)
+                if not pool.queue:
+                    continue  # its calls haven't been admitted yet
                 try:
                     await self._transport.run_operation(lambda channel: _refresh_key(channel, pool))
                 except ClientError as error:
@@ -401,6 +517,27 @@ class ClusterLimiter:
                         error,
                         extra={"limit": pool.name},
                     )
+
+
+@contextmanager
+def _asking(pool: PermitPool, permit: Permit) -> Iterator[None]:
+    """Count a call among those that need the pool's permit next."""
+    pool.askers.add(permit)
+    if pool.is_full:
+        permit.suspend_later_places()
+    try:
+        yield
+    finally:
+        pool.askers.remove(permit)
+
+
+async def _mark_full_soon(pool: PermitPool, timer: trio.CancelScope) -> None:
+    with timer:
+        await trio.sleep(FULL_AFTER_S)
+    if not timer.cancel_called:
+        pool.is_full = True
+        for permit in pool.askers:
+            permit.suspend_later_places()
 
 
 def _pools_of(
@@ -420,7 +557,7 @@ def _pools_of(
             identity = [key_text(task.name, key), permits, period_s, bool(limit.key_option)]
         name = key_queue_name(LIMIT_QUEUE_PREFIX, limit.shared_name or task.name, identity)
         report = WorkReport(limit.option, queue, task.name, text)
-        yield PermitPool(name, task.name, permits, period_s), report
+        yield PermitPool(name, task.name, permits, period_s, limit.key_option), report
 
 
 async def _replace_with_delayed(channel: Channel, token: Message, pool: PermitPool) -> None:
@@ -435,6 +572,7 @@ async def _spend_held_permit(held: HeldPermit) -> None:
     async with held.cleanup:
         await _replace_with_delayed(held.channel, held.token, held.pool)
         await held.channel.commit()
+        held.pool.spent_at = trio.current_time()
 
 
 async def _find_or_create_permit_queue(opened: Channel, pool: PermitPool) -> str:

@@ -1,0 +1,80 @@
+"""The calls that wait in one worker for the same thing, of which only a few may prepare. No I/O.
+
+To prepare is to take permits, which costs the broker queues and channels. The other calls wait in
+memory, in order of arrival.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Final
+
+import trio
+
+SPARE_CALLS: Final = 4
+"""How many more calls may prepare than can start, so that no permit waits for a call."""
+OVERFLOW_DELAY_MIN_S: Final = 5.0
+OVERFLOW_DELAY_MAX_S: Final = 600.0
+
+
+class WaitList:
+    """Admits the first calls that wait, and times the return of those that find no room."""
+
+    def __init__(self) -> None:
+        self._arrived_at: OrderedDict[object, float] = OrderedDict()
+        self._admitted: set[object] = set()
+        self._turns: OrderedDict[object, trio.Event] = OrderedDict()
+        self._admitted_max = SPARE_CALLS
+        self._last_return_at = 0.0
+
+    def __len__(self) -> int:
+        return len(self._arrived_at)
+
+    def add(self, call: object, start_count: int) -> None:
+        """Add a call. `start_count` says how many can start at once, which autoscaling changes."""
+        self._arrived_at[call] = trio.current_time()
+        self._admitted_max = start_count + SPARE_CALLS
+
+    def remove(self, call: object) -> None:
+        """Forget a call, if it is still on the list."""
+        self._arrived_at.pop(call, None)
+        self._turns.pop(call, None)
+        self.suspend(call)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether `admit` would wait."""
+        return bool(self._turns) or len(self._admitted) >= self._admitted_max
+
+    async def admit(self, call: object) -> None:
+        """Wait until a call may prepare."""
+        if self.is_full:
+            self._turns[call] = trio.Event()
+            await self._turns[call].wait()
+        else:
+            self._admitted.add(call)
+
+    def suspend(self, call: object) -> None:
+        """Give an admitted call's place to the next one."""
+        self._admitted.discard(call)
+        while self._turns and len(self._admitted) < self._admitted_max:
+            next_call, turn = self._turns.popitem(last=False)
+            self._admitted.add(next_call)
+            turn.set()
+
+    def resume(self, call: object) -> None:
+        """Count a suspended call again. It holds permits, so it must not wait for a place."""
+        self._admitted.add(call)
+
+    def schedule_overflow(self) -> float:
+        """Return how long the broker should keep a call for which this list has no room.
+
+        The list takes at least as long as its first call has waited. Calls return twice as fast as
+        that, so they neither leave the limit idle nor all come back at once.
+        """
+        now = trio.current_time()
+        half_wait_s = (now - next(iter(self._arrived_at.values()))) / 2
+        earliest = now + max(half_wait_s, OVERFLOW_DELAY_MIN_S)
+        in_turn = self._last_return_at + half_wait_s / len(self)
+        self._last_return_at = min(max(earliest, in_turn), now + OVERFLOW_DELAY_MAX_S)
+        return self._last_return_at - now

@@ -1,0 +1,204 @@
+"""A backlog uses its limits, costs the node little, and follows the workers' numbers."""
+
+from collections import Counter
+
+import pytest
+import trio
+
+from leveret.tasks import Limit
+from leveret.tasks.worker import admission, delays
+from leveret.tasks.worker.conditions import permits
+from leveret.testing.tasks import worker
+from tests.support.tasks.workers import Farm, all_of
+from tests.tasks.kills import Connections
+
+API = Limit("api", at_most=3)
+EACH = {"at_most": 2, "limit_by": "hare"}
+
+
+@pytest.fixture
+def looked_up(monkeypatch):
+    """The limits whose queues a worker has declared or found."""
+    names = set()
+    find = permits._find_or_create_permit_queue
+
+    async def record(channel, pool):
+        names.add(pool.name)
+        return await find(channel, pool)
+
+    monkeypatch.setattr(permits, "_find_or_create_permit_queue", record)
+    return names
+
+
+@pytest.fixture
+def postponed(monkeypatch):
+    """How often each call has gone back to the broker."""
+    counts = Counter()
+
+    async def record(transport, request, *args, **kwargs):
+        counts[request.id] += 1
+        return await delays.postpone(transport, request, *args, **kwargs)
+
+    monkeypatch.setattr(admission, "postpone", record)
+    return counts
+
+
+async def send_all(app, hares, seconds):
+    for hare in hares:
+        await app.tasks["feed"].send(hare, seconds)
+
+
+def count_channels(connections):
+    return sum(len(connection._core.channels) for connection in connections.made)
+
+
+@pytest.mark.parametrize(
+    ("options", "slots"),
+    [
+        ({**EACH, "limits": [API]}, 8),
+        ({"at_most": 2, "cluster_rate_limit": "12/m", "limit_by": {"at_most": "hare"}}, 8),
+        ({**EACH, "limits": [Limit("region", at_most=3, limit_by=lambda *_: "north")]}, 8),
+        (EACH, 3),
+    ],
+)
+async def test_a_worker_prepares_only_a_few_calls_of_many_customers(
+    leveret_broker, autojump_clock, looked_up, options, slots
+):
+    farm = Farm(leveret_broker.url, **options)
+    app = farm.app()
+    connections = Connections()
+
+    async with worker(app, farm.url, concurrency=slots, connect_to=connections.dial) as running:
+        idle_count = count_channels(connections)
+        await send_all(app, range(40), 20)
+        await trio.sleep(12)
+
+        assert 3 == len(farm.begun)
+        assert len(looked_up) <= 3 + 8
+        assert count_channels(connections) - idle_count <= 2 * 3 + 8 + 2
+        if slots == 3:
+            assert running.registry.received_counts["feed"] <= 2 * 3 + 4
+        else:
+            await (await app.tasks["other"].send())
+            assert 3 == len(farm.begun)
+
+
+async def test_a_customers_full_limit_holds_up_no_other(leveret_broker, autojump_clock):
+    options = {"at_most": 1, "limit_by": "hare", "limits": [Limit("api", at_most=2)]}
+    farm = Farm(leveret_broker.url, **options)
+    caller = Farm(farm.url).app()
+    app = farm.app()
+
+    async with worker(app, farm.url, concurrency=3), caller.open():
+        await send_all(caller, ["large"] * 12, 20)
+        await (await caller.tasks["feed"].send("small", 0))
+
+        assert 2 == len(farm.begun)
+
+
+@pytest.mark.parametrize("options", [{"limits": [API]}, {"at_most": 2}])
+async def test_customers_wait_for_their_rates_without_channels(
+    leveret_broker, autojump_clock, options
+):
+    farm = Farm(leveret_broker.url, cluster_rate_limit="1/h", limit_by="hare", **options)
+    app = farm.app()
+    connections = Connections()
+
+    async with worker(app, farm.url, concurrency=2, connect_to=connections.dial):
+        idle_count = count_channels(connections)
+        await send_all(app, [number // 2 for number in range(24)], 0)
+        await trio.sleep(10)
+        await (await app.tasks["feed"].send("small", 0))
+
+        assert 12 + 1 == len(farm.begun)
+        assert count_channels(connections) - idle_count <= 4
+
+
+async def test_a_backlog_that_overflows_the_worker_keeps_its_limit_busy(
+    leveret_broker, autojump_clock, monkeypatch, postponed
+):
+    monkeypatch.setattr(permits, "WAITING_TASKS_MAX", 8)
+    farm = Farm(leveret_broker.url, at_most=1)
+    caller = Farm(farm.url).app()  # It lacks the limit, so the broker holds nothing back.
+
+    async with worker(farm.app(), farm.url), caller.open():
+        await send_all(caller, range(40), 3)
+        await trio.sleep(40 * 3 + 2)
+
+        assert (40, 1) == (len(farm.begun), farm.most)
+    assert 0 < postponed.total() <= 40 * 6
+
+
+async def test_a_backlog_that_overflows_the_worker_holds_up_no_other_customer(
+    leveret_broker, autojump_clock, monkeypatch
+):
+    monkeypatch.setattr(permits, "WAITING_TASKS_MAX", 3)
+    farm = Farm(leveret_broker.url, at_most=1, limit_by="hare")
+    caller = Farm(farm.url).app()
+
+    async with worker(farm.app(), farm.url), caller.open():
+        await send_all(caller, ["large"] * 6, 20)
+        await (await caller.tasks["feed"].send("small", 0))
+
+        assert 2 == len(farm.begun)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "count"),
+    [
+        ({"at_most": 1}, {"at_most": 6}, 6),
+        ({"limits": [Limit("api", at_most=1)]}, {"limits": [Limit("api", at_most=6)]}, 6),
+        ({"at_most": 1, "limit_by": "hare"}, {"at_most": 4, "limit_by": "hare"}, 8),
+        ({"at_most": 1, "fair_by": "hare"}, {"at_most": 6, "fair_by": "hare"}, 6),
+        ({"cluster_rate_limit": "1/m"}, {"cluster_rate_limit": "30/m"}, 14),
+        ({"at_most": 1}, {"cluster_rate_limit": "30/m"}, 14),
+        ({"at_most": 1}, {"at_most": 1, "limit_by": lambda hare, _: hare % 2}, 2),
+        ({"at_most": 1}, {}, 16),
+        ({"at_most": 6}, {"at_most": 1}, 1),
+    ],
+)
+async def test_the_workers_limit_decides_for_the_calls_of_an_old_caller(
+    leveret_broker, autojump_clock, postponed, old, new, count
+):
+    farm = Farm(leveret_broker.url, **new)
+    caller = Farm(farm.url, **old).app()
+
+    async with caller.open():
+        await send_all(caller, [0] * 4 + [1] * 4, 30)
+        async with worker(farm.app(), farm.url, concurrency=20):
+            for number in range(8):
+                await caller.tasks["feed"].send(number % 2, 30)
+                await trio.sleep(1)
+            await trio.sleep(19)
+
+            assert count == len(farm.begun)
+    assert max(postponed.values(), default=0) <= 1
+
+
+async def test_a_call_with_the_workers_numbers_is_not_sent_again(
+    leveret_broker, autojump_clock, postponed
+):
+    farm = Farm(leveret_broker.url, cluster_rate_limit="7/m", limit_by="hare")
+    app = farm.app()
+
+    async with worker(app, farm.url):
+        await all_of(app.tasks["feed"].send(hare, 0) for hare in (1, 1, None))
+
+    assert not postponed
+
+
+async def test_workers_with_different_limits_do_not_pass_calls_back_and_forth(
+    leveret_broker, autojump_clock, postponed
+):
+    farms = [
+        Farm(leveret_broker.url, **options)
+        for options in ({"at_most": 1}, {"at_most": 3}, {"cluster_rate_limit": "1/s"})
+    ]
+    old, raised, rated = (farm.app() for farm in farms)
+    url = leveret_broker.url
+
+    async with worker(old, url), worker(raised, url), worker(rated, url):
+        await all_of(old.tasks["feed"].send(number, 1) for number in range(12))
+
+    assert 12 == sum(len(farm.begun) for farm in farms)
+    assert max(postponed.values()) <= 4
