@@ -25,6 +25,7 @@ from leveret.amqp import (
     Properties,
     spec,
 )
+from leveret.extensions.liveness import KEEP_ALIVES
 
 M = TypeVar("M", bound=Method)
 
@@ -82,7 +83,9 @@ class SimulationClient:
                         "connection.blocked": True,
                         "publisher_confirms": True,
                         "basic.nack": True,
-                    }
+                    },
+                    # It sends none, so its resumable consumers are silent whenever they wait.
+                    KEEP_ALIVES: True,
                 },
                 mechanism="PLAIN",
                 response=b"\0guest\0guest",

@@ -22,6 +22,8 @@ from leveret.extensions.resumption import GRACE_S, ID_SEPARATOR, SESSION_ARGUMEN
 
 QUEUE: Final = "resumed"
 PREFETCH: Final = 4
+FREEZE_S: Final = 3.5
+"""Long enough for a node to find a client silent."""
 
 
 @dataclass(eq=False)
@@ -55,6 +57,7 @@ class SessionClients:
         self._confirmed: set[bytes] = set()
         self._starts: dict[bytes, list[_Job]] = defaultdict(list)
         self._problems: list[str] = []
+        self._freeze_rng = clients.world.rng("session freezes")
         self._purge_rng = clients.world.rng("session purges")
         self._purge_chance = self._purge_rng.choice((0, 0.15))
         self._unanswered_purges = 0
@@ -140,6 +143,8 @@ class SessionClients:
         await client.call(spec.ConfirmSelect(), spec.ConfirmSelectOk)
         published: list[bytes] = []
         for _ in range(self._rng.randint(1, 8)):
+            if self._freeze_rng.random() < 0.15:
+                await trio.sleep(FREEZE_S)
             published.append(b"%d" % next(self._numbers))
             await client.publish("", QUEUE, published[-1])
             while event := await client.next_event(within_s=0.3):
