@@ -17,6 +17,7 @@ from leveret.tasks.exceptions import (
     TimeLimitExceeded,
     WorkerLostError,
 )
+from leveret.tasks.worker.prefetch import AdaptivePrefetch
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
 from tests.support.tasks.workers import mortal_worker
@@ -397,3 +398,95 @@ def test_a_function_that_uses_both_options_itself_makes_no_batches(app):
         return repr(accounts)
 
     assert ("3", "[1, 2]") == (echo(3), echo([1, 2]))
+
+
+@pytest.mark.parametrize("worker_count", [1, 2])
+async def test_slow_batches_of_a_backlog_are_full(url, worker_count):
+    table = Table(url, seconds=8, batch_wait=0, ignore_result=True)
+    app = table.app()
+
+    async with app.open(), AsyncExitStack() as stack:
+        await send(app, range(100))
+        for number in range(worker_count):
+            await stack.enter_async_context(
+                worker(table.app(), url, hostname=f"w{number}", concurrency=2 // worker_count)
+            )
+        await trio.sleep(60)
+    assert 100 == sum(table.sizes)
+    assert [10] * 8 == table.sizes[:8]  # The workers may divide the rest.
+
+
+@pytest.mark.parametrize("call_count", [1, 35])
+async def test_other_calls_do_not_keep_the_room_of_a_batch(url, call_count):
+    table = Table(url, batch_size=30, batch_wait=60)
+    app = table.app()
+
+    @app.task(name="long", shared=False)
+    async def long():
+        await trio.sleep(10)
+
+    async with app.open():
+        await send(app, range(call_count))
+        for _ in range(20):
+            await long.send()
+        async with worker(app, url, concurrency=2) as running:
+            await trio.sleep(1)
+            held = Counter(attempt.task.name for attempt in running.registry)
+            running.shut_down()
+    assert {"insert": call_count % 30, "long": 2} == held
+
+
+async def test_a_failed_batch_stays_split_while_other_calls_arrive(url):
+    table = Table(url, seconds=1)
+    app = table.app()
+
+    @app.task(name="other", shared=False)
+    async def other():
+        pass
+
+    async with app.open():
+        results = await send(app, [*range(9), "poison"])
+        await other.send()
+        async with worker(app, url, concurrency=1):
+            assert [*range(0, 18, 2), LookupError] == await ends(results)
+    assert [10] + [1] * 10 == table.sizes
+
+
+@pytest.mark.parametrize("is_cold", [False, True])
+async def test_a_shutdown_marks_no_call_that_has_not_started(url, is_cold):
+    table = Table(url, batch_wait=3600)
+    app = table.app()
+
+    async with app.open() as transport:
+        await send(app, range(5))
+        with trio.CancelScope() as scope:
+            async with worker(table.app(), url) as running:
+                await trio.sleep(1)
+                running.shut_down(is_cold=is_cold)
+                if is_cold:
+                    scope.cancel()
+        await trio.sleep(1)
+        messages = [await transport.channel.get("celery") for _ in range(5)]
+
+        assert [False] * 5 == [message.redelivered for message in messages]
+
+
+async def test_the_calls_of_a_killed_worker_form_batches_again(url):
+    table = Table(url, seconds=3)
+    app = table.app()
+
+    async with app.open():
+        results = await send(app, range(30))
+        async with mortal_worker(table.app(), url):
+            await trio.sleep(1)
+        async with worker(table.app(), url):
+            await ends(results)
+    assert [10] * 6 == table.sizes
+
+
+def test_a_prefetch_count_beyond_16_bits_stays_a_limit():
+    prefetch = AdaptivePrefetch(8)
+
+    prefetch.change_batch_room(90_000)
+
+    assert 65_535 == prefetch.count

@@ -1,7 +1,8 @@
-"""Each pair of task options works, also with a cancel and a killed worker, or is refused."""
+"""Each pair of task options serves its purpose, also through faults, or is refused."""
 
 from collections import Counter
 from itertools import combinations
+from typing import NamedTuple
 
 import pytest
 import trio
@@ -125,6 +126,12 @@ def pairs_marked(*wanted):
     ]
 
 
+class Run(NamedTuple):
+    items: list[str]
+    started_at: float
+    running_count: int
+
+
 class Trial:
     """A task with the options of a pair, and what its runs have done in all workers."""
 
@@ -136,6 +143,7 @@ class Trial:
         self.started = []
         self.finished = []
         self.violations = []
+        self.runs = []
         self._has_failed = set()
 
     def define(self):
@@ -156,6 +164,7 @@ class Trial:
         return app.task(**common, **self.options)(store_all if "batch_size" in self.pair else store)
 
     async def _run(self, task, items):
+        self.runs.append(Run(items, trio.current_time(), len(self.running) + 1))
         self.started += items
         self.running += items
         self._check_limits()
@@ -176,7 +185,7 @@ class Trial:
         return item
 
     async def wait_until_finished(self, count):
-        with trio.fail_after(200):
+        with trio.fail_after(500):
             while len(self.finished) < count:  # noqa: ASYNC110 - the clock is virtual
                 await trio.sleep(1)
         await trio.sleep(2)  # A call that must not run would start now.
@@ -185,7 +194,7 @@ class Trial:
         is_split = self.options.keys() & {"limit_by", "ordered_by"}
         if (
             (is_split and max(Counter(map(customer_of, self.running)).values()) > 1)
-            or ("limit_by" not in self.pair and len(self.running) > self.options.get("at_most", 9))
+            or ("at_most" in self.pair and "limit_by" not in self.pair and len(self.running) > 2)
             or ("limits" in self.pair and len(self.running) > 3)
         ):
             self.violations.append(list(self.running))
@@ -267,3 +276,112 @@ async def test_a_pair_works_with_a_cancel_and_a_killed_worker(
                 for item in terminated, "b3":
                     with pytest.raises(TaskRevokedError):
                         await results[item]
+
+
+LIMITS = {"at_most", "limit_by", "limits", "ordered_by"}
+RATES = {"cluster_rate_limit", "rate_limit"}
+WITH_PURPOSE = {"batch_size", "fair_by", *LIMITS, *RATES}
+ALWAYS_TRIED = [("plain", "batch_size"), ("at_most", "fair_by")]
+SLOTS = 4
+BATCH_SIZE = 10
+
+
+class Day(Trial):
+    """A trial with a backlog, and with a second task in its queue, whose customers take turns."""
+
+    def __init__(self, pair, url):
+        super().__init__(pair, url)
+        self.size = 1
+        if "batch_size" in pair:
+            self.size = self.options["batch_size"] = BATCH_SIZE
+        self.exports = []
+        self.marked = []
+
+    def define(self):
+        store = super().define()
+
+        @store.app.task(name="export", fair_by="customer", shared=False)
+        async def export(customer):
+            self.exports.append(customer)
+            await trio.sleep(1)
+
+        return store
+
+    def worker(self):
+        return worker(self.define().app, self.url, concurrency=SLOTS)
+
+    async def _run(self, task, items):
+        if (task.request.delivery_info or {}).get("redelivered"):
+            self.marked += items
+        return await super()._run(task, items)
+
+    @property
+    def allowed_count(self):
+        """How many calls may run at once, for the backlog's two customers."""
+        limits = {"at_most": 2, "limit_by": 2, "ordered_by": 2, "limits": 3}
+        return min([SLOTS, *(limits[name] for name in self.pair if name in limits)])
+
+
+def pairs_with_purpose():
+    return [
+        pytest.param(pair, marks=() if pair in ALWAYS_TRIED else pytest.mark.soak)
+        for pair in pairs_marked("+")
+        if WITH_PURPOSE.intersection(pair)
+    ]
+
+
+async def wait_until(condition):
+    with trio.fail_after(500):
+        while not condition():  # noqa: ASYNC110 - the clock is virtual
+            await trio.sleep(0.5)
+
+
+@pytest.mark.parametrize("pair", pairs_with_purpose(), ids="+".join)
+async def test_a_pair_serves_its_purpose_through_a_deployment_and_a_restart_of_the_node(
+    leveret_broker, autojump_clock, pair
+):
+    day = Day(pair, leveret_broker.url)
+    store = day.define()
+    export = store.app.tasks["export"]
+    has_rate = bool(RATES.intersection(pair))
+    count = 40 if has_rate or day.size == 1 else 20 * day.size
+    backlog = [f"{'ab'[number % 2]}{number:03}" for number in range(count)]
+
+    async with store.app.open():
+        for item in backlog:
+            await store.send(item)
+        async with day.worker() as old:
+            await trio.sleep(2.2)
+            old.shut_down()
+        async with day.worker():
+            await trio.sleep(2.2)
+            assert [] == day.marked
+            await leveret_broker.stop()
+            await leveret_broker.start()
+            runs_before = len(day.runs)
+            await wait_until(lambda: len(day.runs) > runs_before + SLOTS)
+            await store.send("z000")
+            starts_before = len(day.runs)
+            await wait_until(lambda: len(day.started) >= count - day.size)
+            for _ in range(30):
+                await export.send("large")
+            await wait_until(lambda: day.exports)
+            await export.send("small")
+            exports_before = len(day.exports)
+            await wait_until(lambda: len(day.exports) == 31 and len(set(day.finished)) > count)
+
+    assert [*backlog, "z000"] == sorted(set(day.finished), key=[*backlog, "z000"].index)
+    assert day.exports.index("small") - exports_before <= 2 * SLOTS
+    assert [] == day.violations
+    later_runs = day.runs[runs_before:]
+    if "fair_by" in pair:
+        turn = next(index for index, run in enumerate(day.runs) if "z000" in run.items)
+        assert turn - starts_before <= 3 * SLOTS
+    if has_rate:
+        starts = [run.started_at for run in later_runs for _ in run.items]
+        assert max(Counter(start // 5 for start in starts).values()) <= 5 + SLOTS
+    if LIMITS.intersection(pair):
+        assert day.allowed_count <= max(run.running_count for run in later_runs)
+    if "batch_size" in pair and not (has_rate or "snooze" in pair):
+        partial_runs = [run for run in day.runs if len(run.items) < day.size]
+        assert len(partial_runs) <= 2

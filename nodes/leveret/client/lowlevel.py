@@ -100,6 +100,17 @@ def expect_cancel(deliveries: Deliveries) -> None:
     deliveries._consumer.expects_cancel = True
 
 
+def release_unmarked_on_cancel(deliveries: Deliveries) -> None:
+    """Let a started consumer's cancel give back its buffered messages as `release` does."""
+    assert deliveries._consumer is not None
+    deliveries._consumer.release_on_cancel = "unmarked"
+
+
+def release_nowait(message: BaseMessage) -> None:
+    """Release a message of the async client from a function that can't await."""
+    message._settle(refuse=True, release="unmarked")
+
+
 def ack_nowait(message: BaseMessage) -> None:
     """Acknowledge a message of the async client from a function that can't await."""
     message._ack()

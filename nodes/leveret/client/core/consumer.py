@@ -35,7 +35,7 @@ from .message import STREAM_OFFSET, BaseMessage
 from .owners import Ownership, to_wire
 from .pending_calls import MethodCall
 from .sessions import ChannelSessions, Session
-from .settlements import DeliveryEpoch, Settlements
+from .settlements import DeliveryEpoch, Release, Settlements
 from .topology import DECLARATION_REPLIES, Topology
 
 DEFAULT_PREFETCH: Final = 100
@@ -96,6 +96,7 @@ class ConsumerCore:
         self.notify: Callable[[], None] | None = None
         self.release_queue: Callable[..., None] | None = None
         """Calls `Topology.remove_consumer`."""
+        self.release_on_cancel: Release = "marked"
         self.restarts = True
         """Whether the consumer restarts after it was interrupted. If not, it ends with an error."""
         self.expects_cancel = False
@@ -418,7 +419,9 @@ class ChannelConsumers:
         """Release a consumer's buffered messages, which the program has never seen."""
         for message in consumer.ready:
             if not message.is_settled and not message.is_stale:
-                message._settle(refuse=not consumer.reads_stream, release="marked")
+                message._settle(
+                    refuse=not consumer.reads_stream, release=consumer.release_on_cancel
+                )
 
     def route_by_delivery_id(self, message: BaseMessage) -> ConsumerCore | None:
         """Return the consumer that gets a message whose consumer tag isn't an active one."""

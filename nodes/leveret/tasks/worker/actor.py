@@ -14,7 +14,7 @@ import trio
 from outcome import capture
 
 from leveret.actors import Actor
-from leveret.client import Message
+from leveret.client import Message, lowlevel
 from leveret.tasks import states
 from leveret.tasks.execution.runner import TaskResult
 
@@ -75,6 +75,8 @@ class WorkerActor(Actor[WorkerMessage]):
         self._attempts = worker.registry
         self._duplicates = duplicates
         self._journal = journal
+        self._unstarted: list[Message] = []
+        """The deliveries that a shutdown has withdrawn."""
 
     async def run(self) -> None:
         """Receive messages until the mailbox is closed. A crash ends the worker."""
@@ -109,10 +111,21 @@ class WorkerActor(Actor[WorkerMessage]):
             case Stalled():
                 self._on_stalled(message)
             case ShutDown():
-                for attempt in self._attempts:
-                    attempt.withdraw()
+                self._on_shut_down()
             case _:
                 assert_never(message)
+
+    def release_unstarted(self) -> None:
+        """Release what a cold shutdown has left over, because closing the channel would mark it."""
+        for delivery in self._unstarted:
+            if not delivery.is_settled:
+                lowlevel.release_nowait(delivery)
+
+    def _on_shut_down(self) -> None:
+        for attempt in self._attempts:
+            attempt.withdraw()
+            if attempt.withdrawn_from is not None:
+                self._unstarted.append(attempt.delivery)
 
     def _on_delivered(self, delivery: Message, queue: str) -> None:
         reporter = self.pipeline.reporter
@@ -183,6 +196,8 @@ class WorkerActor(Actor[WorkerMessage]):
             attempt.facts.is_revoked or request.id in self._attempts.revoked
         ):
             self._worker.revocations.on_ended(attempt, result.state)
+        if attempt.task._batching:  # Short batches must not raise the count for other tasks.
+            return
         if result is not None and (result.runtime_s or attempt.facts.is_revoked):
             # Revoked calls count as short tasks, or many of them would hold up those behind them.
             self._worker.prefetch.record_runtime(result.runtime_s or 0.0)

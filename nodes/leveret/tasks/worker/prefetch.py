@@ -15,6 +15,8 @@ from leveret.client import Channel
 
 PREFETCH_WORK_S: Final = 0.05
 PREFETCH_EXTRA_MAX: Final = 1_000
+PREFETCH_COUNT_MAX: Final = 65_535
+"""AMQP's prefetch count has 16 bits."""
 UPDATE_DELAY_S: Final = 0.25
 """The delay between a task's end and the next check of the prefetch count."""
 _SMOOTHING_FACTOR: Final = 0.1
@@ -46,6 +48,7 @@ class AdaptivePrefetch:
         self._multiplier = multiplier
         self.held_count = 0
         """The number of messages that the worker holds but can't run yet."""
+        self._batch_room = 0
         self.granted_count = 0
         """The count that the broker was last told."""
         self._mean_runtime_s = PREFETCH_WORK_S * self.slot_count
@@ -56,7 +59,7 @@ class AdaptivePrefetch:
         """Set the first count. `on_update` gets the number of short tasks within each count."""
         self._channel = channel
         self._on_update = on_update
-        await self._update()
+        await self.update()
 
     async def follow_runtimes(self) -> None:
         """Adjust the count to the speed of recent tasks, until cancelled."""
@@ -65,21 +68,21 @@ class AdaptivePrefetch:
             self._task_ran = trio.Event()
             await trio.sleep(UPDATE_DELAY_S)
             if not 0.8 * self.granted_count <= self.count <= 1.25 * self.granted_count:
-                await self._update()
+                await self.update()
 
     async def follow_size(self) -> None:
         """Adjust the count to the concurrency and the held messages, until cancelled."""
         while True:
             await self._resized.wait()
             self._resized = trio.Event()
-            await self._update()
+            await self.update()
 
-    async def _update(self) -> None:
+    async def update(self) -> None:
+        """Tell the broker the count."""
         self.granted_count = self.count
         if self._on_update is not None:
             self._on_update(min(self.short_task_count, self.granted_count))
-        # AMQP's prefetch count has 16 bits. Above that, use 0, which means unlimited.
-        await self._channel.set_prefetch(self.granted_count if self.granted_count < 1 << 16 else 0)
+        await self._channel.set_prefetch(self.granted_count)
 
     def resize(self, concurrency: int) -> None:
         """Change the number of slots."""
@@ -97,6 +100,11 @@ class AdaptivePrefetch:
             self.held_count -= count
             self._resized.set()
 
+    def change_batch_room(self, change: int) -> None:
+        """Raise or lower the count for the calls of batches."""
+        self._batch_room += change
+        self._resized.set()
+
     def record_runtime(self, runtime_s: float) -> None:
         """Add a task's run time to the moving average."""
         if runtime_s > self._mean_runtime_s:
@@ -110,7 +118,7 @@ class AdaptivePrefetch:
         """Lower the count at once, because a slot becomes free only every `gap_s`."""
         self._mean_runtime_s = max(self._mean_runtime_s, gap_s * self.slot_count)
         if self.count < self.granted_count:
-            await self._update()
+            await self.update()
 
     @property
     def slot_count(self) -> int:
@@ -120,6 +128,12 @@ class AdaptivePrefetch:
     @property
     def count(self) -> int:
         """The prefetch count to set."""
+        wanted = self._batch_room + self.held_count + self.slot_count + self.extra_count
+        return min(wanted, PREFETCH_COUNT_MAX)
+
+    @property
+    def count_without_batches(self) -> int:
+        """How many messages the worker may hold besides the calls of batches."""
         return self.held_count + self.slot_count + self.extra_count
 
     @property
@@ -132,7 +146,7 @@ class AdaptivePrefetch:
     @property
     def spare_count(self) -> int:
         """How many early acknowledgements can wait without delaying any task."""
-        granted = self.granted_count - self.slot_count - self.held_count
+        granted = self.granted_count - self.slot_count - self.held_count - self._batch_room
         return min(granted, self.short_task_count) // 2
 
     @property

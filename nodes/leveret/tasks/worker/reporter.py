@@ -89,6 +89,8 @@ class ResultReporter:
     async def settle_after_error(self, delivery: Message, queue: str, error: Exception) -> None:
         """Settle a message whose processing has raised `error`."""
         if isinstance(error, RequeueMessage):
+            if self._worker.is_giving_back:  # or the broker would deliver it here again
+                await self._worker.stopped_consuming.wait()
             with suppress(AlreadySettled):
                 await delivery.release()
             return

@@ -167,7 +167,7 @@ def _surplus(attempts: Iterable[Attempt], prefetch: AdaptivePrefetch) -> list[At
     using_credit.sort(key=lambda attempt: attempt.claim.waits_for is Resource.SLOT)
     return [
         one
-        for one in using_credit[prefetch.count - prefetch.held_count :]
+        for one in using_credit[prefetch.slot_count + prefetch.extra_count :]
         if one.can_release or not (one.delivery.redelivered or one.task.ordered_by)
     ]
 

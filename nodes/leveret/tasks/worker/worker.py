@@ -272,6 +272,7 @@ class Worker(WorkerState):
             actor = WorkerActor(self, duplicates, self._journal)
             self._mailbox = mailbox = actor.ref
             cleanup.callback(mailbox.close)
+            cleanup.callback(actor.release_unstarted)
             background.start_soon(actor.run)
             background.start_soon(_report_interruptions, transport.connection, mailbox)
             lowlevel.suspend_on_timeout(task_channel, partial(mailbox.send, DeliveriesLost()))
@@ -330,6 +331,7 @@ class Worker(WorkerState):
                 await self._consume_queues(
                     transport, task_channel, mailbox, pipeline.reporter.unknown_tasks, task_status
                 )
+                self.stopped_consuming.set()
                 self.held_messages.requeue_all()
                 pipeline.executor.conditions.close()
                 background.start_soon(
@@ -394,7 +396,7 @@ class Worker(WorkerState):
         background.start_soon(suspects.withdraw_on_stop, self._stop_requested)
         conditions = order.StartConditions(
             unique_keys=unique_keys,
-            batcher=batch.Batcher(self, nursery),
+            batcher=batch.Batcher(self, transport, nursery),
             suspects=suspects,
             cluster_limiter=limiter,
             slot_runner=slot.SlotRunner(
@@ -545,6 +547,7 @@ class Worker(WorkerState):
                         try:
                             await transport.declare(queue)
                             async with self._open_consumer(channel, queue) as deliveries:
+                                lowlevel.release_unmarked_on_cancel(deliveries)
                                 if queue.name not in self._consumer_scopes:
                                     self._consumer_scopes[queue.name] = scope
                                     task_status.started()
@@ -587,6 +590,7 @@ class Worker(WorkerState):
             self._start_consuming = start_consuming
             consuming.start_soon(self.prefetch.follow_runtimes)
             consuming.start_soon(self.prefetch.follow_size)
+            consuming.start_soon(self.batch_room.give_back_surplus, mailbox)
             consuming.start_soon(self._autoscale, mailbox)
             connection = transport.connection
             consuming.start_soon(

@@ -23,6 +23,7 @@ from leveret.tasks.task import Task
 from .announcements import Announcer
 from .attempt import Attempt
 from .autoscale import Autoscaler, parse_bounds
+from .batch_room import BatchRoom
 from .events import EventSender
 from .held_messages import HeldMessages, RequeueMessage
 from .limit_waits import LimitWaits
@@ -93,6 +94,7 @@ class WorkerState:
         self._stop_requested = trio.Event()
         self.is_giving_back = False
         """Whether the worker is stopping, and starts none of the tasks that it has received."""
+        self.stopped_consuming = trio.Event()
         self._mailbox: WorkerMailbox | None = None
         self.asyncio_loop = LoopProbe()
         multiplier = None
@@ -102,6 +104,7 @@ class WorkerState:
             concurrency, async_concurrency=pools.async_concurrency, multiplier=multiplier
         )
         self.held_messages = HeldMessages(self.prefetch)
+        self.batch_room = BatchRoom(self.prefetch, self.registry)
 
     @property
     def prefetch_count(self) -> int:

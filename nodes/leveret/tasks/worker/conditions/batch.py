@@ -8,19 +8,22 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
-from typing import Any, cast
+from typing import Any, Final, cast
 
 import trio
 from msgspec.structs import replace
 
+from leveret.client import ClientError
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.tasks import states
+from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.execution.runner import TaskKilled, TaskResult
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.runtime import tenants
 from leveret.tasks.task import Task
 from leveret.tasks.worker.attempt import Attempt, revoked_result
+from leveret.tasks.worker.batched_lookup import lookup_channel
 from leveret.tasks.worker.claim import Resource
 from leveret.tasks.worker.held_messages import RequeueMessage
 from leveret.tasks.worker.pools.thread_pool import ThreadPool
@@ -31,6 +34,13 @@ from leveret.tasks.worker.worker_state import WorkerState
 from .start import Proceed, Start
 
 log = logging.getLogger("leveret.tasks.worker")
+
+BACKLOG_STEP_S: Final = 0.25
+"""A batch that is due waits in such steps for the calls that are still in the queue."""
+BACKLOG_SHARE_MIN: Final = 0.05
+"""If a step brings less of a batch than this, the backlog belongs to other tasks."""
+BACKLOG_CALLS_ENOUGH: Final = 100
+"""A step that brings this many calls always counts, however large the batch is."""
 
 
 class Batch:
@@ -58,14 +68,18 @@ class _Call:
 class Batcher:
     """Fills and runs the batches of one worker."""
 
-    def __init__(self, worker: WorkerState, nursery: trio.Nursery) -> None:
+    def __init__(
+        self, worker: WorkerState, transport: AsyncTransport, nursery: trio.Nursery
+    ) -> None:
         self._worker = worker
+        self._transport = transport
         self._nursery = nursery
         self._waiting: dict[str, dict[_Call, None]] = {}
         """By the task's name, oldest first."""
         self._filling: dict[str, trio.CancelScope] = {}
         self._stalled: set[str] = set()
         """The tasks whose next batch has waited long for a slot."""
+        self._running_count = 0
         self._is_closed = False
 
     def close(self) -> None:
@@ -82,6 +96,8 @@ class Batcher:
         try:
             await call.may_go_on.wait()
             attempt.claim.wait_for(Resource.ITS_TURN)
+            if call.batch:
+                start = replace(start, last_steps=())
             if (batch := call.batch) and attempt.claim.has_outcome:
                 await start.progress.flush()
                 result = await proceed(
@@ -90,6 +106,7 @@ class Batcher:
                 return replace(result, runtime_s=batch.runtime_s + result.runtime_s)
         finally:
             self._waiting.get(attempt.task.name, {}).pop(call, None)
+            self._worker.batch_room.remove(attempt)
             if batch := call.batch:
                 batch.calls.remove(call)
                 if attempt.terminate_signal is not None:
@@ -106,6 +123,7 @@ class Batcher:
             self._nursery.start_soon(self._start_batches, task)
         waiting = self._waiting[task.name]
         waiting[call] = None
+        self._worker.batch_room.add(attempt)
         if task.name in self._stalled:
             attempt.claim.wait_for(Resource.SLOT)
         assert task._batching is not None
@@ -117,36 +135,79 @@ class Batcher:
         assert task._batching is not None
         size, wait_s = task._batching
         waiting = self._waiting[task.name]
-        slots = self._worker.pools.slot_limiter(task)
+        room = self._worker.batch_room
+        room.change_limit(task.name, size)
+        has_refilled = False
         while waiting:
             due_at = next(iter(waiting)).arrived_at + wait_s
-            with self._worker.prefetch.room_for(size):
-                if len(waiting) < size and not self._is_closed and trio.current_time() < due_at:
-                    with trio.move_on_at(due_at) as self._filling[task.name]:
-                        await trio.sleep_forever()
-                    continue
-                batch = Batch(self._nursery)
-                with trio.move_on_after(STALL_MAX_S) as patience:
-                    await slots.acquire_on_behalf_of(batch)
-            if patience.cancelled_caught:  # take no more calls, and let other workers have these
-                self._stalled.add(task.name)
-                for call in waiting:
-                    call.start.attempt.claim.wait_for(Resource.SLOT)
-                await slots.acquire_on_behalf_of(batch)
-                self._stalled.remove(task.name)
-            self._nursery.start_soon(self._run_batch, task, _take(waiting, size, batch), batch)
+            if len(waiting) < size and not self._is_closed and trio.current_time() < due_at:
+                with trio.move_on_at(due_at) as self._filling[task.name]:
+                    await trio.sleep_forever()
+                continue
+            await self._fill_from_backlog(task.name, size)
+            slots = self._worker.pools.slot_limiter(task)
+            follows_batch = self._running_count > 0 and not slots.available_tokens
+            batch = Batch(self._nursery)
+            await self._wait_for_slot(task, size, batch)
+            if len(waiting) < size and follows_batch and not has_refilled:
+                # While batches held the slots, other calls may have blocked the way for these.
+                slots.release_on_behalf_of(batch)
+                has_refilled = True
+                continue
+            has_refilled = False
+            calls = _take(waiting, size, batch)
+            room.change_limit(task.name, len(calls))
+            self._running_count += 1
+            self._nursery.start_soon(self._run_batch, task, calls, batch)
+        room.change_limit(task.name, -size)
         del self._waiting[task.name]
+
+    async def _fill_from_backlog(self, name: str, size: int) -> None:
+        """Let a batch that is due go on filling, while its calls pour in from a backlog."""
+        waiting = self._waiting[name]
+        while 0 < len(waiting) < size and not self._is_closed:
+            count_before = len(waiting)
+            with trio.move_on_after(BACKLOG_STEP_S) as self._filling[name]:
+                if not await self._has_backlog(next(reversed(waiting)).start.attempt.queue):
+                    return
+                await trio.sleep_forever()
+            if len(waiting) - count_before < min(size * BACKLOG_SHARE_MIN, BACKLOG_CALLS_ENOUGH):
+                return
+
+    async def _has_backlog(self, queue: str) -> bool:
+        with suppress(ClientError), lookup_channel(self._transport) as channel:
+            declared = await channel.declare_queue(queue, passive=True)
+            return declared.message_count > 0
+        return False
+
+    async def _wait_for_slot(self, task: Task[..., Any, Any], size: int, batch: Batch) -> None:
+        """Acquire a slot. If that takes long, take no more calls, and let others have these."""
+        slots = self._worker.pools.slot_limiter(task)
+        with trio.move_on_after(STALL_MAX_S):
+            await slots.acquire_on_behalf_of(batch)
+            return
+        self._stalled.add(task.name)
+        self._worker.batch_room.change_limit(task.name, -size)
+        for call in self._waiting[task.name]:
+            call.start.attempt.claim.wait_for(Resource.SLOT)
+        await slots.acquire_on_behalf_of(batch)
+        for call in self._waiting[task.name]:
+            call.start.attempt.claim.wait_for(Resource.ITS_TURN)
+        self._worker.batch_room.change_limit(task.name, size)
+        self._stalled.remove(task.name)
 
     async def _run_batch(self, task: Task[..., Any, Any], calls: list[_Call], batch: Batch) -> None:
         try:
             if calls:
-                with self._worker.prefetch.room_for(len(calls)):
-                    with batch.scope:
-                        await self._call_function(task, calls, batch)
-                    for call in calls:
-                        call.may_go_on.set()
-                    await batch.is_empty.wait()
+                with batch.scope:
+                    await _run_last_steps(calls)
+                    await self._call_function(task, calls, batch)
+                for call in calls:
+                    call.may_go_on.set()
+                await batch.is_empty.wait()
         finally:
+            self._running_count -= 1
+            self._worker.batch_room.change_limit(task.name, -len(calls))
             batch.threads.close()
             self._worker.pools.slot_limiter(task).release_on_behalf_of(batch)
 
@@ -210,6 +271,14 @@ class Batcher:
             len(calls),
             failure,
         )
+
+
+async def _run_last_steps(calls: list[_Call]) -> None:
+    """Report redelivered calls, so that they run alone if their batch ends the whole worker."""
+    async with trio.open_nursery() as nursery:
+        for call in calls:
+            for step in call.start.last_steps:
+                nursery.start_soon(step, call.start.attempt.request)
 
 
 def _take(waiting: dict[_Call, None], size: int, batch: Batch) -> list[_Call]:

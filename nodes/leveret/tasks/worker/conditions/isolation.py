@@ -61,8 +61,7 @@ async def _run_isolated(proceed: Proceed, start: Start) -> TaskResult:
         return await proceed(start)  # isolation changes nothing, so it explains no backlog
     report = WorkReport(ISOLATED_TASK, attempt.queue, attempt.task.name)
     with worker.limit_waits.measure(report, shortest_s=0):
-        # After a batch, only the call's hooks are left, and it has a slot already.
-        if not runs or attempt.claim.has_outcome:
+        if not runs:
             return await proceed(start)
         places = worker.pools.isolation_limiter(runs)
         # Suspects that wait must not keep other calls from the worker's free slots.

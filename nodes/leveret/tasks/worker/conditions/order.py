@@ -5,9 +5,10 @@ in one order, and what others need most comes last:
 
 1. The due time, the rate and the asyncio loop are mere waits. A unique key holds up only the calls
    with that key, and they hold nothing yet.
-2. A batch takes one slot for all its calls, and lends it to each. They wait for nothing else. A
+2. A place for an isolated call comes before the permits, which other workers could use meanwhile.
+   Only a call that a crash has interrupted needs one, and it joins no batch.
+3. A batch takes one slot for all its calls, and lends it to each. They wait for nothing else. A
    call that must run alone leaves its batch first.
-3. A place for an isolated call comes before the permits, which other workers could use meanwhile.
 4. Permits come with a slot, but a call never keeps that while it waits for another permit.
 5. Whoever has a slot waits for no condition, so every slot becomes free again.
 """
@@ -42,8 +43,8 @@ class StartConditions:
             "unique_key": unique_keys.hold,
             "rate": rate.RateLimiter().wait_for_turn,
             "asyncio_loop": asyncio_loop.wait_for_loop,
-            "batch": batcher.run,
             "isolation": partial(isolation.isolate, suspects),
+            "batch": batcher.run,
             "permits": cluster_limiter.hold,
         }
 
@@ -73,6 +74,10 @@ class StartConditions:
         task = start.attempt.task
         request = start.attempt.request
         is_redelivered = start.attempt.facts.is_redelivered
+        # A redelivery alone says nothing about the call: a restart of a node marks hundreds.
+        joins_batch = task._batching is not None and not start.attempt.facts.unfinished_runs
+        if not joins_batch and start.worker.batch_room.is_in_use:
+            start.worker.batch_room.on_other_call()
         rates = start.worker.rate_limits
         if task.name not in rates:
             rates[task.name] = resolve_option(task, "rate_limit", start.worker.app.conf)
@@ -84,7 +89,7 @@ class StartConditions:
             unique_key=KEY_HEADER in request.headers,
             rate=may_wait,
             asyncio_loop=may_be_blocked and task.is_async and start.action is not Action.FAIL,
-            batch=task._batching is not None and not is_redelivered,  # it may crash again
             isolation=is_redelivered or start.action is not Action.RUN,
+            batch=joins_batch,
             permits=bool(task.at_most or task.cluster_rate_limit or task._shared_limits),
         )

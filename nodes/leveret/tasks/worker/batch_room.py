@@ -1,0 +1,124 @@
+"""Raises the prefetch count for batches, and keeps other calls out of that room.
+
+A broker fills any room with whatever is next in the queue, and can't reorder what it has delivered.
+So each call of a batch gets room only once it has arrived. That alone would take a round trip for
+every few calls, so a series of calls of one task gets as much room again in advance. If other calls
+take that, they go back.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from .attempt import Attempt
+from .claim import Resource
+from .mailbox import Stalled, WorkerMailbox
+from .prefetch import PREFETCH_WORK_S, AdaptivePrefetch
+from .request_tracker import RequestTracker
+
+SERIES_MIN: Final = 8
+"""A shorter series gets no room in advance. A call that goes back has lost its group's turn."""
+_RETURNABLE: Final = (Resource.SLOT, Resource.ITS_TURN)
+
+
+@dataclass(slots=True)
+class _Share:
+    """One task's part of the room."""
+
+    calls: dict[Attempt, None] = field(default_factory=dict)
+    """The calls that wait for a batch or run in one, oldest first."""
+    limit: int = 0
+    """How many calls the running batches and the next one take."""
+    count: int = 0
+    """What it adds to the prefetch count."""
+
+
+class BatchRoom:
+    """The room that the batches of one worker have in its prefetch count."""
+
+    def __init__(self, prefetch: AdaptivePrefetch, attempts: RequestTracker) -> None:
+        self._prefetch = prefetch
+        self._attempts = attempts
+        self._shares: dict[str, _Share] = {}
+        """By the task's name."""
+        self._series: Counter[str] = Counter()
+        """How many calls of each task have arrived since the last call without a batch."""
+        self._may_have_surplus = trio.Event()
+        self.is_in_use = False
+        """Whether other calls can get into the room, so that `on_other_call` must be called."""
+
+    def add(self, attempt: Attempt) -> None:
+        """Make room for a call that has begun to wait for its batch."""
+        name = attempt.task.name
+        share = self._shares.setdefault(name, _Share())
+        share.calls[attempt] = None
+        self._series[name] += 1
+        self.is_in_use = True
+        self._resize(name)
+        if len(share.calls) > share.limit:
+            self._may_have_surplus.set()
+
+    def remove(self, attempt: Attempt) -> None:
+        """Take back the room of a call that has ended, or goes on alone."""
+        del self._shares[attempt.task.name].calls[attempt]
+        self._resize(attempt.task.name)
+
+    def change_limit(self, name: str, change: int) -> None:
+        """Allow room for more or fewer calls of a task."""
+        self._shares.setdefault(name, _Share()).limit += change
+        self._resize(name)
+
+    def on_other_call(self) -> None:
+        """Note the arrival of a call that needs no batch."""
+        self._end_series()
+        self._may_have_surplus.set()
+
+    def _end_series(self) -> None:
+        while self._series:
+            name, _ = self._series.popitem()
+            self._resize(name)
+
+    def _resize(self, name: str) -> None:
+        share = self._shares[name]
+        in_advance = self._series[name] if self._series[name] >= SERIES_MIN else 0
+        count = min(len(share.calls) + in_advance, share.limit)
+        if count != share.count:
+            self._prefetch.change_batch_room(count - share.count)
+            share.count = count
+
+    async def give_back_surplus(self, mailbox: WorkerMailbox) -> None:
+        """Release the calls that the worker holds only because of a batch, until cancelled."""
+        while True:
+            await self._may_have_surplus.wait()
+            self._may_have_surplus = trio.Event()
+            if self._find_surplus():
+                self._end_series()
+                await self._prefetch.update()  # first, or the broker would deliver them again
+                for resource in _RETURNABLE:
+                    mailbox.send(Stalled(self._find_surplus(), resource))
+            await trio.sleep(PREFETCH_WORK_S)
+            if not (self._series or self._may_have_surplus.is_set()):
+                self.is_in_use = any(share.count for share in self._shares.values())
+
+    def _find_surplus(self) -> list[Attempt]:
+        """Return the newest of the calls that have no room of their own, and can go back."""
+        counts: Counter[str] = Counter()
+        others: list[Attempt] = []
+        for attempt in self._attempts:
+            name = attempt.task.name
+            if batching := attempt.task._batching:
+                share = self._shares.get(name) or _Share()
+                if attempt.claim.started_at is not None and attempt not in share.calls:
+                    continue  # If its batch has failed, it must not go back and join another one.
+                counts[name] += 1
+                if counts[name] <= max(share.limit, batching[0]):
+                    continue
+            if not attempt.delivery.is_settled:
+                others.append(attempt)
+        others.sort(key=lambda attempt: attempt.claim.waits_for in _RETURNABLE)
+        surplus = others[self._prefetch.count_without_batches :]
+        return [one for one in surplus if one.can_release and one.claim.waits_for in _RETURNABLE]
