@@ -46,6 +46,7 @@ class LeveretCluster(ProcessCluster):
         host_count: int | None = None,
         has_tls: bool = False,
         has_peer_proxy: bool = False,
+        worker_count: int = 0,
     ) -> None:
         """Prepare `count` nodes below `folder`, without starting them.
 
@@ -57,6 +58,7 @@ class LeveretCluster(ProcessCluster):
         host_count: the number of hosts to spread the nodes over; None gives each node its own.
         has_tls: let the clients connect with TLS.
         has_peer_proxy: link the nodes through a proxy, for partitions on loopback.
+        worker_count: the number of further hosts, for workers.
         """
         super().__init__()
         self._folder = folder
@@ -77,6 +79,7 @@ class LeveretCluster(ProcessCluster):
         self._created_node_count = count
         self._host_count = host_count or count
         node_hosts = [hosts.new_host() for _ in range(count)]
+        self.worker_hosts = [hosts.new_host() for _ in range(worker_count)]
         self.peer_proxy = PeerProxy() if has_peer_proxy else None
         members = ",".join(
             f"{number}@{host.address}:{self._dialled_port(number, host)}"

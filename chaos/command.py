@@ -28,7 +28,7 @@ from chaos.checkers.confirm_gaps import REPLICA_COUNT
 from chaos.cluster import LeveretCluster
 from chaos.history import Event
 from chaos.machine.hosts import CommandFailed, LoopbackHosts, NamespaceHosts
-from chaos.nemesis.kinds import FAULT_KINDS, PARTITIONS
+from chaos.nemesis.kinds import FAULT_KINDS, PARTITIONS, WORKER_FAULTS
 from chaos.nemesis.resources import clock_file, faketime_prefix
 from chaos.process_cluster import ProcessCluster
 from chaos.profiles import PROFILES, STRICT_LIMITS
@@ -37,6 +37,7 @@ from chaos.report import run_folder as kept
 from chaos.report.progress_display import ProgressDisplay
 from chaos.runner import HISTORY_FILE, ChaosRun, RunPlan, check_run
 from chaos.simulation.mutations import MUTATIONS
+from chaos.workloads.shop import WORKER_COUNT
 from chaos.workspace import workspace
 from leveret.node.machine.memory import available_cpus
 
@@ -120,6 +121,7 @@ def run(
       python -m chaos run --seconds 300 --seed 7 --nodes 5
       python -m chaos run --nodes 5 --hosts 3 --faults host,lost-host
       python -m chaos run --faults kill,stop,partition
+      python -m chaos run --profile workers
       python -m chaos run --profile all --tls
       python -m chaos run --broker rabbitmq --faults kill,stop
     """  # noqa: D301 - click's mark for lines that are kept as they are
@@ -234,7 +236,8 @@ def _execute_plan_in(
         print(f"not injected here: {kind:13} {reason}")
     if not supported:
         raise click.ClickException("nothing that was asked for can be broken on this machine")
-    plan = replace(plan, left_out=unsupported)
+    opening = tuple(kind for kind in plan.opening if kind in supported)
+    plan = replace(plan, left_out=unsupported, opening=opening)
     if plan.steps is None:
         plan = replace(plan, kinds=tuple(supported))
     else:
@@ -301,6 +304,7 @@ def _make_cluster(
         settings=plan.settings,
         has_tls=plan.has_tls,
         has_peer_proxy=bool(no_sandbox_reason and PARTITIONS.intersection(supported)),
+        worker_count=WORKER_COUNT if WORKER_FAULTS.keys() & supported else 0,
     )
 
 

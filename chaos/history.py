@@ -11,7 +11,7 @@ import zlib
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import NamedTuple, get_args
+from typing import Literal, NamedTuple, get_args
 
 import msgspec
 
@@ -253,6 +253,36 @@ class Waited:
 
 
 @dataclass(frozen=True, slots=True)
+class Attempt:
+    """A worker of the shop ran a call from time `t` to time `until`, which is infinite if it died.
+
+    sent: when the call was sent.
+    is_isolated: whether it had a process of its own, as the suspects of a crash do.
+    """
+
+    t: float
+    until: float
+    call: int
+    sent: float
+    worker: str
+    is_isolated: bool = False
+
+
+WorkerFaultEffect = Literal["lost", "frozen", "crashed", "stopped", "interrupted"]
+"""A worker that is "stopped" finishes its running calls, and one that is "interrupted" doesn't."""
+
+
+@dataclass(frozen=True, slots=True)
+class WorkerFault:
+    """A worker of the shop was out of order from time `t` to time `until`."""
+
+    t: float
+    until: float
+    worker: str
+    effect: WorkerFaultEffect
+
+
+@dataclass(frozen=True, slots=True)
 class Replica:
     """A hash of a replica's state, taken when all replicas had applied the same entries."""
 
@@ -281,6 +311,8 @@ Event = (
     | Level
     | Called
     | Waited
+    | Attempt
+    | WorkerFault
     | Replica
 )
 _EVENT_TYPES: dict[str, type[Event]] = {kind.__name__: kind for kind in get_args(Event)}

@@ -20,12 +20,13 @@ from chaos.checkers.linearizability import check_linearizable
 from chaos.checkers.redeliveries import check_maintenance_redeliveries
 from chaos.checkers.stale_deliveries import check_fencing_tokens, check_stale_deliveries
 from chaos.checkers.waits import Wait, check_waits, longest_waits
+from chaos.checkers.workers import WorkerHistory
 from chaos.history import Deliver, Event, Fault, Recovered, count_messages
 
 RUN_CRASHED = "the run crashed"
 _VIOLATION_COUNT_PATTERN = re.compile(r"[a-z ]+: (\d+), such as ")
 _TIME_LIMIT_PATTERN = re.compile(
-    r"(wait|silence|delayed|recovery): |process: (not well |[a-z ]+ within \d+ s$)"
+    r"(wait|silence|delayed|recovery|takeover): |process: (not well |[a-z ]+ within \d+ s$)"
 )
 
 
@@ -40,6 +41,8 @@ class LivenessLimits:
     wait_s: the longest wait of an application while a majority of the nodes is up.
     stale_s: how much later than another delivery a delivery must be to count as stale.
     lag_s: the longest wait for a healthy node's confirm, once another node has lagged for 10 s.
+    takeover_s: the longest time from a worker's fault until its interrupted calls start again.
+    notice_s: for how long a silent worker may still get new calls.
     """
 
     silence_s: float = 30.0
@@ -49,6 +52,8 @@ class LivenessLimits:
     wait_s: float = 5.0
     stale_s: float = 2.0
     lag_s: float = 1.5
+    takeover_s: float = 15.0
+    notice_s: float = 3.0
 
 
 @dataclass
@@ -71,6 +76,8 @@ class Verdict:
     """How long the cluster took to recover after each step of faults, in ascending order."""
     waits: list[Wait] = field(default_factory=list)
     """Each client's longest wait."""
+    takeover_s: float | None = None
+    """The longest time from a worker's fault until a call that it interrupted began again."""
     left_out: Mapping[str, str] = field(default_factory=dict)
     """The faults that were asked for but aren't possible on this machine, with the reasons."""
     not_drawn: Sequence[str] = ()
@@ -141,6 +148,7 @@ class Verdict:
             f"other={_count_other_violations(violation_counts)} gap={gap:.1f}s "
             f"recovery={'-' if slowest_s is None else f'{slowest_s:.1f}s'}"
             + (f" wait={max(waits_s):.1f}s" if waits_s else "")
+            + ("" if self.takeover_s is None else f" takeover={self.takeover_s:.1f}s")
             + (f" left-out={','.join(self.left_out)}" if self.left_out else "")
         )
 
@@ -179,6 +187,7 @@ def check_history(
     failures: the process failures that the runner observed, and violations that clients found.
     """
     waits = longest_waits(events, node_count=node_count)
+    workers = WorkerHistory(events)
     without_keys = [
         event
         for event in events
@@ -208,6 +217,11 @@ def check_history(
         *check_lag_recovery(events, node_count=node_count, within_s=limits.lag_s),
         *check_linearizable(events),
         *growth.check_task_results(events),
+        *workers.check_repeats(takeover_s=limits.takeover_s),
+        *workers.check_isolation(),
+        *workers.check_starts(
+            wait_s=limits.wait_s, notice_s=limits.notice_s, takeover_s=limits.takeover_s
+        ),
         *(() if limits.may_grow else growth.check_resource_growth(events)),
         *(one if _VIOLATION_COUNT_PATTERN.match(one) else f"process: {one}" for one in failures),
     ]
@@ -224,6 +238,7 @@ def check_history(
         longest_gaps_overall(events),
         _recovery_durations(events),
         waits,
+        workers.longest_takeover_s(),
     )
 
 

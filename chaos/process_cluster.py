@@ -161,6 +161,8 @@ class ProcessCluster:
 
     def __init__(self) -> None:
         self.nodes: list[NodeProcess] = []
+        self.worker_hosts: list[Host] = []
+        """A host for each of the shop's workers. Without any, the shop doesn't run."""
         self.peer_proxy: PeerProxy | None = None
         self.failures: list[str] = []
         """A description of each process failure."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 from typing import Final
 
 from chaos.judge import LivenessLimits
-from chaos.nemesis.kinds import FAULT_KINDS
+from chaos.nemesis.kinds import FAULT_KINDS, WORKER_FAULTS
 from leveret.cli.chaos.plan import PAUSE_RANGE_S
 
 
@@ -42,7 +42,7 @@ STRICT_LIMITS: Final = LivenessLimits(silence_s=3.0, recovery_s=10.0, grace_s=20
 """The limits for an otherwise idle machine."""
 LENIENT_LIMITS: Final = LivenessLimits()
 """Generous limits for the cluster's recovery. Safety and the applications' waits stay strict."""
-BUSY_LIMITS: Final = replace(LENIENT_LIMITS, wait_s=60.0, stale_s=30.0, lag_s=60.0)
+BUSY_LIMITS: Final = replace(LENIENT_LIMITS, wait_s=60.0, stale_s=30.0, lag_s=60.0, takeover_s=60.0)
 """Limits that hold however busy the machine is."""
 SMALL_STORAGE: Final = {
     "storage.segment_bytes=4MiB": "so that a short run deletes log segments",
@@ -80,6 +80,9 @@ PROFILES: Final = {
     ),
     # This profile has only planned maintenance, so no message may be delivered twice.
     "planned": Profile(60.0, 60.0, ("rolling-restart", "restart", "transfer"), LENIENT_LIMITS),
+    "workers": Profile(
+        60.0, 10.0, tuple(WORKER_FAULTS), LENIENT_LIMITS, opening=tuple(WORKER_FAULTS)
+    ),
     "gray": Profile(60.0, 60.0, ("hanging-disk", "broken-link"), STRICT_LIMITS),
     "timing": Profile(600.0, 30.0, ("lag", "clock", "slow-link", "long-stop"), LENIENT_LIMITS),
     "nightly": Profile(900.0, 190.0, NON_DISK_FAULTS, STRICT_LIMITS),

@@ -41,6 +41,7 @@ from chaos.workloads.clients import (
     PublishPace,
 )
 from chaos.workloads.probes import sample_resource_usage
+from chaos.workloads.shop import Shop
 from leveret.cli.chaos.plan import OVERLAP_PROBABILITY, PAUSE_RANGE_S, FaultStep, generate_steps
 
 START_TIMEOUT_S: Final = 120.0
@@ -144,6 +145,7 @@ class ChaosRun:
     report: Callable[[str], None]
     clients: ClientContext = field(init=False)
     nemesis: Nemesis = field(init=False)
+    shop: Shop | None = None
     phase: str = "starting"
     failures: list[str] = field(default_factory=list)
 
@@ -157,8 +159,13 @@ class ChaosRun:
             self.clients = ClientContext(
                 cluster, history, f"run-{plan.seed}", plan.seed, load_share=plan.load_share
             )
+            if cluster.worker_hosts:
+                self.shop = Shop(self.clients, cluster.worker_hosts, self.folder)
             self.nemesis = Nemesis(
-                self.clients, report=self.report, recovery_timeout_s=plan.limits.recovery_s
+                self.clients,
+                shop=self.shop,
+                report=self.report,
+                recovery_timeout_s=plan.limits.recovery_s,
             )
             try:
                 await self._run_phases(cluster)
@@ -205,6 +212,8 @@ class ChaosRun:
         self.phase = "faults"
         applications = Applications(clients)
         async with self._client_nursery("consumers") as consuming:
+            if self.shop is not None:
+                await consuming.start(self.shop.run_workers)
             for name, queue in CONSUMERS.items():
                 consuming.start_soon(self._consume_forever, name, queue)
             for node_index in range(self.plan.nodes):
@@ -220,6 +229,10 @@ class ChaosRun:
             async with self._client_nursery("publishers") as publishing:
                 self._start_publishers(publishing)
                 applications.start_senders(publishing)
+                if self.shop is not None:
+                    applications.start(
+                        publishing, "customer", self.shop.send_calls, lambda: clients.is_publishing
+                    )
                 for name in ("o0", "o1", "o2"):
                     publishing.start_soon(metadata.run_queue_operations_forever, clients, name)
                 for name in ("x0", "x1"):

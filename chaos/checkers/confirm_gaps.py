@@ -168,7 +168,7 @@ def alarm_periods(events: Sequence[Event]) -> list[tuple[float, float]]:
     """Return the periods in which an alarm was allowed to block all publishers."""
     recovery_times = sorted(event.t for event in events if isinstance(event, Recovered))
     return [
-        (event.t, _first_time_from(recovery_times, event.until))
+        (event.t, first_time_from(recovery_times, event.until))
         for event in events
         if isinstance(event, Fault) and event.blocks_publishers
     ]
@@ -182,14 +182,14 @@ def _down_periods(events: Iterable[Event]) -> list[tuple[float, float, int, int]
     events = list(events)
     recovery_times = sorted(event.t for event in events if isinstance(event, Recovered))
     return [
-        (event.t, _first_time_from(recovery_times, event.until), node, host)
+        (event.t, first_time_from(recovery_times, event.until), node, host)
         for event in events
         if isinstance(event, Fault) and event.is_down
         for node, host in zip(event.nodes, event.hosts or event.nodes, strict=True)
     ]
 
 
-def _first_time_from(times: list[float], t: float) -> float:
+def first_time_from(times: list[float], t: float) -> float:
     """Return the first of `times` at or after `t`, or `t` if there is none."""
     at = bisect_left(times, t)
     return times[at] if at < len(times) else t

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from random import Random
 
 from chaos.process_cluster import NodeProcess, ProcessCluster
+from chaos.workloads.shop import Shop
 
 
 @dataclass(frozen=True)
@@ -17,6 +18,8 @@ class FaultTarget:
     cluster: ProcessCluster
     node_indexes: tuple[int, ...]
     rng: Random
+    shop: Shop | None = None
+    """It runs only if the plan has faults of workers."""
 
     @property
     def nodes(self) -> Sequence[NodeProcess]:

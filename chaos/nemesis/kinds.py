@@ -14,6 +14,7 @@ from chaos.nemesis import (
     processes,
     resources,
     sequences,
+    workers,
 )
 from chaos.nemesis.fault import FaultInjector
 from chaos.process_cluster import ProcessCluster
@@ -34,6 +35,14 @@ class FaultKind(NamedTuple):
 _KILL: Final = FaultKind(lambda target: faults.kill(target.cluster, target.nodes))
 _PAUSE: Final = FaultKind(lambda target: faults.pause(target.cluster, target.nodes))
 _PARTITION: Final = FaultKind(network.partition)
+WORKER_FAULTS: Final = {
+    "lost-worker": FaultKind(
+        workers.lose_machine, ("hosts", "firewall", "ss"), find_nodes=workers.find_no_nodes
+    ),
+    "frozen-worker": FaultKind(workers.freeze, find_nodes=workers.find_no_nodes),
+    "crashed-worker": FaultKind(workers.crash, find_nodes=workers.find_no_nodes),
+    "stopped-worker": FaultKind(workers.stop, find_nodes=workers.find_no_nodes),
+}
 FAULT_KINDS: Final[dict[str, FaultKind]] = {
     "kill": _KILL,
     "kill-leader": _KILL._replace(find_nodes=processes.find_leader),
@@ -79,6 +88,7 @@ FAULT_KINDS: Final[dict[str, FaultKind]] = {
     "lost-settler": FaultKind(sequences.lose_acking_node, ("fuse",)),
     "replace": FaultKind(membership.replace_node),
     "lost-host": FaultKind(membership.lose_host),
+    **WORKER_FAULTS,
 }
 PARTITIONS: Final = frozenset({"partition", "long-partition"})
 """These use namespaces if the machine allows it, and a proxy otherwise."""

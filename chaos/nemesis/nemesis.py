@@ -14,6 +14,7 @@ from chaos.nemesis.fault import FaultTarget
 from chaos.nemesis.kinds import FAULT_KINDS
 from chaos.workloads.clients import ClientContext
 from chaos.workloads.probes import probe_recovery
+from chaos.workloads.shop import Shop
 from leveret.cli.chaos.plan import FAULT_PARAMETERS, FaultStep, PlannedFault
 from leveret.cli.local.faults import FaultNotApplicable
 
@@ -32,8 +33,14 @@ class Nemesis:
     """
 
     def __init__(
-        self, clients: ClientContext, *, report: Callable[[str], None], recovery_timeout_s: float
+        self,
+        clients: ClientContext,
+        *,
+        shop: Shop | None = None,
+        report: Callable[[str], None],
+        recovery_timeout_s: float,
     ) -> None:
+        self._shop = shop
         self._clients = clients
         self._cluster = clients.cluster
         self._report = report
@@ -77,7 +84,7 @@ class Nemesis:
             self._report_skipped(planned, reason)
             return
         hit.update(indexes)
-        target = FaultTarget(cluster, indexes, Random(planned.chance))
+        target = FaultTarget(cluster, indexes, Random(planned.chance), self._shop)
         nodes = target.nodes
         numbers = tuple(node.number for node in nodes)
         started_at = clients.now()
@@ -148,4 +155,6 @@ class Nemesis:
 
 
 def _format_nodes(numbers: tuple[int, ...]) -> str:
+    if not numbers:
+        return "a worker"
     return f"node{'s' if len(numbers) > 1 else ''} {', '.join(map(str, sorted(numbers)))}"

@@ -17,6 +17,7 @@ from chaos.machine.firewall import Drop, add_rules
 from chaos.machine.hosts import CLIENT_ADDRESS, CommandFailed, run_command
 from chaos.nemesis.fault import FaultTarget
 from chaos.process_cluster import NodeProcess
+from chaos.workloads.shop import WorkerProcess
 from leveret.cli.local.faults import FaultNotApplicable
 from leveret.client import ClientError, connect
 
@@ -43,8 +44,8 @@ REORDER_DELAY_RANGE_S: Final = (0.002, 0.1)
 """The range of the extra delay for packets that are reordered."""
 
 
-async def run_on_host(node: NodeProcess, *command: str) -> None:
-    """Run a command on a node's host.
+async def run_on_host(node: NodeProcess | WorkerProcess, *command: str) -> None:
+    """Run a command on the host of a node or a worker.
 
     Raises:
         CommandFailed: the command failed.
@@ -52,8 +53,8 @@ async def run_on_host(node: NodeProcess, *command: str) -> None:
     await trio.to_thread.run_sync(partial(run_command, *[*node.host.command_prefix, *command]))
 
 
-FirewallRule = tuple[NodeProcess, Drop]
-"""A node, and the packets that its host drops."""
+FirewallRule = tuple[NodeProcess | WorkerProcess, Drop]
+"""A node or a worker, and the packets that its host drops."""
 
 
 @asynccontextmanager
@@ -129,16 +130,23 @@ def cut_off(target: FaultTarget) -> AbstractAsyncContextManager[None]:
 
 
 @asynccontextmanager
-async def silence_host(target: FaultTarget) -> AsyncIterator[None]:
-    """Kill the nodes as a power cut would: nobody gets a reset, or any other packet."""
-    nodes = target.nodes
+async def power_cut(processes: Sequence[NodeProcess | WorkerProcess]) -> AsyncIterator[None]:
+    """Kill processes as a power cut would: nobody gets a reset, or any other packet."""
     async with _firewall_rules(
-        [(node, Drop(direction)) for node in nodes for direction in ("input", "output")]
+        [(process, Drop(direction)) for process in processes for direction in ("input", "output")]
     ):
-        for node in nodes:
-            node.kill()
+        for process in processes:
+            process.kill()
             # A kernel that has lost power doesn't send its buffers later.
-            await run_on_host(node, "ss", "-K", "-t", "state", "connected")
+            await run_on_host(process, "ss", "-K", "-t", "state", "connected")
+        yield
+
+
+@asynccontextmanager
+async def silence_host(target: FaultTarget) -> AsyncIterator[None]:
+    """Cut the power of the nodes, and start them again afterwards."""
+    nodes = target.nodes
+    async with power_cut(nodes):
         yield
     target.cluster.launch(nodes)
 

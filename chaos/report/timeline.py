@@ -12,7 +12,7 @@ from leveret.cli.chaos.timeline import Timeline
 
 def render_timeline(events: Sequence[Event], *, title: str, nodes: int) -> str:
     """Return the timeline of a history as SVG."""
-    faults = [event for event in events if isinstance(event, Fault)]
+    faults = [event for event in events if isinstance(event, Fault) and event.nodes]
     timeline = Timeline(nodes, faults, outages=periods_without_majority(events, node_count=nodes))
     queues: dict[MessageId, tuple[str, ...]] = {}
     confirmed_at: dict[tuple[str, MessageId], float] = {}

@@ -79,23 +79,24 @@ class Applications:
 
     def start_receivers(self, nursery: trio.Nursery) -> None:
         """Run the consumers and workers until consuming stops."""
-        self._start(nursery, "consumer", self._consume, lambda: self._clients.is_consuming)
+        self.start(nursery, "consumer", self._consume, lambda: self._clients.is_consuming)
         if self._clients.cluster.is_leveret:
-            self._start(nursery, "worker", self._work, lambda: self._clients.is_consuming)
+            self.start(nursery, "worker", self._work, lambda: self._clients.is_consuming)
 
     def start_senders(self, nursery: trio.Nursery) -> None:
         """Run the producers and callers until publishing stops."""
-        self._start(nursery, "producer", self._produce, lambda: self._clients.is_publishing)
+        self.start(nursery, "producer", self._produce, lambda: self._clients.is_publishing)
         if self._clients.cluster.is_leveret:
-            self._start(nursery, "caller", self._call, lambda: self._clients.is_publishing)
+            self.start(nursery, "caller", self._call, lambda: self._clients.is_publishing)
 
-    def _start(
+    def start(
         self,
         nursery: trio.Nursery,
         role: str,
         run: Callable[[Session], Awaitable[None]],
         is_wanted: Callable[[], bool],
     ) -> None:
+        """Run an application for each node, as long as it is wanted."""
         for index in range(self._clients.node_count):
             nursery.start_soon(self._keep_running, f"{role}-{index + 1}", index, run, is_wanted)
 

@@ -42,6 +42,11 @@ _ALARM: Final = FaultParameters(
     can_overlap=False,
     weight=1,
 )
+_SILENT_WORKER: Final = FaultParameters(
+    "one", is_down=False, duration_range_s=(18.0, 20.0), can_overlap=False, weight=1
+)
+"""It lasts longer than the 15 s in which a lost worker's calls move, and a frozen one's don't."""
+_ENDING_WORKER: Final = replace(_SILENT_WORKER, duration_range_s=(0.0, 0.1))
 FAULT_PARAMETERS: Final[dict[str, FaultParameters]] = {
     # Faults of processes.
     "kill": FaultParameters(weight=6),
@@ -108,6 +113,11 @@ FAULT_PARAMETERS: Final[dict[str, FaultParameters]] = {
         "one", is_down=False, duration_range_s=(0.5, 2.0), can_overlap=False, weight=1
     ),
     "lost-host": FaultParameters("host", duration_range_s=(0.5, 2.0), can_overlap=False, weight=1),
+    # Faults of workers.
+    "lost-worker": _SILENT_WORKER,
+    "frozen-worker": _SILENT_WORKER,
+    "crashed-worker": _ENDING_WORKER,
+    "stopped-worker": _ENDING_WORKER,
 }
 PAUSE_RANGE_S: Final = (0.5, 3.0)
 """The minimum and maximum length of the pause before each step of faults."""
@@ -117,7 +127,7 @@ LONG_PAUSE_RANGE_S: Final = (24.0, 30.0)
 Long pauses are needed because exclusive access can be checked only long after a fault."""
 LONG_PAUSE_PROBABILITY: Final = 0.04
 OPENING_RANGE_S: Final = (3.0, 5.0)
-"""The duration of a run's opening faults, which is long enough for an election."""
+"""The least duration of a run's opening faults, which is long enough for an election."""
 OVERLAP_PROBABILITY: Final = 0.25
 """The probability that a second fault overlaps with the first."""
 
@@ -189,7 +199,8 @@ def generate_steps(
     overlapping_kinds = [kind for kind in kinds if parameters[kind].can_overlap]
     unused = rng.sample(kinds, len(kinds)) if is_exhaustive else []
     for kind in opening:
-        lasting = replace(parameters[kind], duration_range_s=OPENING_RANGE_S)
+        range_s = max(OPENING_RANGE_S, parameters[kind].duration_range_s)
+        lasting = replace(parameters[kind], duration_range_s=range_s)
         fault = _generate_fault(rng, kind, lasting, nodes=nodes, hosts=hosts, delay_s=0.0)
         yield FaultStep(round(rng.uniform(*pause_range_s), 3), (fault,))
     for number in itertools.count():
