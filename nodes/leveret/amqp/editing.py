@@ -119,7 +119,8 @@ class HeaderEditor:
                     end = at + 4 + _LENGTH.unpack_from(header, at)[0]
                     self._encoded_headers = split_table(header[at:end])
                 else:
-                    end = at + (_FIXED_SIZES.get(kind) or 1 + header[at])
+                    # Without a fixed size, it is a short string, whose first byte is its length.
+                    end = at + (_FIXED_SIZES.get(kind) or (1 + header[at]))
                     self._encoded_properties[name] = header[at:end]
                 at = end
         except (IndexError, struct.error):

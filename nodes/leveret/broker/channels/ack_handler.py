@@ -111,7 +111,10 @@ class AckHandler:
     def held_by(self, consumer: LocalConsumer) -> list[int]:
         """Return the sequence numbers of a consumer's unsettled messages, except revoked ones."""
         tags = self.held.tags_of(consumer)
-        return list(map(_sequence_of, sorted(filter(_uid_of, tags), key=tags.__getitem__)))
+        # A consumer may hold very many, so this makes no Python call for each. REVOKED_UID is 0.
+        valid = filter(_uid_of, tags)
+        in_delivery_order = sorted(valid, key=tags.__getitem__)
+        return list(map(_sequence_of, in_delivery_order))
 
     def add_session(self, consumer: LocalConsumer, uid: int) -> None:
         """Let requests find a consumer by its session, if it has one."""

@@ -37,8 +37,8 @@ class _PatternBlock:
 
     def set_pattern(self, slot: int, words: Sequence[str], *, is_present: bool) -> int:
         """Set or clear a pattern's states, and return the bit of its final state."""
-        bit = 1 << slot * SLOT_BITS
-        slot_mask = (1 << SLOT_BITS) - 1 << slot * SLOT_BITS
+        bit = 1 << (slot * SLOT_BITS)
+        slot_mask = ((1 << SLOT_BITS) - 1) << (slot * SLOT_BITS)
         if is_present:
             self.start_mask |= bit
         else:
@@ -66,7 +66,9 @@ class _PatternBlock:
         any_word = self.any_word_mask
         self_loops = self.self_loop_mask
         for word in words:
-            bits = (bits << 1) & (self.word_masks.get(word, 0) | any_word) | bits & self_loops
+            advanced = (bits << 1) & (self.word_masks.get(word, 0) | any_word)
+            stayed = bits & self_loops
+            bits = advanced | stayed
             if not bits:
                 return
         for end, bindings in self.bindings_by_final_state.items():

@@ -171,7 +171,9 @@ class DeliveryEpoch:
         """Forget the settled tags below `stop`, if they are many and outnumber the unsettled."""
         settled = self._settled_out_of_order
         count = len(settled)
-        if count > OUT_OF_ORDER_MAX and count // 2 < stop - self._lowest_unsettled < 2 * count:
+        span = stop - self._lowest_unsettled
+        # The lower bound makes each copy of the set pay for itself.
+        if count > OUT_OF_ORDER_MAX and count // 2 < span < 2 * count:
             skipped = set(range(self._lowest_unsettled, stop))
             self._long_held |= skipped - settled
             self._settled_out_of_order = settled - skipped

@@ -75,9 +75,10 @@ async def _resolve_route(channel: ChannelState, route: Route) -> int:
         if route.key.startswith(REPLY_PREFIX):
             return 0  # If the requester doesn't exist, each reply gets the outcome `released`.
         return (await requests.find_queue(channel, route.key)).uid
-    if await permissions.settle(authorize) is None:
+    exchange = await permissions.settle(authorize)
+    if exchange is None:  # this node doesn't know it yet
         await ensure_exchange_exists(channel, route.exchange)
-        await permissions.settle(authorize)
+        await permissions.settle(authorize)  # it may turn out to be internal
     return 0
 
 

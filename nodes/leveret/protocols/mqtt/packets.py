@@ -78,6 +78,10 @@ class PubComp(Acknowledgement, frozen=True, gc=False):
     """PUBCOMP: a QoS 2 exchange is complete, so its packet identifier can be reused."""
 
 
+SEND_RETAINED_IF_NEW: Final = 1
+SEND_RETAINED_NEVER: Final = 2
+
+
 class SubscriptionRequest(msgspec.Struct, frozen=True, gc=False):
     """One topic filter of SUBSCRIBE with its options."""
 

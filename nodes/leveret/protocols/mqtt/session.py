@@ -40,7 +40,15 @@ from .client_registry import ClientRegistry
 from .deliveries import DeliveryState, PublishEncoder
 from .fields import Property
 from .messages import encode_content_header
-from .packets import Connect, Subscribe, SubscriptionRequest, Unsubscribe, Will
+from .packets import (
+    SEND_RETAINED_IF_NEW,
+    SEND_RETAINED_NEVER,
+    Connect,
+    Subscribe,
+    SubscriptionRequest,
+    Unsubscribe,
+    Will,
+)
 from .queue_names import (
     rabbitmq_queue_name,
     session_queue_name,
@@ -206,6 +214,7 @@ class MqttSession:
                 extra={"connection": self._name, "reason": str(error)},
             )
             return False
+        # Only a check: it raises if the will's properties can't be encoded.
         encode_content_header(len(will.payload), will.qos, 0, will.properties)
         if will.retain and will.payload:
             with trio.move_on_after(requests.REQUEST_TIMEOUT_S):
@@ -439,8 +448,8 @@ class MqttSession:
                 self._pending_subscriptions -= 1
         if (
             subscription.filter.group
-            or request.retain_handling == 2
-            or (request.retain_handling and previous)
+            or request.retain_handling == SEND_RETAINED_NEVER
+            or (request.retain_handling == SEND_RETAINED_IF_NEW and previous)
         ):
             return []
         await channel.publish_handler.wait_stored(requests.REQUEST_TIMEOUT_S)

@@ -58,6 +58,7 @@ class CallDefaults:
         self.inputs = inputs
         self.options: dict[str, Any] = {}
         """The task's options, which take precedence over those of its route."""
+        # An unknown task has no attributes. A known one also has `track_called`, the last.
         for name, attribute in zip(TASK_ATTRIBUTE_OPTIONS, attributes, strict=False):
             value = attribute
             if value is None and dialect.settings_override_routes and name in _SETTING_BY_OPTION:

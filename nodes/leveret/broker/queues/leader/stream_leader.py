@@ -680,9 +680,9 @@ class StreamLeader(Leader):
         removing = {} if self._indexer is None else self._indexer.removing
         excess = state.size_bytes - sum(removing.values()) - self._retention.max_bytes
         keep_from = state.first_sequence
-        for count, (sequence, part) in enumerate(
-            state.messages_and_chunks_from(keep_from) if excess > 0 else ()
-        ):
+        if excess <= 0:
+            return keep_from
+        for count, (sequence, part) in enumerate(state.messages_and_chunks_from(keep_from)):
             keep_from = sequence
             if excess <= 0 or count == STEP_ROWS_MAX:
                 break

@@ -172,6 +172,7 @@ def _build_report(context: NodeContext, uid: int, counts: QueueCounts) -> QueueC
         )
     queue = context.catalog.model.queue_by_uid(uid)
     rates = (0.0, 0.0, 0.0) if queue is None else context.queue_history.rates(queue)[1]
+    arriving, ready_growth, unacked_growth = rates[:3]
     sample = context.problems.contents.get(uid, NO_SAMPLE) if state.live_count else NO_SAMPLE
     oldest = context.problems.oldest.get(uid) if counts.ready else None
     return QueueCountsReport(
@@ -179,17 +180,17 @@ def _build_report(context: NodeContext, uid: int, counts: QueueCounts) -> QueueC
         counts.ready,
         counts.unacked,
         counts.consumers,
-        max(state.size_bytes - round(sample.overhead_bytes * state.live_count), 0),
-        state.is_paused,
-        services.directory.dead_letter_cycles(uid),
-        services.directory.quarantine_reason(uid) is not None,
-        state.received_count,
-        max(rates[0], 0.0),
-        max(rates[0] - rates[1] - rates[2], 0.0),
-        state.duplicate_count,
-        services.queue_balance(uid),
-        sample.head_timestamp,
-        oldest.ready_since_ms if oldest else None,
+        message_bytes=max(state.size_bytes - round(sample.overhead_bytes * state.live_count), 0),
+        is_paused=state.is_paused,
+        dead_letter_cycles=services.directory.dead_letter_cycles(uid),
+        is_crashed=services.directory.quarantine_reason(uid) is not None,
+        arrived=state.received_count,
+        arriving=max(arriving, 0.0),
+        leaving=max(arriving - ready_growth - unacked_growth, 0.0),
+        duplicates_dropped=state.duplicate_count,
+        balance=services.queue_balance(uid),
+        head_timestamp=sample.head_timestamp,
+        ready_since_ms=oldest.ready_since_ms if oldest else None,
     )
 
 

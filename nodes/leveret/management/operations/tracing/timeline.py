@@ -233,10 +233,11 @@ async def trace(
                 steps.append(_replace(step, is_child=True))
     # A node that has restarted gets its events back from another node, if that one kept running.
     oldest = min(found, key=lambda one: one.since_ms or math.inf, default=Timeline(steps=[]))
-    forgotten_ms = max(
-        (one.forgotten_ms for one in found if one is oldest or one.forgotten_ms != one.since_ms),
-        default=0,
-    )
+    forgotten_ms = 0
+    for reply in found:
+        is_lost_only_in_restart = reply.forgotten_ms == reply.since_ms
+        if reply is oldest or not is_lost_only_in_restart:
+            forgotten_ms = max(forgotten_ms, reply.forgotten_ms)
     steps, errors = await _add_stored_steps(scope, values, await scope.readable(steps))
     if not any(
         step.kind in {"published", "workflow", "unroutable"} or step.state in READY_STATES

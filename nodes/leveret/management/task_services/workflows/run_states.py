@@ -32,7 +32,7 @@ from .step_revocation import revoke_steps
 
 TAIL_RECORDS: Final = 8
 END_PARTS_MAX: Final = 64
-"""Each part costs a read of the whole record, so a worker must send a larger result."""
+"""Each part costs a read of the whole record, so a result that needs more is left to a worker."""
 KNOWN_RUNS_MAX: Final = 10_000
 _CONTINUING_KINDS: Final = frozenset({records.RESUMED, records.RETRY, records.REOPEN})
 
