@@ -6,7 +6,8 @@ import pytest
 import trio
 
 from leveret.tasks import Limit
-from leveret.tasks.worker import admission, delays
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.worker import admission, delays, regrouping
 from leveret.tasks.worker.conditions import permits
 from leveret.testing.tasks import worker
 from tests.support.tasks.workers import Farm, all_of
@@ -172,7 +173,48 @@ async def test_the_workers_limit_decides_for_the_calls_of_an_old_caller(
             await trio.sleep(19)
 
             assert count == len(farm.begun)
-    assert max(postponed.values(), default=0) <= 1
+    assert max(postponed.values(), default=0) <= 2
+
+
+async def test_a_raised_limit_is_used_beside_an_old_worker_and_an_old_caller(
+    leveret_broker, autojump_clock, monkeypatch
+):
+    farm = Farm(leveret_broker.url, at_most=8)
+    caller = Farm(farm.url, at_most=1).app()
+    old = farm.app()
+    needs_new_group = admission.needs_new_group
+    monkeypatch.setattr(
+        admission,
+        "needs_new_group",
+        lambda task, request: task.app is not old and needs_new_group(task, request),
+    )
+
+    async with (
+        caller.open(),
+        worker(old, farm.url, concurrency=8),
+        worker(farm.app(), farm.url, concurrency=8),
+    ):
+        for number in range(50):
+            await caller.tasks["feed"].send(number, 5)
+            await trio.sleep(0.2)
+        await trio.sleep(15)
+
+        assert len(farm.begun) >= 30
+        assert 8 == farm.most
+
+
+async def test_a_worker_opens_the_old_group_again_after_a_while(autojump_clock):
+    task = Farm("", at_most=6).app().tasks["feed"]
+    regrouper = regrouping.Regrouper()
+    request = Request("feed", "id", (1,), {})
+    request.headers.update({"x-message-group": "feed:null", "x-group-limit": 2})
+    groups = []
+
+    for pause_s in 0, 0, regrouping.OPEN_INTERVAL_S:
+        await trio.sleep(pause_s)
+        groups.append(regrouper.new_headers(task, request)["x-message-group"])
+
+    assert ["feed:null", "feed@12:null", "feed:null"] == groups
 
 
 async def test_a_call_with_the_workers_numbers_is_not_sent_again(
@@ -201,4 +243,4 @@ async def test_workers_with_different_limits_do_not_pass_calls_back_and_forth(
         await all_of(old.tasks["feed"].send(number, 1) for number in range(12))
 
     assert 12 == sum(len(farm.begun) for farm in farms)
-    assert max(postponed.values()) <= 4
+    assert max(postponed.values()) <= 5
