@@ -113,7 +113,8 @@ class ShovelDefinition(LinkDefinition, frozen=True, kw_only=True):
             )
         if self.dest_demand_queue is not None and self.reads_stream:
             raise DefinitionError("dest-demand-queue doesn't work with a stream as the source")
-        if self.src_queue and self.src_queue == self.dest_queue and sources & destinations - {None}:
+        shared_vhosts = (sources & destinations) - {None}
+        if self.src_queue and self.src_queue == self.dest_queue and shared_vhosts:
             raise DefinitionError("src-queue and dest-queue are the same queue")
         unknown = self.dest_publish_properties.keys() - {name for name, _ in PROPERTIES}
         if unknown or "headers" in self.dest_publish_properties:
@@ -219,7 +220,7 @@ def encode_parameter(component: str, name: str, value: object) -> bytes:
         raise DefinitionError(f"the upstream set {name!r} always exists; choose another name")
     else:
         parse_upstream_set(value)
-    if any(masked_uri(uri) == uri != masked_uri(uri, "") for uri in uris_in(value)):
+    if any(_has_masked_password(uri) for uri in uris_in(value)):
         raise DefinitionError("a URI has *** in place of its password; write the password")
     return msgspec.json.encode(value, order="sorted")
 
@@ -279,12 +280,17 @@ def _choices(annotation: object) -> list[str]:
     return [choice for one in get_args(annotation) for choice in _choices(one)]
 
 
+def _has_masked_password(uri: str) -> bool:
+    has_password = masked_uri(uri, mask="") != uri
+    return has_password and masked_uri(uri) == uri
+
+
 def _size_bytes(text: str) -> int:
     return len(text.encode(errors="replace"))
 
 
 def _check_uris(key: str, uris: str | list[str]) -> set[str | None]:
-    """Return the virtual host of each URI of this cluster, and None if there are other URIs."""
+    """Validate URIs, and return their virtual hosts. None stands for any URI of another broker."""
     try:
         return {local_vhost(uri) for uri in uri_list(uris)}
     except InvalidUrl as error:

@@ -110,7 +110,7 @@ class QueueLink(FederationLink):
             for entry in _tables(editor.get(RECEIVED_FROM)):
                 count = entry.get("visit-count")
                 if here.items() <= entry.items() and isinstance(count, int):
-                    visits = min(count, 2**62)
+                    visits = min(count, 2**62)  # the next count must fit into a signed long
                 else:
                     others.append(entry)
             here |= {"redelivered": message.redelivered, "visit-count": Long(visits + 1)}
@@ -177,9 +177,9 @@ class ExchangeLink(FederationLink):
         has_a = await _has_exchange(connection, f"{self._queue} A")
         has_b = await _has_exchange(connection, f"{self._queue} B")
         if has_a:
-            await self._switch_exchange(connection, "B", "A", is_new=not has_b)
+            await self._switch_exchange(connection, suffix="B", old_suffix="A", is_new=not has_b)
         if has_b or not has_a:
-            await self._switch_exchange(connection, "A", "B", is_new=True)
+            await self._switch_exchange(connection, suffix="A", old_suffix="B", is_new=True)
         return Source(self._queue, {}, upstream.prefetch_count)
 
     async def _switch_exchange(
@@ -222,14 +222,20 @@ class ExchangeLink(FederationLink):
         self._have_bindings_changed = False
         bindings = self.services.broker.catalog.model.bindings_from(self.key.vhost, self.key.name)
         wanted = {(one.routing_key, one.arguments) for one in bindings}
-        ends = f"{self._queue} {self._suffix}", self.key.upstream_name
+        destination = f"{self._queue} {self._suffix}"
+        source = self.key.upstream_name
+        to_bind = wanted if repeat_all else wanted - self._bound
         async with connection.channel(confirms=False) as channel:
-            for routing_key, encoded in sorted(wanted if repeat_all else wanted - self._bound):
+            for routing_key, encoded in sorted(to_bind):
                 if (arguments := self._upstream_arguments(encoded)) is not None:
-                    await channel.bind_exchange(*ends, routing_key, arguments=arguments)
+                    await channel.bind_exchange(
+                        destination, source, routing_key, arguments=arguments
+                    )
             for routing_key, encoded in sorted(self._bound - wanted):
                 if (arguments := self._upstream_arguments(encoded)) is not None:
-                    await channel.unbind_exchange(*ends, routing_key, arguments=arguments)
+                    await channel.unbind_exchange(
+                        destination, source, routing_key, arguments=arguments
+                    )
         self._bound = wanted
         if repeat_all:
             self._rebind_at_s = trio.current_time() + REBIND_INTERVAL_S

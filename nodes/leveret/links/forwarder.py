@@ -67,7 +67,7 @@ class Transfer:
         """The source and number by which the destination recognizes a repeat."""
         self.is_suspect = False
         """Whether it was unconfirmed when the destination closed a channel. It is then sent alone,
-        so that one bad message doesn't take others down, or have them stored again and again."""
+        because one bad message would make the others fail too, or be stored repeatedly."""
         self.was_refused = False
 
 
@@ -169,13 +169,14 @@ class Forwarder:
     def _retry_postponed(self, now_s: float) -> None:
         """Retry all unroutable messages, but only one of those that close the channel."""
         suspects = [one for one in self._postponed if one.is_suspect]
-        self._returned += [one for one in self._postponed if not one.is_suspect] + suspects[:1]
+        self._returned += [one for one in self._postponed if not one.is_suspect]
+        self._returned += suspects[:1]
         self._postponed = suspects[1:]
         self._retry_at_s = now_s + self._retries.next()
 
     def _publish(self, transfer: Transfer) -> None:
         channel = self._channel
-        (exchange, routing_key, header) = transfer.output
+        exchange, routing_key, header = transfer.output
         assert channel is not None
         message = transfer.message
         if len(header) > self._header_bytes_max:
@@ -237,7 +238,8 @@ class Forwarder:
                     self._pause()
                 self._postpone(transfer, f"the destination refuses a message: {error}")
             case error:
-                transfer.is_suspect |= isinstance(error, ChannelClosed) and bool(error.reply_code)
+                if isinstance(error, ChannelClosed) and error.reply_code:
+                    transfer.is_suspect = True
                 self._returned.append(transfer)
         self._wake()
 

@@ -243,7 +243,7 @@ class Link:
                 try:
                     await self.clean_up()
                 except (ClientError, CatalogError, LinkFailed):
-                    timeout.cancel()
+                    timeout.cancel()  # for the same warning as after a timeout
             if timeout.cancel_called:
                 log.warning(
                     "a deleted link could not delete its queue at the source; delete it by hand",
@@ -264,7 +264,7 @@ class Link:
         self._can_fail_over = False
         self._set_state("terminated")
         if has_run and can_fail_over and self._delay_s:
-            return
+            return  # try another node at once
         with trio.move_on_after(self._delays.next() if self._delay_s else math.inf):
             await self._stop_requested.wait()
 
@@ -291,22 +291,22 @@ class Link:
         choices = []
         for uri in end.uris:
             target, is_local = parse_uri(uri, default_vhost=end.default_vhost, name=name)
-            dial = partial(
-                self.services.dialler.dial,
-                access=LocalAccess(credentials_in(uri), end.target_queue),
-            )
+            access = LocalAccess(credentials_in(uri), end.target_queue)
+            dial = partial(self.services.dialler.dial, access=access) if is_local else sockets.dial
             choices += [
-                (replace(target, addresses=(address,)), dial if is_local else sockets.dial, uri)
-                for address in target.addresses
+                (replace(target, addresses=(address,)), dial, uri) for address in target.addresses
             ]
         self._rng.shuffle(choices)
         if len(choices) > 1:
-            # Try the address of a lost connection last, and don't wait long for a silent one.
+            # Try the address of a lost connection last.
             choices.sort(key=lambda choice: choice[0].addresses in self._lost_addresses)
-            choices[:0] = [
+            # Try each address with a short timeout first, so that a silent one can't hold up
+            # the others. Then try each again with its full timeout.
+            hurried = [
                 (replace(target, connect_timeout_s=FIRST_HURRIED_GREETING_S), dial_with, uri)
                 for target, dial_with, uri in choices
             ]
+            choices = hurried + choices
         failures: dict[tuple[str, object], str] = {}
         async with AsyncExitStack() as stack:
             for target, dial_with, uri in choices:
@@ -506,8 +506,9 @@ def own_queue_name(name: str) -> str:
     encoded = name.encode(errors="surrogateescape")
     if len(encoded) <= QUEUE_NAME_BYTES_MAX:
         return name
-    start = encoded[: QUEUE_NAME_BYTES_MAX - 17].decode(errors="ignore")
-    return f"{start} {xxhash.xxh3_64_hexdigest(encoded)}"
+    suffix = f" {xxhash.xxh3_64_hexdigest(encoded)}"
+    start = encoded[: QUEUE_NAME_BYTES_MAX - len(suffix)].decode(errors="ignore")
+    return start + suffix
 
 
 def prepend_header_entry(editor: HeaderEditor, name: str, entry: dict[str, Value]) -> None:
@@ -532,9 +533,8 @@ def _check(connection: Connection, channel: ChannelCore | None = None) -> None:
         channel.check_open()
     if is_cut_off(connection.blocked):
         error = ClientError(str(connection.blocked))
-        lowlevel.connection_core(connection).close_with_error(
-            error
-        )  # such a node is slow to confirm a close
+        # Don't close politely: a node that is cut off is slow to confirm it.
+        lowlevel.connection_core(connection).close_with_error(error)
         raise error
 
 

@@ -92,7 +92,9 @@ def plan_all(broker: BrokerServices) -> Iterator[PlannedLink]:
             federated.add(vhost.name)
             for exchange in model.exchanges(vhost.name):
                 yield from plan_federation(broker, exchange)
-    for queue in broker.queues_without_histories.values() if federated else ():
+    if not federated:
+        return
+    for queue in broker.queues_without_histories.values():
         if queue.vhost in federated:
             yield from plan_federation(broker, queue)
 
@@ -147,13 +149,15 @@ def plan_federation(broker: BrokerServices, resource: Exchange | Queue) -> Itera
         except DefinitionError as error:
             yield PlannedLink(key, None, f"the upstream's definition is invalid: {error}")
             continue
+        is_link_held = is_held(model, parameter) or (
+            members_set is not None and is_held(model, members_set)
+        )
         yield PlannedLink(
             key._replace(upstream_name=getattr(upstream, kind) or resource.name),
             upstream,
             local_queue=(vhost, resource.name) if kind == "queue" else None,
             resource=resource,
-            is_held=is_held(model, parameter)
-            or (members_set is not None and is_held(model, members_set)),
+            is_held=is_link_held,
         )
 
 

@@ -104,7 +104,7 @@ class LinkRunner:
         if self._plan is None:
             plan = self._plan = defaultdict(list)
             for one in plan_all(self._broker):
-                plan[one.key[:3]].append(one)
+                plan[one.key.vhost, one.key.kind, one.key.name].append(one)
             self._delete_unused_progress()
             return plan
         for vhost, kind, name in changed:
@@ -118,7 +118,8 @@ class LinkRunner:
     def _delete_unused_progress(self) -> None:
         if not self._leads_shard(0):
             return
-        for one in [one for one in self._model.parameters() if one.component == SHOVEL_PROGRESS]:
+        saved = [one for one in self._model.parameters() if one.component == SHOVEL_PROGRESS]
+        for one in saved:
             if self._model.parameter(one.vhost, SHOVEL, one.name) is None:
                 command = ClearParameter(one.vhost, one.component, one.name)
                 self._broker.catalog.submit(command, lambda _: None)

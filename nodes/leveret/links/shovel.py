@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 import trio
@@ -73,9 +73,9 @@ class Bookmark(msgspec.Struct, frozen=True):
 
     def is_at_same_message(self, other: Bookmark) -> bool:
         """Return whether nothing tells the two messages apart."""
-        return (self.offset, self.digest) == (other.offset, other.digest) and (
-            self.label == other.label or not (self.label and other.label)
-        )
+        if self.label and other.label and self.label != other.label:
+            return False
+        return self.offset == other.offset and self.digest == other.digest
 
 
 class Progress(msgspec.Struct, frozen=True):
@@ -182,8 +182,7 @@ class Shovel(Link):
         binding = shovel.src_exchange or "", shovel.src_exchange_key or ""
         async with connection.channel(confirms=False) as channel:
             await channel.bind_queue(self._queue, *binding)
-            if progress.binding not in {None, binding}:
-                assert progress.binding is not None
+            if progress.binding is not None and progress.binding != binding:
                 with suppress(NotFound):
                     await channel.unbind_queue(self._queue, *progress.binding)
         await self._store(replace(progress, binding=binding))
@@ -207,7 +206,10 @@ class Shovel(Link):
         return demand == "consumer" or (demand == "busy consumer" and not self._has_rivals)
 
     def _demand(self) -> Literal["none", "consumer", "busy consumer"]:
-        """Return who consumes from `dest-demand-queue`. Only `dest-queue`'s consumers are busy."""
+        """Return who consumes from `dest-demand-queue`.
+
+        Consumers can count as busy only if that queue is also the shovel's `dest-queue`.
+        """
         shovel = self._definition
         broker = self.services.broker
         vhost = local_vhost(self.destination.uris[0]) or ""
@@ -252,13 +254,13 @@ class Shovel(Link):
             bookmark is not None
             and (found := self._bookmark(message, is_forwarded=True)) is not None
         ):
-            # A later offset means that retention has removed the message.
             if found.is_at_same_message(bookmark):
                 if bookmark.is_forwarded:
                     lowlevel.ack_nowait(message)
                     self.status.stream_offset = found.offset
                     return False
             elif found.offset <= bookmark.offset:
+                # A later offset would only mean that retention has removed the message.
                 self._is_stream_replaced = True
         if self._remaining == 0 or self._is_stream_replaced:
             return False
@@ -285,7 +287,8 @@ class Shovel(Link):
                 exchange = ""
                 routing_key = shovel.dest_queue
         else:
-            exchange = exchange if shovel.dest_exchange is None else shovel.dest_exchange
+            if shovel.dest_exchange is not None:
+                exchange = shovel.dest_exchange
             if shovel.dest_exchange_key is not None:
                 routing_key = shovel.dest_exchange_key
         with suppress(AmqpError):  # malformed headers are forwarded as they are
@@ -368,7 +371,8 @@ class Shovel(Link):
             wait_s = POLL_INTERVAL_S
             queue = self._catalog.model.queue(vhost, shovel.dest_queue or "")
             if queue and (expires_ms := broker.queue_features(queue).expires_ms):
-                wait_s = min(wait_s, expires_ms / 4_000)
+                expires_s = expires_ms / 1000
+                wait_s = min(wait_s, expires_s / 4)
                 if (ref := broker.directory.queue(queue.uid)) is not None:
                     tell(ref, GetCounts(is_use=True))
             await trio.sleep(wait_s)
@@ -408,16 +412,16 @@ class Shovel(Link):
 
     async def _load_progress(self) -> Progress:
         shovel = self._definition
-        settings: list[Any] = [sorted(map(public_uri, self.source.uris)), self._queue]
-        settings += shovel.src_consumer_args, shovel.src_delete_after
+        uris = sorted(map(public_uri, self.source.uris))
+        settings = [uris, self._queue, shovel.src_consumer_args, shovel.src_delete_after]
         source = xxhash.xxh3_64_hexdigest(msgspec.json.encode(settings, order="sorted"))
         await self._catalog.barrier(CATALOG_TIMEOUT_S)
         stored = self._catalog.model.parameter(self.key.vhost, SHOVEL_PROGRESS, self.key.name)
         progress = None if stored is None else msgspec.json.decode(stored.value, type=Progress)
         if progress is None or progress.source != source:
             run = self.services.random_bytes(12).hex()
-            binding = progress and progress.binding
-            progress = Progress(source, run, binding=binding or None)
+            binding = None if progress is None else progress.binding
+            progress = Progress(source, run, binding=binding)
             await self._store(progress)
         self._progress = progress
         return progress
@@ -430,7 +434,7 @@ class Shovel(Link):
                 oldest = next(iter(forwarder.unfinished), None)
                 message = self._newest if oldest is None else oldest.message
                 progress = replace(
-                    progress, bookmark=self._bookmark(message, is_forwarded=not oldest)
+                    progress, bookmark=self._bookmark(message, is_forwarded=oldest is None)
                 )
             if isinstance(self._definition.src_delete_after, int):
                 moved = progress.moved + forwarded - self._forwarded_at_save

@@ -38,7 +38,7 @@ def parse_uri(
     address, _, query = uri.strip().partition("?")
     kept = [one for one in query.split("&") if one and not _ERLANG_TLS_PARAMETER.match(one)]
     try:
-        target = parse_url("?".join([address, "&".join(kept)]), tls=tls, name=name)
+        target = parse_url(f"{address}?{'&'.join(kept)}", tls=tls, name=name)
     except InvalidUrl as error:
         if re.search(r"is not a (host and )?port|are malformed", str(error)):  # these quote the URI
             raise InvalidUrl(

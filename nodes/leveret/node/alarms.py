@@ -161,8 +161,9 @@ class Alarms:
         while True:
             self._check_alarms()
             # Repeat this, because a starting peer may have linked before it listened for alarms.
-            for peer in self._peers.up_nodes if self._node in self._disk_space.full_nodes else ():
-                self._send_alarms(peer)
+            if self._node in self._disk_space.full_nodes:
+                for peer in self._peers.up_nodes:
+                    self._send_alarms(peer)
             now_s = trio.current_time()
             if (
                 self._node in self._nodes_by_alarm[LOW_ON_MEMORY]
@@ -201,7 +202,7 @@ class Alarms:
         if self._quorum_monitor.is_lost() != self.has_lost_quorum:
             self.has_lost_quorum = not self.has_lost_quorum
             log.warning(
-                ("no majority of the cluster's nodes can be reached, so publishers have to wait")
+                "no majority of the cluster's nodes can be reached, so publishers have to wait"
                 if self.has_lost_quorum
                 else "a majority of the cluster's nodes can be reached again",
                 extra={"linked": sorted(self._peers.up_nodes)},
@@ -210,7 +211,9 @@ class Alarms:
 
     def _local_alarms(self) -> set[str]:
         alarms = {reason for reason, low in self._nodes_by_alarm.items() if self._node in low}
-        return alarms | {_DISK_FULL} if self._node in self._disk_space.full_nodes else alarms
+        if self._node in self._disk_space.full_nodes:
+            alarms.add(_DISK_FULL)
+        return alarms
 
     def _send_alarms(self, peer: int) -> None:
         self._peers.send(peer, CHANNEL, sorted(self._local_alarms()))  # type: ignore[arg-type]
@@ -222,8 +225,10 @@ class Alarms:
         )
 
     def _set_alarms(self, node: int, reasons: set[str] | frozenset[str]) -> None:
-        full_nodes = self._disk_space.full_nodes
-        (full_nodes.add if _DISK_FULL in reasons else full_nodes.discard)(node)
+        if _DISK_FULL in reasons:
+            self._disk_space.full_nodes.add(node)
+        else:
+            self._disk_space.full_nodes.discard(node)
         for reason, low in self._nodes_by_alarm.items():
             before = bool(low)
             if reason in reasons:

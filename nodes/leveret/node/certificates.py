@@ -98,25 +98,37 @@ class CertificateWatcher:
         if clients is not None:
             amqp = config.amqp
             web = config.management
-            chains = (amqp.tls_certificate, web.tls_certificate)
-            keys = (amqp.tls_key, web.tls_key)
             self.files.append(
                 CertificateFiles(
                     "clients",
                     clients.reload,
-                    chains,
-                    (amqp.tls_ca, web.tls_ca),
-                    (*keys, amqp.tls_crl),
+                    chains=[amqp.tls_certificate, web.tls_certificate],
+                    authorities=[amqp.tls_ca, web.tls_ca],
+                    others=[amqp.tls_key, web.tls_key, amqp.tls_crl],
                 )
             )
         if (tls := peers.tls_files) is not None:
-            own = [tls.certificate], [tls.authority], [tls.key]
-            self.files.append(CertificateFiles("other nodes", peers.reload_certificates, *own))
+            self.files.append(
+                CertificateFiles(
+                    "other nodes",
+                    peers.reload_certificates,
+                    chains=[tls.certificate],
+                    authorities=[tls.authority],
+                    others=[tls.key],
+                )
+            )
         for name in ("oauth2", "auth_http", "ldap"):
             section = getattr(config, name)
             if section.tls_certificate or section.tls_ca:
-                paths = [section.tls_certificate], [section.tls_ca], [section.tls_key]
-                self.files.append(CertificateFiles(name, section.make_tls_context, *paths))
+                self.files.append(
+                    CertificateFiles(
+                        name,
+                        section.make_tls_context,
+                        chains=[section.tls_certificate],
+                        authorities=[section.tls_ca],
+                        others=[section.tls_key],
+                    )
+                )
 
     @property
     def in_use(self) -> list[Certificate]:

@@ -123,7 +123,7 @@ def extra_fields(record: logging.LogRecord) -> Mapping[str, object]:
     """Return the record's `extra` fields."""
     # Like Celery, task log lines repeat their format arguments in the extra field `data`. Leave
     # that field out.
-    format_args = record.args or object()
+    format_args = record.args or object()  # without arguments, no field matches
     fields = vars(record).items()
     return {
         key: value

@@ -96,7 +96,9 @@ def _settings_by_port(config: NodeConfig) -> dict[str, AmqpSection]:
     elif management.tls_ca is not None:
         https = replace(https, tls_ca=management.tls_ca, tls_crl=None)
     found = {"https": https, "websocket": websocket}
-    return found | {"clients": amqp} if amqp.tls_certificate and amqp.tls_key else found
+    if amqp.tls_certificate and amqp.tls_key:
+        found["clients"] = amqp
+    return found
 
 
 class ClientCertificates:

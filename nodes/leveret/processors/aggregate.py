@@ -58,6 +58,7 @@ PARTS_HEADER: Final = "x-parts"
 """The header with the number of parts in a joined message."""
 INCOMPLETE_HEADER: Final = "x-incomplete"
 """The header that explains why a message was joined before all parts had arrived."""
+_BYTE_ORDER_MARKS: Final = (b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")
 
 
 class PartGroup:
@@ -69,7 +70,7 @@ class PartGroup:
         self.parts: dict[int | str, InputMessage] = {}
         """The group's messages by part number.
 
-        A message without a part number is stored under its sequence number in the source queue."""
+        Without one, the key is a space followed by the sequence number in the source queue."""
         self.duplicates: list[InputMessage] = []
         """The messages whose part number was already in the group."""
         self.size_bytes = 0
@@ -84,7 +85,9 @@ class PartGroup:
 
     def add(self, part: InputMessage, number: int | str | None) -> None:
         """Add a part, or a duplicate if the group has its number already."""
-        if self.parts.setdefault(f" {part.sequence}" if number is None else number, part) is part:
+        key = f" {part.sequence}" if number is None else number
+        stored = self.parts.setdefault(key, part)
+        if stored is part:
             self.size_bytes += part.record.body_size
         else:
             self.duplicates.append(part)
@@ -275,7 +278,7 @@ class AggregateActor(ProcessorActor):
             or (isinstance(total, int) and count >= total)
             or (definition.size_bytes is not None and group.size_bytes >= definition.size_bytes)
         ):
-            self._close_group(group, "")
+            self._close_group(group, incomplete_reason="")
         elif group.size_bytes >= BODY_BYTES_MAX:
             self._close_group(
                 group,
@@ -307,7 +310,8 @@ class AggregateActor(ProcessorActor):
             for part in sorted(group.messages, key=lambda one: one.sequence):
                 add_span(group.part_labels, part.sequence + 1, part.label)
             own_label = self._group_labels.current(broker.now_ms(), self.context.random_bytes)
-            group.label = group.part_labels[0][1] + own_label
+            _, first_part_label = group.part_labels[0]
+            group.label = first_part_label + own_label
 
     def _dissolve_inherited_group(self, planned: PlannedGroup) -> None:
         """Forget a group that was planned for other messages, and group its parts again."""
@@ -321,16 +325,18 @@ class AggregateActor(ProcessorActor):
     def _resume_inherited_group(self, planned: PlannedGroup) -> None:
         """Publish a group from a previous leader's plan, once all its parts have been delivered."""
         state = self.context.broker.queue_state(self.context.source_uid)
-        awaited = self._missing_inherited_parts.get(planned.sequences[0])
+        first = planned.sequences[0]
+        awaited = self._missing_inherited_parts.get(first)
         if awaited is None:
-            awaited = self._missing_inherited_parts[planned.sequences[0]] = planned.sequences[::-1]
+            awaited = self._missing_inherited_parts[first] = planned.sequences[::-1]
+        # Stop waiting for the parts that have arrived, or that are no longer in the queue.
         while awaited and (
             awaited[-1] in self.unacked or state is None or state.locate(awaited[-1]) is None
         ):
             awaited.pop()
         if awaited:
             return
-        del self._missing_inherited_parts[planned.sequences[0]]
+        del self._missing_inherited_parts[first]
         group = PartGroup(str(planned.key))
         group.incomplete_reason = planned.incomplete_reason
         group.sequences = planned.sequences
@@ -356,8 +362,9 @@ class AggregateActor(ProcessorActor):
         self._planned_groups = [
             group for group in self._planned_groups if self._any_in_queue(group.sequences)
         ]
-        known = {id(one): one for one in self._inherited_groups.values()}.values()
-        still_queued = [one for one in known if self._any_in_queue(one.sequences)]
+        # A group is listed once for each of its parts, and isn't hashable.
+        distinct = {id(one): one for one in self._inherited_groups.values()}
+        still_queued = [one for one in distinct.values() if self._any_in_queue(one.sequences)]
         self._inherited_groups = {
             sequence: one for one in still_queued for sequence in one.sequences
         }
@@ -470,7 +477,7 @@ class AggregateActor(ProcessorActor):
 
 def _part_as_json(part: InputMessage) -> bytes:
     body = part.record.body
-    if is_json(body) and not body.startswith((b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff")):
+    if is_json(body) and not body.startswith(_BYTE_ORDER_MARKS):
         return body
     if (text := decode_text(body)) is None and part.body is None:
         raise ProcessingFailed(
@@ -505,4 +512,5 @@ def _part_sort_key(number: int | str, part: InputMessage) -> tuple[int, int, str
     """
     if isinstance(number, int):
         return 0, number, ""
-    return (2, part.sequence, "") if number.startswith(" ") else (1, 0, number)
+    is_unnumbered = number.startswith(" ")
+    return (2, part.sequence, "") if is_unnumbered else (1, 0, number)

@@ -64,17 +64,16 @@ def parse_allowed_host(text: str) -> AllowedHost:
     port = None
     if bracket_match := re.fullmatch(r"\[([^\]]*)\](?::([0-9]{1,5}))?", host):
         host, digits = bracket_match.groups()
-        port = digits and int(digits)
+        port = int(digits) if digits else None
     elif host.count(":") == 1:
         host, _, digits = host.partition(":")
         if not re.fullmatch("[0-9]{1,5}", digits):
             raise ValueError(SYNTAX_HINT)
         port = int(digits)
-    port = None if port is None else int(port)
     if port is not None and not 0 < port < 65_536:
         raise ValueError(SYNTAX_HINT)
     try:
-        return AllowedHost(text.strip(), "", ip_network(host, strict=False), port)
+        return AllowedHost(text.strip(), name="", network=ip_network(host, strict=False), port=port)
     except ValueError:
         host = host.removesuffix(".")
         if (
@@ -83,7 +82,7 @@ def parse_allowed_host(text: str) -> AllowedHost:
             or re.fullmatch(r"[0-9.]*", host)
         ):
             raise ValueError(SYNTAX_HINT) from None
-        return AllowedHost(text.strip(), host, None, port)
+        return AllowedHost(text.strip(), name=host, network=None, port=port)
 
 
 def check_host_allowed(host: str, port: int, allow_list: Iterable[AllowedHost]) -> None:
@@ -144,7 +143,10 @@ def _embedded_ipv4(address: IpAddress) -> IPv4Address | None:
         return None
     if address in _NAT64_PREFIX:
         return IPv4Address(int(address) & 0xFFFFFFFF)
-    return address.ipv4_mapped or address.sixtofour or (address.teredo or (None, None))[1]
+    if (teredo := address.teredo) is not None:
+        _, client = teredo
+        return client
+    return address.ipv4_mapped or address.sixtofour
 
 
 def _in_listed_network(address: IpAddress, allow_list: Iterable[AllowedHost]) -> bool:
@@ -164,7 +166,7 @@ def _parse_ip(host: str) -> IpAddress | None:
 
 
 def _host_refused_error(host: str, port: int) -> HostRefused:
-    entry = f"{f'[{host}]' if ':' in host else host}:{port}"
+    entry = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     return HostRefused(
         f"processors must not call {entry}: to allow it, an administrator can add it to "
         "processors.web_hosts"

@@ -47,9 +47,17 @@ RESERVED_HEADERS: Final = frozenset(
 
 NON_OUTPUT_SETTINGS: Final = frozenset(
     {
-        *("src-queue", "src-exchange", "src-exchange-key", "src-prefetch-count", "failed-queue"),
-        *("within-s", "timeout-s", "attempts", "retry-delay-s"),
-        *("breaker-failures", "breaker-pause-s"),
+        "src-queue",
+        "src-exchange",
+        "src-exchange-key",
+        "src-prefetch-count",
+        "failed-queue",
+        "within-s",
+        "timeout-s",
+        "attempts",
+        "retry-delay-s",
+        "breaker-failures",
+        "breaker-pause-s",
     }
 )
 """The settings that don't affect which output a processor produces for a message."""
@@ -212,7 +220,7 @@ class WebDefinition(ProcessorDefinition, frozen=True, kw_only=True):
 
     def validate(self) -> None:
         super().validate()
-        split_url(self.url)
+        split_url(self.url)  # raises if it is invalid
         for name, text in self.request_headers.items():
             if not HEADER_NAME_PATTERN.fullmatch(name) or name.lower() in RESERVED_HEADERS:
                 raise DefinitionError(f"a processor cannot set the request header {name!r}")
@@ -261,7 +269,7 @@ class WebHookDefinition(WebDefinition, frozen=True, kw_only=True, tag="web-hook"
                 "destination, use the type web-call"
             )
         if self.secret is not None:
-            webhook_signing_key(self.secret)
+            webhook_signing_key(self.secret)  # raises if it is invalid
 
 
 AnyDefinition = (
@@ -366,10 +374,8 @@ def check_processor_name(name: str) -> None:
     Raises:
         DefinitionError: the name is empty or too long.
     """
-    if (
-        not name.strip()
-        or len(failed_queue_name(name, ProcessorDefinition()).encode()) > SHORTSTR_MAX
-    ):
+    longest_queue_name = failed_queue_name(name, ProcessorDefinition())
+    if not name.strip() or len(longest_queue_name.encode()) > SHORTSTR_MAX:
         raise DefinitionError("a processor's name must be 1 to 238 bytes long")
 
 

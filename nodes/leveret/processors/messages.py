@@ -29,8 +29,18 @@ MSGPACK_CONTENT_TYPES: Final = frozenset(
     {"application/msgpack", "application/x-msgpack", "application/vnd.msgpack"}
 )
 EXPRESSION_PROPERTIES: Final = (
-    *("content_type", "content_encoding", "delivery_mode", "priority", "correlation_id"),
-    *("reply_to", "expiration", "message_id", "timestamp", "type", "user_id", "app_id"),
+    "content_type",
+    "content_encoding",
+    "delivery_mode",
+    "priority",
+    "correlation_id",
+    "reply_to",
+    "expiration",
+    "message_id",
+    "timestamp",
+    "type",
+    "user_id",
+    "app_id",
 )
 
 
@@ -196,7 +206,7 @@ def build_failed_output(
     try:
         editor = HeaderEditor(header)
     except AmqpError:
-        pass
+        pass  # malformed headers stay as they are
     else:
         if editor.pop_expiration() is not None:
             header = editor.encode()

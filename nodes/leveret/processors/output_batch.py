@@ -120,11 +120,12 @@ class OutputBatch:
         """Record the result of a run, and keep the messages at these positions for a retry."""
         self.in_flight_count -= 1
         self.is_partly_stored |= len(refused) < len(run.records)
+        # Within a series of consecutive positions, position minus index is constant.
         for _, consecutive in groupby(enumerate(sorted(refused)), lambda one: one[1] - one[0]):
             positions = [position for _, position in consecutive]
-            sequence = run.sequence and run.sequence._replace(
-                last_sequence=run.sequence.last_sequence + positions[0]
-            )
+            sequence = run.sequence
+            if sequence is not None:
+                sequence = sequence._replace(last_sequence=sequence.last_sequence + positions[0])
             records = run.records[positions[0] : positions[-1] + 1]
             self._unsent.append(run._replace(sequence=sequence, records=records))
 

@@ -127,12 +127,8 @@ class TransformActor(_PerMessageActor):
                 super().on_result(input_message, self._apply_transform(input_message))
 
     async def _process_in_thread(self, input_message: InputMessage) -> None:
-        tell(
-            self.ref,
-            _ProcessingResult(
-                input_message, await self._in_thread(partial(self._apply_transform, input_message))
-            ),
-        )
+        result = await self._in_thread(partial(self._apply_transform, input_message))
+        tell(self.ref, _ProcessingResult(input_message, result))
 
     def _apply_transform(
         self, input_message: InputMessage

@@ -210,9 +210,14 @@ class ProcessorActor(InProcessChannel):
             return  # detaching the consumer requeues these messages
         self._pending_credits.append(deliveries)
         if deliveries.uid not in self._trace_recorder.untraced_queues:
-            batch = deliveries.sequences, deliveries.records, deliveries.redelivered
             self._trace_recorder.on_delivered(
-                deliveries.uid, self.identity, "", *batch, no_ack=False
+                deliveries.uid,
+                self.identity,
+                "",
+                deliveries.sequences,
+                deliveries.records,
+                deliveries.redelivered,
+                no_ack=False,
             )
         self._unlabelled.append(deliveries)
         self._unacked_bytes += sum(map(len, deliveries.records))

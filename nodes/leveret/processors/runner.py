@@ -126,8 +126,9 @@ class ProcessorRunner:
             self._on_change()
         elif isinstance(event.entity, Parameter) and event.entity.component == PARAMETER_COMPONENT:
             if self._maybe_unused is not None:
-                for name in (input_queue_name, plan_queue_name):
-                    self._maybe_unused[event.entity.vhost, name(event.entity.name)] = None
+                vhost = event.entity.vhost
+                self._maybe_unused[vhost, input_queue_name(event.entity.name)] = None
+                self._maybe_unused[vhost, plan_queue_name(event.entity.name)] = None
             self._on_change()
 
     def reconcile(self) -> bool:
@@ -148,10 +149,8 @@ class ProcessorRunner:
             except DefinitionError:
                 # A newer version of Leveret may have written this definition, so keep the
                 # processor's queues.
-                queues_to_keep |= {
-                    (parameter.vhost, name(parameter.name))
-                    for name in (input_queue_name, plan_queue_name)
-                }
+                queues_to_keep.add((parameter.vhost, input_queue_name(parameter.name)))
+                queues_to_keep.add((parameter.vhost, plan_queue_name(parameter.name)))
                 continue
             is_bindable = True
             if definition.src_exchange is not None:
@@ -180,10 +179,10 @@ class ProcessorRunner:
             queue = self._model.queue(
                 parameter.vhost, source_queue_name(parameter.name, definition)
             )
-            is_valid_source = queue is not None and is_bindable and not source_queue_problem(queue)
             if (
                 queue is not None
-                and is_valid_source
+                and is_bindable
+                and not source_queue_problem(queue)
                 and self._broker.logs.is_leader_of(queue)
                 and not is_held(self._model, parameter)
             ):
@@ -191,13 +190,16 @@ class ProcessorRunner:
         if self._services.leads_catalog():
             for (vhost, name), spec in internal_queues.items():
                 self._ensure_queue(vhost, name, spec)
-            if self._maybe_unused != {}:
+            if self._maybe_unused is None or self._maybe_unused:
                 self._delete_unused_queues(internal_queues.keys() | queues_to_keep)
         else:
             self._maybe_unused = None
         for key, running in self.running.items():
-            found = wanted.get(key)
-            if found is None or (found[0], found[2].uid) != (running.parameter, running.source_uid):
+            if key not in wanted:
+                running.stop()
+                continue
+            parameter, _, queue = wanted[key]
+            if parameter != running.parameter or queue.uid != running.source_uid:
                 running.stop()
         for key, (parameter, definition, queue) in wanted.items():
             if key not in self.running:
@@ -212,10 +214,11 @@ class ProcessorRunner:
         try:
             await self._run_processor(running, definition)
         except Exception as error:
+            vhost, name = key
             log.exception(
                 "an error in Leveret prevents a processor from starting; please report the "
                 "stack trace",
-                extra={"processor": key[1], "vhost": key[0]},
+                extra={"processor": name, "vhost": vhost},
             )
             running.stats.waits_for = (
                 f"an error in Leveret prevents the processor from starting: {error!r}"
@@ -335,9 +338,10 @@ class ProcessorRunner:
             self._pending_changes[key] -= 1
             if isinstance(reply, Refusal):
                 if key not in self._retry_at_s:
+                    vhost, queue = key
                     log.warning(
                         "could not create or delete a processor's queue",
-                        extra={"vhost": key[0], "queue": key[1], "reason": reply.kind},
+                        extra={"vhost": vhost, "queue": queue, "reason": reply.kind},
                     )
                 self._retry_at_s[key] = trio.current_time() + RETRY_DELAY_S
                 return

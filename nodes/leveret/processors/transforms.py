@@ -51,14 +51,8 @@ class Transformer:
         self._headers_expression = (
             None if definition.headers is None else Expression(definition.headers)
         )
-        self.growth_factor = (
-            sum(
-                one.growth_factor
-                for one in (self._body_expression, self._headers_expression)
-                if one
-            )
-            + 1
-        )
+        expressions = (self._body_expression, self._headers_expression)
+        self.growth_factor = 1 + sum(one.growth_factor for one in expressions if one is not None)
         """An estimate of the processing cost per byte of input."""
 
     def apply(self, input_message: InputMessage) -> Sequence[OutputMessage]:
@@ -130,7 +124,7 @@ class Splitter:
         key = self._destination.routing_key_for(input_message)
         # Encode the header only once, because there may be many parts whose headers differ only in
         # part number and body size.
-        common = encode_output_header(properties, 0)
+        common = encode_output_header(properties, size_bytes=0)
         route = encode_route(exchange, key)
         size_bytes = len(common) * len(bodies) + sum(map(len, bodies))
         if size_bytes > PARTS_BYTES_MAX:

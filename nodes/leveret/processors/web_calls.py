@@ -88,9 +88,8 @@ class WebResponse:
     def failure_headers(self) -> dict[str, Value]:
         """The headers for a failed message: this response's status and a body excerpt."""
         data = self.body[: 4 * RESPONSE_EXCERPT_LENGTH]  # may cut a character in two
-        beginning = data.decode(json.detect_encoding(data), errors="ignore")[
-            :RESPONSE_EXCERPT_LENGTH
-        ]
+        text = data.decode(json.detect_encoding(data), errors="ignore")
+        beginning = text[:RESPONSE_EXCERPT_LENGTH]
         return {"x-processor-status": Long(self.status), "x-processor-answer": beginning}
 
 
@@ -125,7 +124,7 @@ class CircuitBreaker:
     async def wait_until_allowed(self) -> None:
         """Wait until a call may be made."""
         while self.is_open:
-            with trio.move_on_at(self._paused_until_s if not self._is_probing else float("inf")):
+            with trio.move_on_at(float("inf") if self._is_probing else self._paused_until_s):
                 await self._state_changed.wait()
             if (
                 self.is_open
@@ -171,7 +170,7 @@ class WebCaller:
         self._url = split_url(definition.url)
         self._target_template = Template(self._url.target)
         self._header_templates = [
-            (n, Template(text)) for n, text in definition.request_headers.items()
+            (name, Template(text)) for name, text in definition.request_headers.items()
         ]
         body = definition.request_body
         self._body_expression = None if body is None else Expression(body)
@@ -262,7 +261,7 @@ class WebCaller:
         if 200 <= web_response.status < 300 and not failure:
             if isinstance(self._definition, WebHookDefinition):
                 return []
-            return [self._build_output_message(input_message, web_response, None)]
+            return [self._build_output_message(input_message, web_response, queue=None)]
         if queue := self._queue_for_status(web_response.status):
             return [self._build_output_message(input_message, web_response, queue)]
         reason = failure or f"{self._url.host} answered {web_response.status}"
@@ -292,15 +291,10 @@ class WebCaller:
             "the URL", self._target_template, input_message, quote=_quote_url_value
         )
         target = quote(target, safe=URL_SAFE_CHARACTERS)
-        headers = [
-            (
-                name,
-                _check_header_value(
-                    name, _evaluate_request_part(f"request header {name!r}", text, input_message)
-                ),
-            )
-            for name, text in self._header_templates
-        ]
+        headers: Headers = []
+        for name, template in self._header_templates:
+            text = _evaluate_request_part(f"request header {name!r}", template, input_message)
+            headers.append((name, _check_header_value(name, text)))
         custom_header_names = {name.lower() for name, _ in headers}
         content_type = input_message.properties.content_type
         if self._body_expression is not None:
@@ -313,12 +307,12 @@ class WebCaller:
             content_type = None
         else:
             body = input_message.record.body
-        name = f"leveret-{self._cluster_id}-{input_message.id}"
+        request_id = f"leveret-{self._cluster_id}-{input_message.id}"
         default = {
             "host": self._url.authority,
             "user-agent": "Leveret",
             "accept": "*/*",
-            "idempotency-key": name,
+            "idempotency-key": request_id,
         }
         if content_type:
             default["content-type"] = content_type
@@ -326,7 +320,7 @@ class WebCaller:
         if isinstance(context, str) and _TRACEPARENT_PATTERN.fullmatch(context):
             default["traceparent"] = context
         if isinstance(definition, WebHookDefinition):
-            default["webhook-id"] = name
+            default["webhook-id"] = request_id
         headers += [
             (name, text) for name, text in default.items() if name not in custom_header_names
         ]
@@ -421,10 +415,9 @@ class WebCaller:
             body,
             float(retry_after) if retry_after.isdigit() else 0.0,
         )
-        is_good = 200 <= web_response.status < 300 and isinstance(
-            self._definition, WebCallDefinition
-        )
-        if is_good and media_type_of(content_type) == JSON_CONTENT_TYPE and not is_json(body):
+        is_success = 200 <= web_response.status < 300
+        is_published = is_success and isinstance(self._definition, WebCallDefinition)
+        if is_published and media_type_of(content_type) == JSON_CONTENT_TYPE and not is_json(body):
             raise CallFailed(
                 "the web service's answer is not valid JSON, although its content type says JSON",
                 web_response,

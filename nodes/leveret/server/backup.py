@@ -191,7 +191,7 @@ class _ClusterCopier:
             if data and fetched.checksum != checksum:
                 data.clear()  # the reply has changed, so start again
                 continue
-            data = data + fetched.part
+            data += fetched.part
             checksum = fetched.checksum
             if len(data) == fetched.size:
                 break

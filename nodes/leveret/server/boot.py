@@ -332,7 +332,7 @@ def _journal_config(config: NodeConfig) -> JournalConfig:
     return JournalConfig(
         segment_bytes=config.storage.segment_bytes,
         cache_bytes=config.storage.cache_bytes,
-        reserve_bytes=config.storage.reserve_bytes * 3 // 4,
+        reserve_bytes=config.storage.reserve_bytes * 3 // 4,  # the rest is for snapshots
     )
 
 
@@ -596,6 +596,9 @@ def _build_services(
     catalog = stack.catalog
     environment = stack.environment
     policies = PolicyResolver(catalog.model)
+    is_synced_by_default = (
+        config.origin("storage.durability") == "default" and config.storage.durability == "synced"
+    )
     services = BrokerServices(
         node=stack.node,
         boot=stack.identity.boot,
@@ -620,10 +623,7 @@ def _build_services(
             cache_bytes=config.storage.cache_bytes,
             free_bytes_min=config.storage.disk_free_limit_bytes,
         ),
-        durability=None
-        if config.origin("storage.durability") == "default"
-        and config.storage.durability == "synced"
-        else config.storage.durability,
+        durability=None if is_synced_by_default else config.storage.durability,
         negates_delay=config.amqp.negate_delay,
         default_delivery_limit=config.limits.default_delivery_limit,
         trace_bytes=config.tracing.memory_bytes,

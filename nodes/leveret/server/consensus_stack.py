@@ -190,7 +190,7 @@ def build_consensus_stack(
     peers.set_before_link_hook(journal.stop_applying_before_sync)
     snapshots = SnapshotFiles(
         disk,
-        reserve_bytes=config.storage.reserve_bytes // 4,
+        reserve_bytes=config.storage.reserve_bytes // 4,  # the rest is for the journal
         duplicated_groups=(0,) if len(membership.members) < 2 else (),
     )
     exit_stack.callback(snapshots.close)

@@ -143,12 +143,11 @@ class ClientListeners:
         """
 
         async def bound(addresses: Sequence[Address]) -> list[trio.socket.SocketType]:
-            return [
-                exit_stack.enter_context(
-                    closing(await self.listener.bind(*at, is_ipv6_only=is_ipv6_only(at, addresses)))
-                )
-                for at in addresses
-            ]
+            sockets = []
+            for at in addresses:
+                sock = await self.listener.bind(*at, is_ipv6_only=is_ipv6_only(at, addresses))
+                sockets.append(exit_stack.enter_context(closing(sock)))
+            return sockets
 
         config = self._config
         wanted = {
@@ -219,8 +218,10 @@ class ClientListeners:
 
     def _advertised_address(self, addresses: tuple[Address, ...]) -> Address | None:
         """Return the address to announce to stream clients, replacing a wildcard host."""
-        if not addresses or not is_wildcard_host(addresses[0].host):
-            return next(iter(addresses), None)
+        if not addresses:
+            return None
+        if not is_wildcard_host(addresses[0].host):
+            return addresses[0]
         member = self._stack.membership
         host = member.members[member.node].host
         # If all nodes are on this machine, advertise an empty host, which stands for the host that

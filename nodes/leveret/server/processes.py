@@ -9,6 +9,7 @@ module divides the node's limits among them.
 from __future__ import annotations
 
 import dataclasses
+import math
 import socket
 from typing import Final
 
@@ -116,8 +117,8 @@ def process_config(config: NodeConfig, process_number: int, process_count: int) 
         ),
         limits=dataclasses.replace(
             config.limits,
-            connections=-(-config.limits.connections // process_count),
-            unauthenticated=-(-config.limits.unauthenticated // process_count),
+            connections=math.ceil(config.limits.connections / process_count),
+            unauthenticated=math.ceil(config.limits.unauthenticated / process_count),
             in_flight_bytes_total=config.limits.in_flight_bytes_total // process_count,
         ),
         origins=origins,

@@ -62,7 +62,7 @@ def restore(backup_folder: Path, folder: Path) -> RestoreResult:
     ):
         if not (backup_folder / name).is_file():
             raise CannotRestore(f"the folder {backup_folder} cannot be restored, because {what}")
-    if folder.exists() and {one.name for one in folder.iterdir()} - EMPTY_DISK_ENTRIES:
+    if folder.exists() and any(one.name not in EMPTY_DISK_ENTRIES for one in folder.iterdir()):
         raise CannotRestore(
             f"the folder {folder} is not empty. Choose a new folder, because restoring a back-up "
             "never overwrites existing data"
@@ -97,10 +97,11 @@ async def _verify_copy(disk: Disk, backup_folder: Path) -> RestoreResult:
     journal = await Journal.open(disk, JournalConfig())
     snapshots = SnapshotFiles(disk)
     try:
-        for number in sorted(journal.damaged_segments):
-            raise CorruptJournal(segment_name(number), 0, "the journal file is damaged or missing")
+        if journal.damaged_segments:
+            name = segment_name(min(journal.damaged_segments))
+            raise CorruptJournal(name, 0, "the journal file is damaged or missing")
         for log in journal.logs:
-            try:
+            try:  # Reading the newest snapshot verifies it.
                 snapshots.newest(log.group_id, log_first_index=log.first_index)
             except CorruptSnapshot:
                 if not await snapshots.repair(log.group_id, log_first_index=log.first_index):
@@ -109,7 +110,8 @@ async def _verify_copy(disk: Disk, backup_folder: Path) -> RestoreResult:
         snapshots.close()
         journal.close()
     # Releases before format 8 store the time of a back-up as its incarnation.
-    return RestoreResult(member.cluster, member.name, member.restored or member.incarnation, 0)
+    made_ms = member.restored or member.incarnation
+    return RestoreResult(member.cluster, member.name, made_ms, size_bytes=0)
 
 
 def _copy_file(source: str, target: str, *, owner: os.stat_result) -> str:

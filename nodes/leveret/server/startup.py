@@ -173,8 +173,11 @@ def _plan_import(
 ) -> tuple[deque[PendingDefinition], deque[PendingDefinition]]:
     """Return what to import now, and what to import when all members support it."""
     model = catalog.model
-    now = deque(one for one in pending if is_supported_by_all(model, one[1]))
-    later = deque(one for one in pending if not is_supported_by_all(model, one[1]))
+    now: deque[PendingDefinition] = deque()
+    later: deque[PendingDefinition] = deque()
+    for title, command in pending:
+        stage = now if is_supported_by_all(model, command) else later
+        stage.append((title, command))
     if pending and node.skip_unchanged_definitions:
         mark = make_set_parameter_command(model, DEFINITIONS_HASH, digest)
         known = model.parameter(mark.vhost, mark.component, mark.name)
@@ -238,7 +241,8 @@ async def remove_other_nodes(config: NodeConfig, membership: Membership, catalog
             await catalog.barrier(WAIT_LOG_INTERVAL_S)
             is_known = True
     _check_shard_count(config, catalog)
-    for node in [one.id for one in catalog.model.nodes() if one.id != membership.node]:
+    others = [one.id for one in catalog.model.nodes() if one.id != membership.node]
+    for node in others:
         while catalog.model.node(node) is not None:
             with suppress(CatalogTimeout):
                 await catalog.change(RemoveNode(node), WAIT_LOG_INTERVAL_S)
@@ -329,7 +333,7 @@ def _replaces_guest(pending: Collection[PendingDefinition]) -> bool:
     """
     users = {command.name for _, command in pending if isinstance(command, PutUser)}
     permitted = {command.user for _, command in pending if isinstance(command, SetPermission)}
-    return bool(users) and GUEST not in users | permitted
+    return bool(users) and GUEST not in (users | permitted)
 
 
 def _check_shard_count(config: NodeConfig, catalog: Catalog) -> None:
@@ -388,7 +392,11 @@ async def _import_definitions(catalog: Catalog, pending: deque[PendingDefinition
     refusals = []
     while pending:
         batch = list(islice(pending, IMPORT_BATCH_MAX))
-        missing = [one for one in batch if not already_exists(catalog.model, one[1])]
+        missing = [
+            (title, command)
+            for title, command in batch
+            if not already_exists(catalog.model, command)
+        ]
         replies = await submit_all(
             catalog, [command for _, command in missing], WAIT_LOG_INTERVAL_S
         )

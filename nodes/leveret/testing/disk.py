@@ -46,7 +46,7 @@ class MemoryDisk:
         return sorted(name.removeprefix(prefix) for name in self._files if name.startswith(prefix))
 
     def remove(self, name: str) -> None:
-        self._get_file(name)
+        self._get_file(name)  # raises if it is missing
         del self._files[name]
 
     def rename(self, old: str, new: str) -> None:

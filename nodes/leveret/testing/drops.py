@@ -43,12 +43,14 @@ def check_drops() -> Iterator[DropCheck]:
 
 def watch_broker(services: BrokerServices, *, cluster: object) -> None:
     """Let the innermost check read a node's balances. `cluster` is any object its peers share."""
-    for check in _checks[-1:]:
-        queues = check._clusters[cluster]
-        queues.brokers.append(services)
-        services.catalog.on_change(partial(queues.on_event, services))
-        services.drops.unroutable = check._drops
-        services.drops.expired_by_consumers = queues.expired_by_consumers
+    if not _checks:
+        return
+    check = _checks[-1]
+    queues = check._clusters[cluster]
+    queues.brokers.append(services)
+    services.catalog.on_change(partial(queues.on_event, services))
+    services.drops.unroutable = check._drops
+    services.drops.expired_by_consumers = queues.expired_by_consumers
 
 
 class DropCheck:
@@ -78,14 +80,21 @@ class DropCheck:
         for one in self._clusters.values():
             silent -= one.count_expired_by_consumers()
         self._clusters.clear()
-        unexpected = {key for key in silent if not is_bookkeeping(key[1])}
+        unexpected = {(reason, name) for reason, name in silent if not is_bookkeeping(name)}
         errors = []
         for reason, pattern, count in self._expected:
-            keys = {key for key in drops if key[0] == reason and fnmatchcase(key[1], pattern)}
-            keys = {key for key in keys if not is_bookkeeping(key[1])}
+            keys = {
+                (why, name)
+                for why, name in drops
+                if why == reason and fnmatchcase(name, pattern) and not is_bookkeeping(name)
+            }
             found = sum(drops[key] for key in keys)
             unexpected -= keys
-            if count not in {None, found, sum(silent[key] for key in keys)}:
+            if count is None:  # any number is right
+                continue
+            # The count may include the expired calls that workers have reported, or leave them out.
+            found_silent = sum(silent[key] for key in keys)
+            if count not in (found, found_silent):
                 errors.append(f"{reason} at {pattern!r}: {found}, but the test expects {count}")
         errors += [f"{reason} at {name!r}: {silent[reason, name]}" for reason, name in unexpected]
         if errors:
@@ -113,7 +122,8 @@ class _ClusterQueues:
     def _keep_replica(self, services: BrokerServices, queue: Queue) -> None:
         state = services.logs.state(queue)
         if state is not None and declared_kind(queue) in {None, "failed", "delayed"}:
-            self._replicas.setdefault(queue.uid, (queue, []))[1].append(state)
+            _, states = self._replicas.setdefault(queue.uid, (queue, []))
+            states.append(state)
 
     def count_drops(self) -> Counter[tuple[str, str]]:
         """Return the number of dropped messages, by reason and queue."""

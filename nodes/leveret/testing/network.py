@@ -167,7 +167,8 @@ class MemorySocket(trio.socket.SocketType):
     async def bind(self, address: object) -> None:
         await trio.lowlevel.checkpoint()
         host, port = _host_and_port(address)
-        self._local_address = host, port or next(self._network.free_ports)
+        port = port or next(self._network.free_ports)
+        self._local_address = host, port
         if self._local_address in self._network.listeners:
             raise _os_error(errno.EADDRINUSE)
 
@@ -197,7 +198,10 @@ class MemorySocket(trio.socket.SocketType):
         self._local_address = LOOPBACK, next(self._network.free_ports)
         server_end = MemorySocket(self._network, backlog.host_sockets)
         server_end._attach_to_peer(
-            self._local_address, self._peer_address, self._outgoing, self._incoming
+            peer=self._local_address,
+            local=self._peer_address,
+            incoming=self._outgoing,
+            outgoing=self._incoming,
         )
         # As with TCP, the connection is established before the server calls `accept`.
         backlog.put(server_end)
@@ -214,7 +218,7 @@ class MemorySocket(trio.socket.SocketType):
 
     async def send(self, data: Buffer, flags: int = 0) -> int:
         await trio.lowlevel.checkpoint()
-        while not (sent := self.send_now(data)) and memoryview(data):
+        while not (sent := self.send_now(data)) and memoryview(data).nbytes > 0:
             await self._outgoing.waiters.park()
         return sent
 

@@ -133,7 +133,8 @@ class NodeSet:
         for node in self._nodes.values():
             node.crash()
         try:
-            kind, traceback = (type(error), error.__traceback__) if error else (None, None)
+            kind = type(error) if error else None
+            traceback = error.__traceback__ if error else None
             return bool(await self._nursery.__aexit__(kind, error, traceback))
         except BaseExceptionGroup as group:
             if len(group.exceptions) != 1:

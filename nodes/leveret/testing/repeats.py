@@ -56,8 +56,11 @@ def _losing_first_acks() -> AbstractContextManager[object]:
                 message.consumer.stream is None
                 and message.uid not in connection.services.system_queues
             ):
-                repeated.symmetric_difference_update([key])
-            (first if key in repeated else rest).append(message)
+                repeated.symmetric_difference_update([key])  # the second ack removes it again
+            if key in repeated:
+                first.append(message)
+            else:
+                rest.append(message)
         apply(handler, "requeue", first)
         apply(handler, "ack", rest)
 

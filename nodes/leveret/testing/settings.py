@@ -101,5 +101,6 @@ def _with_settings(config: NodeConfig, settings: Mapping[str, object]) -> NodeCo
         except ValueError as error:
             raise ValueError(f"the setting {name} cannot be {raw!r}: {error}") from None
         section, _, key = name.partition(".")
-        config = replace(config, **{section: replace(getattr(config, section), **{key: value})})
+        changed_section = replace(getattr(config, section), **{key: value})
+        config = replace(config, **{section: changed_section})
     return config

@@ -198,7 +198,7 @@ def _as_current(app: App) -> Iterator[None]:
 
 
 async def _start_up(app: App, options: dict[str, object]) -> Worker:
-    """Start up as in production, where the app adopts no tasks that tests have given other apps."""
+    """Start up as in production. Tasks that tests have defined are hidden, so none is adopted."""
     definitions = base._task_definitions  # noqa: SLF001 - no user needs it
     hidden = {
         name: definitions.pop(name)

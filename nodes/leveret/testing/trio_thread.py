@@ -92,7 +92,8 @@ class TrioThread(Generic[T]):
         try:
             trio.run(self._serve, clock=self._clock)
         except BaseException as error:  # noqa: BLE001 - it goes to the thread of the test
-            (self._exited if self._entered.done() else self._entered).set_exception(error)
+            awaited = self._exited if self._entered.done() else self._entered
+            awaited.set_exception(error)
         else:
             self._exited.set_result(None)
 

@@ -104,7 +104,8 @@ async def skip_to_timers(
             heappush(timers, int(datetime.fromisoformat(eta).timestamp() * 1000))
 
     def record_batch(batcher: Batcher, attempt: Any, *args: Any, **kwargs: Any) -> object:  # noqa: ANN401 - passed on
-        heappush(timers, messages.now_ms() + int(attempt.task._batching[1] * 1000) + 1)  # noqa: SLF001 - no user needs it
+        wait_s = attempt.task._batching[1]  # noqa: SLF001 - no user needs it
+        heappush(timers, messages.now_ms() + int(wait_s * 1000) + 1)
         return join(batcher, attempt, *args, **kwargs)
 
     async def run_and_count(activation: WorkflowActivation) -> list[DeliveredRecord]:
@@ -113,8 +114,8 @@ async def skip_to_timers(
         try:
             return await run(activation)
         finally:
-            running = running - 1
-            ended = ended + 1
+            running -= 1
+            ended += 1
 
     with (
         scope,
@@ -133,10 +134,12 @@ async def skip_to_timers(
         while True:
             while timers and timers[0] <= messages.now_ms():
                 heappop(timers)
-            before = ended + sent, dict(beat._next_ticks if beat else {})  # noqa: SLF001
+            events_before = ended + sent
+            ticks_before = dict(beat._next_ticks if beat else {})  # noqa: SLF001
             await trio.sleep(quiet_s)
             ticks = beat._next_ticks if beat else {}  # noqa: SLF001 - no user needs them
-            if running or (ended + sent, ticks) != before or worker.registry.active:
+            has_progressed = ended + sent != events_before or ticks != ticks_before
+            if running or has_progressed or worker.registry.active:
                 continue
             due = {
                 name: int(at.timestamp() * 1000) + 1
@@ -148,10 +151,10 @@ async def skip_to_timers(
             name = min(due.keys() - reached, key=due.__getitem__, default=None)
             if name is not None and (not timers or due[name] < timers[0]):
                 reached.update(other for other in due if due[other] <= due[name])
-                target = ticks[name][1]
+                _, target = ticks[name]
                 for other, (entry, at) in ticks.items():  # of the skipped runs, send only the last
                     if at < target and has_fixed_times(entry.schedule):
-                        ticks[other] = entry, entry.schedule.latest(at, target) or at
+                        ticks[other] = (entry, entry.schedule.latest(at, target) or at)
                 loop_clock.jump(max(due[name] - messages.now_ms(), 0) / 1000)
             elif timers:
                 loop_clock.jump(max(heappop(timers) - messages.now_ms(), 0) / 1000)

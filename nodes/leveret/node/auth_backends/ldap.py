@@ -67,7 +67,10 @@ class LdapBackend(RemoteBackend):
                 is_working = True
                 raise
             finally:
-                self._servers.sort(key=lambda url: (url == connection.url) != is_working)
+                if is_working:
+                    self._servers.sort(key=lambda url: url != connection.url)
+                else:
+                    self._servers.sort(key=lambda url: url == connection.url)
 
     async def _request_login(self, attempt: LoginAttempt) -> Grant:
         name = attempt.name
@@ -98,7 +101,9 @@ class LdapBackend(RemoteBackend):
         match settings.query_as.lower():
             case "user" if own_account is None:
                 raise LoginRefused(f"user '{name}' - ldap.query_as needs the user's password")
-            case "user" | "" as who if own_account and (who or settings.searches_as_user):
+            case "user" if own_account:
+                return own_account
+            case "" if own_account and settings.searches_as_user:
                 return own_account
             case "":
                 return self._search_account
@@ -164,10 +169,11 @@ class LdapBackend(RemoteBackend):
                 await _bind(connection, self._search_account)
                 user_dn = await self._find_user(connection, name)
             if password is None:
-                await _bind(connection, self._query_account(name, None))
+                await _bind(connection, self._query_account(name, own_account=None))
             else:
                 pattern = settings.user_bind_pattern or settings.user_dn_pattern
-                account = user_dn if is_searched_first else fill_pattern(pattern, name), password
+                bind_name = user_dn if is_searched_first else fill_pattern(pattern, name)
+                account = bind_name, password
                 if not await connection.bind(*account):
                     raise _invalid_credentials(name)
             if settings.user_attribute and not is_searched_first:

@@ -26,6 +26,7 @@ RESPONSE_BYTES_MAX: Final = 1 << 20
 READ_BYTES: Final = 8192
 NESTED_GROUPS_MAX: Final = 1000
 _NO_ATTRIBUTES: Final = "1.1"
+"""Asks a search to return no attributes (RFC 4511)."""
 _NOTHING_FOUND: Final = (
     LDAPResultCode.NO_SUCH_OBJECT,
     LDAPResultCode.INVALID_DN_SYNTAX,
@@ -87,7 +88,8 @@ class LdapConnection:
         self._stream = await trio.open_tcp_stream(host, parts.port or (636 if is_ldaps else 389))
         if start_tls and not is_ldaps:
             self._protocol.extended_request(sansldap.ExtendedOperations.LDAP_START_TLS.value)
-            self._check_success("StartTLS", (await self._exchange())[0])
+            result, _ = await self._exchange()
+            self._check_success("StartTLS", result)
             self._protocol = sansldap.LDAPClient()  # Forget whatever else arrived unencrypted.
         if start_tls or is_ldaps:
             self._stream = secured = trio.SSLStream(self._stream, tls, server_hostname=host)

@@ -79,7 +79,8 @@ class OAuth2Backend:
         return key
 
     def _verify_signature(self, token: bytes, algorithm: object, key: SigningKey) -> dict[str, Any]:
-        allowed = [one for one in key.algorithms if one in (self._settings.algorithms or [one])]
+        configured = self._settings.algorithms
+        allowed = [one for one in key.algorithms if not configured or one in configured]
         if algorithm not in allowed:
             raise LoginRefused(
                 f"the token's algorithm {algorithm!r:.30} is not allowed for its key"

@@ -87,7 +87,7 @@ class OpenIdProvider:
     async def _fetch(self) -> None:
         settings = self._settings
         if settings.issuer and (settings.client_id or not settings.jwks_url):
-            url = settings.discovery_url or settings.issuer.rstrip("/") + DISCOVERY_PATH
+            url = settings.discovery_url or (settings.issuer.rstrip("/") + DISCOVERY_PATH)
             try:
                 self.endpoints = await self._get(url, Endpoints)
             except ProviderError:

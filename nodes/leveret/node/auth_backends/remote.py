@@ -51,9 +51,10 @@ class _Cache(Generic[T]):
 
     def get(self, key: Hashable) -> T | None:
         for table in (self._grants, self._refusals):
-            entry = table.get(key)
-            if entry is not None and entry[1] > trio.current_time():
-                return entry[0]
+            if (entry := table.get(key)) is not None:
+                answer, expires_at_s = entry
+                if expires_at_s > trio.current_time():
+                    return answer
         return None
 
     async def get_or_fetch(self, key: Hashable, fetch: Callable[[], Awaitable[T]]) -> T:
@@ -72,7 +73,7 @@ class _Cache(Generic[T]):
         if answer is False or isinstance(answer, str):
             table = self._refusals
             lifetime_s = REFUSAL_LIFETIME_S
-        table.pop(key, None)
+        table.pop(key, None)  # so that it becomes the newest entry
         if len(table) >= CACHED_ANSWERS_MAX:
             del table[next(iter(table))]
         table[key] = answer, trio.current_time() + lifetime_s

@@ -75,8 +75,12 @@ class WebClient:
 
     async def _close_idle(self, used_before_s: float) -> None:
         for idle in list(self._idle.values()):
-            while idle and idle[0][0] < used_before_s:
-                await _close(idle.popleft()[1])
+            while idle:
+                used_s, connection = idle[0]
+                if used_s >= used_before_s:
+                    break
+                idle.popleft()
+                await _close(connection)
 
     async def request(
         self, url: str, form: Mapping[str, str | bytes] | None = None, *, authorization: str = ""
@@ -91,15 +95,17 @@ class WebClient:
             headers["content-type"] = "application/x-www-form-urlencoded"
         if authorization:
             headers["authorization"] = authorization
-        method, content = ("GET", None) if form is None else ("POST", encode_form(form).encode())
+        method = "GET" if form is None else "POST"
+        content = None if form is None else encode_form(form).encode()
         host = urlsplit(url).netloc  # The query may contain a password.
         try:
             origin = http.URL(url).origin
             send = partial(self._send, method, url, headers, content, str(origin))
             with trio.fail_after(self._timeout_s):
                 if idle := self._idle[str(origin)]:
+                    _, newest = idle.pop()
                     with suppress(*_CLOSED_BY_SERVER):
-                        return await send(idle.pop()[1])
+                        return await send(newest)
                 backend = http.TrioBackend()
                 return await send(
                     http.AsyncHTTPConnection(origin, self._tls.current(), network_backend=backend)

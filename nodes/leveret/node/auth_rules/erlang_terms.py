@@ -34,7 +34,7 @@ def parse_term(text: str) -> object:
         ValueError: the text isn't one Erlang term.
     """
     tokens = (one for one in _TOKEN.findall(text) if not one.startswith("%"))
-    term = _parse(next(tokens, ""), tokens, 0)
+    term = _parse(next(tokens, ""), tokens, depth=0)
     if list(tokens) not in ([], ["."]):
         raise ValueError("expected only one Erlang term")
     return term
@@ -57,7 +57,7 @@ def _parse(token: str, tokens: Iterator[str], depth: int) -> object:
         items: list[object] = []
         previous = token
         while (inner := next(tokens, "")) != _CLOSING[token]:
-            if previous[0] == inner[:1] == '"':  # Adjacent strings are one string.
+            if previous.startswith('"') and inner.startswith('"'):  # Adjacent strings are joined.
                 items[-1] = f"{items[-1]}{_parse(inner, tokens, depth + 1)}"
             elif inner not in {",", "=>", "/"} and (previous, inner) != ("/", "utf8"):
                 items.append(_parse(inner, tokens, depth + 1))

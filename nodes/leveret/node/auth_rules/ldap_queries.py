@@ -79,7 +79,7 @@ async def decide(query: Query, scope: Scope) -> bool:
     """Return whether a query allows something.
 
     Raises:
-        QueryFailed: see there.
+        QueryFailed: a `not` has got no answer.
     """
     try:
         return await query(scope)
@@ -90,6 +90,7 @@ async def decide(query: Query, scope: Scope) -> bool:
 def _compile(term: object) -> Query:
     match term:
         case ("constant", "true" | "false" as answer):
+            # An empty `and` is true, and an empty `or` is false.
             return _all_or_any([], wanted=answer == "false")
         case ("and" | "or" as operator, list(terms)):
             return _all_or_any(list(map(_compile, terms)), wanted=operator == "or")
@@ -136,7 +137,8 @@ def _compile_value(term: object, escape: Callable[[str], str] = str) -> _Value:
         case ("attribute", str(dn), str(name)):
 
             async def attribute(scope: Scope) -> list[str]:
-                return await (await scope.connection()).read(scope.dn(dn), name)
+                connection = await scope.connection()
+                return await connection.read(scope.dn(dn), name)
 
             return attribute
     raise ValueError(f"expected a string or an attribute, but found {format_term(term):.200}")
@@ -186,7 +188,8 @@ def _first_case(cases: list[tuple[str, str, Query]]) -> Query:
 
 def _exists(dn: str) -> Query:
     async def run(scope: Scope) -> bool:
-        return bool(await (await scope.connection()).read(scope.dn(dn), "objectClass"))
+        connection = await scope.connection()
+        return bool(await connection.read(scope.dn(dn), "objectClass"))
 
     return run
 
@@ -208,7 +211,8 @@ def _in_nested_group(dn: str, attribute: str, *, is_one_level: bool = False) -> 
         )
         if normalize_dn(scope.dn(dn)) in groups:
             return True
-        await connection.read(scope.dn(dn), "objectClass")  # A hidden group may have the user.
+        # This raises `Undecided` if the group is hidden, because it may then have the user.
+        await connection.read(scope.dn(dn), "objectClass")
         return False
 
     return run

@@ -37,7 +37,9 @@ class ScopeRules:
         self._scopes = tuple(dict.fromkeys(scopes))
         self._variables = variables
         self._permissions = list(filter(None, map(_parse_permission, self._scopes)))
-        self.tags = tuple(one[4:] for one in self._scopes if one.startswith("tag:"))
+        self.tags = tuple(
+            one.removeprefix("tag:") for one in self._scopes if one.startswith("tag:")
+        )
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, ScopeRules) and self._permissions_key() == other._permissions_key()
@@ -98,4 +100,5 @@ def _parse_permission(scope: str) -> _Permission | None:
     patterns = [list(map(unquote, one.split("*"))) for one in rest.split("/")]
     if right not in RIGHTS or len(patterns) not in {2, 3}:
         return None
-    return _Permission(right, patterns[0], patterns[1], patterns[2] if patterns[2:] else None)
+    routing_key = patterns[2] if len(patterns) == 3 else None
+    return _Permission(right, vhost=patterns[0], name=patterns[1], routing_key=routing_key)

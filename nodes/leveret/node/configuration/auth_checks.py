@@ -64,7 +64,8 @@ def _check_oauth2(config: NodeConfig, report: Report) -> None:
 
 def _check_http(config: NodeConfig, report: Report) -> None:
     is_authorizer = any(pair.authorizer == "http" for pair in config.auth.backends)
-    for key in ("user_url", "vhost_url", "resource_url") if is_authorizer else ("user_url",):
+    needed = ["user_url", "vhost_url", "resource_url"] if is_authorizer else ["user_url"]
+    for key in needed:
         if not getattr(config.auth_http, key):
             report(f"auth_http.{key}", "the back end http needs this URL")
 
@@ -87,12 +88,15 @@ def _check_ldap(config: NodeConfig, report: Report) -> None:
         except (OSError, ValueError) as error:
             report("ldap.bind_password_file", str(error))
     for key in ("user_dn_pattern", "user_bind_pattern"):
-        pattern = getattr(settings, key) or ("" if key == "user_dn_pattern" else "${username}")
+        pattern = getattr(settings, key)
+        if key == "user_bind_pattern" and not pattern:  # it is optional
+            continue
         if "${username}" not in pattern and "${ad_user}" not in pattern:
             report(f"ldap.{key}", "the pattern must contain ${username} or ${ad_user}")
     for key in ("vhost_access_query", "resource_access_query", "topic_access_query", "tag_queries"):
+        parse = parse_tag_queries if key == "tag_queries" else parse_query
         try:
-            (parse_tag_queries if key == "tag_queries" else parse_query)(getattr(settings, key))
+            parse(getattr(settings, key))
         except ValueError as error:
             report(f"ldap.{key}", str(error))
     if settings.has_queries and (settings.user_scopes or settings.group_scopes):

@@ -68,9 +68,10 @@ def _parse_backends(raw: object) -> tuple[BackendPair, ...]:
             raise ValueError(
                 f"expected names from {', '.join(BACKEND_NAMES)}, or pairs such as ldap+internal"
             )
-        if names[-1] == "oauth2" != names[0]:
+        pair = BackendPair(authenticator=names[0], authorizer=names[-1])
+        if pair.authorizer == "oauth2" and pair.authenticator != "oauth2":
             raise ValueError("oauth2 can give permissions only to users who log in with a token")
-        pairs.append(BackendPair(names[0], names[-1]))
+        pairs.append(pair)
     if not pairs:
         raise ValueError("expected at least one back end, such as internal")
     return tuple(dict.fromkeys(pairs))
@@ -352,4 +353,4 @@ class LdapSection(ProviderSection):
     def has_queries(self) -> bool:
         """Whether RabbitMQ's queries, and not scopes, give the permissions."""
         queries = self.vhost_access_query, self.resource_access_query, self.topic_access_query
-        return any((*queries, self.tag_queries))
+        return any(queries) or bool(self.tag_queries)

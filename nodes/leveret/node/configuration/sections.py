@@ -550,7 +550,7 @@ class StreamSection:
         """
 
         def shift_ports(addresses: tuple[Address, ...], step: int) -> tuple[Address, ...]:
-            return tuple(at._replace(port=at.port and at.port + step) for at in addresses)
+            return tuple(at._replace(port=at.port + step) if at.port else at for at in addresses)
 
         return StreamSection(
             listen=shift_ports(self.listen, number - 1),

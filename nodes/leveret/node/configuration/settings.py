@@ -44,8 +44,9 @@ class ValueType(Generic[T]):
         default.
         """
         kind = cast("ValueType[object]", self)
+        minimum, maximum = bounds
         setting = Setting(
-            kind, default, description, at_limit, *bounds, choices, default_text, secret
+            kind, default, description, at_limit, minimum, maximum, choices, default_text, secret
         )
         field: T = dataclasses.field(
             default=default, repr=not secret, metadata={_METADATA_KEY: setting}

@@ -258,10 +258,11 @@ def _read_file(builder: _ConfigBuilder, choice: tuple[Path, str] | None) -> None
         if section not in SECTIONS:
             full_names = [name for name in SETTINGS if name.partition(".")[2] == section]
             if full_names and not isinstance(keys, dict):
+                its_section, _, _ = full_names[0].partition(".")
                 advice = (
                     f"this setting needs a section; write {full_names[0]} = …, or move it below"
+                    f" the line [{its_section}]"
                 )
-                advice += f" the line [{full_names[0].partition('.')[0]}]"
             else:
                 advice = f"there is no such section{_did_you_mean(section, SECTIONS)}"
             builder.problems.append(ConfigProblem(f"[{section}]", origin, advice))
@@ -314,7 +315,7 @@ def _looks_like_setting(variable: str, names: Mapping[str, str]) -> bool:
     Other LEVERET_ variables belong to other programs, and are ignored.
     """
     section = variable.removeprefix("LEVERET_").partition("_")[0].lower()
-    return section in SECTIONS or bool(difflib.get_close_matches(variable, names, 1, 0.85))
+    return section in SECTIONS or bool(difflib.get_close_matches(variable, names, n=1, cutoff=0.85))
 
 
 def _fill_derived_defaults(builder: _ConfigBuilder) -> None:
@@ -407,6 +408,7 @@ def _read_token(builder: _ConfigBuilder) -> None:
         advice = f"other users can read this secret; run: chmod 600 {path}"
         builder.problems.append(ConfigProblem(subject, origin, advice))
     try:
+        # The setting accepts "" for no token, but an empty file is a mistake.
         token = SETTINGS["node.token"].parse(_strip_quotes(decode_text_file(data)) or "empty")
     except ValueError as error:
         builder.problems.append(
@@ -499,7 +501,7 @@ def _check_tls(config: NodeConfig, report: Callable[[str, str], None]) -> None:
     amqp = config.amqp
     files = {key: getattr(peers, key) for key in ("tls_ca", "tls_certificate", "tls_key")}
     missing = [key for key, path in files.items() if path is None]
-    if 0 < len(missing) < 3:
+    if 0 < len(missing) < len(files):
         report(f"peers.{missing[0]}", "nodes need all three TLS files, or none of them")
     if missing and len(config.node.cluster) > 1 and _is_non_loopback_address(peers.listen.host):
         report(
@@ -588,7 +590,7 @@ def _is_non_loopback_address(host: str) -> bool:
 
 def _did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return a "did you mean" hint for `word`, or else a pointer to the reference."""
-    close = difflib.get_close_matches(word, list(known), 1, 0.7)
+    close = difflib.get_close_matches(word, list(known), n=1, cutoff=0.7)
     return f"; did you mean {close[0]}?" if close else "; see: leveret config reference"
 
 

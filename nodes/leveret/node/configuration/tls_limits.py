@@ -38,9 +38,11 @@ def limit_context(context: ssl.SSLContext, versions: Sequence[str], depth: int) 
                 return
             digest = hashlib.sha256(certificate).digest()
             chain = self._sslobj.get_verified_chain()
-            if not (len(chain) <= depth + 2 if chain else digest in passed):
+            # The chain also holds the peer's certificate and the root.
+            is_allowed = len(chain) <= depth + 2 if chain else digest in passed
+            if not is_allowed:
                 raise ssl.SSLError(0, f"the certificate's chain is longer than tls_depth ({depth})")
-            passed[digest] = passed.pop(digest, None)
+            passed[digest] = passed.pop(digest, None)  # makes it the newest entry
             if len(passed) > _SESSIONS_MAX:
                 del passed[next(iter(passed))]
 

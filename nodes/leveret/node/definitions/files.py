@@ -65,7 +65,8 @@ def read_definitions(
     merged = Definitions()
     all_skipped = []
     try:
-        for file in sorted(filter(Path.is_file, path.iterdir())) if path.is_dir() else [path]:
+        files = sorted(filter(Path.is_file, path.iterdir())) if path.is_dir() else [path]
+        for file in files:
             if file != path and file.suffix != ".json":
                 all_skipped.append(f"the file {file.name}, whose name doesn't end with .json")
                 continue
@@ -129,7 +130,9 @@ def _decode_cluster_export(text: str) -> Definitions:
 def _convert_leniently(document: dict[str, Any]) -> Definitions:
     """Also accept what templates produce: quoted values, `[]` for `{}`, and null for a default."""
     for section, rows in document.items():
-        for row in rows if isinstance(rows, list) else ():
+        if not isinstance(rows, list):
+            continue
+        for row in rows:
             if isinstance(row, dict):
                 _tidy_row(section, row)
     return msgspec.convert(document, Definitions, strict=False)

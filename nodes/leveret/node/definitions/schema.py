@@ -205,9 +205,8 @@ class UserDefinition(msgspec.Struct, omit_defaults=True):
             import_password_hash(self.hashing_algorithm, self.password_hash)
         except ValueError:
             with suppress(ValueError):
-                return (
-                    len(base64.b64decode(self.password_hash, validate=True)) >= RABBITMQ_SALT_BYTES
-                )
+                decoded = base64.b64decode(self.password_hash, validate=True)
+                return len(decoded) >= RABBITMQ_SALT_BYTES
         return False
 
     def hashed_password(self, context: ImportContext) -> PasswordHash | None:
@@ -423,7 +422,7 @@ class Definitions(msgspec.Struct, omit_defaults=True):
         """Yield all definitions in dependency order."""
         yield from self.vhosts
         yield from (one for vhost in self.vhosts for one in vhost.properties)
-        for part in self.__struct_fields__[1:]:
+        for part in self.__struct_fields__[1:]:  # all after `vhosts`
             yield from getattr(self, part)
 
     def commands(self, context: ImportContext) -> Sequence[AnyCommand]:
@@ -457,7 +456,8 @@ class Definitions(msgspec.Struct, omit_defaults=True):
             if kind is not None
             and (kind not in {"history", "timers"} or (vhost, name.partition("/")[0]) in workflows)
             and not (name.startswith(SCHEDULER_PREFIXES) and (vhost, name) in bound)
-        } | {(q.vhost, q.name) for q in self.queues if marked_kind(q.name, q.arguments)}
+        }
+        system |= {(q.vhost, q.name) for q in self.queues if marked_kind(q.name, q.arguments)}
         system |= {(vhost, name) for vhost, name in (*kinds, *bound) if is_reserved_name(name)}
         return msgspec.structs.replace(
             self,

@@ -44,8 +44,8 @@ async def allocate_boot(
     boot = last + 1 + nonce % _BOOT_STEP_MAX
     try:
         await write_using_reserve(disk, BOOT_FILE, [_encode_boot_file(boot)])
-    # The disk is probably full, so report a normal error instead of a bug.
     except OSError as error:
+        # The disk is probably full, so report a normal error instead of a bug.
         raise SyncFailed(f"{BOOT_FILE}: {error.strerror}") from error
     return Start(last, boot, nonce, ANY_POSITION)
 

@@ -6,6 +6,7 @@ RabbitMQ, 100 descriptors plus a tenth of the rest are reserved for files and pe
 
 from __future__ import annotations
 
+import math
 import resource
 from contextlib import suppress
 from typing import Final
@@ -16,7 +17,7 @@ _CLIENT_SHARE_TENTHS: Final = 9
 
 def descriptors_needed(connections: int) -> int:
     """Return how many descriptors a node needs for this many client connections."""
-    return RESERVED_DESCRIPTORS - (-connections * 10 // _CLIENT_SHARE_TENTHS)
+    return RESERVED_DESCRIPTORS + math.ceil(connections * 10 / _CLIENT_SHARE_TENTHS)
 
 
 def connections_allowed(descriptors: int) -> int:

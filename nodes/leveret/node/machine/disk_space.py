@@ -67,15 +67,16 @@ async def reclaim_disk_space(
         if is_disk_low() and trio.current_time() >= next_snapshots_s:
             next_snapshots_s = trio.current_time() + FORCED_SNAPSHOT_INTERVAL_S
             await replicas.save_snapshots(free_space=True)
-        idle_rounds = (
-            idle_rounds + 1 if journal.appended_count == appended and not is_disk_low() else 0
-        )
+        is_idle = journal.appended_count == appended and not is_disk_low()
+        idle_rounds = idle_rounds + 1 if is_idle else 0
         appended = journal.appended_count
         if journal.damaged_file_count > damaged_files:
             damaged_files = journal.damaged_file_count
             idle_rounds = 0
             is_urgent = True
-        is_wanted |= idle_rounds < 3 or not idle_rounds % IDLE_INTERVALS_PER_CHECK
+        was_recently_busy = idle_rounds < 3
+        if was_recently_busy or idle_rounds % IDLE_INTERVALS_PER_CHECK == 0:
+            is_wanted = True
         if not (is_wanted and journal.sealed_segment_sizes):
             continue
         waited_rounds += 1

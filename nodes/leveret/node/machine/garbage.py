@@ -41,8 +41,8 @@ FROZEN_OBJECTS_MIN: Final = 200_000
 GROWTH_FACTOR: Final = 1.25
 BLOCKS_PER_THING: Final = 200
 """A full collection is due if `FROZEN_OBJECTS_MIN` objects were frozen since the last one, and the
-heap has grown by `GROWTH_FACTOR`. So many memory blocks for each further connection, channel,
-consumer and queue don't count as growth."""
+heap has grown by `GROWTH_FACTOR`. Each further connection, channel, consumer or queue may take
+`BLOCKS_PER_THING` memory blocks without counting as growth."""
 
 
 def tune_garbage_collection() -> None:
@@ -89,7 +89,8 @@ async def _run_short_collections(count_things: Callable[[], Awaitable[int]]) -> 
             old_count = len(gc.get_objects())
         if old_count >= UNFROZEN_OBJECTS_MAX // 2:
             gc.freeze()
-            old_count, frozen_count = 0, frozen_count + old_count
+            frozen_count += old_count
+            old_count = 0
         if frozen_count < FROZEN_OBJECTS_MIN:
             continue
         blocks = sys.getallocatedblocks()  # It is always 0 with another allocator.

@@ -79,9 +79,11 @@ class _StallDetector(trio.abc.Instrument):
         )
 
     def _report(self, took_s: float) -> None:
-        places = Counter(one[1] for one in self._samples if one[0] == self._turn_started_s)
+        places = Counter(stack for turn_s, stack in self._samples if turn_s == self._turn_started_s)
         # Slow code uses the CPU, and a blocking call lets the sampler run. A freeze does neither.
-        if max(time.process_time() - self._cpu_s, places.total() * POLL_INTERVAL_S) < took_s / 4:
+        cpu_s = time.process_time() - self._cpu_s
+        sampled_s = places.total() * POLL_INTERVAL_S
+        if max(cpu_s, sampled_s) < took_s / 4:
             self._report_freeze(took_s)
             return
         self._on_stall()

@@ -114,8 +114,8 @@ class ClusterClock:
         return self.is_set.is_set() and not self.is_disputed
 
     def _check_for_jump(self) -> None:
-        """Spare an idle node's next message the old time, which lasts until the peers answer."""
-        self.now_ms()
+        """Notice a jump while idle. Otherwise the next message would still get the old time."""
+        self.now_ms()  # polls if the wall clock has jumped
 
     def _poll(self, *, is_new_round: bool = False) -> None:
         now_s = trio.current_time()
@@ -134,7 +134,7 @@ class ClusterClock:
                 self._set(Interval(own, own))  # an older release would never answer
             else:
                 self._peers.send(node, CHANNEL, (now_s,))
-        self._update(None)
+        self._update(peer_time=None)
 
     def _receive(self, node: NodeId, message: object) -> None:
         now_ms = self.now_ms()
@@ -261,7 +261,7 @@ class ClusterClock:
             log.warning("the clock of %s %s; check NTP on the machines", self._me.name, text)
         elif self.problem and not text:
             log.info("the clock of %s agrees with the cluster's time again", self._me.name)
-        self.problem = text and f"The clock of {self._me.name} {text}."
+        self.problem = f"The clock of {self._me.name} {text}." if text else ""
 
 
 def _measure(time_ms: int, asked_s: float) -> Interval:

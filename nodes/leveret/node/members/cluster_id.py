@@ -25,7 +25,7 @@ TIMEOUT_S: Final = 5.0
 
 def read_cluster_id(disk: Disk) -> int:
     """Return the ID of the folder's cluster, or 0 if the file is missing or damaged."""
-    return next((row[0] for row in read_rows(disk, CLUSTER_ID_FILE, 1)), 0)
+    return next((row[0] for row in read_rows(disk, CLUSTER_ID_FILE, width=1)), 0)
 
 
 class ClusterIdAgreement:
@@ -46,7 +46,7 @@ class ClusterIdAgreement:
         self._disk = disk
         self._catalog = catalog
         self._peers = peers
-        self._proposal = SetClusterId(1 + int.from_bytes(random_bytes(7)), is_new_cluster)
+        self._proposal = SetClusterId(1 + int.from_bytes(random_bytes(7)), replaces=is_new_cluster)
         if is_new_cluster and peers.cluster_id:
             peers.set_cluster_id(self._proposal.id)  # before a former member can connect
 

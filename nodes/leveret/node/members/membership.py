@@ -434,6 +434,7 @@ async def _join_cluster(
         )
     log.info("this node is joining a cluster", extra={"by": str(address)})
     last_error = ""
+    cluster = config.node.cluster_name if _is_configured(config, "node.cluster_name") else ""
     began_s = trio.current_time()
     deadline = began_s + JOIN_TIMEOUT_S
     while True:
@@ -447,9 +448,7 @@ async def _join_cluster(
                 newest_format=newest_format,
                 folder=config.node.data_dir / CREDENTIALS_FOLDER,
                 name=config.node.name if _is_configured(config, "node.name") else "",
-                cluster=config.node.cluster_name
-                if _is_configured(config, "node.cluster_name")
-                else "",
+                cluster=cluster,
                 make_nonce=random_bytes,
             )
         except JoinUnreachable as error:
@@ -533,7 +532,7 @@ def _decode_file(data: bytes) -> _MemberFile:
     if member_file.checksum and xxh3_64_hexdigest(without_checksum) != member_file.checksum:
         raise ValueError("its checksum is wrong")
     if member_file.node:
-        _from_file(member_file)
+        _from_file(member_file)  # raises if it is invalid
     return member_file
 
 
@@ -567,7 +566,7 @@ def _to_file(member: Membership) -> _MemberFile:
         "listen": None if member.listen is None else str(member.listen),
         "members": {int(node): str(at) for node, at in sorted(member.members.items())},
     }
-    return _MemberFile(**vars(member) | written)
+    return _MemberFile(**(vars(member) | written))
 
 
 def _from_file(file: _MemberFile) -> Membership:

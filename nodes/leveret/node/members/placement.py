@@ -60,7 +60,7 @@ class ReplicaPlacer:
         self._low_disk_nodes = low_disk_nodes
         self._replica_count = replica_count
         self._replace_after_s = replace_after_s
-        self._location = NodeLocation(node, host, zone, len(replicas.groups) - 1)
+        self._location = NodeLocation(node, host, zone, shards=len(replicas.groups) - 1)
         self._last_poll_s = 0.0
         self._last_seen_s: dict[NodeId, float] = {}
         self._groups_with_pending_change: set[int] = set()
@@ -110,7 +110,8 @@ class ReplicaPlacer:
         """Bootstrap each new Raft group whose only planned replica is on this node."""
         model = self._catalog.model
         mine = (self._node,)
-        for group in self._replicas.groups[(model.cluster.shards if model.cluster else 0) + 1 :]:
+        shard_count = model.cluster.shards if model.cluster else 0
+        for group in self._replicas.groups[shard_count + 1 :]:
             if model.replica_nodes(group.group_id) == mine:
                 self._replicas.bootstrap_group(group.group_id)
 
@@ -169,15 +170,16 @@ class ReplicaPlacer:
         ):
             return {}  # The cluster is so small that every node holds every group.
         eligible = self._eligible_nodes()
+        low = set(self._low_disk_nodes())
+        online = self._online_nodes()
         planned = place_replicas(
             current,
             eligible,
             self._replica_count,
             locations=self.locations(),
-            full_nodes={*self._low_disk_nodes(), *eligible}
-            - (self._online_nodes() - set(self._low_disk_nodes())),
+            full_nodes=low | (set(eligible) - online),
             leaving_nodes=self._last_seen_s.keys() - set(eligible),
-            down_nodes=set(eligible) - self._online_nodes(),
+            down_nodes=set(eligible) - online,
         )
         return {
             group: nodes for group, nodes in planned.items() if nodes != model.replica_nodes(group)
@@ -232,7 +234,7 @@ class ReplicaPlacer:
         blocked: ReplicaPlacement = {}
         for group in range(model.cluster.shards + 1):
             members = set(self._current_placement(group))
-            others = eligible & self._online_nodes() - members
+            others = (eligible & self._online_nodes()) - members
             if others and others <= low and len(eligible & members) < self._target_count(group):
                 blocked[group] = tuple(sorted(others))
         return blocked

@@ -186,6 +186,6 @@ class DesiredMembers:
         """
         model = self._catalog.model
         is_small = model.format < Format.PLACEMENT or len(model.nodes()) <= self._replica_count
-        return model.replica_nodes(group) or (
-            () if is_small and model.is_group_in_use(group) else None
-        )
+        if placed := model.replica_nodes(group):
+            return placed
+        return () if is_small and model.is_group_in_use(group) else None

@@ -27,7 +27,7 @@ ANY_POSITION: Final = 2**63 - 1
 
 def read_starts(disk: Disk) -> list[Start]:
     """Return the folder's latest starts, oldest first."""
-    return [Start(*row) for row in read_rows(disk, STARTS_FILE, 4)]
+    return [Start(*row) for row in read_rows(disk, STARTS_FILE, width=4)]
 
 
 def forget_starts(disk: Disk) -> None:
@@ -57,7 +57,8 @@ async def open_witness(disk: Disk, journal: Journal, incarnation: int, start: St
         starts = [*read_starts(disk), start._replace(position=journal.durable_position())]
     with suppress(OSError):
         await disk.write_atomically(STARTS_FILE, [encode_rows(starts[-STARTS_MAX:])])
-    sightings = {node: Sighting(*row) for node, *row in read_rows(disk, SIGHTINGS_FILE, 5)}
+    rows = read_rows(disk, SIGHTINGS_FILE, width=5)
+    sightings = {node: Sighting(*row) for node, *row in rows}
     return Witness(incarnation, starts, journal.durable_position, sightings)
 
 
@@ -88,7 +89,9 @@ def read_rows(disk: Disk, name: str, width: int) -> Iterable[tuple[int, ...]]:
     """Return the rows of a file, or none if it is missing or damaged."""
     with suppress(FileNotFoundError), closing(disk.open_for_read(name)) as file:
         data = file.read(0, 1 << 20)
-        body = data[16 : 16 + int.from_bytes(data[8:16])]
-        if xxh3_64_digest(body) == data[:8]:
+        checksum = data[:8]
+        size = int.from_bytes(data[8:16])
+        body = data[16 : 16 + size]
+        if xxh3_64_digest(body) == checksum:
             return struct.iter_unpack(f"<{width}Q", body)
     return ()

@@ -58,6 +58,8 @@ _SKIPPABLE_COMMANDS: Final = {
 _UIDS_SKIPPED: Final = 1 << 20
 """How many queue uids to skip after a catalog gap, so that no new queue inherits old messages."""
 _TERMS_PER_NODE: Final = 1024
+_ANY_FORMAT: Final = 1 << 8
+"""The format that a damaged entry names may be wrong, so none is refused as too new."""
 
 
 class _UnreadableEntry(Exception):
@@ -113,9 +115,8 @@ class _GroupReplay:
             raise _UnreadableEntry
         if command == NO_OP or is_configuration_entry(command):
             return
-        stamp_ms, batches = decode_entry(
-            unframe_entry(command), newest_format=1 << 8 if is_damaged else NEWEST_FORMAT
-        )
+        newest_format = _ANY_FORMAT if is_damaged else NEWEST_FORMAT
+        stamp_ms, batches = decode_entry(unframe_entry(command), newest_format=newest_format)
         if is_damaged:
             self.applied_damaged_indexes.add(index)
         else:
@@ -266,7 +267,9 @@ class Salvage:
         state = replay.machine.queues.get(queue.uid)
 
         def records() -> Iterator[bytes]:
-            for _, (index, offset, size) in () if state is None else state.live_from(1):
+            if state is None:
+                return
+            for _, (index, offset, size) in state.live_from(1):
                 entry = view_payload(replay.log.command_at(index), queue.shard, index)
                 yield bytes(entry[offset : offset + size])
 
@@ -313,9 +316,9 @@ class Salvage:
             return live & replay.applied_damaged_indexes
         for index in sorted(live.intersection(group_log.damaged_entries)):
             await correct_flipped_bit(self._journal, group_log, index)
-        return live.intersection(group_log.damaged_entries) | live.difference(
-            group_log.table.indexes
-        )
+        still_damaged = live.intersection(group_log.damaged_entries)
+        missing = live.difference(group_log.table.indexes)
+        return still_damaged | missing
 
     async def commit(self) -> None:
         """Write the salvaged state, discarding the data that `plan` reported."""

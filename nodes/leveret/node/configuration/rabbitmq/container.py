@@ -74,10 +74,9 @@ def _read_settings(folder: Path, environment: Mapping[str, str]) -> Conversion:
     has_erlang = bool(erlang_files or arguments) or "RABBITMQ_ERLANG_COOKIE" in variables
     if entries or has_erlang or plugins is not None:
         # RabbitMQ's image has this setting in conf.d, where a mounted folder hides it.
-        is_hidden = folder.is_mount() or (folder / "conf.d").is_mount()
-        is_hidden |= not variables.get("RABBITMQ_CONFIG_FILES", f"{folder}/conf.d").startswith(
-            f"{folder}/conf.d"
-        )
+        conf_d = f"{folder}/conf.d"
+        reads_conf_d = variables.get("RABBITMQ_CONFIG_FILES", conf_d).startswith(conf_d)
+        is_hidden = folder.is_mount() or (folder / "conf.d").is_mount() or not reads_conf_d
         has_guest = entries.get("default_user", Entry(GUEST, "")).value == GUEST
         if not is_hidden and (has_guest or _has_definitions(entries)):
             entries.setdefault("loopback_users.guest", Entry("false", IMAGE_DEFAULT))
@@ -104,7 +103,8 @@ def _find_files(folder: Path, variables: Mapping[str, str]) -> tuple[list[Path],
     erlang_files = [Path(f"{stem}.config")]
     if main.is_file() and main.suffix not in {".conf", ".config"}:
         is_erlang = re.sub(r"%.*", "", read_text(main)).lstrip().startswith("[")
-        conf_files, erlang_files = ([], [main]) if is_erlang else ([main], [])
+        conf_files = [] if is_erlang else [main]
+        erlang_files = [main] if is_erlang else []
     elif main.suffix == ".config" and main.is_file():
         conf_files = []
     erlang_files.append(Path(advanced if Path(advanced).is_file() else f"{advanced}.config"))

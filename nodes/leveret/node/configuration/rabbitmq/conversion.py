@@ -67,9 +67,8 @@ class _Converter:
         for key, name in keys.EQUIVALENTS.items():
             if key in self._source.entries:
                 self._source.set(name, self._source.take(key), key)
-        if (
-            "disk_free_limit.absolute" in self._source.entries
-        ):  # RabbitMQ then ignores the relative limit
+        if "disk_free_limit.absolute" in self._source.entries:
+            # RabbitMQ then ignores the relative limit.
             self._source.result.settings.pop("storage.disk_free_limit_relative", None)
         for key, (name, units) in keys.LIMITS.items():
             if key in self._source.entries:
@@ -79,7 +78,7 @@ class _Converter:
                 self._source.set("logging.level", keys.LOG_LEVELS.get(level, level), key)
         if self._source.take("log.console.formatter").lower() == "json":
             self._source.set("logging.format", "json", "log.console.formatter")
-        self._source.take("log.console")
+        self._source.take("log.console")  # Leveret always logs there.
 
     def _convert_limit(self, key: str, name: str, units: float) -> None:
         setting = SETTINGS[name]
@@ -119,14 +118,16 @@ class _Converter:
             prefix = "" if section == "amqp" else f"{section}."
             for kind, name, default in (("tcp", "listen", port), ("ssl", "tls_listen", "")):
                 key = f"{prefix}listeners.{kind}"
-                listeners = list(self._source.take_all(key).values()) or default.split()
+                listeners = list(self._source.take_all(key).values())
+                if default and not listeners:
+                    listeners = [default]
                 if listeners and is_enabled:
                     addresses = [one for text in listeners for one in self._addresses(text)]
                     self._source.set(f"{section}.{name}", list(dict.fromkeys(addresses)), key)
             if self._source.take_flag(f"{prefix}proxy_protocol"):
                 proxied.append((section, f"{prefix}proxy_protocol"))
         if proxied:
-            key = proxied[0][1]
+            _, key = proxied[0]
             self._source.set("proxy.ports", [section for section, _ in proxied], key)
             self._source.set("proxy.trusted", [f"{ALL_IPV4}/0", "::/0"], key)
             self._source.notify(
@@ -157,8 +158,9 @@ class _Converter:
             source.set(f"{protocol}.websocket_listen", plain, f"{plugin}.tcp")
             if secured := self._take_http_listener(f"{plugin}.ssl"):
                 source.set(f"{protocol}.websocket_tls_listen", secured, f"{plugin}.ssl")
-            if source.entries.get(path := f"{plugin}.ws_path", Entry("", "")).value == "/ws":
-                source.take(path)
+            path_key = f"{plugin}.ws_path"
+            if path_key in source.entries and source.entries[path_key].value == "/ws":
+                source.take(path_key)  # Leveret serves this path, too.
 
     def convert_http_ports(self) -> None:
         listener = self._take_http_listener
@@ -167,10 +169,12 @@ class _Converter:
         has_certificate = has("management.ssl.certfile") or has("management.ssl.ip")
         secured = listener("management.ssl", "15671" if has_certificate else "")
         plain = listener("management.tcp", "" if legacy or secured else "15672")
-        (secured if self._source.take_flag("management.listener.ssl") else plain).extend(legacy)
-        if not self._source.has_plugin("tracing", "top") and not any(
-            name.endswith("_management") for name in self._source.plugins
-        ):
+        if self._source.take_flag("management.listener.ssl"):
+            secured += legacy
+        else:
+            plain += legacy
+        has_management = any(name.endswith("_management") for name in self._source.plugins)
+        if not (has_management or self._source.has_plugin("tracing", "top")):
             plain = secured = []
         self._source.set("management.listen", list(dict.fromkeys(plain)), "management.tcp")
         if secured:
@@ -188,7 +192,7 @@ class _Converter:
 
 
 def _report_unused(source: Translation) -> None:
-    """A key that isn't known to be harmless counts as a restriction."""
+    """Report the unused keys. One that isn't known to be harmless counts as a restriction."""
     groups: dict[str, list[str]] = {}
     for key, entry in source.unused.items():
         reason = _look_up(keys.REASONS, key)

@@ -24,10 +24,8 @@ _Settings = Iterator[tuple[str, object]]
 
 def is_login_setting(application: str, name: str) -> bool:
     """Return whether an application's setting is about outside logins."""
-    return application.startswith(_BACKEND_PREFIX) or (application, name) == (
-        "rabbit",
-        "auth_backends",
-    )
+    is_chain = application == "rabbit" and name == "auth_backends"
+    return is_chain or application.startswith(_BACKEND_PREFIX)
 
 
 def rename_login_setting(application: str, name: str, value: object) -> _Settings:

@@ -141,7 +141,9 @@ def _flatten(key: str, term: object) -> Iterator[tuple[str, str]]:
             for number, listener in enumerate(listeners or ["none"], 1):
                 yield f"{key}.{number}", _format_listener(listener)
         case "loopback_users" | "default_user_tags", list(names):
-            yield f"{key}.{'guest' if key == 'loopback_users' else 'administrator'}", "false"
+            # The list replaces the default, so turn that off first.
+            default = "guest" if key == "loopback_users" else "administrator"
+            yield f"{key}.{default}", "false"
             yield from ((f"{key}.{name}", "true") for name in names)
         case "default_permissions", [str(configure), str(write), str(read)]:
             patterns = {"configure": configure, "write": write, "read": read}
@@ -159,7 +161,8 @@ def _flatten(key: str, term: object) -> Iterator[tuple[str, str]]:
         case _, (Atom() as name, value):
             yield from _flatten(f"{key}.{_RENAMED.get(name, name)}".lstrip("."), value)
         case _, str(text):
-            yield f"{key}.{_DEFAULT_UNITS[key]}" if key in _DEFAULT_UNITS else key, str(text)
+            full_key = f"{key}.{_DEFAULT_UNITS[key]}" if key in _DEFAULT_UNITS else key
+            yield full_key, str(text)
         case _:
             yield key, format_term(term)
 

@@ -58,8 +58,9 @@ def read_conf_files(paths: Iterable[Path], environment: Mapping[str, str]) -> di
     """
     entries: dict[str, Entry] = {}
     for path in paths:
-        for file in find_files(path, "*.conf") if path.is_dir() else [path]:
-            entries |= _read_conf_file(file, ())
+        files = find_files(path, "*.conf") if path.is_dir() else [path]
+        for file in files:
+            entries |= _read_conf_file(file, including=())
 
     @cache
     def expand(key: str, depth: int) -> str:
@@ -94,7 +95,7 @@ def _read_conf_file(file: Path, including: tuple[Path, ...]) -> dict[str, Entry]
         if found is None:  # Don't quote the line, which may hold a password.
             raise RabbitmqFileError("this line is not a setting", origin, "write KEY = VALUE")
         position = found.end()
-        number = number + found[0].count("\n")
+        number += found[0].count("\n")
         if found["include"]:
             if file in including or len(including) >= NESTING_MAX:
                 raise RabbitmqFileError("include", origin, "this file includes itself")

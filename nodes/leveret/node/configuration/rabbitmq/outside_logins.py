@@ -18,9 +18,13 @@ from .files import Entry
 from .tls_options import convert_depth, convert_protocols
 from .translation import Translation
 
-_BACKENDS: Final = {"internal": "internal", "http": "http", "ldap": "ldap"} | dict.fromkeys(
-    ("oauth2", "oauth"), "oauth2"
-)
+_BACKENDS: Final = {
+    "internal": "internal",
+    "http": "http",
+    "ldap": "ldap",
+    "oauth2": "oauth2",
+    "oauth": "oauth2",
+}
 _OAUTH2: Final = {
     "resource_server_id": "resource_server_id",
     "issuer": "issuer",
@@ -135,7 +139,7 @@ class LoginConverter:
         if any(pair.endswith(("+http", "+ldap")) for pair in chain):
             self.source.set("auth.strict_pairs", True, "auth_backends")
         if "auth_cache.cache_ttl" in self.source.entries:
-            seconds = self._seconds("auth_cache.cache_ttl", 1, 86400)
+            seconds = self._seconds("auth_cache.cache_ttl", minimum=1, maximum=86400)
             self.source.set("auth.cache_ttl_s", seconds, "auth_cache.cache_ttl")
         return chain or ["internal"]
 
@@ -174,9 +178,9 @@ class LoginConverter:
         if provider:  # Its keys replace those that are listed outside of any provider.
             prefixes.append(f"auth_oauth2.oauth_providers.{provider}")
         source.set("oauth2.default_key", "default", "auth_oauth2.default_key")
-        for key in [key for key in source.unused if key.startswith("auth_oauth2.oauth_providers.")]:
-            if key.split(".")[2] != provider:
-                source.take(key)
+        for key in list(source.unused):
+            if key.startswith("auth_oauth2.oauth_providers.") and key.split(".")[2] != provider:
+                source.take(key)  # Other providers have no effect.
         for prefix in prefixes:
             if ".oauth_providers." in prefix:
                 for name in ("issuer", "jwks_url", "signing_keys", "discovery_url"):
@@ -195,9 +199,8 @@ class LoginConverter:
         self._convert_tls_check("oauth2", f"{prefix}.https.peer_verification")
         self._convert_tls_check("oauth2", f"{prefix}.https.verify")
         convert_depth(self.source, f"{prefix}.https", "oauth2")
-        self.source.take(
-            f"{prefix}.https.hostname_verification"
-        )  # Leveret always checks the host name.
+        # Leveret always checks the host name.
+        self.source.take(f"{prefix}.https.hostname_verification")
         key = f"{prefix}.scope_prefix"
         if key in self.source.entries:
             self.source.set("oauth2.scope_prefix", self.source.take(key).strip("'"), key)
@@ -269,9 +272,8 @@ class LoginConverter:
         )
         for key in ("auth_ldap.ssl_options.sni", "auth_ldap.ssl_options.server_name_indication"):
             # Leveret checks the name that it connects to.
-            if {self.source.entries.get(key, Entry("", "")).value} == set(
-                self._in_order("auth_ldap.servers")
-            ):
+            server_name = self.source.entries.get(key, Entry("", "")).value
+            if set(self._in_order("auth_ldap.servers")) == {server_name}:
                 self.source.take(key)
         self._convert_ldap_accounts()
         for name, key in QUERY_KEYS.items():

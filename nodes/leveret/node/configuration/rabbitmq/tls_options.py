@@ -97,7 +97,8 @@ def convert_protocols(source: Translation, prefixes: Sequence[str], section: str
             if old:
                 allowed = ciphers or old  # An earlier prefix may have narrowed the list.
                 ciphers = [one for one in old if one in allowed]
-            versions = [one for one in versions if (has_new if one == "tlsv1.3" else old)]
+            has_ciphers = {"tlsv1.2": bool(old), "tlsv1.3": has_new}
+            versions = [one for one in versions if has_ciphers[one]]
             source.set(f"{section}.tls_versions", versions, key)
             if old:
                 source.set(f"{section}.tls_ciphers", ciphers or ["none in common"], key)

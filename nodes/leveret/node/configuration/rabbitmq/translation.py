@@ -75,7 +75,7 @@ class Translation:
         if value.startswith(ENCRYPTED_PREFIX):
             advice = "only RabbitMQ can decrypt this value; run `rabbitmqctl decode` there"
             raise self.invalid(key, advice)
-        is_quoted = value[:1] == value[-1:] == '"'
+        is_quoted = value.startswith('"') and value.endswith('"')
         if is_quoted and key.endswith(("_pass", "_user")):
             self.notify(key, "includes its double quotes, as in RabbitMQ")
             return value

@@ -33,6 +33,8 @@ _WORD_PART: Final = re.compile(r"""'([^']*)'|"((?:[^"\\]|\\.)*)"|((?:\\.|[^'"])+
 _CONTINUATION: Final = re.compile(r"""("(?:[^"\\\n]|\\.)*"|'[^'\n]*'|(?<!\S)#.*)|\\\n""")
 """Finds a backslash that joins two lines. Group 1 skips comments, where it joins nothing."""
 _EXPANSION: Final = re.compile(r"\\(.)|\$(\w+)|\$\{(\w+)\}|[$`]")
+_UNREADABLE: Final = "\0"
+"""Stands for a value that only a shell could work out."""
 
 
 class Variables(NamedTuple):
@@ -66,7 +68,7 @@ def read_variables(folder: Path, environment: Mapping[str, str]) -> Variables:
             try:
                 found.values[name] = shell[assignment[1]] = _expand(assignment[2], shell)
             except ValueError:
-                shell[assignment[1]] = "\0"
+                shell[assignment[1]] = _UNREADABLE
                 if READ_VARIABLES.fullmatch(name):
                     found.unreadable[name] = str(file)
         elif not re.fullmatch(r"(#.*|ulimit [\w -]+|export \w+)?", line):
@@ -84,8 +86,10 @@ def _expand(word: str, shell: Mapping[str, str]) -> str:
 
     def replace(found: re.Match[str]) -> str:
         # Without a group, the match is a `$` or a backtick that starts a command.
-        value = found[1] or shell.get(found[2] or found[3] or "", "" if found.lastindex else "\0")
-        if value == "\0":
+        default = "" if found.lastindex else _UNREADABLE
+        escaped, name, name_in_braces = found.groups()
+        value = escaped or shell.get(name or name_in_braces or "", default)
+        if value == _UNREADABLE:
             raise ValueError(word)
         return value
 
