@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 from collections.abc import Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
@@ -38,7 +39,7 @@ def _python_files(folder: Path) -> Iterator[tuple[str, int]]:
 
 def modification_times(folder: Path) -> dict[str, int]:
     """Return the modification time of each Python file in a project."""
-    return dict(found for found, _ in zip(_python_files(folder), range(FILES_MAX), strict=False))
+    return dict(islice(_python_files(folder), FILES_MAX))
 
 
 async def _wait_for_change(folder: Path, previous_mtimes: dict[str, int]) -> str:

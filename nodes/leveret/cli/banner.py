@@ -106,7 +106,7 @@ def _join_command(config: NodeConfig, endpoints: Endpoints, *, shows_secrets: bo
     command = f"leveret node --join {at} --peer-listen HOST:PORT --token"
     if shows_secrets:
         return f"{command} {endpoints.token.hex()}"
-    file = config.node.token_file or config.node.data_dir / CREDENTIALS_FOLDER / "token"
+    file = config.node.token_file or (config.node.data_dir / CREDENTIALS_FOLDER / "token")
     return f"{command}-file FILE  (a copy of {file})"
 
 

@@ -58,7 +58,8 @@ class ControlClient:
         """
         view = memoryview(encode_request(operation_name, arguments) + b"\n")
         while view:
-            view = view[await self._socket.send(view) :]
+            sent = await self._socket.send(view)
+            view = view[sent:]
         buffer = bytearray(self._buffer)
         searched = 0
         while (end := buffer.find(b"\n", searched)) < 0:

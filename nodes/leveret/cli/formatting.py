@@ -14,8 +14,8 @@ def format_bytes(size: int) -> str:
     value = float(size)
     unit = 0
     while value >= 1000 and unit < len(_UNITS) - 1:
-        value = value / 1000
-        unit = unit + 1
+        value /= 1000
+        unit += 1
     return f"{value:.1f} {_UNITS[unit]}" if unit else f"{size} B"
 
 

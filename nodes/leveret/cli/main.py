@@ -195,9 +195,12 @@ def cli(
     if workdir:
         os.chdir(workdir)
     # The app reads these variables when it is created.
-    os.environ.update({"CELERY_CONFIG_MODULE": config} if config else {})
-    os.environ.update({"CELERY_RESULT_BACKEND": result_backend} if result_backend else {})
-    os.environ.update({"CELERY_SKIP_CHECKS": "true"} if skip_checks else {})
+    if config:
+        os.environ["CELERY_CONFIG_MODULE"] = config
+    if result_backend:
+        os.environ["CELERY_RESULT_BACKEND"] = result_backend
+    if skip_checks:
+        os.environ["CELERY_SKIP_CHECKS"] = "true"
 
 
 @cli.command("help", hidden=True)

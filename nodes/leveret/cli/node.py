@@ -120,8 +120,9 @@ def node(
     config = read()
     section = config.logging
     set_up_logging(section.level, format=section.format, color=section.color, process=process)
-    for notice in config.notices if process is None else ():
-        log.warning("%s", notice)
+    if process is None:
+        for notice in config.notices:
+            log.warning("%s", notice)
     if process is None and (
         config.node.processes != 1 or extra_process_numbers(config.node.data_dir)
     ):
@@ -156,17 +157,10 @@ def _process_command_line(
     for flag in flags:
         if flag.name != "node.processes":
             command += [flag.flag, str(flag.raw)]
-    return [
-        *command,
-        *(
-            "--processes",
-            str(process_count),
-            "--process",
-            str(process_number),
-            "--parent",
-            str(os.getpid()),
-        ),
-    ]
+    command += ["--processes", str(process_count)]
+    command += ["--process", str(process_number)]
+    command += ["--parent", str(os.getpid())]
+    return command
 
 
 def _process_config(config: NodeConfig, process_number: int) -> NodeConfig:

@@ -34,7 +34,9 @@ def find_node(data_dir: Path | None, name: str | None, *, accepts_any_member: bo
         data_dir = Path(os.environ[DATA_DIR_VARIABLE])
     if data_dir is not None:
         data_dir = data_dir.absolute()
-        return _first_running_process(data_dir) or data_dir if accepts_any_member else data_dir
+        if accepts_any_member:
+            return _first_running_process(data_dir) or data_dir
+        return data_dir
     if name is not None:
         return _find_by_name(name)
     running = list(_running_nodes(accepts_any_process=accepts_any_member))

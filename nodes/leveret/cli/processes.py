@@ -397,7 +397,10 @@ def _restart_on_sighup(restart: Callable[[], None], stop: Callable[[], None]) ->
     had_terminal = _has_terminal()
 
     def on_signal(_number: int, _frame: FrameType | None) -> None:
-        (stop if had_terminal and not _has_terminal() else restart)()
+        if had_terminal and not _has_terminal():
+            stop()
+        else:
+            restart()
 
     before = signal.signal(signal.SIGHUP, on_signal)
     try:

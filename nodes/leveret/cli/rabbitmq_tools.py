@@ -88,7 +88,7 @@ def main(tool: str, arguments: list[str]) -> int:
 
 def _run_check(words: list[str], options: dict[str, str]) -> list[str]:
     name = words[0]
-    argument = "".join(words[1:2]).lower()
+    argument = words[1].lower() if len(words) > 1 else ""
     timeout = options.get("-t") or options.get("--timeout") or ""
     timeout_s = float(timeout) if timeout.isdecimal() else STARTUP_TIMEOUT_S
     return _describe(
@@ -138,7 +138,7 @@ def _run_list(words: list[str], options: dict[str, str]) -> list[str] | None:
     formatter = options.get("--formatter", "table")
     match [part for word in words for part in word.split("=", 1)]:
         case ["list_feature_flags", *_]:
-            _call_node("status")
+            _call_node("status")  # fails if no node is running
             rows = [{"name": name, "state": "enabled"} for name in sorted(_FEATURE_FLAGS)]
             if formatter == "json":
                 return [json.dumps(rows)]
@@ -160,7 +160,8 @@ def _run_list(words: list[str], options: dict[str, str]) -> list[str] | None:
 
 def _format_limits(found: list[dict[str, Any]], other_limit: str) -> str:
     """Show a missing limit as -1, which is how Ansible has set it."""
-    return _to_json({"max-connections": -1, other_limit: -1} | found[0]["limits"] if found else {})
+    unlimited = {"max-connections": -1, other_limit: -1}
+    return _to_json((unlimited | found[0]["limits"]) if found else {})
 
 
 def _to_json(value: object) -> str:
@@ -186,10 +187,11 @@ def _run_ctl(words: list[str], options: dict[str, str]) -> NoReturn:
     if words[:1] == ["stop"]:
         words = ["shutdown"]
     formatter = options.get("--formatter", "table")
+    is_list = bool(words) and words[0].startswith("list_")
     flags = []
     if formatter == "json":
         flags = ["--json"]
-    elif formatter == "table" and "".join(words[:1]).startswith("list_") and "--json" not in words:
+    elif formatter == "table" and is_list and "--json" not in words:
         flags = ["--quiet"]
         if _has_headers(options):
             flags.append("--table-headers")
@@ -299,8 +301,8 @@ def _check(name: str, argument: str, status: dict[str, Any]) -> None:
         raise CheckFailed(f"node {status['name']} is {status['phase']}, and serves no clients")
     if name in {"check_alarms", "check_local_alarms", "node_health_check"}:
         alarms = status["alarms"]
-        if name != "check_alarms":
-            alarms = alarms if _has_local_alarm(status) else []
+        if name != "check_alarms" and not _has_local_alarm(status):
+            alarms = []
         if alarms:
             raise CheckFailed(f"publishers are blocked: {'; '.join(alarms)}")
     online = len(status["linked"]) + 1
@@ -322,7 +324,11 @@ def _listeners(status: dict[str, Any]) -> list[tuple[str, str, str]]:
     for name in _PROTOCOLS:
         found += [[name, address] for address in status[name]]
         found += [[f"{name}/ssl", address] for address in status[f"{name}_tls"]]
-    return [(protocol, *address.rpartition(":")[::2]) for protocol, address in found]
+    listeners = []
+    for protocol, address in found:
+        host, _, port = address.rpartition(":")
+        listeners.append((protocol, host, port))
+    return listeners
 
 
 def _has_local_alarm(status: dict[str, Any]) -> bool:

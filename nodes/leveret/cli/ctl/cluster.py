@@ -228,10 +228,8 @@ async def _wait_for_replica_moves(folder: Path, *, is_quiet: bool) -> None:
     """Wait until all replicas have moved to their planned nodes, showing a progress bar."""
     total = 0
     with (
-        suppress(InternalFailure),
-        Progress(  # earlier releases don't have this operation
-            console=new_console(), transient=True, disable=is_quiet
-        ) as progress,
+        suppress(InternalFailure),  # earlier releases don't have this operation
+        Progress(console=new_console(), transient=True, disable=is_quiet) as progress,
     ):
         task = progress.add_task("copies")
         while moves := await call_node(folder, "cluster copies", list[ReplicaMove]):
@@ -264,14 +262,15 @@ async def _demote_and_remove(folder: Path, node: str, *, is_quiet: bool) -> Remo
     last_printed = ""
     give_up_at_s = trio.current_time() + REMOVAL_TIMEOUT_S
     while (leaving := await call_node(folder, "cluster let_go", LeavingNode, node=node)).groups:
-        why = leaving.waits_for and f": {leaving.waits_for}"
-        last_printed, before = f"groups {' '.join(map(str, leaving.groups))}{why}", last_printed
-        if last_printed != before and not is_quiet:
-            echo_escaped(f"  {leaving.name} is still needed by {last_printed}")
+        why = f": {leaving.waits_for}" if leaving.waits_for else ""
+        needed_by = f"groups {' '.join(map(str, leaving.groups))}{why}"
+        if needed_by != last_printed and not is_quiet:
+            echo_escaped(f"  {leaving.name} is still needed by {needed_by}")
+        last_printed = needed_by
         if trio.current_time() > give_up_at_s:
             raise OperationFailed(
                 f"could not remove {leaving.name} within {REMOVAL_TIMEOUT_S:g} s, because some "
-                f"Raft groups still need it ({last_printed}). Look at `leveret ctl cluster "
+                f"Raft groups still need it ({needed_by}). Look at `leveret ctl cluster "
                 "status`, then try again"
             )
         await trio.sleep(POLL_INTERVAL_S)

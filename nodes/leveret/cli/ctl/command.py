@@ -45,12 +45,10 @@ def _all_commands() -> Iterator[tuple[str, click.Command]]:
         if command not in seen:
             seen |= {command, *getattr(command, "commands", {}).values()}
             operation_of_command = OPERATIONS.get(command.name or "")
-            yield (
-                operation_of_command.function.__module__
-                if operation_of_command
-                else module.__name__,
-                command,
-            )
+            if operation_of_command:
+                yield operation_of_command.function.__module__, command
+            else:
+                yield module.__name__, command
 
 
 def commands_by_subject() -> dict[str, list[click.Command]]:
@@ -82,7 +80,7 @@ class _CtlGroup(click.Group):
         try:
             return super().resolve_command(ctx, args)
         except click.UsageError as error:
-            if close := get_close_matches(name, self.list_commands(ctx), 1):
+            if close := get_close_matches(name, self.list_commands(ctx), n=1):
                 ctx.fail(f"{error.message} Did you mean {close[0]!r}?")
             raise
 

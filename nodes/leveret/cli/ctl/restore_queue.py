@@ -65,10 +65,11 @@ def restore_queue(target: CtlTarget, folder: Path, queue: str, vhost: str, to: s
             found = await opened.salvage.read_queue(vhost, queue)
             if found is None:
                 target.fail(f'the back-up has no durable queue "{queue}" in "{vhost}"')
-            if is_stream(found[0]):
+            stored_queue, stored_records = found
+            if is_stream(stored_queue):
                 target.fail(f'"{queue}" is a stream; use `leveret ctl restore` and a shovel')
-            arguments = found[0].arguments if destination == queue else EMPTY_TABLE
-            for records in _batches(found[1]):
+            arguments = stored_queue.arguments if destination == queue else EMPTY_TABLE
+            for records in _batches(stored_records):
                 data = msgspec.msgpack.encode((arguments, records))
                 done.append(await _send(node, vhost, destination, data))
 
@@ -128,7 +129,8 @@ async def _send(node: Path, vhost: str, queue: str, data: bytes) -> RestoredBatc
         file.write(data)
         file.flush()
         if os.geteuid() == 0:
-            os.fchown(file.fileno(), (await trio.Path(node).stat()).st_uid, -1)
+            owner = await trio.Path(node).stat()
+            os.fchown(file.fileno(), uid=owner.st_uid, gid=-1)
         return await call_node(
             node, restore_messages.name, RestoredBatch, vhost=vhost, queue=queue, file=file.name
         )

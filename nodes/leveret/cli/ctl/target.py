@@ -114,12 +114,18 @@ class CtlTarget:
 
     def print_lines(self, reply: object, lines: Iterable[str]) -> None:
         """Print `lines`, or `reply` as JSON with `--json`."""
-        for line in [json_text(reply)] if self.as_json else map(escape_invisible, lines):
-            click.echo(line)
+        if self.as_json:
+            print_json(reply)
+        else:
+            for line in lines:
+                click.echo(escape_invisible(line))
 
     def print_reply(self, reply: R, print_text: Callable[[R], object]) -> None:
         """Print `reply` by calling `print_text`, or as JSON with `--json`."""
-        (print_json if self.as_json else print_text)(reply)
+        if self.as_json:
+            print_json(reply)
+        else:
+            print_text(reply)
 
     def print_table(self, rows: Sequence[object], columns: Sequence[str]) -> None:
         """Print rows as a table, as JSON, or as tab-separated lines without headings."""

@@ -16,6 +16,7 @@ _STRICT: Final = (
     "server's with an authorityKeyIdentifier"
 )
 _UNKNOWN_CA_CODES: Final = frozenset({2, 7, 18, 19, 20, 21})
+"""OpenSSL's `X509_V_ERR_` codes for a chain that leads to no trusted CA."""
 _ADVICE_BY_VERIFY_CODE: Final = {
     9: "Check the clocks of this machine and of the certificate's issuer",
     10: "Renew the certificate of the server or its CA, or correct this machine's clock",
@@ -113,4 +114,6 @@ def describe_refusal(error: object, address: str, *, has_certificate: bool) -> s
 
 
 def _reason(error: object) -> str:
-    return getattr(error, "reason", None) or "" if isinstance(error, ssl.SSLError) else ""
+    if not isinstance(error, ssl.SSLError):
+        return ""
+    return getattr(error, "reason", None) or ""

@@ -18,6 +18,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import trio
 
 from leveret.cli.lifetime import exit_with_parent
+from leveret.cli.local.ledger import FROM_OTHER_RUN, MALFORMED
 from leveret.client import Channel, ConnectFailed, Message, connect
 
 QUEUE = "demo"
@@ -97,7 +98,8 @@ class Producer:
         self._last_confirm_s = trio.current_time()
         self._in_flight -= 1
         if error is None:  # Don't count a refused message, which may or may not arrive.
-            self._confirmed.append(json.loads(body)[1])
+            _, number = json.loads(body)
+            self._confirmed.append(number)
 
     def _measure_confirm_wait_s(self) -> float:
         """Return how long the producer has been waiting for a confirm, and track the maximum."""
@@ -149,14 +151,14 @@ async def consume(run_id: str, urls: Sequence[str], stop: trio.Event) -> None:
 
 
 def parse_message_number(body: bytes, run_id: str) -> int:
-    """Return a message's number; -1 if it is from another run, and -2 if it is malformed."""
+    """Return a message's number, or else `FROM_OTHER_RUN` or `MALFORMED`."""
     try:
         its_run, number = json.loads(body)
     except (ValueError, TypeError):  # not JSON, or not a pair
-        return -2
+        return MALFORMED
     if type(number) is not int or number < 0:
-        return -2
-    return number if its_run == run_id else -1
+        return MALFORMED
+    return number if its_run == run_id else FROM_OTHER_RUN
 
 
 async def _run_until_sigterm(

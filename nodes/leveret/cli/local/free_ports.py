@@ -43,5 +43,5 @@ def find_free_address(instead_of: Address) -> Address:
     host, port = instead_of
     if bind_errno(instead_of) == errno.EADDRNOTAVAIL:
         host = "127.0.0.1"
-        port = port - 1
+        port -= 1  # so that the search starts at the same port
     return Address(host, find_free_port(port, addresses_for=lambda one: [Address(host, one)]))

@@ -8,6 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+FROM_OTHER_RUN = -1
+MALFORMED = -2
+"""These two stand in for a message's number in the consumer's reports."""
+
 
 class MessageLedger:
     """Records each demo message's progress, to detect losses and duplicates."""

@@ -57,6 +57,7 @@ STOP_TIMEOUT_S = 9.5
 RESTART_DELAY_S = 1.0
 _OWN_LISTENERS = frozenset({"amqp.listen", "peers.listen", "management.listen"})
 _PROTOCOL_HEADER = b"AMQP\x00\x00\x09\x01"
+_METHOD_FRAME_TYPE = b"\x01"
 
 
 @dataclass
@@ -82,7 +83,7 @@ class LocalNode(ChildProcess):
 
     def log_tail(self) -> str:
         """Return the end of the node's log, indented."""
-        return log_tail(self.log_file, 15)
+        return log_tail(self.log_file, line_count=15)
 
 
 @contextlib.contextmanager
@@ -203,7 +204,7 @@ def _listener_settings(node_id: int, node_count: int, own_ports: set[int]) -> li
     )
     first_ports = sorted({at.port for addresses in given.values() for at in addresses} - {0})
     taken = {*own_ports, *first_ports}
-    chosen = {0: 0}
+    chosen = {0: 0}  # With port 0, the system chooses one for each node.
     for section in map(streams.for_process, _node_ids(node_count)):
         taken.update(at.port for at in (*section.listen, *section.tls_listen))
     for first in first_ports:
@@ -439,7 +440,7 @@ async def _accepts_amqp(address: Address) -> bool:
         with probe:
             await probe.connect(tuple(address))
             await probe.send(_PROTOCOL_HEADER)
-            return await probe.recv(1) == b"\x01"
+            return await probe.recv(1) == _METHOD_FRAME_TYPE
     return False
 
 

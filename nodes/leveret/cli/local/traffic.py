@@ -14,7 +14,7 @@ from pathlib import Path
 import trio
 
 from leveret.cli.exits import InternalFailure, VerificationFailed
-from leveret.cli.local.ledger import MessageLedger
+from leveret.cli.local.ledger import FROM_OTHER_RUN, MessageLedger
 from leveret.node.plurals import Count
 
 MISSING_AFTER_S = 10.0
@@ -100,7 +100,7 @@ class DemoTraffic:
                 self.confirm_wait_s = pause_s
             case {"received": list(received)}:
                 for number, redelivered in received:
-                    if number == -1:
+                    if number == FROM_OTHER_RUN:
                         ledger.from_earlier_runs += 1
                     elif number < 0:
                         ledger.malformed += 1

@@ -132,7 +132,7 @@ class _PerfSession:
         self._is_stopped = False
         self._started_at = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
         # Report invalid options and unwritable files before starting.
-        self._build_load_plan(0)
+        self._build_load_plan(broker_index=0)
         for path in (output.json_file, output.plot_file):
             _write_output_file(path, "")
 

@@ -55,7 +55,7 @@ class PerfScreen(LiveTable):
         if not self.is_live:
             if is_first:
                 self.print_text(describe_load(plan))
-            self.print_text(f"{broker}{slice_label and f', {slice_label}'}")
+            self.print_text(f"{broker}, {slice_label}" if slice_label else broker)
             self._printed_line_count = 0
         self.refresh()
 
@@ -63,7 +63,7 @@ class PerfScreen(LiveTable):
         """Show the results of one interval."""
         self._frames.append(frame)
         if frame.phase == "load":
-            counts = (frame.published, frame.confirmed, frame.consumed)
+            counts = _message_counts(frame)
             self._message_totals = [
                 total + count for total, count in zip(self._message_totals, counts, strict=True)
             ]

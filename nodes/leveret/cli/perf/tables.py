@@ -62,9 +62,8 @@ def format_interval_line(frame: IntervalResult) -> str:
     text += "".join(f" {per_second(count, frame):>6,.0f}" for count in rates)
     for latency in (frame.confirm_ms, frame.delivery_ms):
         text += "  " + "".join(f" {percentile:>5}" for percentile in _percentiles(latency))
-    return (
-        text + f" {frame.unconfirmed:>7,}" + "".join(f"  {note}" for note in interval_notes(frame))
-    )
+    text += f" {frame.unconfirmed:>7,}"
+    return text + "".join(f"  {note}" for note in interval_notes(frame))
 
 
 def _percentiles(latency: LatencyStats) -> tuple[str, str, str]:
@@ -148,7 +147,10 @@ def _latency_rows(label: str, latency: Callable[[BrokerSummary], LatencyStats]) 
 
 
 def _count_row(label: str, count: Callable[[BrokerSummary], int]) -> RowSpec:
-    return label, lambda summary: format_count(count(summary)) if count(summary) else None, None
+    def text(summary: BrokerSummary) -> str | None:
+        return format_count(count(summary)) if count(summary) else None
+
+    return label, text, None
 
 
 def _verdict_row(label: str, field: str) -> RowSpec:

@@ -120,7 +120,7 @@ def _parse_arguments(command_name: str, arguments: tuple[str, ...]) -> dict[str,
     """Return the keyword arguments for a remote-control command."""
     if command_name in CUSTOM_COMMANDS and command_name not in COMMAND_ARGUMENTS:
         return _custom_arguments(command_name, arguments)
-    similar = difflib.get_close_matches(command_name, COMMANDS, 1, TYPO_SIMILARITY)
+    similar = difflib.get_close_matches(command_name, COMMANDS, n=1, cutoff=TYPO_SIMILARITY)
     if similar and command_name not in COMMANDS:
         raise BadConfiguration(
             f"there is no command {command_name!r}: did you mean {similar[0]!r}?"

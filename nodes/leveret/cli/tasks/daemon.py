@@ -146,8 +146,9 @@ def _detach(python: str, pid_path: Path | None, log_path: Path | None) -> None:
     """
     arguments = [one for one in sys.argv[1:] if one not in {"-D", "--detach"}]
     program = ["-m", "leveret.cli.main"]
-    first = 1 - len(sys.argv)
-    was_typed = arguments != sys.argv[1:] == sys.orig_argv[first:]
+    first = 1 - len(sys.argv)  # where the arguments start, counted from the end
+    has_detach_flag = arguments != sys.argv[1:]
+    was_typed = has_detach_flag and sys.argv[1:] == sys.orig_argv[first:]
     if was_typed and program_app(click.get_current_context().params.get("app_name")):
         program = sys.orig_argv[1:first]  # only the project's launcher can set up its app
     with (log_path or Path(os.devnull)).open("ab") as output:

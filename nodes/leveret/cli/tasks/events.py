@@ -67,7 +67,9 @@ _PROGRESS_BAR_WIDTH: Final = 12
     "-c", "--camera", metavar="CLASS", help="Pass the state to this camera class regularly."
 )
 @click.option(
-    *("-F", "--frequency", "--freq"),
+    "-F",
+    "--frequency",
+    "--freq",
     default=1.0,
     metavar="S",
     help="With --camera: seconds between two calls [1].",
@@ -149,8 +151,8 @@ class EventPrinter:
 
 def format_event(event: dict[str, Any], task: Task | None) -> str:
     """Format an event as a line: its time, worker, type and other fields."""
-    shown = {"type", "hostname", "timestamp", "uuid", "name", "utcoffset", "pid", "clock"}
-    details = [f"{key}={value}" for key, value in event.items() if key not in shown and value]
+    omitted = {"type", "hostname", "timestamp", "uuid", "name", "utcoffset", "pid", "clock"}
+    details = [f"{key}={value}" for key, value in event.items() if key not in omitted and value]
     what = event["type"].replace("-", " ")
     if task is not None:
         what += f": {task.name or 'a task'}[{task.uuid}]"
@@ -161,8 +163,8 @@ def format_event(event: dict[str, Any], task: Task | None) -> str:
 def _format_time(timestamp: object, time_format: str) -> str:
     try:
         return datetime.fromtimestamp(timestamp).astimezone().strftime(time_format)  # type: ignore[arg-type]
-    # Any client can send events, so the timestamp may be invalid.
     except (TypeError, ValueError, OverflowError, OSError):
+        # Any client can send events, so the timestamp may be invalid.
         return "?"
 
 

@@ -46,7 +46,8 @@ def set_up_worker_logging(level: str, file: Path | None, app: App | None = None)
     """Log to `file` or stderr, unless the app handles the `setup_logging` signal."""
     number = _parse_level(level)
     root = logging.getLogger()
-    details = {"loglevel": number, "logfile": file and str(file), "format": None, "colorize": False}
+    logfile = str(file) if file else None
+    details = {"loglevel": number, "logfile": logfile, "format": None, "colorize": False}
     if not signals.setup_logging.send(**details):
         with translate_project_errors():  # reading `app.conf` imports the project's settings
             keeps_handlers = app is not None and app.conf.worker_hijack_root_logger is False

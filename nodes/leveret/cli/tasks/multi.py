@@ -56,7 +56,9 @@ def _options_for_worker(arguments: list[str], position: int, name: str) -> Itera
         if value is None and rest and not rest[0].startswith("-"):
             value = rest.pop(0)  # otherwise the option is a flag, such as -B
         if any(_selects_worker(one, position, name) for one in selectors.split(",")):
-            yield from (option, value) if value is not None else (option,)
+            yield option
+            if value is not None:
+                yield value
 
 
 def _selects_worker(selector: str, position: int, name: str) -> bool:
@@ -76,7 +78,8 @@ def _split_command_line(arguments: list[str]) -> tuple[list[str], dict[str, str]
     while arguments:
         word = arguments.pop(0)
         name, equals, value = word.partition("=")
-        name = {"-f": "--logfile"}.get(name, name)
+        if name == "-f":
+            name = "--logfile"
         if name in files:
             files[name] = value if equals else arguments.pop(0)
         elif word != "--":
@@ -150,9 +153,12 @@ def multi(action: str, words: tuple[str, ...]) -> None:
     elif action == "show":
         click.echo("\n".join(" ".join(worker.command) for worker in workers))
     else:
-        if action != "start":
-            by = _parse_signal_option(words) if action in {"stop", "stopwait"} else signal.SIGTERM
-            _signal_workers(workers, signal.SIGKILL if action == "kill" else by)
+        if action == "kill":
+            _signal_workers(workers, signal.SIGKILL)
+        elif action == "restart":
+            _signal_workers(workers, signal.SIGTERM)
+        elif action in {"stop", "stopwait"}:
+            _signal_workers(workers, _parse_signal_option(words))
         if action in {"restart", "stopwait"}:
             _wait_until_stopped(workers)
         if action in {"start", "restart"}:

@@ -218,4 +218,5 @@ class _WorkerSupervisor:
         while pid != self._worker_pid:  # as PID 1 in a container, this also reaps orphans
             pid, status = os.waitpid(-1, 0)
         code = os.waitstatus_to_exitcode(status)
-        return code if code >= 0 else 128 - code, describe_exit(code)
+        shell_code = code if code >= 0 else 128 - code  # 128 plus the signal's number
+        return shell_code, describe_exit(code)

@@ -72,7 +72,9 @@ def migrate(
                 prefetch = 100 if ack_messages else 0
                 wait_s = float("inf") if forever else timeout
                 with reading.consume(name, prefetch=prefetch, timeout_s=wait_s) as found:
-                    for message in found if count != limit else ():
+                    if count == limit:
+                        continue
+                    for message in found:
                         if wanted and message.headers.get("task") not in wanted:
                             continue
                         writing.publish(message.body, name, properties=message.properties)

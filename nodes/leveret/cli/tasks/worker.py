@@ -278,7 +278,8 @@ def worker(
         greenlets.patch_all()
     app, own_options = _load_app_and_user_options(app_name, broker)
     # Child processes import the app again, so pass the broker through the environment.
-    os.environ.update({URL_ENV_VARIABLES["broker_url"]: broker} if broker else {})
+    if broker:
+        os.environ[URL_ENV_VARIABLES["broker_url"]] = broker
     if include:  # child processes must import these modules, too
         os.environ[INCLUDE_ENV_VARIABLE] = include
     _apply_options(app, settings)
@@ -377,11 +378,12 @@ def beat_command(
         # This rejects `memory://`, which no worker could reach.
         broker_urls(app.conf.broker_url)
         beat = Beat(app)
-        for entry in beat.entries if beat.service is None else ():
-            echo_escaped(f"  {entry.name}: {entry.task} {entry.schedule!r}")
         if beat.service is not None:
             click.echo(f"  periodic tasks are read from {app.conf.beat_scheduler}")
-        elif not beat.entries:
+        elif beat.entries:
+            for entry in beat.entries:
+                echo_escaped(f"  {entry.name}: {entry.task} {entry.schedule!r}")
+        else:
             click.echo(
                 "  there are no periodic tasks: set beat_schedule, or call add_periodic_task"
             )

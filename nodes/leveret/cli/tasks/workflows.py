@@ -111,7 +111,7 @@ def _read_history_records(
 
 
 def _socket_caller(data_dir: Path | None) -> OperationCaller:
-    folder = find_node(data_dir, None, accepts_any_member=True)
+    folder = find_node(data_dir, name=None, accepts_any_member=True)
     return lambda operation, **arguments: call_node_blocking(
         folder, operation.name, operation.reply, **arguments
     )

@@ -62,7 +62,7 @@ class Move:
             raise BadConfiguration(
                 f"RabbitMQ has no queue {min(unknown)!r} that can move; nothing was changed"
             )
-        self._mover.order(key for key in queues if key[1] in ordered)
+        self._mover.order((vhost, name) for vhost, name in queues if name in ordered)
 
     def _read(self) -> None:
         self._definitions.read()
@@ -88,10 +88,10 @@ class Move:
                 names = [name for _, name in group]
                 tied.append(names)
         left = [*self._list_left(only_unmoved=True), *self._list_notes()]
+        to_copy = ", ".join(f"{Count(n, part):,}" for part, n in counts.items())
         lines = [
             "This is a dry run, so nothing changes.",
-            "would copy: "
-            + (", ".join(f"{Count(n, part):,}" for part, n in counts.items()) or "nothing"),
+            f"would copy: {to_copy or 'nothing'}",
             *(f"would replace: {title}" for title in replaced),
             *(
                 f"{_title(one)}, {Count(one.left or 0, 'messages'):,}: {one.state}"
@@ -106,7 +106,8 @@ class Move:
 
     def run(self, *, keeps_waiting: bool) -> None:
         """Move everything, and report what is left."""
-        self._plan.save()  # first how things are, then that this is complete
+        # Store the plan before the mark, so that a marked plan is always complete.
+        self._plan.save()
         self._plan.put("started", None, "yes")
         self._plan.save()
         self._definitions.copy()
@@ -144,7 +145,7 @@ class Move:
         for one in self._rabbitmq.get("queues"):
             key = one["vhost"], one["name"]
             if key not in skipped and not one.get("exclusive"):
-                title = f"queue {key[1]!r} in {key[0]!r}"
+                title = f"queue {one['name']!r} in {one['vhost']!r}"
                 try:
                     counts = self._rabbitmq.count(*key)
                 except ClientError as error:
@@ -222,8 +223,10 @@ class Move:
 
 def _has_been_used(before: list[QueueProgress], now: list[QueueProgress]) -> bool:
     """Return whether a waiting queue has changed. RabbitMQ doesn't list brief connections."""
-    lengths = {one[:2]: one.left for one in before if one.is_waiting}
-    return any(one.is_waiting and lengths.get(one[:2], one.left) != one.left for one in now)
+    lengths = {(one.vhost, one.queue): one.left for one in before if one.is_waiting}
+    return any(
+        one.is_waiting and lengths.get((one.vhost, one.queue), one.left) != one.left for one in now
+    )
 
 
 def _title(queue: QueueProgress) -> str:
@@ -242,9 +245,10 @@ def _summary(queues: list[QueueProgress], clients: list[str], delayed: int) -> s
     names = sorted(set(clients))
     if len(names) > CLIENTS_SHOWN_MAX:
         names[CLIENTS_SHOWN_MAX:] = ["…"]
-    return f"{text}connections to RabbitMQ: {len(clients):,}" + (
-        f" ({', '.join(names)})" if names else ""
-    )
+    text += f"connections to RabbitMQ: {len(clients):,}"
+    if names:
+        text += f" ({', '.join(names)})"
+    return text
 
 
 def _render(queues: list[QueueProgress], summary: str) -> RenderableType:

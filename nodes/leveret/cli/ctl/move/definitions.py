@@ -142,9 +142,10 @@ class DefinitionCopier:
 
         RabbitMQ's own links keep running there until the end. Here they would run twice.
         """
+        changed, _ = self.compare()
         due = [
             one
-            for one in self.compare()[0]
+            for one in changed
             if (with_links or not one.is_link) and digest(one.fields) not in self._tried
         ]
         if due:
@@ -166,10 +167,11 @@ class DefinitionCopier:
         """Describe each definition that isn't the same here as at RabbitMQ."""
         _, unsupported = decode_definitions(_encode(self.entries), "RabbitMQ")
         there = {one.title for one in self.entries}
+        _, conflicts = self.compare()
         return [
             *(f"not supported: {one}" for one in unsupported),
             *(f"refused: {one}" for one in self._refused),
-            *(f"{one.title} has also changed here, and stays so" for one in self.compare()[1]),
+            *(f"{one.title} has also changed here, and stays so" for one in conflicts),
             *(
                 f"{title} was deleted at RabbitMQ, but still exists here"
                 for title in self._here

@@ -204,32 +204,29 @@ class QueueMover:
         states |= {key: AT_RABBITMQ for key in self._polled_there if states.get(key) == ""}
         found = []
         for group in self.groups:
-            steps = decide(
-                {key[1]: states.get(key, "") for key in group}, is_finishing=is_finishing
-            )
+            group_states = {name: states.get((vhost, name), "") for vhost, name in group}
+            steps = decide(group_states, is_finishing=is_finishing)
             for key in group:
-                step = Step() if key in self.streams else steps[key[1]]
+                vhost, name = key
+                step = Step() if key in self.streams else steps[name]
                 if there[key] is None or not (key in here or is_dry_run):
-                    step = Step("nothing")
+                    step = Step(waits_for="nothing")
                 is_stranded = step.waits_for and there[key] and key in rows and rows[key].messages
                 if not is_dry_run:
                     if not (step.waits_for or is_finishing or key in self.streams):
-                        self._return_replies(key[0])
+                        self._return_replies(vhost)
                     # An idle shovel keeps the queue from expiring with the messages that are here.
                     is_kept = is_stranded and key in links
-                    self._apply(key, Step(demand=key[1]) if is_kept else step, links.get(key))
+                    self._apply(key, Step(demand=name) if is_kept else step, links.get(key))
                 progress = self._progress(key, step, there[key], links.get(key))
                 if there[key] is not None and not (key in here or is_dry_run):
                     progress = progress._replace(state="doesn't exist here", is_done=True)
-                elif step.demand is not None and not here.get((key[0], step.demand)):
+                elif step.demand is not None and not here.get((vhost, step.demand)):
                     progress = progress._replace(state=f"waits for a consumer of {step.demand!r}")
                 elif is_stranded:
                     progress = progress._replace(state=f"{progress.state}; messages wait here, too")
-                if (
-                    (replies := links.get((key[0], RETURN_QUEUE)))
-                    and replies.reason
-                    and step.demand
-                ):
+                replies = links.get((vhost, RETURN_QUEUE))
+                if replies and replies.reason and step.demand:
                     state = f"{progress.state}; replies can't return: {replies.reason}"
                     progress = progress._replace(state=state)
                 found.append(progress)
@@ -246,15 +243,12 @@ class QueueMover:
                     f"RabbitMQ didn't take, here in {title}"
                 )
             elif one.balance and (before := self._plan.get("queue drops", key)):
-                notes += [
-                    f"{Count(count, 'messages'):,} of {title} {were(count)} dropped here: {reason}"
-                    for reason in ("expired", "maxlen")
-                    if (
-                        count := one.balance.dropped.get(reason, 0)
-                        - json.loads(before).get(reason, 0)
-                    )
-                    > 0
-                ]
+                dropped_before = json.loads(before)
+                for reason in ("expired", "maxlen"):
+                    count = one.balance.dropped.get(reason, 0) - dropped_before.get(reason, 0)
+                    if count > 0:
+                        messages = f"{Count(count, 'messages'):,} of {title}"
+                        notes.append(f"{messages} {were(count)} dropped here: {reason}")
         return notes
 
     def _list_here(self) -> dict[QueueKey, QueueInfo]:
@@ -273,10 +267,9 @@ class QueueMover:
             key = (one.vhost, one.name)
             count = one.counts.got + one.counts.got_empty
             before, polls = self._gets_here.get(key, (0, []))
-            self._gets_here[key] = (
-                count,
-                [*polls[-1:], self._poll_count] if count > before else polls,
-            )
+            if count > before:
+                polls = [*polls[-1:], self._poll_count]
+            self._gets_here[key] = count, polls
         return {
             key
             for key, (_, polls) in self._gets_here.items()
@@ -369,9 +362,9 @@ class QueueMover:
     ) -> QueueProgress:
         total, last = self._moved.get(key, (0, 0))
         counter = link.forwarded if link else 0  # it starts again with each shovel
-        total += counter - last if counter >= last else counter
+        total += (counter - last) if counter >= last else counter
         self._moved[key] = total, counter
-        progress = QueueProgress(*key, None, total, "")
+        progress = QueueProgress(*key, left=None, moved=total, state="")
         if there is None:
             return progress._replace(left=0, state="deleted at RabbitMQ", is_done=True)
         try:

@@ -59,7 +59,8 @@ class RabbitMq:
         password = unquote(parts.password or "") or click.prompt(
             f"Password of {user} at RabbitMQ", hide_input=True, err=True
         )
-        self._authorization = f"Basic {base64.b64encode(f'{user}:{password}'.encode()).decode()}"
+        credentials = f"{user}:{password}".encode()
+        self._authorization = f"Basic {base64.b64encode(credentials).decode()}"
         overview = self.get("overview")
         self.name = str(overview.get("cluster_name"))
         self._listeners = overview.get("listeners", ())
@@ -72,11 +73,14 @@ class RabbitMq:
         scheme, _, rest = address.strip().rpartition("://")
         hosts, _, self._query = rest.partition("?")
         login = f"{quote(user, safe='')}:{quote(password, safe='')}"
-        self._amqp = f"{scheme or 'amqp'}://{login}@{hosts.rpartition('@')[2].partition('/')[0]}"
+        _, _, hosts = hosts.rpartition("@")  # without a login
+        hosts, _, _ = hosts.partition("/")  # without a virtual host
+        self._amqp = f"{scheme or 'amqp'}://{login}@{hosts}"
 
     def _find_amqp_address(self) -> str:
         # Don't send the password in the clear if the user has chosen TLS.
-        scheme, protocol = ("amqps", "amqp/ssl") if self._is_secure else ("amqp", "amqp")
+        scheme = "amqps" if self._is_secure else "amqp"
+        protocol = "amqp/ssl" if self._is_secure else "amqp"
         for listener in self._listeners:
             if listener.get("protocol") == protocol:
                 host = f"[{self._host}]" if ":" in self._host else self._host
