@@ -90,12 +90,10 @@ async def handle_management_request(
     except (AmqpError, ChangeRefused, QueueFailed) as error:
         refusal = error if isinstance(error, AmqpError) else requests.to_amqp_error(error)
         text = to_amqp10_error(refusal).description
-        found = (
-            status for start, status in _STATUS_BY_ERROR_TEXT.items() if text.startswith(start)
-        )
-        return ManagementResponse(
-            next(found, _STATUS_BY_REPLY_CODE.get(refusal.reply_code, 400)), text
-        )
+        for start, status in _STATUS_BY_ERROR_TEXT.items():
+            if text.startswith(start):
+                return ManagementResponse(status, text)
+        return ManagementResponse(_STATUS_BY_REPLY_CODE.get(refusal.reply_code, 400), text)
 
 
 class _RequestHandler:
@@ -211,9 +209,8 @@ class _RequestHandler:
         arguments = info.arguments
         count = info.messages_ready
         if (queue := names.lookup_queue(self._channel, info.name)) is not None:
-            arguments = _decode_arguments_table(
-                queue.arguments
-            )  # operations don't keep the types of numbers
+            # Operations don't keep the types of numbers.
+            arguments = _decode_arguments_table(queue.arguments)
             replica = self._channel.services.queue_state(queue.uid)
             if count is None and replica is not None:  # no leader has answered
                 count = replica.live_count
@@ -243,7 +240,8 @@ class _RequestHandler:
 
     async def _find_bindings(self, query: Mapping[str, str]) -> list[Binding]:
         """Return the bindings with a source (`src`), destination (`dstq` or `dste`) and `key`."""
-        if "src" not in query or "key" not in query or ("dstq" in query) == ("dste" in query):
+        has_one_destination = len(query.keys() & {"dstq", "dste"}) == 1
+        if "src" not in query or "key" not in query or not has_one_destination:
             raise OperationError(
                 "malformed",
                 "the query must contain src (the source exchange), key, and one destination: "

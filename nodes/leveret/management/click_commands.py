@@ -67,7 +67,7 @@ def build_handler_command(
     command = _make_click_command(name, text or operation.help, run)
     replaced = {*handler.excluded_arguments, *(one.name for one in handler.parameters)}
     inherited = [one for one in _click_parameters(operation) if one.name not in replaced]
-    command.params[:0] = [*inherited, *handler.parameters]
+    command.params = [*inherited, *handler.parameters, *command.params]
     return command
 
 
@@ -85,7 +85,8 @@ def _build_variant_command(
         reply = target.invoke(operation, **arguments, **variant.fixed_arguments)
         if isinstance(reply, ChangeOutcome):
             is_absent = reply.outcome == "exists" and variant.name.startswith("clear_")
-            if warning := "there was nothing to remove" if is_absent else reply.warning:
+            warning = "there was nothing to remove" if is_absent else reply.warning
+            if warning:
                 target.warn(f"warning: {warning}")
             reply = ChangeOutcome(outcome=reply.outcome) if reply.warning else reply
         if operation.columns and isinstance(reply, ClusterListing):
@@ -104,7 +105,7 @@ def _build_variant_command(
     made = _click_parameters(operation)
     if operation.selectable_columns:
         made.append(columns_argument(*get_args(operation.reply)))
-    command.params[:0] = made
+    command.params = [*made, *command.params]
     return command
 
 

@@ -136,9 +136,10 @@ class ControlServer:
                 await _send_line(client, encode_error(OperationError("malformed", text)))
                 return
             buffer = rest
-            if line.strip() and not await _send_line(
-                client, await self._operations.handle_line(line)
-            ):
+            if not line.strip():
+                continue
+            reply = await self._operations.handle_line(line)
+            if not await _send_line(client, reply):
                 return
 
 
@@ -146,8 +147,9 @@ def _system_user(client: trio.socket.SocketType) -> str:
     """Return the operating system's name for the user of a client."""
     uid = os.geteuid()  # only this user and root can connect
     if sys.platform == "linux":
-        credentials = client.getsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_PEERCRED, 12)
-        uid = struct.unpack("iII", credentials)[1]
+        ucred = struct.Struct("iII")
+        credentials = client.getsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_PEERCRED, ucred.size)
+        _pid, uid, _gid = ucred.unpack(credentials)
     try:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
@@ -159,7 +161,8 @@ async def _send_line(client: trio.socket.SocketType, line: bytes) -> bool:
     view = memoryview(line + b"\n")
     with trio.move_on_after(SEND_TIMEOUT_S) as sending:
         while view:
-            view = view[await client.send(view) :]
+            sent_bytes = await client.send(view)
+            view = view[sent_bytes:]
     return not sending.cancelled_caught
 
 

@@ -154,7 +154,8 @@ def make_metrics_app(context: NodeContext, operations: OperationTable) -> ASGIAp
             ApiCall(request, principal=anybody, operations=operations, context=context)
         )
 
-    paths = _build_routes([one for one in all_routes() if one in vars(metrics).values()], handle)
+    metrics_routes = [route for route in all_routes() if route in vars(metrics).values()]
+    paths = _build_routes(metrics_routes, handle)
     return _with_error_handling(routing.Router(list(paths), redirect_slashes=False))
 
 
@@ -170,7 +171,11 @@ def _build_routes(
         for endpoint in route.endpoints:
             method, path = endpoint.split()
             by_path.setdefault(path, {})[method] = route
-    for path in sorted(by_path, key=lambda path: [one[:1] == "{" for one in path.split("/")]):
+
+    def literals_first(path: str) -> list[bool]:
+        return [segment.startswith("{") for segment in path.split("/")]
+
+    for path in sorted(by_path, key=literals_first):
         yield routing.Route(path, _path_handler(by_path[path], handle), methods=METHODS)
 
 
@@ -184,7 +189,8 @@ def _path_handler(
     async def serve(request: Request) -> Response:
         if request.method == "OPTIONS":
             return Response(headers=allow)
-        if not accepts_json(request.headers.get("accept", "")) and request.url.path[:5] == "/api/":
+        accept = request.headers.get("accept", "")
+        if not accepts_json(accept) and request.url.path.startswith("/api/"):
             raise HttpError(
                 406,
                 "not_acceptable",
@@ -264,11 +270,9 @@ def _with_error_handling(app: ASGIApp) -> ASGIApp:
                 ]
             elif len(body := message.get("body", b"")) > SEND_CHUNK_BYTES:
                 async for start in paced(range(0, len(body), SEND_CHUNK_BYTES)):
-                    has_more = message.get("more_body", False) or start + SEND_CHUNK_BYTES < len(
-                        body
-                    )
-                    part = body[start : start + SEND_CHUNK_BYTES]
-                    await send({**message, "body": part, "more_body": has_more})
+                    end = start + SEND_CHUNK_BYTES
+                    has_more = message.get("more_body", False) or end < len(body)
+                    await send({**message, "body": body[start:end], "more_body": has_more})
                 return
             await send(message)
 
@@ -287,9 +291,8 @@ def _with_error_handling(app: ASGIApp) -> ASGIApp:
                     extra={"path": path},
                 )
                 return
-            await _exception_to_response(error, f"{scope['method']} {path}")(
-                scope, receive_request, send_response
-            )
+            response = _exception_to_response(error, f"{scope['method']} {path}")
+            await response(scope, receive_request, send_response)
 
     return serve
 

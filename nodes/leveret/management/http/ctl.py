@@ -42,7 +42,8 @@ async def run_operation(call: ApiCall, operation: str) -> HttpReply:
     for value in arguments.values():
         if isinstance(value, str):  # the operation may decode it as JSON
             await check_json_size(value.encode())
-    *tags, method, _ = (found.http_equivalent or _matching_endpoint(found, arguments)).split()
+    endpoint = found.http_equivalent or _matching_endpoint(found, arguments)
+    *tags, method, _path = endpoint.split()
     for tag in tags:
         check_tag(call.principal, cast("Tag", tag))
     call.is_change = method != "GET"

@@ -72,7 +72,7 @@ MetricValues = dict[str, tuple[float, str]]
 
 def _node_gauges(node: NodeDetails) -> MetricValues:
     status = node.status
-    most = node.descriptors_max
+    descriptors_max = node.descriptors_max
     ready = status.messages_ready
     unacked = status.messages_unacked
     has_memory_alarm = any("memory" in alarm for alarm in status.alarms)
@@ -93,8 +93,8 @@ def _node_gauges(node: NodeDetails) -> MetricValues:
             "Unacknowledged messages in the queues that this node leads",
         ),
         "rabbitmq_process_open_fds": (node.descriptors, "Open file descriptors"),
-        "rabbitmq_process_max_fds": (most, "Maximum number of open file descriptors"),
-        "rabbitmq_process_max_tcp_sockets": (most, "Maximum number of sockets"),
+        "rabbitmq_process_max_fds": (descriptors_max, "Maximum number of open file descriptors"),
+        "rabbitmq_process_max_tcp_sockets": (descriptors_max, "Maximum number of sockets"),
         "rabbitmq_process_resident_memory_bytes": (
             status.memory_bytes or 0,
             "Memory of the node's process",
@@ -112,7 +112,7 @@ def _node_gauges(node: NodeDetails) -> MetricValues:
         "rabbitmq_alarms_memory_used_watermark": (has_memory_alarm, "Memory alarm"),
         "rabbitmq_alarms_free_disk_space_watermark": (has_disk_alarm, "Disk alarm"),
         "rabbitmq_alarms_file_descriptor_limit": (
-            0 < most <= node.descriptors,
+            0 < descriptors_max <= node.descriptors,
             "All descriptors are in use",
         ),
         "leveret_disk_slow": (status.is_disk_slow, "The disk hangs or is very slow"),
@@ -496,10 +496,13 @@ def _node_metrics(call: ApiCall, node: NodeDetails) -> Iterator[Metric]:
         yield _build_family(
             CounterMetricFamily, metric_name, description, rows, ["vhost", "processor"]
         )
-    links = [(key[:4], link.status) for key, link in call.context.links.running.items()]
+    link_labels = ["vhost", "type", "name", "upstream"]
+    links = [
+        (key[: len(link_labels)], link.status) for key, link in call.context.links.running.items()
+    ]
     for name, (family, description, of_link) in LINK_METRICS.items():
         rows = [(labels, float(of_link(status))) for labels, status in links]
-        yield _build_family(family, name, description, rows, ["vhost", "type", "name", "upstream"])
+        yield _build_family(family, name, description, rows, link_labels)
 
 
 async def _problem_metrics(call: ApiCall) -> list[Metric]:
@@ -623,7 +626,11 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
     found: list[Metric] = []
     gauges = {name: metric for metrics in wanted for name, metric in metrics.items()}
     for name, (description, value_of) in gauges.items():
-        rows: Samples = [(at, value) for at, one in reports if (value := value_of(one)) is not None]
+        rows: Samples = [
+            (label_values, value)
+            for label_values, report in reports
+            if (value := value_of(report)) is not None
+        ]
         found.append(
             _build_family(GaugeMetricFamily, f"{prefix}{name}", description, rows, QUEUE_LABELS)
         )
@@ -648,7 +655,9 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
             found.append(_build_family(family, name, description, rows, (*QUEUE_LABELS, label)))
             await trio.lowlevel.checkpoint()
         rows = [
-            (at, one.balance.retries) for at, one in reports if one.balance and one.balance.retries
+            (label_values, report.balance.retries)
+            for label_values, report in reports
+            if report.balance and report.balance.retries
         ]
         name = "leveret_queue_retries"
         description = "Attempts that ended in a retry"
@@ -664,10 +673,13 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
         labels = "vhost", "exchange", "outcome"
         found.append(_build_family(CounterMetricFamily, name, description, rows, labels))
     if "queue_metrics" in families:
-        await local_problems(call.context)
+        await local_problems(call.context)  # updates `problems.oldest`
         now_ms = call.context.services.now_ms()
         since_ms = {uid: one.ready_since_ms for uid, one in call.context.problems.oldest.items()}
-        rows = [(at, max(now_ms - since_ms.get(one.uid, now_ms), 0) / 1000) for at, one in reports]
+        rows = [
+            (label_values, max(now_ms - since_ms.get(report.uid, now_ms), 0) / 1000)
+            for label_values, report in reports
+        ]
         name = "leveret_queue_oldest_message_age_seconds"
         description = "How long the oldest ready message has waited"
         found.append(_build_family(GaugeMetricFamily, name, description, rows, QUEUE_LABELS))
@@ -686,7 +698,8 @@ async def _queue_metrics(call: ApiCall, prefix: str, families: Sequence[str]) ->
             if api_name == "redeliver":  # An alert uses it, so it must start at zero.
                 services = call.context.services
                 uids = services.queues_without_histories.keys() - services.system_queues.keys()
-                rows = dict([*with_labels(dict.fromkeys(uids, 0.0)), *rows]).items()
+                zeros = with_labels(dict.fromkeys(uids, 0.0))
+                rows = dict([*zeros, *rows]).items()
             found.append(
                 _build_family(
                     CounterMetricFamily, f"{prefix}{name}", description, rows, QUEUE_LABELS

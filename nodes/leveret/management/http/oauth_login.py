@@ -95,7 +95,8 @@ class OAuthLogin:
         page_url = (await read_login_body(request, _Start, '{"page_url": …}')).page_url
         if len(page_url) > PAGE_URL_LENGTH_MAX or not page_url.endswith("/"):
             raise bad_request("page_url must be the URL of the page's folder")
-        state, verifier = (self._context.random_bytes(32).hex() for _ in range(2))
+        state = self._context.random_bytes(32).hex()
+        verifier = self._context.random_bytes(32).hex()
         async with self._talking_to_provider():
             assert self._authenticator.code_flow is not None
             url = await self._authenticator.code_flow.authorization_url(

@@ -78,7 +78,7 @@ def _select_page(query: Mapping[str, str], rows: Sequence[object], *, total: int
             "invalid_pagination_parameters",
             f"Invalid pagination parameters: page number {page}, page size {size}",
         )
-    pages = max(-(-len(rows) // size), 1)
+    pages = max((len(rows) + size - 1) // size, 1)
     if page > pages:
         raise HttpError(
             400,

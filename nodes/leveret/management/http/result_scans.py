@@ -213,12 +213,11 @@ class ResultScan:
             if name not in self.totals and len(self.totals) >= TASK_NAMES_MAX:
                 name = ""
             self.totals[name].add(result.state, runtime_s)
-        elif is_found := (
-            is_found
-            and self._wanted.state in {"", result.state}
-            and result.contains(self._wanted.text)
-        ):
-            self._matches.append(result)
+        elif is_found:
+            has_wanted_state = self._wanted.state in {"", result.state}
+            is_found = has_wanted_state and result.contains(self._wanted.text)
+            if is_found:
+                self._matches.append(result)
         if is_found:
             self.found_count += 1
         if report.is_final:
@@ -331,6 +330,8 @@ def truncate_event(event: Mapping[str, Any]) -> dict[str, Any]:
 
 def short_repr(value: object) -> str | None:
     """Return a value's truncated repr, as workers put it in events. Strings are only truncated."""
-    if value is None or isinstance(value, str):
-        return value and value[:TEXT_LENGTH_MAX]
+    if value is None:
+        return None
+    if isinstance(value, str):
+        return value[:TEXT_LENGTH_MAX]
     return repr(value)[:TEXT_LENGTH_MAX]

@@ -67,6 +67,7 @@ class Route:
         fixed_arguments: constant arguments that are passed to the operation.
         body_bytes_max: the maximum size of a request body.
         """
+        # An endpoint consists of any user tags, a method and a path.
         self.endpoints = tuple(" ".join(endpoint.split()[-2:]) for endpoint in endpoints)
         tags = endpoints[0].split()[:-2]
         assert all(endpoint.split()[:-2] == tags for endpoint in endpoints), (
@@ -204,7 +205,8 @@ class OperationRoute(Route):
         if call.request.method == "DELETE":
             return None
         rows = reply.rows if isinstance(reply, ClusterListing) else reply
-        for name in self._row_selectors:
+        if self._row_selectors:
+            name = next(iter(self._row_selectors))
             return msgspec.to_builtins(find_row(rows, call.path_params[name]))
         return Rows(rows) if isinstance(rows, list) and not self._has_body else reply
 

@@ -158,7 +158,9 @@ class Authenticator:
         backends = (link.authenticator for link in context.access.chain)
         flows = (getattr(backend, "code_flow", None) for backend in backends)
         self.code_flow: CodeFlow | None = next(filter(None, flows), None)
-        self._has_outside_users = any(any(link) for link in context.access.chain)
+        self._has_outside_users = any(
+            link.authenticator or link.authorizer for link in context.access.chain
+        )
 
     def sealed_cookie(self, name: str, kind: type[T]) -> SealedCookie[T]:
         """Return a cookie that every node of the cluster can read."""
@@ -266,10 +268,9 @@ class Authenticator:
         """Return a session for a user who has just logged in."""
         user = self._context.catalog.model.user(principal.user)
         assert user is not None, "it has logged in"
-        spread_s = int.from_bytes(self._context.random_bytes(4)) % min(
-            EXPIRY_JITTER_S, self.lifetime_s // 4
-        )
-        cookie = self._signed_cookie(user, self.now_s() + self.lifetime_s - spread_s)
+        jitter_max_s = min(EXPIRY_JITTER_S, self.lifetime_s // 4)
+        jitter_s = int.from_bytes(self._context.random_bytes(4)) % jitter_max_s
+        cookie = self._signed_cookie(user, self.now_s() + self.lifetime_s - jitter_s)
         return Session(cookie, self._csrf_token_for(cookie))
 
     def new_outside_session(self, name: str, secret: bytes) -> OutsideSession:
@@ -324,7 +325,8 @@ class Authenticator:
         """
         cookie = request.cookies.get(SESSION_COOKIE, "")
         if self._user_for_cookie(cookie) is not None:
-            await _end_session(self._context, cookie, expires_at_s=int(cookie.split(".")[1]))
+            _name, expiry, _signature = cookie.split(".")
+            await _end_session(self._context, cookie, expires_at_s=int(expiry))
         response = Response(status_code=204)
         session = self.read_outside_session(request)
         if session is not None:
@@ -340,15 +342,17 @@ class Authenticator:
 
     def _user_for_cookie(self, cookie: str) -> User | None:
         """Return the cookie's user, or None if the cookie is invalid, expired or logged out."""
-        name, _, rest = cookie.rpartition(".")[0].rpartition(".")
+        signed_part, _, _signature = cookie.rpartition(".")
+        name, _, expiry = signed_part.rpartition(".")
         try:
             user = self._context.catalog.model.user(bytes.fromhex(name).decode())
-            expires_at_s = int(rest)
+            expires_at_s = int(expiry)
         except ValueError:
             return None
         # The settings may have changed since the login.
+        internal_backend = ChainLink(authenticator=None, authorizer=None)
         is_allowed = self._context.config.management.password_login and (
-            ChainLink(None, None) in self._context.access.chain
+            internal_backend in self._context.access.chain
         )
         if user is None or expires_at_s < self.now_s() or not is_allowed:
             return None
@@ -359,7 +363,8 @@ class Authenticator:
     def _signed_cookie(self, user: User, expires_at_s: int) -> str:
         name = user.name.encode().hex()
         password = "" if user.password is None else user.password.hash.hex()
-        return f"{name}.{expires_at_s}.{self._sign('session', f'{name}.{expires_at_s}.{password}')}"
+        signature = self._sign("session", f"{name}.{expires_at_s}.{password}")
+        return f"{name}.{expires_at_s}.{signature}"
 
     def _sign(self, purpose: str, text: str) -> str:
         return hmac.digest(self._signing_key, f"{purpose}:{text}".encode(), "sha256").hex()

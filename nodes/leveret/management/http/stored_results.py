@@ -87,9 +87,9 @@ async def read_stream(
     offset: int,
     take: Callable[[int, Record], None],
 ) -> None:
-    """Pass a stream's messages from `offset` on to `take`, each with its offset.
+    """Call `take` with the offset and record of each message in a stream, starting at `offset`.
 
-    A consumer gets those that this node's replica lacks, which are all if it has none.
+    Messages are read from this node's replica, if it has one. A consumer fetches the rest.
     """
     offset = await _read_replica(context, stream, offset, take)
     await channel.consume_stream(stream.name, {PREFIX_ARGUMENT: "", "x-stream-offset": offset})
@@ -105,7 +105,10 @@ async def _read_replica(
     logs = context.services.logs
     async for _ in paced(repeat(None)):
         state = logs.state(stream) if stream.shard else None
-        if state is None or not (step := list(islice(state.live_from(offset + 1), STEP_RESULTS))):
+        if state is None:
+            break
+        step = list(islice(state.live_from(offset + 1), STEP_RESULTS))
+        if not step:
             break
         deadline = Deadline(SLICE_S)
         read_index = -1

@@ -152,7 +152,7 @@ class TaskWatch:
             if message.body_size <= EVENTS_BYTES_MAX:
                 for event in parse_events(message.body):
                     self.state.event(truncate_event(event))
-            if not count % EVENT_MESSAGES_PER_S:
+            if count % EVENT_MESSAGES_PER_S == 0:
                 await trio.sleep(1)
 
     def _add_inspect_item(self, worker: str, command: str, item: Any) -> None:  # noqa: ANN401 - workers may send anything
@@ -244,7 +244,9 @@ class TaskWatch:
         """
         for task in self.state.tasks.values():
             report = self._reports.get(task.uuid)
-            end = scan.end_of(task.uuid) or (report and report.is_final and report.state)
+            end = scan.end_of(task.uuid)
+            if not end and report is not None and report.is_final:
+                end = report.state
             if end and end != task.state:
                 _set_state(task, end)
 
@@ -257,8 +259,9 @@ class TaskWatch:
                 # Another user may have begun the scan, so this checks the permission to read.
                 await call.invoke(peek, vhost=vhost, queue=RESULT_STREAM, count=1, body_bytes=0)
                 scan = self._scans.pop((stream.uid, wanted), None)
-                if scan is None or scan.is_outdated(*counts):
-                    scan = ResultScan(wanted, counts[0])
+                removed_count, stored_count = counts
+                if scan is None or scan.is_outdated(removed_count, stored_count):
+                    scan = ResultScan(wanted, removed_count)
                 self._scans[stream.uid, wanted] = scan
                 if len(self._scans) > SCANS_MAX:
                     del self._scans[next(iter(self._scans))]
@@ -268,7 +271,7 @@ class TaskWatch:
                 self.results_error = error
             else:
                 return scan
-        scan = ResultScan(wanted, 0)
+        scan = ResultScan(wanted, removed_count=0)
         scan.is_complete = True
         return scan
 
@@ -300,7 +303,7 @@ class TaskWatches:
                     "that you do not need, and try again later",
                 )
             watch = self._watches[key] = TaskWatch(self._scans)
-            watch.keep_alive()
+            watch.keep_alive()  # `run` returns at once without a deadline
             self._nursery.start_soon(self._run, key, watch, call)
         watch.keep_alive()
         await watch.is_ready.wait()
@@ -309,8 +312,9 @@ class TaskWatches:
     async def _run(
         self, key: tuple[str, str, Rules | None], watch: TaskWatch, call: ApiCall
     ) -> None:
+        _user, vhost, _rules = key
         try:
-            await watch.run(call, key[1])
+            await watch.run(call, vhost)
         finally:
             watch.is_ready.set()
             del self._watches[key]

@@ -182,10 +182,17 @@ async def list_task_queues(call: ApiCall, vhost: str) -> JsonObject:
 def _task_queue_json(queue: QueueInfo, flows: list[TaskFlow], now_ms: int) -> JsonObject:
     waiting = queue.messages_ready
     # The replica with the oldest samples has seen the most. A node without one has seen nothing.
-    flow = min(flows, key=lambda flow: (not any(flow[1:]), flow.ends[0].slot), default=None)
+    flow = min(
+        flows,
+        key=lambda flow: (not (flow.arriving or flow.leaving), flow.ends[0].slot),
+        default=None,
+    )
     arriving, leaving = (flow.arriving, flow.leaving) if flow else (0.0, 0.0)
     latest = [flow.ends[-1] for flow in flows]
     is_shrinking = queue.consumers and queue.state == "running" and leaving > arriving
+    empty_in_s: float | None = waiting  # 0 if the queue is empty, and None if that is unknown
+    if waiting:
+        empty_in_s = waiting / (leaving - arriving) if is_shrinking else None
     return {
         "name": queue.name,
         "state": queue.state,
@@ -195,7 +202,7 @@ def _task_queue_json(queue: QueueInfo, flows: list[TaskFlow], now_ms: int) -> Js
         "workers": queue.consumers,
         "arriving": arriving,
         "leaving": leaving,
-        "empty_in_s": waiting and (waiting / (leaving - arriving) if is_shrinking else None),
+        "empty_in_s": empty_in_s,
         "finished": max((ends.finished for ends in latest), default=None),
         "failed": max((ends.failed for ends in latest), default=0)
         + sum(ends.failed_after_ack for ends in latest),

@@ -153,7 +153,8 @@ def websocket_endpoint(
         assert handler is not None, "the path has a handler"
         if http_connection is not None:
             http_connection.release_slot()
-        stream = (StompWebSocketStream if is_stomp else WebSocketStream)(websocket, first)
+        stream_class = StompWebSocketStream if is_stomp else WebSocketStream
+        stream = stream_class(websocket, first)
         try:
             await context.listener.serve_stream(
                 stream,

@@ -78,9 +78,9 @@ def _auth_backend_remedy(principal: Principal, missing: str) -> str:
 
 
 def is_own_name(context: NodeContext, principal: Principal, name: str | None) -> bool:
-    """Return whether what bears a user's name, such as a connection, belongs to `principal`.
+    """Return whether the user name `name`, such as a connection's, refers to `principal`.
 
-    If an outside user has the name of a user in the catalog, it counts as the latter's.
+    If an outside user and a user in the catalog share a name, it refers to the one in the catalog.
     """
     outside_user = principal.outside_user
     return name == principal.user and (
@@ -116,7 +116,8 @@ async def may_use(
 async def may_read_topic(context: NodeContext, vhost: str, exchange: str, key: str) -> bool:
     """Return whether topic permissions let the user of the current request read a routing key."""
     known = context.catalog.model.exchange(vhost, exchange)
-    if (principal := current_principal.get()) is SUPERUSER or (known and known.type != "topic"):
+    principal = current_principal.get()
+    if principal is SUPERUSER or (known and known.type != "topic"):
         return True
     user = principal.subject
     name = EVENT_EXCHANGE if exchange in EVENT_EXCHANGES else exchange

@@ -57,7 +57,7 @@ class _QueueIndex:
     vhost: str
     log: QueueLog
     leader_epoch: int
-    """Another leader may have given the numbers of uncommitted messages to other ones."""
+    """A new leader may reuse the sequence numbers of uncommitted messages."""
     keys: KeyIndex = field(default_factory=KeyIndex)
     message_count: int = 0
     listed: set[int] | None = field(default_factory=set)
@@ -125,9 +125,10 @@ class CallIndex:
         found = set()
         async for key in paced(keys):
             key_hash = hash_key(key.encode())
-            sequence = 0
-            while sequence := index.keys.next_candidate(key_hash, sequence + 1) or 0:
+            sequence = index.keys.next_candidate(key_hash, 1)
+            while sequence:
                 found.add(sequence)
+                sequence = index.keys.next_candidate(key_hash, sequence + 1)
         return sorted(found)
 
     def _extend(self, index: _QueueIndex, queue: Queue, state: QueueState) -> None:

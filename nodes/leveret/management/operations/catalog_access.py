@@ -37,7 +37,9 @@ class CreatedOutcome(ChangeOutcome, frozen=True, kw_only=True):
 
 def upsert_outcome(result: CommandResult[Entity]) -> ChangeOutcome:
     """Return the outcome of a create-or-update, which is always reported as "changed"."""
-    return (CreatedOutcome if result.outcome == "created" else ChangeOutcome)(outcome="changed")
+    if result.outcome == "created":
+        return CreatedOutcome(outcome="changed")
+    return ChangeOutcome(outcome="changed")
 
 
 async def change_catalog(context: NodeContext, command: Command[E]) -> CommandResult[E]:

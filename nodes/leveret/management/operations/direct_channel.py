@@ -15,7 +15,7 @@ from typing import Any, Final
 
 import trio
 
-from leveret.amqp import Properties, errors, frames
+from leveret.amqp import Properties, errors, frames, spec
 from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.amqp.fields import SHORTSTR_MAX, decode_table, encode_shortstr, encode_table
 from leveret.broker.access import AccessError
@@ -160,7 +160,7 @@ class DirectChannel(InProcessChannel):
         """Return the arguments with their AMQP types. Refuse what AMQP clients couldn't send."""
         names_bytes = sum(len(encode_shortstr(name)) for name in names)
         table = encode_table(arguments)
-        self._check_frame_size(1, _METHOD_OVERHEAD_BYTES + names_bytes + len(table))
+        self._check_frame_size(spec.FRAME_METHOD, _METHOD_OVERHEAD_BYTES + names_bytes + len(table))
         return decode_table(table, 0)[0]
 
     def _check_frame_size(self, frame_type: int, size_bytes: int) -> None:
@@ -186,7 +186,8 @@ class DirectChannel(InProcessChannel):
                 f"cannot publish to the exchange {exchange!r} with the routing key "
                 f"{routing_key!r}. Both must be strings of at most {SHORTSTR_MAX} bytes"
             ) from None
-        self._check_frame_size(2, len(header))  # consumers receive the header in a single frame
+        # Consumers receive the header in a single frame.
+        self._check_frame_size(spec.FRAME_HEADER, len(header))
         size_max = self._context.config.amqp.max_message_size_bytes
         if len(body) > size_max:
             raise ValueError(

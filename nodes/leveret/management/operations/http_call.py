@@ -225,6 +225,7 @@ async def check_json_size(text: bytes, values_max: int = JSON_VALUES_MAX) -> Non
     is_in_string = False
     rest = b""
     async for start in paced(range(0, len(text), SCAN_CHUNK_BYTES)):
+        # Drop escaped backslashes and quotes. A final backslash escapes the next chunk's start.
         part = (rest + text[start : start + SCAN_CHUNK_BYTES]).replace(b"\\\\", b"")
         rest = b"\\" if part.endswith(b"\\") else b""
         pieces = part.replace(b'\\"', b"").split(b'"')

@@ -122,8 +122,9 @@ class ProblemState:
         self.drops: dict[tuple[str, str, str], DropSeries] = {}
         """The recent drops, by the key of their problem."""
         self.reports: dict[tuple[str, WorkReport], int] = {}
-        self.reached_limits: dict[tuple[str, str], list[WorkReport]] = {}
         """When each current report of a worker was first seen, by vhost and report."""
+        self.reached_limits: dict[tuple[str, str], list[WorkReport]] = {}
+        """The reports of limits that hold up calls, by vhost and queue."""
         self.working_queues: set[tuple[str, str]] = set()
         """The vhost and name of each queue whose long tasks or steps make progress."""
         self.background: dict[int, Problem] = {}

@@ -84,16 +84,18 @@ def add_samples(
     """
     if f"{kind}_age" not in query:
         return
-    texts = query[f"{kind}_age"], query.get(f"{kind}_incr", "5")
-    if not all(is_whole_number(text) for text in texts):
+    age = query[f"{kind}_age"]
+    increment = query.get(f"{kind}_incr", "5")
+    if not (is_whole_number(age) and is_whole_number(increment)):
         raise bad_request(
             f"the query parameters {kind}_age and {kind}_incr must be whole numbers of seconds"
         )
     every_s = HISTORY_INTERVAL_MS // 1000
-    step = max(int(texts[1]) // every_s, 1)
-    count = min(min(int(texts[0]), AGE_MAX_S) // (step * every_s) + 1, SAMPLES_SHOWN_MAX)
+    step = max(int(increment) // every_s, 1)
+    age_s = min(int(age), AGE_MAX_S)
+    count = min(age_s // (step * every_s) + 1, SAMPLES_SHOWN_MAX)
     for name, history in histories.items():
-        newest_first = history[::-1][::step][:count]
+        newest_first = history[::-step][:count]
         if not newest_first or f"{name}_details" not in result:
             continue
         span_s = (len(newest_first) - 1) * step * every_s

@@ -45,7 +45,7 @@ class StepTaskIndex:
         """For each ID, the queue's uid and the sequence number of each message."""
         self._next_sequences: dict[int, int] = {}
         self._leader_epochs: dict[int, int] = {}
-        """By shard. Another leader may have given an uncommitted message's number to a new one."""
+        """By shard. A new leader may reuse the sequence numbers of uncommitted messages."""
         self._updated_s = -math.inf
         self._lock = trio.Lock()
 
@@ -71,13 +71,15 @@ class StepTaskIndex:
             async for queue in paced(await self._task_queues.list_all()):
                 state = self._services.queue_state(queue.uid)
                 first = self._next_sequences.get(queue.uid, 1)
-                async for _ in paced(range(0 if state is None else state.live_count_from(first))):
+                unread_count = 0 if state is None else state.live_count_from(first)
+                async for _ in paced(range(unread_count)):
                     self._read_next(queue)
             self._updated_s = trio.current_time()
 
     def drop_if_unused(self) -> None:
         """Free the memory, unless the index was used recently."""
-        if trio.current_time() > self._updated_s + KEEP_S > -math.inf and not self._lock.locked():
+        is_built = self._updated_s > -math.inf
+        if is_built and trio.current_time() > self._updated_s + KEEP_S and not self._lock.locked():
             self._clear()
 
     def _clear(self) -> None:
@@ -109,6 +111,7 @@ def _awaited_ids(header: bytes, octets: bytes) -> set[str]:
     if QUEUE_PREFIX.encode() in octets or b"chord_size" in octets:
         # The ID may be in the body, for example if the step is the end of a chain.
         ids = {id_.decode() for id_ in _UUID.findall(octets)}
+    # An encoded header is the length of its name, the name, and a type, such as S for a string.
     for encoded_name, id_header in (b"\x05groupS", "group"), (b"\x08x-unique", "id"):
         if encoded_name in header:
             with suppress(AmqpError):

@@ -87,7 +87,8 @@ class TaskQueues:
                 self._first_messages.clear()
             next_uid = services.catalog.model.next_queue_uid
             new_uids = range(first_uid, next_uid)
-            async for uid in paced(new_uids if len(new_uids) < len(queues) else list(queues)):
+            candidates = new_uids if len(new_uids) < len(queues) else list(queues)
+            async for uid in paced(candidates):
                 if uid >= first_uid and (queue := queues.get(uid)) is not None:
                     self.vhosts[queue.vhost].unexamined.add(uid)
                     self._added_count += 1

@@ -82,7 +82,7 @@ async def put_vhost_limit(call: ApiCall, vhost: str, limit: str, value: int) -> 
 @set_vhost_limits.route("DELETE /api/vhost-limits/{vhost}/{limit}")
 async def delete_vhost_limit(call: ApiCall, vhost: str, limit: str) -> None:
     """Remove a limit of a virtual host."""
-    _validate_limits({limit: 0}, VHOST_LIMITS)
+    _validate_limits({limit: 0}, VHOST_LIMITS)  # refuses an unknown name
     rows = await call.invoke(list_vhost_limits, vhost=vhost)
     limits = {name: most for row in rows for name, most in row.limits.items() if name != limit}
     await call.invoke(set_vhost_limits, vhost=vhost, limits=limits)
@@ -198,11 +198,11 @@ async def _store_user_limits(
         context,
         PutUser(
             user,
-            None,
-            (),
-            "limits",
-            limits.get("max-connections"),
-            limits.get("max-channels"),
+            password=None,
+            tags=(),
+            part="limits",
+            connections_max=limits.get("max-connections"),
+            channels_max=limits.get("max-channels"),
         ),
     )
     return ChangeOutcome(outcome="exists" if done.outcome == "exists" else "changed")

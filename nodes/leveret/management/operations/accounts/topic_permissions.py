@@ -128,7 +128,7 @@ async def list_topic_permissions_of_user(
     call: ApiCall, user: str, vhost: str | None = None
 ) -> object:
     """List the topic permissions of a user, in all virtual hosts or in one."""
-    find_row(await call.invoke(describe_users), user)
+    find_row(await call.invoke(describe_users), user)  # 404 for an unknown user
     rows = await call.invoke(list_topic_permissions, vhost=vhost)
     own = [row for row in rows if row.user == user]
     if not own and vhost is not None:

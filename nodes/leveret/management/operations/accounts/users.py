@@ -117,7 +117,7 @@ async def add_user(context: NodeContext, user: str, password: NewPassword) -> Ch
     if not user:
         raise OperationError("refused", "a user needs a name")
     hashed = await _hash_new_password(context, password)
-    done = await change_catalog(context, PutUser(user, hashed, (), "new"))
+    done = await change_catalog(context, PutUser(user, hashed, tags=(), part="new"))
     if done.outcome == "exists":
         raise OperationError(
             "refused",
@@ -210,7 +210,7 @@ async def change_password(context: NodeContext, user: str, password: NewPassword
     await _refuse_if_protected(context, user)
     known = context.catalog.model.user(user)
     hashed = await _hash_new_password(context, password, () if known is None else known.tags)
-    await change_catalog(context, PutUser(user, hashed, (), "password"))
+    await change_catalog(context, PutUser(user, hashed, tags=(), part="password"))
     return ChangeOutcome(outcome="changed")
 
 
@@ -228,7 +228,7 @@ async def clear_password(context: NodeContext, user: str) -> ChangeOutcome:
       leveret ctl clear_password ada
     """
     await _refuse_if_protected(context, user)
-    await change_catalog(context, PutUser(user, None, (), "password"))
+    await change_catalog(context, PutUser(user, password=None, tags=(), part="password"))
     return ChangeOutcome(outcome="changed")
 
 
@@ -278,10 +278,12 @@ async def set_user_tags(context: NodeContext, user: str, tags: list[str]) -> Cha
     """
     await _refuse_if_protected(context, user)
     unique = tuple(dict.fromkeys(tags))
-    await change_catalog(context, PutUser(user, None, unique, "tags"))
+    await change_catalog(context, PutUser(user, password=None, tags=unique, part="tags"))
     known = (*get_args(Tag), "impersonator", PROTECTED_TAG)
     unknown = ", ".join(tag for tag in unique if tag not in known)
-    warning = unknown and f"{unknown} grants nothing; the known tags are {', '.join(known)}"
+    warning = ""
+    if unknown:
+        warning = f"{unknown} grants nothing; the known tags are {', '.join(known)}"
     return ChangeOutcome(outcome="changed", warning=warning)
 
 
@@ -368,7 +370,7 @@ async def clear_permissions(context: NodeContext, user: str, vhost: VhostArgumen
 @clear_permissions.route("DELETE /api/permissions/{vhost}/{user}")
 async def delete_permission(call: ApiCall, vhost: str, user: str) -> None:
     """Remove all permissions of a user in a virtual host."""
-    find_row(await call.invoke(list_permissions, vhost=vhost), user)
+    find_row(await call.invoke(list_permissions, vhost=vhost), user)  # 404 if there are none
     await call.invoke(clear_permissions, user=user, vhost=vhost)
 
 
@@ -420,7 +422,7 @@ async def list_user_permissions(context: NodeContext, user: str) -> list[Permiss
 @list_user_permissions.route("GET /api/users/{user}/permissions")
 async def list_permissions_of_user(call: ApiCall, user: str) -> object:
     """List the permissions of a user."""
-    find_row(await call.invoke(describe_users), user)
+    find_row(await call.invoke(describe_users), user)  # 404 for an unknown user
     return Rows(await call.invoke(list_user_permissions, user=user))
 
 

@@ -87,7 +87,7 @@ async def _force_new_groups(
         if group.leader in {me.node, *context.rpc.connected_peers}:
             why = f"group {number} has a leader"
             remedy = "the group works, so you do not have to do anything"
-        elif group.is_remote or not number:
+        elif group.is_remote or number == 0:  # group 0 is the catalog
             why = f"{me.name} has no complete replica of group {number}"
             remedy = "run the command on another node"
         elif up:

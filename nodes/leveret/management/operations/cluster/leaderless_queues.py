@@ -42,7 +42,7 @@ async def find_leaderless_queues(
         text = f"{pattern!r} is not a regular expression: {error.args[0]}"
         raise OperationError("refused", text) from None
     # Ask the nodes, because the last known leader may have frozen or stepped down.
-    _, *shards = merge_group_statuses(await collect_statuses(context.rpc), context)
+    _catalog, *shards = merge_group_statuses(await collect_statuses(context.rpc), context)
     return [
         LeaderlessQueue(queue.name, f"queue '{queue.name}' in vhost '{queue.vhost}'", queue.vhost)
         for shard in shards
@@ -55,7 +55,10 @@ async def find_leaderless_queues(
 
 
 def _may_match_names(context: NodeContext, vhost: str) -> bool:
-    """With patterns, a user could guess the names of other users' queues letter by letter."""
+    """Return whether the current user may filter the queues of a virtual host by a pattern.
+
+    With patterns, a user could guess the names of other users' queues letter by letter.
+    """
     principal = current_principal.get()
     if principal is SUPERUSER or has_tag(principal, "monitoring"):
         return True

@@ -59,27 +59,27 @@ async def cluster_transfer(context: NodeContext, group: int, node: str) -> Trans
       leveret ctl cluster transfer 3 node-2
       leveret ctl cluster transfer 0 1
     """
-    number = find_group(context, group)
+    replica = find_group(context, group)
     member = find_member(context, node)
-    leader = number.leader
+    leader = replica.leader
     if leader is None:
         raise OperationError(
             "unavailable",
-            f"Raft group {number.group_id} has no leader at the moment",
+            f"Raft group {replica.group_id} has no leader at the moment",
             remedy="wait until a majority of its members is running",
         )
     if member.id != context.rpc.node and member.id not in context.rpc.connected_peers:
         raise OperationError(
             "unavailable", f"{member.name} is down", remedy="start it, or choose another node"
         )
-    await _broadcast_preferred_leader(context.rpc, [number.group_id], member.id)
+    await _broadcast_preferred_leader(context.rpc, [replica.group_id], member.id)
     if leader != member.id:
         try:
-            await _transfer_leader(context.rpc, leader, number.group_id, member.id)
+            await _transfer_leader(context.rpc, leader, replica.group_id, member.id)
         except OperationError:
-            await _broadcast_preferred_leader(context.rpc, [number.group_id], None)
+            await _broadcast_preferred_leader(context.rpc, [replica.group_id], None)
             raise
-    return TransferResult(group=number.group_id, before=leader, now=member.id)
+    return TransferResult(group=replica.group_id, before=leader, now=member.id)
 
 
 @cluster_transfer.route("POST /api/cluster/groups/{group}/leader")
@@ -170,10 +170,10 @@ def assign_leaders(
     targets: dict[int, int] = {}
     leads: Counter[int] = Counter()
     for number, ids in voters.items():
-        placed = [node for node in placement(number)[:1] if node in ids]
+        placed = placement(number)
         if not ids:
             continue
-        preferred = placed[0] if placed else sorted(ids)[number % len(ids)]
+        preferred = placed[0] if placed and placed[0] in ids else sorted(ids)[number % len(ids)]
         if preferred in available_nodes:
             targets[number] = preferred
             leads[preferred] += 1
@@ -291,9 +291,8 @@ async def transfer_local_leadership(context: NodeContext, group: int, node: int)
         raise OperationError("unavailable", text, remedy="try again in a moment")
     with trio.move_on_after(TRANSFER_TIMEOUT_S):
         while led.leader != member:
-            led.transfer_leadership(
-                member
-            )  # This call does nothing during another transfer, or if the target isn't connected.
+            # This call does nothing during another transfer, or if the target isn't connected.
+            led.transfer_leadership(member)
             await trio.sleep(POLL_INTERVAL_S)
         return
     raise OperationError(

@@ -28,7 +28,7 @@ def find_member(context: NodeContext, text: str) -> Node:
     if node is None and is_whole_number(text):
         node = model.node(int(text))
     if node is None:
-        known = ", ".join(known.name for known in sorted(model.nodes(), key=lambda n: n.id))
+        known = ", ".join(one.name for one in sorted(model.nodes(), key=lambda one: one.id))
         raise OperationError(
             "not_found", f"there is no node {text!r}", remedy=f"the nodes are: {known}"
         )

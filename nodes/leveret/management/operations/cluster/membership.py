@@ -167,9 +167,8 @@ async def _check_drain(context: NodeContext, node: Node, up: set[int]) -> Leavin
     voters = await survey_voters(context)
     roomy = up.difference(context.alarms.nodes_low_on_disk)
     # `_check_majority` reports nodes that are down.
-    ignored = stopped_groups(voters) + stopped_groups(
-        voters_by_reach(context, up), {node.id}, is_removal=True
-    )
+    ignored = stopped_groups(voters)
+    ignored += stopped_groups(voters_by_reach(context, up), {node.id}, is_removal=True)
     groups = [
         group
         for group in stopped_groups(voters, {node.id}, is_removal=True)
@@ -233,7 +232,7 @@ def _join_names(nodes: set[int], names: Mapping[int, str]) -> str:
 async def _demote_on_all_nodes(
     rpc: ClusterRpc, nodes: Collection[int], leaving_node: int, *, duration_s: float
 ) -> dict[int, list[GroupMembership] | OperationError]:
-    """Ask each node to demote `leaving` for `for_s` seconds; return each reply or error."""
+    """Ask each node to demote `leaving_node` for `duration_s`; return each reply or error."""
     replies: dict[int, list[GroupMembership] | OperationError] = {}
 
     async def demote_on(node: int) -> None:
@@ -276,14 +275,14 @@ def _removal_progress(
             f"Leveret: {_join_names(outdated, names)}",
             remedy="upgrade all nodes first",
         )
-    answers = [by for by in replies.values() if not isinstance(by, OperationError)]
+    answers = [reply for reply in replies.values() if not isinstance(reply, OperationError)]
     if not answers:  # even the local request failed
         raise next(iter(failed.values()))
     groups: list[int] = []
     waits_for = ""
     for number, views in enumerate(zip(*answers, strict=False)):
         # Trust the leader, or else the node with the highest term.
-        votes = max(views, key=lambda by: (by.is_led, by.term))
+        votes = max(views, key=lambda view: (view.is_led, view.term))
         _check_majority(node, names, set(votes.voters), live_nodes, has_leader=votes.is_led)
         if votes.is_led and votes.is_settled and node.id not in votes.voters:
             continue

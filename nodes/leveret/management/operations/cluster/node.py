@@ -434,7 +434,8 @@ async def check_protocols(_: ApiCall, reply: NodeHealth, protocols: str) -> obje
     """Check that the node speaks these protocols, for example `amqp,mqtt`."""
     known = {protocol for protocol, _ in listener_addresses_of(reply)}
     wanted = {one.strip().lower() for one in protocols.split(",")}
-    wanted = {{"amqp091": "amqp", "amqps": "amqp/ssl"}.get(one, one) for one in wanted}
+    aliases = {"amqp091": "amqp", "amqps": "amqp/ssl"}
+    wanted = {aliases.get(one, one) for one in wanted}
     if wanted <= known:
         return CHECK_PASSED
     missing = sorted(wanted - known)

@@ -39,7 +39,8 @@ def stopped_groups(
     for group, faults in voters.items():
         remaining = [fault for node, fault in faults.items() if node not in without]
         votes = len(remaining if is_removal else faults)
-        if votes and 2 * remaining.count("") <= votes:
+        working = remaining.count("")  # the voters without a fault
+        if votes and 2 * working <= votes:
             stopped.append(group)
     return stopped
 
@@ -51,7 +52,7 @@ def critical_groups(context: NodeContext, voters: Voters, node: int) -> list[int
     if len(machines) == 1:
         # Nothing survives the only machine, so ask whether one process can restart.
         machine = {node}
-        voters = {group: of for group, of in voters.items() if len(of) > 1}
+        voters = {group: faults for group, faults in voters.items() if len(faults) > 1}
     return [group for group in stopped_groups(voters, machine) if machine & voters[group].keys()]
 
 

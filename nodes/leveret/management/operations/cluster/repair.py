@@ -76,15 +76,15 @@ def scrub_status(context: NodeContext) -> ScrubStatus:
     scrubber = context.scrubber
     repairer = context.replicas.repairer
     return ScrubStatus(
-        context.identity.name,
-        scrubber.is_running,
-        scrubber.checked_bytes,
-        scrubber.total_bytes,
-        scrubber.completed_pass_count,
-        context.journal.damaged_file_count,
-        repairer.damaged_count,
-        repairer.repaired_count + scrubber.repaired_count,
-        sum(len(group_log.lost_indexes) for group_log in context.journal.logs),
+        name=context.identity.name,
+        is_running=scrubber.is_running,
+        done_bytes=scrubber.checked_bytes,
+        total_bytes=scrubber.total_bytes,
+        passes=scrubber.completed_pass_count,
+        damaged_files=context.journal.damaged_file_count,
+        damaged=repairer.damaged_count,
+        repaired=repairer.repaired_count + scrubber.repaired_count,
+        lost=sum(len(group_log.lost_indexes) for group_log in context.journal.logs),
     )
 
 

@@ -110,7 +110,7 @@ def _node_info(
 
 async def collect_statuses(rpc: ClusterRpc) -> dict[int, NodeStatus]:
     """Return the status of each node that replies in time, without the numbers of messages."""
-    reported = {int(rpc.node): await ask_brief_status(rpc, rpc.node, 1)}
+    reported = {int(rpc.node): await ask_brief_status(rpc, rpc.node, timeout_s=1)}
 
     async def fetch_status(node: NodeId) -> None:
         try:
@@ -135,7 +135,9 @@ def merge_group_statuses(
     merged = []
     for number in range(1 + (cluster.shards if cluster else 0)):
         views = {
-            node: by.groups[number] for node, by in statuses.items() if number < len(by.groups)
+            node: status.groups[number]
+            for node, status in statuses.items()
+            if number < len(status.groups)
         }
         merged.append(merge_group_status(number, views))
     return merged

@@ -107,18 +107,19 @@ async def import_definitions(context: NodeContext, definitions: Definitions) -> 
       rabbitmqctl export_definitions - | leveret ctl import_definitions
       leveret ctl import_definitions --vhost shop2 shop.json
     """
-    read = definitions
     me = context.identity
     home = storage_vhost(context.catalog.model)
     start = ImportContext(me.node, me.boot, context.access.hash_password, home)
     try:
-        commands = await context.in_thread(partial(read.commands, start))
+        commands = await context.in_thread(partial(definitions.commands, start))
     except DefinitionsError as error:
         raise OperationError("refused", str(error)) from None
     model = await read_catalog(context)
     pairs = [
         (definition, command)
-        for definition, command in without_replaced_policies(zip(read, commands, strict=True))
+        for definition, command in without_replaced_policies(
+            zip(definitions, commands, strict=True)
+        )
         if not already_exists(model, command)
     ]
     replies = await change_catalog_batch(context, [command for _, command in pairs])
@@ -187,11 +188,11 @@ def _extract_uploaded_file(content_type: str, data: bytes) -> bytes:
     # Only the headers are parsed with the `email` package, because it would take minutes to parse a
     # form with many parts or lines.
     parse = BytesHeaderParser(policy=HTTP).parsebytes
-    boundary = parse(f"content-type: {content_type[:PART_HEADER_BYTES_MAX]}".encode()).get_boundary(
-        ""
-    )
+    header = parse(f"content-type: {content_type[:PART_HEADER_BYTES_MAX]}".encode())
+    boundary = header.get_boundary(failobj="")
     delimiter = b"\n--" + boundary.encode(errors="replace")
-    for raw in (b"\n" + data).split(delimiter, FORM_PARTS_MAX + 1)[1 : FORM_PARTS_MAX + 1]:
+    _preamble, *parts = (b"\n" + data).split(delimiter, FORM_PARTS_MAX + 1)
+    for raw in parts[:FORM_PARTS_MAX]:
         gap = _EMPTY_LINE.search(raw, 0, PART_HEADER_BYTES_MAX)
         if gap is None:
             continue

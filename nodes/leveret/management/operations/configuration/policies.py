@@ -94,7 +94,7 @@ async def _check_pattern_cost(model: CatalogModel, vhost: str, pattern_text: str
             "refused",
             f"the pattern {pattern_text!r} takes too long to match against names such as "
             f"{hard[0]!r}",
-            remedy=("avoid nested repetitions such as (a+)+"),
+            remedy="avoid nested repetitions such as (a+)+",
         )
 
 
@@ -159,11 +159,11 @@ async def preview_policy(
 
     queues = await map_cooperatively(model.queues(vhost), name_and_policy)
     exchanges = await map_cooperatively(model.exchanges(vhost), name_and_policy)
-    names = sorted({known for known, by in (*queues, *exchanges) if by == policy})
+    names = sorted({known for known, winner in (*queues, *exchanges) if winner == policy})
     return PolicyPreview(
-        queues=sum(by == policy for _, by in queues),
-        exchanges=sum(by == policy for _, by in exchanges),
-        others=sum(by not in (None, policy) for _, by in (*queues, *exchanges)),
+        queues=sum(winner == policy for _, winner in queues),
+        exchanges=sum(winner == policy for _, winner in exchanges),
+        others=sum(winner not in (None, policy) for _, winner in (*queues, *exchanges)),
         names=names[:PREVIEW_NAMES_MAX],
     )
 
@@ -205,13 +205,23 @@ async def set_policy(
     warning = ""
     if current_principal.get() is SUPERUSER:  # HTTP has no room for a warning, but has a preview
         with trio.move_on_after(PREVIEW_TIMEOUT_S), suppress(OperationError):
-            given = vhost, pattern, definition, name, apply_to, priority
             problems = await problems_by_policy(context, vhost)
             if done.entity in problems:
                 warning = problems[done.entity].text
-            elif not (seen := await preview_policy(context, *given, is_operator=is_operator)).names:
-                cause = "other policies win" if seen.others else "its pattern matches nothing"
-                warning = f"the policy has no effect yet, because {cause}"
+            else:
+                seen = await preview_policy(
+                    context,
+                    vhost,
+                    pattern,
+                    definition,
+                    name,
+                    apply_to,
+                    priority,
+                    is_operator=is_operator,
+                )
+                if not seen.names:
+                    cause = "other policies win" if seen.others else "its pattern matches nothing"
+                    warning = f"the policy has no effect yet, because {cause}"
     return ChangeOutcome(outcome=done.outcome, warning=warning)
 
 

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 RPC_TIMEOUT_S: Final = 4.0
 
+_UNKNOWN_COUNT: Final = -1
 _consumers_of: Final = attrgetter("consumers")
 
 ClientList = Literal["connections", "channels", "consumers"]
@@ -49,12 +50,12 @@ async def count_client_rows(context: NodeContext, kind: ClientList) -> list[RowC
     """Return the nodes' shares of a list, or None if a node's release is too old to tell."""
 
     async def fallback(_: NodeId) -> int:
-        return -1
+        return _UNKNOWN_COUNT
 
     counts, _ = await call_all_nodes(
         context, count_local_client_rows, timeout_s=RPC_TIMEOUT_S, fallback=fallback, kind=kind
     )
-    if -1 in counts.values():
+    if _UNKNOWN_COUNT in counts.values():
         return None
     return [RowCount(NodeId(node), rows) for node, rows in sorted(counts.items())]
 
@@ -72,8 +73,8 @@ async def find_client_rows(
                 found += await context.rpc.call(
                     node, find_local_client_rows, timeout_s=RPC_TIMEOUT_S, kind=kind, **part
                 )
-        start = start - count
-        stop = stop - count
+        start -= count
+        stop -= count
     return found
 
 
@@ -98,7 +99,10 @@ async def find_local_client_rows(
     channels = _local_channels(context)
     rows: Iterable[tuple[ChannelState, str]] = zip(channels, repeat(""))
     if kind == "consumers":
-        rows = chain.from_iterable(map(zip, map(repeat, channels), map(_consumers_of, channels)))
+        # Pair each channel with each of its consumer tags. With `map`, the rows before `start`
+        # run no Python code.
+        pairs_by_channel = map(zip, map(repeat, channels), map(_consumers_of, channels))
+        rows = chain.from_iterable(pairs_by_channel)
     return [
         ClientRowId(f"{node}.{channel.connection.session.number}", channel.number, tag)
         for channel, tag in islice(rows, start, stop)

@@ -275,8 +275,9 @@ def _key_of(client: ClientInfo) -> ClientKey:
     tags: dict[str, list[str]] = {channel.pid: [] for channel in client.channels}
     for consumer in client.consumers:
         tags[consumer.channel_pid].append(consumer.consumer_tag)
+    *shared_fields, _consumer_tags = ClientKey.__struct_fields__
     return ClientKey(
-        **pick_fields(client.connection, *ClientKey.__struct_fields__[:-1]),
+        **pick_fields(client.connection, *shared_fields),
         consumer_tags={channel.number: tuple(tags[channel.pid]) for channel in client.channels},
     )
 
@@ -369,7 +370,11 @@ async def list_local_clients(
     rate_tracker.prune_if_grown(lambda key: listener.client(key[0]) is not None)
     if pids is not None:
         parts = [pid.rpartition(".") for pid in pids]
-        own = [n for node, _, n in parts if node == context.identity.name and is_whole_number(n)]
+        own = [
+            number
+            for node, _, number in parts
+            if node == context.identity.name and is_whole_number(number)
+        ]
         clients = [client for number in own if (client := listener.client(int(number)))]
     elif uid is not None:
         refs = (consumer.connection for consumer in context.directory.consumers(uid))
@@ -390,7 +395,7 @@ async def list_local_clients(
 
     async with trio.open_nursery() as nursery:
         for number, client in enumerate(clients):
-            if not number % DESCRIPTIONS_PER_ITERATION:
+            if number % DESCRIPTIONS_PER_ITERATION == 0:
                 await trio.lowlevel.checkpoint()
             nursery.start_soon(describe, client)
     return [
@@ -664,11 +669,10 @@ async def close_connections(call: ApiCall, name: str | None = None) -> None:
     """
     _require_tag_for_other_user(call, "administrator")
     reason = call.request.headers.get("x-reason") or DEFAULT_CLOSE_REASON
-    for client in [await _find_key(call, name)] if name else await _list_clients(call):
-        pid = client.pid
-        user = client.user
+    keys = [await _find_key(call, name)] if name else await _list_clients(call)
+    for key in keys:
         with ignore_not_found():
-            await call.invoke(close_connection, pid=pid, reason=reason, user=user)
+            await call.invoke(close_connection, pid=key.pid, reason=reason, user=key.user)
 
 
 @index_clients.route(
@@ -779,7 +783,11 @@ class _ClientRows(Rows[R]):
 
 class _ConnectionRows(_ClientRows[ClientKey]):
     cheap_fields: Mapping[str, Callable[[ClientKey], object]] = {
-        **{name: attrgetter(name) for name in ClientKey.__struct_fields__[1:-1]},
+        **{
+            name: attrgetter(name)
+            for name in ClientKey.__struct_fields__
+            if name not in {"pid", "consumer_tags"}
+        },
         "node": lambda key: key.pid.rpartition(".")[0],
         "channels": lambda key: len(key.consumer_tags),
     }
@@ -871,9 +879,11 @@ async def _find_key(call: ApiCall, name: str) -> ClientKey:
 
 
 async def _find_client(call: ApiCall, name: str) -> ClientInfo:
-    for client in await call.invoke(describe_clients, pids=[(await _find_key(call, name)).pid]):
-        return client
-    raise _not_found_or_forbidden(call)
+    key = await _find_key(call, name)
+    clients = await call.invoke(describe_clients, pids=[key.pid])
+    if not clients:
+        raise _not_found_or_forbidden(call)
+    return clients[0]
 
 
 def _connection_json(client: ClientInfo) -> JsonObject:

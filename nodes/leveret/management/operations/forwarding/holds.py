@@ -48,7 +48,11 @@ async def start_held(
         )
     for key in held:
         await release_hold(context, *key)
-    return [f"{key[1]} {key[2]!r} in {key[0]!r}" for key in held if model.parameter(*key)]
+    return [
+        f"{component} {held_name!r} in {held_vhost!r}"
+        for held_vhost, component, held_name in held
+        if model.parameter(held_vhost, component, held_name)
+    ]
 
 
 @start_held.command()

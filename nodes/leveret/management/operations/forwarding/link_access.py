@@ -49,7 +49,8 @@ def check_link(
 
     if author is SUPERUSER or has_tag(author, "administrator"):
         return
-    plugin, prefixes = (SHOVEL, ("src-", "dest-")) if component == SHOVEL else ("federation", ("",))
+    plugin = SHOVEL if component == SHOVEL else "federation"
+    prefixes = ("src-", "dest-") if component == SHOVEL else ("",)
     parts: list[Any] = value if isinstance(value, list) else [value]
     for part, prefix in product(parts, prefixes):
         end = {
@@ -101,7 +102,7 @@ def _check_end(
         access.check_topic(user, vhost, exchange, "#" if key is None else key, right)
     else:
         topics = (
-            model.topic_permission(author.user, vhost, x.name) for x in model.exchanges(vhost)
+            model.topic_permission(author.user, vhost, one.name) for one in model.exchanges(vhost)
         )
         permissions = (model.permission(author.user, vhost), *filter(None, topics))
         patterns = {getattr(one, right, "") for one in permissions}

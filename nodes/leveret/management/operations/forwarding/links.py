@@ -200,10 +200,16 @@ def link_info(link: PlannedLink, running: RunningLink | None, *, is_supported: b
 
     key = link.key
     definition = link.definition
-    problem = link.problem or ("" if is_supported else "links need all nodes to be upgraded")
-    problem = problem or (HOLD_REASON if link.is_held else "")
-    status = LinkStatus(state="terminated" if problem else "starting", reason=problem)
-    status = status if running is None or problem else running.status
+    if link.problem:
+        status = LinkStatus(state="terminated", reason=link.problem)
+    elif not is_supported:
+        status = LinkStatus(state="terminated", reason="links need all nodes to be upgraded")
+    elif link.is_held:
+        status = LinkStatus(state="terminated", reason=HOLD_REASON)
+    elif running is None:
+        status = LinkStatus(state="starting", reason="")
+    else:
+        status = running.status
     ends: dict[str, str | None]
     if isinstance(definition, ShovelDefinition):
         ends = {"src_uri": shown(definition.src_uri), "dest_uri": shown(definition.dest_uri)}

@@ -125,8 +125,8 @@ async def _run_recorded(
             counts = await ask_queue_actor(context, queue, GetCounts())
             entry.messages = counts.ready + counts.unacked
     section = partial(_section, action, given, queue)
-    writes_ahead = section(0) != "temporary"
-    with audit.recording(section(None), entry, writes_ahead=writes_ahead) as recording:
+    writes_ahead = section(messages=0) != "temporary"
+    with audit.recording(section(messages=None), entry, writes_ahead=writes_ahead) as recording:
         if writes_ahead:
             await audit.make_durable()
         try:
@@ -191,11 +191,12 @@ async def list_audit(
     if await trail.wait_committed():
         with trio.move_on_after(WAIT_S), suppress(OperationError):
             await read_catalog(context)
-    return [
+    matching = [
         one
         async for one in paced(await trail.entries())
         if wanted in f"{one.user} {one.source} {one.vhost} {one.action} {one.details}".lower()
-    ][: max(count, 0)]
+    ]
+    return matching[: max(count, 0)]
 
 
 @list_audit.command()

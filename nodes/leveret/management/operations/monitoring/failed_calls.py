@@ -239,7 +239,10 @@ async def remove_local_failures(
 
 
 def _select(target: CommandTarget, vhost: str, queue: str | None, **filters: object) -> Selection:
-    queues = [queue] if queue else [r.queue for r in target.invoke(list_failed_queues, vhost=vhost)]
+    if queue:
+        queues = [queue]
+    else:
+        queues = [row.queue for row in target.invoke(list_failed_queues, vhost=vhost)]
     return Selection(
         batch_request(target, failed_calls, vhost=vhost, queue=one, **filters) for one in queues
     )

@@ -13,6 +13,7 @@ import resource
 from collections.abc import Sequence
 from contextlib import suppress
 from itertools import accumulate
+from operator import attrgetter
 from pathlib import Path
 from typing import Final, NamedTuple, cast
 
@@ -61,6 +62,8 @@ HISTORY_S: Final = HISTORY_INTERVAL_MS * HISTORY_SLOTS_MAX // 1000
 REFETCH_SLOTS: Final = 2
 """The number of most recent time slots to fetch again on each poll, because some nodes report them
 late."""
+RECENT_SLOTS: Final = 4
+"""The number of time slots to fetch for a request that needs only the current rates."""
 EXCHANGE_TYPES: Final = ("direct", "fanout", "headers", "topic")
 CHURN_STATS: Final = {
     "channel_closed": ("channels_closed",),
@@ -215,9 +218,11 @@ async def history(context: NodeContext, after: int = 0) -> list[ClusterSample]:
                 depths.setdefault(slot, []).append(report)
     summed = []
     for slot, samples in sorted(by_slot.items()):
-        total = NodeSample(slot, *map(sum, list(zip(*samples, strict=True))[1:]))
+        _slots, *columns = zip(*samples, strict=True)
+        total = NodeSample(slot, *map(sum, columns))
         if len(depths.get(slot, ())) >= len(samples):
-            total = NodeSample(*total[:4], *cluster_totals(depths[slot]))
+            ready, unacknowledged = cluster_totals(depths[slot])
+            total = total._replace(ready=ready, unacknowledged=unacknowledged)
         summed.append(ClusterSample(len(samples), total))
     return summed
 
@@ -257,8 +262,12 @@ def _read_io_counters() -> dict[str, int]:
     except OSError:  # not Linux, or not allowed in this container
         return {}
     reported = dict(line.split(": ") for line in lines)
-    names = {"reads": "syscr", "writes": "syscw", "read_bytes": "read_bytes"}
-    names["written_bytes"] = "write_bytes"
+    names = {
+        "reads": "syscr",
+        "writes": "syscw",
+        "read_bytes": "read_bytes",
+        "written_bytes": "write_bytes",
+    }
     return {name: int(reported[of_system]) for name, of_system in names.items()}
 
 
@@ -366,12 +375,12 @@ class ClusterHistory:
         # Drop the last slot if some nodes haven't reported it yet.
         if len(samples) > 1 and samples[-1].node_count < samples[-2].node_count:
             samples.pop()
-        columns = list(zip(*(summary.total for summary in samples), strict=True)) or [()] * 6
+        totals = [summary.total for summary in samples]
         names = ("published", "delivered", "acknowledged", "ready", "unacknowledged")
         return {
             "every_ms": HISTORY_INTERVAL_MS,
-            "times_ms": [slot * HISTORY_INTERVAL_MS for slot in columns[0]],
-            **dict(zip(names, columns[1:], strict=True)),
+            "times_ms": [total.slot * HISTORY_INTERVAL_MS for total in totals],
+            **{name: tuple(map(attrgetter(name), totals)) for name in names},
         }
 
 
@@ -417,7 +426,7 @@ async def _stats_with_history(
 ) -> JsonObject:
     """Return the cluster's statistics with rates, and with samples if the query asks for them."""
     is_asked = not call.query.keys().isdisjoint(HISTORY_PARAMETERS)
-    after = 0 if is_asked else call.context.services.now_ms() // HISTORY_INTERVAL_MS - 4
+    after = 0 if is_asked else call.context.services.now_ms() // HISTORY_INTERVAL_MS - RECENT_SLOTS
     samples = [summary.total for summary in await call.invoke(history, after=after)]
     readies = [sample.ready for sample in samples]
     unacknowledgeds = [sample.unacknowledged for sample in samples]
@@ -450,7 +459,8 @@ def _latest_rate(samples: Sequence[int]) -> float:
 def _reconstruct_counts(current_count: int, rates: Sequence[float]) -> list[int]:
     """Compute a counter's past values from its current value and its past rates."""
     grown = accumulate(rate * HISTORY_INTERVAL_MS / 1000 for rate in reversed(rates[1:]))
-    return [max(round(current_count - one), 0) for one in (0.0, *grown)][::-1]
+    newest_first = [max(round(current_count - one), 0) for one in (0.0, *grown)]
+    return newest_first[::-1]
 
 
 def _queue_totals(
@@ -517,7 +527,7 @@ def _memory_breakdown(summary: Overview, name: str) -> JsonObject:
 def _all_nodes_json(context: NodeContext, cluster: Overview) -> list[JsonObject]:
     statuses = {node.status.node: node.status for node in cluster.nodes}
     voters = voters_by_status(context, statuses)
-    has_majority = 0 not in stopped_groups(voters_by_reach(context, statuses))
+    has_majority = 0 not in stopped_groups(voters_by_reach(context, statuses))  # 0 is the catalog
     nodes = [
         {
             **_node_json(node),
@@ -599,7 +609,8 @@ def _disk_limits_confirms(node: NodeDetails) -> bool:
     syncs = node.status.rates.journal_syncs
     confirms = node.status.rates.confirmed
     confirms_max = syncs * (node.status.connections + 1)
-    return syncs * node.sync_time_s > 1 / 2 and syncs / 3 <= confirms <= confirms_max
+    is_mostly_syncing = syncs * node.sync_time_s > 1 / 2
+    return is_mostly_syncing and syncs / 3 <= confirms <= confirms_max
 
 
 def _group_json(group: LocalGroupStatus) -> JsonObject:

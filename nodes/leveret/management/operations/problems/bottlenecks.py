@@ -114,10 +114,12 @@ def consumer_bottlenecks(
                 "small_prefetch", text, f"Raise the prefetch, for example to {SUFFICIENT_PREFETCH}."
             )
             return
-        finish, hold = ("finishes", "holds") if last.consumers == 1 else ("finish", "hold")
+        finish = "finishes" if last.consumers == 1 else "finish"
+        hold = "holds" if last.consumers == 1 else "hold"
+        shown_rate = round(out_rate) or round(out_rate, 2)  # decimals only if it would show as 0
         text = (
             f"{waiting}, because the consumers are busy: {last.consumers:,} of them {finish} "
-            f"{Count(round(out_rate) or round(out_rate, 2), 'messages'):,} a second, and {hold} "
+            f"{Count(shown_rate, 'messages'):,} a second, and {hold} "
             f"each for {held_s * 1000:,.0f} ms."
         )
         remedy = "Add consumers, or make them faster."
@@ -203,8 +205,9 @@ def length_limit_bottlenecks(context: NodeContext, queue: Queue) -> Iterator[Bot
     if state is not None and state.live_count > state.exempt_count:
         count = state.live_count - state.exempt_count
         size = state.body_bytes - state.exempt_bytes
-        if (count_max is not None and count >= count_max) or (
-            bytes_max is not None and size + size / count > bytes_max
-        ):
+        mean_size = size / count
+        is_full_by_count = count_max is not None and count >= count_max
+        is_full_by_size = bytes_max is not None and size + mean_size > bytes_max
+        if is_full_by_count or is_full_by_size:
             text = "The queue is at its length limit, so it refuses new messages."
             yield Bottleneck("publishers_held_back", text, "Add consumers, or raise the limit.")

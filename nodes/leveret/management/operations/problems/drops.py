@@ -1,4 +1,4 @@
-"""Answers the second question: is work being dropped that nobody asked to drop?"""
+"""Finds the queues and exchanges that drop messages although nobody asked them to."""
 
 from __future__ import annotations
 
@@ -79,7 +79,8 @@ def note_queue_drops(context: NodeContext, queue: Queue, before: Balance, now: B
     """Remember what a queue has dropped between two of its balances."""
     if now.dropped == before.dropped:
         return
-    old, new = ({**one.dropped, **one.lost_dead_letters} for one in (before, now))
+    old = {**before.dropped, **before.lost_dead_letters}
+    new = {**now.dropped, **now.lost_dead_letters}
     counts = {cause: new.get(cause, 0) - old.get(cause, 0) for cause in _CAUSES}
     if context.services.system_queues.get(queue.uid) == "failed":
         if (count := counts["expired"] + counts["maxlen"] + counts["delivery_limit"]) > 0:

@@ -75,7 +75,7 @@ class FailureMatcher(CriteriaMatcher):
             return False
         header = Record(record).header
         wanted = self._wanted
-        self.work_done += _DECODING_WORK_UNITS + (len(header) >> 8)
+        self.work_done += _DECODING_WORK_UNITS + len(header) // 256
         try:
             call = msgspec.json.decode(header_text(header, FAILURE_HEADER), type=FailedCall)
         except (ValueError, RecursionError):  # anybody who may publish can put a message here
@@ -90,7 +90,7 @@ class FailureMatcher(CriteriaMatcher):
             return False
         key = call.task, call.error
         group = self.groups.setdefault(key, FailureGroup(self._queue, *key, call.at_ms))
-        group.count = group.count + 1
+        group.count += 1
         group.last_ms = call.at_ms
         group.message = call.message
         if len(self.calls) < self._details:

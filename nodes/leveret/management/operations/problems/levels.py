@@ -56,4 +56,5 @@ def _level_order(one: Problem) -> tuple[int, str, str, str]:
 def _cause_order(one: Problem) -> tuple[int, tuple[int, str, str, str]]:
     # Waiting runs are a backlog too, so an idle queue must not come before them.
     kind = "backlog" if one.kind == "waiting_runs" else one.kind
-    return (*_CAUSES_FIRST, kind).index(kind), _level_order(one)
+    rank = _CAUSES_FIRST.index(kind) if kind in _CAUSES_FIRST else len(_CAUSES_FIRST)
+    return rank, _level_order(one)

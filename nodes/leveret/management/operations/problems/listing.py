@@ -74,6 +74,7 @@ async def list_problems(context: NodeContext) -> list[Problem]:
     """
     replies, silent = await call_all_nodes(context, local_problems, timeout_s=RPC_TIMEOUT_S)
     reported = (problem for reply in replies.values() for problem in reply)
+    # If several nodes report a problem, the report with the earliest start wins.
     merged = {one.key: one for one in sorted(reported, key=lambda one: -one.since_ms)}
     incomplete = [
         Problem(
@@ -125,9 +126,8 @@ async def local_problems(context: NodeContext) -> list[Problem]:
         known = {one.key: one for one in memory.current}
         for one in found:
             before = known.get(one.key)
-            one.since_ms = one.since_ms or (
-                before.since_ms if before else context.services.now_ms()
-            )
+            if not one.since_ms:
+                one.since_ms = before.since_ms if before else context.services.now_ms()
             if one.kind in _LOGGED_KINDS and (before is None or before.text != one.text):
                 fields = msgspec.structs.asdict(one)
                 log.warning("a problem needs an operator's attention", extra=fields)

@@ -43,7 +43,7 @@ async def long_work_problems(context: NodeContext) -> list[Problem]:
     memory.working_queues = {
         (vhost, report.queue)
         for (vhost, report), seen_ms in reports.items()
-        if report.kind == PROGRESS and now_ms - seen_ms < 2_000 * RENEWAL_S
+        if report.kind == PROGRESS and now_ms - seen_ms < 2 * RENEWAL_S * 1000
     }
     return list(_hanging_problems(context))
 

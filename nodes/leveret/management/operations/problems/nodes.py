@@ -45,9 +45,11 @@ def cluster_problems(context: NodeContext) -> Iterator[Problem]:
     stuck = stopped_groups(voters)
     is_surviving = False
     if stuck or context.alarms.has_lost_quorum:
-        lost = sorted({node_name(context, node) for n in stuck for node in voters[n].keys() - up})
+        lost = sorted(
+            {node_name(context, node) for group in stuck for node in voters[group].keys() - up}
+        )
         effect = "it can neither store nor deliver durable messages"
-        if stuck and 0 not in stuck:
+        if stuck and 0 not in stuck:  # group 0 is the catalog
             effect = f"the queues of {len(stuck)} Raft groups stand still"
         remedy = (
             "Start the missing nodes with their data, or repair the network. Only if they are lost "
@@ -78,21 +80,22 @@ def cluster_problems(context: NodeContext) -> Iterator[Problem]:
             remedy = (
                 "After `cluster survive`, never start it with its old data: remove it with "
                 "`leveret ctl cluster remove`, and add a new node."
-            ) + ("" if is_surviving else " If nobody has run `survive`, just start it again.")
+            )
+            if not is_surviving:
+                remedy += " If nobody has run `survive`, just start it again."
         elif not stuck:
             remedy += " If it is lost for good, remove it, and add a new node."
         yield Problem(
             "node_down", node.name, f"Node {node.name} does not answer, {effect}.", remedy
         )
     if reason := blocked_moves_reason(context):
+        is_any_down = any(one.id not in up for one in context.catalog.model.nodes())
         yield Problem(
             "replicas_wait",
             "cluster",
             f"Replicas of queues should move to other nodes, but {reason}.",
             "See `leveret ctl cluster status`.",
-            group=NODE_DOWN
-            if any(one.id not in up for one in context.catalog.model.nodes())
-            else "",
+            group=NODE_DOWN if is_any_down else "",
         )
     held = context.catalog.model.format
     if held < me.newest_format and is_format_held(context.catalog.model):
@@ -146,7 +149,9 @@ def placement_problems(context: NodeContext) -> Iterator[Problem]:
             if isinstance(key, int) and (is_local or kind == "zone"):
                 continue
             stopped = set(stopped_groups(voters, nodes))
-            if stopped and (stopped := stopped - context.placer.pending_moves().keys()):
+            if stopped:
+                stopped -= context.placer.pending_moves().keys()
+            if stopped:
                 subject = f"{kind} {node_name(context, key) if isinstance(key, int) else key}"
                 effect = "the whole cluster stops" if 0 in stopped else "some queues stop"
                 yield Problem(
@@ -202,7 +207,9 @@ def _disk_forecast(context: NodeContext) -> str:
             (free_before - free_after) / (after_s - before_s)
             for (before_s, free_before), (after_s, free_after) in pairwise(samples)
         ]
-        rate = min(median_low(rates), (samples[0][1] - free) / (now_s - samples[0][0]))
+        first_s, first_free = samples[0]
+        mean_rate = (first_free - free) / (now_s - first_s)
+        rate = min(median_low(rates), mean_rate)
         if free - limit < rate * DISK_WARNING_S:
             return f"at this rate, it reaches its limit in {(free - limit) / rate / 60:.0f} min"
     return f"it is {(free - limit) >> 20:,} MiB from its limit" if free < 1.5 * limit else ""

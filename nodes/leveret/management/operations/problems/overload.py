@@ -61,7 +61,7 @@ def connection_limit_problems(context: NodeContext) -> list[Problem]:
 
 
 async def _busiest_clients(context: NodeContext) -> list[str]:
-    """Describe them by user, because an application usually has many connections."""
+    """Describe the busiest clients by user, because an application usually has many connections."""
     used_s = defaultdict[tuple[str, str], float](float)
     counts = Counter[tuple[str, str]]()
     busiest: dict[tuple[str, str], tuple[float, str]] = {}

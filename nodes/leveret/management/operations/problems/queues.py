@@ -94,7 +94,7 @@ async def queue_problems(context: NodeContext) -> list[Problem]:
                     found += reader_problems(context, queue, progress[uid])
                 elif state.live_count or balance.forwarded:
                     found += stall_problems(context, queue, seen, progress[uid], head)
-            await sample_contents(context, queue, state, 1)
+            await sample_contents(context, queue, state, size=1)
         if kind == "failed":
             counted_until[uid] = await _count_failures(context, queue, state)
     memory.oldest = oldest
@@ -163,7 +163,7 @@ def _observe(context: NodeContext, queue: Queue, state: QueueState) -> QueueObse
     seen = observe(leader)
     if queue.uid in context.services.system_queues:  # a wake-up is held while its run works
         return seen._replace(held=0, oldest_ms=0, requeues=0)
-    held_ms = seen.oldest_ms and context.services.now_ms() - seen.oldest_ms
+    held_ms = context.services.now_ms() - seen.oldest_ms if seen.oldest_ms else 0
     if held_ms <= ABSENCE_MAX_MS or seen.ready:
         return seen
     holders = [one for one in leader.dispatcher.consumers.values() if one.held_messages]
@@ -218,7 +218,10 @@ async def _count_failures(context: NodeContext, queue: Queue, state: QueueState)
     with suppress(StorageError):
         async for sequence in paced(range(after + 1, end + 1)):
             if (stored := read_message(context, queue, sequence)) is not None:
-                key = queue.vhost, header_text(stored[0].header, "task")[:200]
+                task = header_text(stored[0].header, "task")[:200]
+                key = queue.vhost, task
                 has_room = key in memory.failures or len(memory.failures) < TASK_NAMES_MAX
-                memory.failures[key if has_room and key[1].isprintable() else (key[0], "")] += 1
+                if not has_room or not task.isprintable():
+                    key = queue.vhost, ""
+                memory.failures[key] += 1
     return end

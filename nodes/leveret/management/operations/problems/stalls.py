@@ -1,4 +1,4 @@
-"""Answers the first question about a queue: is work arriving, but not being finished?"""
+"""Finds the queues in which work arrives, but isn't finished."""
 
 from __future__ import annotations
 
@@ -99,10 +99,10 @@ def stall_problems(
     now = progress.latest
     # Most queues have no rules, and working out their features is slow.
     has_rules = queue.arguments != EMPTY_TABLE or context.services.policies.queue_definition(queue)
-    for full in length_limit_bottlenecks(context, queue) if has_rules else ():
-        yield Problem(
-            "queue_full", name, f'Queue "{name}" is full. {full.text}', full.remedy, vhost
-        )
+    if has_rules:
+        for full in length_limit_bottlenecks(context, queue):
+            text = f'Queue "{name}" is full. {full.text}'
+            yield Problem("queue_full", name, text, full.remedy, vhost)
     if seen.dead_letters or (name == PARKING_QUEUE and now.pending):
         count = seen.dead_letters or now.pending
         text = f'Queue "{name}" keeps dead letters that no other queue accepts: {count:,}.'
@@ -141,11 +141,12 @@ def stall_problems(
         yield Problem("waiting_runs", name, text, remedy, vhost, since_ms=since_ms, group=group)
         return
     span_s = max(now.at_ms - first.at_ms, 1000) / 1000
-    rates = (now.arrived - first.arrived) / span_s, (now.finished - first.finished) / span_s
+    in_rate = (now.arrived - first.arrived) / span_s
+    out_rate = (now.finished - first.finished) / span_s
     why = f"Unfinished messages: {now.pending:,}."
     remedy = "Check its consumers and message groups."
     limits = context.problems.reached_limits.get((vhost, name), ())
-    if cause := next(consumer_bottlenecks([seen], *rates, now.at_ms, limits), None):
+    if cause := next(consumer_bottlenecks([seen], in_rate, out_rate, now.at_ms, limits), None):
         why = cause.text
         remedy = cause.remedy
     if cause and not limits and _is_overtaken(seen, progress):

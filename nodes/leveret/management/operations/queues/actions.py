@@ -189,7 +189,8 @@ async def delete_delayed(call: ApiCall, vhost: str, queue: str, sequence: str) -
 def _cancel_delayed_command(
     target: CommandTarget, vhost: str, queue: str, sequence: int | None, *, is_all: bool
 ) -> None:
-    if is_all == (sequence is not None):
+    has_sequence = sequence is not None
+    if (is_all and has_sequence) or not (is_all or has_sequence):
         raise click.UsageError("give either the SEQUENCE number of one message, or --all")
     confirm_if_system_queue(target, vhost, queue)
     reply = target.invoke(cancel_delayed, vhost=vhost, queue=queue, sequence=sequence)

@@ -71,10 +71,12 @@ async def local_totals(context: NodeContext, vhost: str) -> LocalTotals:
                 deleted = deleted.plus(state.totals().after_deletion())
         return existing, deleted
 
-    shards = [(0, *await add_up(logs.transient_states(vhost), logs.deleted.get(vhost, Totals())))]
+    transient = await add_up(logs.transient_states(vhost), logs.deleted.get(vhost, Totals()))
+    shards = [(0, *transient)]
     for number, shard in list(logs.shards.items()):
         if shard.is_leader:
-            shards += [(number, *await add_up(shard.queue_states(), shard.deleted_totals(vhost)))]
+            totals = await add_up(shard.queue_states(), shard.deleted_totals(vhost))
+            shards.append((number, *totals))
     exchanges = services.directory.deleted_exchanges.get(vhost, ExchangeBalance())
     async for routing in paced(list(services.directory.routing_states.values())):
         if routing.vhost == vhost:
@@ -89,7 +91,8 @@ async def vhost_balance(context: NodeContext, vhost: str) -> VirtualHostBalance:
     replies, silent = await call_all_nodes(
         context, local_totals, timeout_s=RPC_TIMEOUT_S, vhost=vhost
     )
-    # While its leader changes, two nodes may report the same shard.
+    # While its leader changes, two nodes may report the same shard. But each node has its own
+    # transient queues (shard 0), so their key is the node's negated ID.
     by_log = {
         number or -node: totals
         for node, reply in replies.items()

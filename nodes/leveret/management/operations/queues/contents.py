@@ -40,7 +40,8 @@ async def sample_contents(context: NodeContext, queue: Queue, state: QueueState,
         head = next((sequence for sequence, _, due_ms in times if due_ms <= now_ms), 0)
     known = samples.get(queue.uid)
     version = head, state.next_sequence, state.live_count, size
-    if known and (known.version == version or (size == 1 and known.version[0] == head)):
+    has_same_head = known is not None and known.version[0] == head
+    if known and (known.version == version or (size == 1 and has_same_head)):
         return
     if state.live_count <= size:
         chosen = {sequence for sequence, _ in state.live_from(first)}
@@ -93,7 +94,7 @@ def oldest_message(context: NodeContext, queue: Queue, state: QueueState) -> Old
         messages = leader.messages
         if not messages.ready_count:
             return None
-        ready = (s for s in sequences if _is_due(leader, s))
+        ready = (one for one in sequences if _is_due(leader, one))
         sequences = chain(ready, messages.ready.in_order())
     sequence = next(sequences, None)
     if known is not None and known.sequence == sequence:
@@ -103,7 +104,7 @@ def oldest_message(context: NodeContext, queue: Queue, state: QueueState) -> Old
     record, since_ms = stored
     if queue.shard and (due_ms := state.attribute("due", sequence)):
         since_ms = max(since_ms, context.services.logs.log_for(queue).dates.date_of(due_ms))
-    is_task = b"\x04taskS" in record.header
+    is_task = b"\x04taskS" in record.header  # the encoded header `task`, with a string value
     return OldestMessage(
         sequence, since_ms, record.is_dead_letter, count_rejections(record), is_task
     )

@@ -93,7 +93,8 @@ async def count_local_queues(
         queues = list(filter(None, map(context.catalog.model.queue_by_uid, uids)))
     async for queue in paced(queues):
         group = context.replicas.groups[queue.shard] if queue.shard else None
-        if not (queue.home == local_node if group is None else group.is_leader):
+        is_led = (queue.home == local_node) if group is None else group.is_leader
+        if not is_led:
             continue
         # Don't start an actor just to count messages: 10,000 actors take 150 MB. For the same
         # reason, don't keep the actor of an idle history from stopping.
@@ -102,7 +103,7 @@ async def count_local_queues(
         if is_rough or is_idle_history or queue.uid not in services.directory.queue_actors:
             state = services.queue_state(queue.uid)
             live = 0 if state is None else state.live_count
-            consumers = live and traits_of(queue).count_consumers(0, live)
+            consumers = traits_of(queue).count_consumers(0, live) if live else 0
             counted[queue.uid] = QueueCounts(max(live - unacked, 0), unacked, consumers)
             continue
         ref = services.directory.queue(queue.uid)

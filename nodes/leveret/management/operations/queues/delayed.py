@@ -137,7 +137,12 @@ async def list_local_delayed_queues(
         if wanted:
             try:
                 first = await peek_local_queue(
-                    context, queue.uid, 0, wanted, body_bytes, only_delayed=True
+                    context,
+                    queue.uid,
+                    offset=0,
+                    count=wanted,
+                    body_bytes=body_bytes,
+                    only_delayed=True,
                 )
             except OperationError:
                 continue

@@ -144,7 +144,8 @@ def _leader_too_old_error(queue: Queue, leader: int) -> OperationError:
 
 def _timeout_error(context: NodeContext, queue: Queue) -> OperationError:
     logs = context.services.logs
-    if logs.has_reachable_leader(queue) if queue.shard else not logs.is_home_silent(queue):
+    has_leader = logs.has_reachable_leader(queue) if queue.shard else not logs.is_home_silent(queue)
+    if has_leader:
         return OperationError(
             "unavailable",
             f'the leader of queue "{queue.name}" has not answered yet. A long job, such as a '

@@ -288,7 +288,7 @@ async def rank_queues(
             key = RankedQueue(queue.vhost, queue.name)
             key.counts = queue_counts
         if queue_counts is None:
-            return -sign, key
+            return -sign, key  # ranks as a count of -1
         return sign * getattr(queue_counts, by), key
 
     return [key for _, key in sorted(await map_cooperatively(queues, rank))]
@@ -314,8 +314,10 @@ async def sorted_queues(
 
 
 def _is_listed(kind: SystemKind | None, *, system: bool | None) -> bool:
-    # RabbitMQ has no queue for retained messages, so scripts that clear all queues spare them.
-    return kind != "retained" if system is None else system or kind is None
+    if system is None:
+        # RabbitMQ has no queue for retained messages, so scripts that clear all queues spare them.
+        return kind != "retained"
+    return system or kind is None
 
 
 async def _listed_queues(
@@ -344,9 +346,8 @@ async def fetch_queue_counts(
         names=names,
         **({"is_rough": True} if is_rough else {}),  # earlier releases reject this argument
     )
-    return {
-        queue_counts.uid: queue_counts for of_node in replies.values() for queue_counts in of_node
-    }, silent
+    counts_by_uid = {report.uid: report for reports in replies.values() for report in reports}
+    return counts_by_uid, silent
 
 
 async def _fetch_counts_from_old_node(
@@ -425,7 +426,9 @@ def _queue_info(context: NodeContext, queue: Queue, voters: Sequence[int] | None
         leader=node.name if node is not None else None,
         members=[member.name for member in known],
         online=[
-            m.name for m in known if m.id == context.rpc.node or m.id in context.rpc.connected_peers
+            member.name
+            for member in known
+            if member.id == context.rpc.node or member.id in context.rpc.connected_peers
         ],
         group=queue.shard or None,
         durable=queue.durable,
@@ -473,9 +476,9 @@ async def count_messages(
     ready: Counter[str] = Counter()
     unacknowledged: Counter[str] = Counter()
     for sums in replies.values():
-        for where, counts in sums.items():
-            ready[where] += counts[0]
-            unacknowledged[where] += counts[1]
+        for where, (ready_count, unacknowledged_count) in sums.items():
+            ready[where] += ready_count
+            unacknowledged[where] += unacknowledged_count
     return [
         VirtualHostCounts(
             vhost=where, messages_ready=ready[where], messages_unacknowledged=unacknowledged[where]
@@ -573,10 +576,11 @@ async def delete_queue(
     found = await find_queue(context, vhost, queue)
     if if_empty or if_unused:
         counts = await ask_queue_actor(context, found, GetCounts(includes_waiting=True))
-        if if_empty and counts.ready + counts.unacked:
+        message_count = counts.ready + counts.unacked
+        if if_empty and message_count:
             raise OperationError(
                 "refused",
-                f'queue "{found.name}" has {Count(counts.ready + counts.unacked, "messages")}',
+                f'queue "{found.name}" has {Count(message_count, "messages")}',
                 remedy="purge it first, or leave out --if-empty",
             )
         if if_unused and counts.consumers:
@@ -586,7 +590,7 @@ async def delete_queue(
                 remedy="see `leveret ctl list_consumers`, or leave out --if-unused",
             )
         kind = context.services.system_queues.get(found.uid)
-        if if_unused and kind in KINDS_WITH_STATE and counts.ready + counts.unacked:
+        if if_unused and kind in KINDS_WITH_STATE and message_count:
             raise OperationError(
                 "refused",
                 f'system queue "{found.name}" is in use, because it holds messages',
@@ -613,15 +617,15 @@ async def remove_queue(call: ApiCall, vhost: str, queue: str) -> None:
     `if-unused=true`, the call fails if the queue has consumers.
     """
     info = await get_queue_info(call, vhost, queue)
-    is_empty, is_unused = (call.query.get(name) == "true" for name in ("if-empty", "if-unused"))
-    # As in AMQP, unacknowledged messages don't count.
-    if is_unused and (info.consumers or (info.system in KINDS_WITH_STATE and info.messages)):
+    if_empty = call.query.get("if-empty") == "true"
+    if_unused = call.query.get("if-unused") == "true"
+    if if_unused and (info.consumers or (info.system in KINDS_WITH_STATE and info.messages)):
         raise bad_request(f"queue '{queue}' in vhost '{vhost}' in use")
-    if is_empty:
+    if if_empty:  # As in AMQP, unacknowledged messages don't count.
         found = await find_queue(call.context, vhost, queue)
         if (await ask_queue_actor(call.context, found, GetCounts(includes_waiting=True))).ready:
             raise bad_request(f"queue '{queue}' in vhost '{vhost}' not empty")
-    await call.invoke(delete_queue, vhost=vhost, queue=queue, if_unused=is_unused)
+    await call.invoke(delete_queue, vhost=vhost, queue=queue, if_unused=if_unused)
 
 
 class _SortedQueues(Rows[QueueKey | Queue]):
@@ -666,7 +670,8 @@ async def show_queue(call: ApiCall, vhost: str, queue: str) -> JsonObject:
     """Show a queue with its consumers."""
     info = await get_queue_info(call, vhost, queue)
     consumers = await consumers_of(call, vhost, queue) if info.consumers else []
-    result = (await _queue_renderer(call, [queue]))(info)
+    render = await _queue_renderer(call, [queue])
+    result = render(info)
     if info.messages is not None and not call.query.keys().isdisjoint(HISTORY_PARAMETERS):
         _add_queue_history(
             result, call.query, await call.invoke(get_queue_history, vhost=vhost, queue=queue)
@@ -721,15 +726,14 @@ async def get_queue_info(call: ApiCall, vhost: str, queue: str) -> QueueInfo:
 async def describe_queues(call: ApiCall, keys: Sequence[QueueKey]) -> list[JsonObject]:
     """Return the JSON for these queues, in order, skipping any that were deleted."""
     names = sorted({key.name for key in keys})
-    counts_by_uid: dict[QueueKey, QueueCountsReport | None] = {
+    counts_by_key: dict[QueueKey, QueueCountsReport | None] = {
         key: key.counts for key in keys if isinstance(key, RankedQueue)
     }
     vhost = call.path_params.get("vhost")
-    counts = not counts_by_uid
-    queues = await call.invoke(list_queues, vhost=vhost, names=names, counts=counts)
+    queues = await call.invoke(list_queues, vhost=vhost, names=names, counts=not counts_by_key)
     by_key = {QueueKey(queue.vhost, queue.name): queue for queue in queues.rows}
     show = await _queue_renderer(call, names)
-    found = [(by_key[key], counts_by_uid.get(key)) for key in keys if key in by_key]
+    found = [(by_key[key], counts_by_key.get(key)) for key in keys if key in by_key]
     return [show(with_counts(queue, queue_counts)) for queue, queue_counts in found]
 
 
@@ -764,7 +768,7 @@ def _counts_json(queue: QueueInfo, traffic: QueueTraffic | None) -> JsonObject:
     arriving = queue.arriving or 0.0
     growing = arriving - (queue.leaving or 0.0)
     rates = ZERO_SAMPLE
-    idle_fraction = float(not ready)
+    idle_fraction = 0.0 if ready else 1.0
     result: JsonObject = {}
     deliveries = NO_DELIVERIES
     if traffic is not None:
@@ -809,20 +813,19 @@ def _sizes_json(queue: QueueInfo, ready: int, unacknowledged: int) -> JsonObject
     size_bytes = queue.message_bytes or 0
     messages = ready + unacknowledged
     ready_bytes = size_bytes * ready // (messages or 1)
-    in_memory, on_disk = (0, 1) if queue.group is not None else (1, 0)
+    is_on_disk = queue.group is not None
+    ram_bytes = 0 if is_on_disk else size_bytes
     return {
-        "memory": MEMORY_PER_QUEUE_BYTES
-        + MEMORY_PER_MESSAGE_BYTES * messages
-        + size_bytes * in_memory,
+        "memory": MEMORY_PER_QUEUE_BYTES + MEMORY_PER_MESSAGE_BYTES * messages + ram_bytes,
         "message_bytes": size_bytes,
         "message_bytes_ready": ready_bytes,
         "message_bytes_unacknowledged": size_bytes - ready_bytes,
-        "message_bytes_ram": size_bytes * in_memory,
-        "message_bytes_persistent": size_bytes * on_disk,
-        "messages_ram": messages * in_memory,
-        "messages_ready_ram": ready * in_memory,
-        "messages_unacknowledged_ram": unacknowledged * in_memory,
-        "messages_persistent": messages * on_disk,
+        "message_bytes_ram": ram_bytes,
+        "message_bytes_persistent": size_bytes if is_on_disk else 0,
+        "messages_ram": 0 if is_on_disk else messages,
+        "messages_ready_ram": 0 if is_on_disk else ready,
+        "messages_unacknowledged_ram": 0 if is_on_disk else unacknowledged,
+        "messages_persistent": messages if is_on_disk else 0,
     }
 
 

@@ -32,7 +32,8 @@ async def restore_messages(
     """
     if context.alarms.reason is not None:
         raise OperationError("unavailable", f"an alarm blocks publishers: {context.alarms.reason}")
-    data = await context.in_thread((context.config.node.data_dir / Path(file).name).read_bytes)
+    path = context.config.node.data_dir / Path(file).name
+    data = await context.in_thread(path.read_bytes)
     arguments, records = msgspec.msgpack.decode(data, type=tuple[bytes, list[bytes]])
     is_new = (await read_catalog_requiring(context, vhost=vhost)).queue(vhost, queue) is None
     if is_new:

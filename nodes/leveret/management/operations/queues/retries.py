@@ -62,14 +62,14 @@ class _FindRetries(LeaderAction[tuple[list[int], Cursor]]):
             size += location.size
             is_full = len(found) == self._limit or (scanned and size > MOVE_BYTES_MAX)
             if is_full or scanned == MOVE_MESSAGES_MAX:
-                self.reply((found, Cursor(sequence - 1, until, 0)))
+                self.reply((found, Cursor(sequence - 1, until, now_ms=0)))
                 return
             if leader.messages.is_delayed(sequence) and (
                 sequence in state.requeue_counts
                 or _has_attempts(Record(leader.read_record(location)))
             ):
                 found.append(sequence)
-        self.reply((found, Cursor(until, until, 0)))
+        self.reply((found, Cursor(until, until, now_ms=0)))
 
 
 def _has_attempts(record: Record) -> bool:
@@ -97,7 +97,8 @@ async def waiting_retries(
         call_queue_leader, context, await find_queue(context, vhost, queue), local_retries
     )
     request = partial(ask, cursor=cursor, limit=limit, delivers=action == "deliver")
-    return (await repeat_through_failover(request))[0]
+    result, _was_repeated = await repeat_through_failover(request)
+    return result
 
 
 waiting_retries.variant(

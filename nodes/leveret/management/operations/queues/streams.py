@@ -74,7 +74,8 @@ async def add_super_stream(
     if partitions and binding_keys:
         raise OperationError("refused", "give either --partitions or --binding-keys, but not both")
     await read_catalog_requiring(context, vhost=vhost)
-    keys = binding_keys or [*map(str, range(min(partitions or 3, PARTITIONS_MAX + 1)))]
+    count = min(partitions or 3, PARTITIONS_MAX + 1)  # one too many is enough for a refusal
+    keys = binding_keys or [str(number) for number in range(count)]
     given = {"max-age": max_age, "max-length-bytes": max_length_bytes}
     with _translate_stream_errors():
         await StreamTopology(context.services, vhost).create_super_stream(
@@ -172,7 +173,7 @@ async def list_local_stream_clients(context: NodeContext) -> StreamClients:
 
     async def describe(client: ConnectedClient) -> None:
         session = client.session
-        (host, port) = client.peer
+        host, port = client.peer
         owner = StreamConnectionInfo(
             name=session.name, node=node, peer_host=host, peer_port=port, user=session.user
         )

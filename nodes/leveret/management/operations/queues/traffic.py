@@ -151,6 +151,7 @@ async def show_queue_history(_: ApiCall, reply: QueueTimeSeries) -> JsonObject:
         counts = [getattr(one, name) for one in samples]
         return [max(after - before, 0) / every_s for before, after in pairwise(counts)]
 
+    # A rate needs two samples, so the lists start at the second one.
     first = reply.last_slot - len(samples) + 2
     return {
         "every_ms": HISTORY_INTERVAL_MS,
@@ -177,5 +178,7 @@ def _resample(history: QueueHistory, slots: range) -> list[QueueSample]:
 def _merge_samples(replicas: Sequence[QueueSample], samples: Sequence[QueueSample]) -> QueueSample:
     """Take the depths from the leader or else the newest replica, and sum the other counts."""
     best = max(replicas, key=lambda one: (one.arrived >= 0, one.arrivals))
-    totals = [sum(column) for column in zip(*samples, strict=True)]
-    return QueueSample(best.arrivals, best.ready, best.unacknowledged, *totals[3:])
+    totals = QueueSample._make(sum(column) for column in zip(*samples, strict=True))
+    return totals._replace(
+        arrived=best.arrivals, ready=best.ready, unacknowledged=best.unacknowledged
+    )

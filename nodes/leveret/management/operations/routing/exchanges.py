@@ -153,10 +153,11 @@ def _sum_by_exchange(traffic: Iterable[ExchangeTraffic]) -> dict[tuple[str, str]
     """Add up the traffic that the nodes reported for each exchange."""
     sums: dict[tuple[str, str], ExchangeTraffic] = {}
     for flow in traffic:
-        key, *counts = (flow.vhost, flow.name), *msgspec.structs.astuple(flow)[2:]
+        vhost, name, *counts = msgspec.structs.astuple(flow)
+        key = vhost, name
         known = sums.get(key)
         if known is not None:
-            others = msgspec.structs.astuple(known)[2:]
+            _vhost, _name, *others = msgspec.structs.astuple(known)
             counts = [one + other for one, other in zip(counts, others, strict=True)]
         sums[key] = ExchangeTraffic(*key, *counts)
     return sums
@@ -312,7 +313,7 @@ async def delete_exchange(
 @delete_exchange.route("DELETE /api/exchanges/{vhost}/{exchange}")
 async def remove_exchange(call: ApiCall, vhost: str, exchange: str) -> None:
     """Delete an exchange. With `if-unused=true`, the call fails if the exchange has bindings."""
-    await find_exchange(call, vhost, exchange)
+    await find_exchange(call, vhost, exchange)  # 404 for an unknown exchange
     if_unused = call.query.get("if-unused") == "true"
     await call.invoke(delete_exchange, vhost=vhost, exchange=exchange, if_unused=if_unused)
 
@@ -363,7 +364,7 @@ def _exchange_json(exchange: ExchangeInfo) -> JsonObject:
 @operation(
     access=VHOST_CONTENTS_ACCESS,
     http_equivalent="GET /api/bindings/{vhost}",
-    columns=BindingInfo.__struct_fields__[:-1],
+    columns=tuple(name for name in BindingInfo.__struct_fields__ if name != "vhost"),
     selectable_columns=True,
 )
 async def list_bindings(context: NodeContext, vhost: VhostFilter = None) -> list[BindingInfo]:
@@ -400,11 +401,10 @@ async def select_bindings(
             ]
         elif source:
             made = list(model.bindings_from(where, source))
+        elif source == "":  # the default exchange
+            return list(model.sorted_queues(where))
         else:
-            return [
-                *model.sorted_queues(where),
-                *(() if source == "" else model.sorted_bindings(where)),
-            ]
+            return [*model.sorted_queues(where), *model.sorted_bindings(where)]
         return [*queues, *sorted(made, key=attrgetter("source", "destination", "routing_key"))]
 
     return await rows_by_vhost(model, vhost, selected)
@@ -447,7 +447,7 @@ async def show_bindings_to_exchange(call: ApiCall, vhost: str, exchange: str) ->
 @select_bindings.route("GET /api/queues/{vhost}/{queue}/bindings")
 async def show_bindings_to_queue(call: ApiCall, vhost: str, queue: str) -> object:
     """List the bindings of a queue."""
-    await get_queue_info(call, vhost, queue)
+    await get_queue_info(call, vhost, queue)  # 404 for an unknown queue
     return await _matching_bindings(call, vhost, destination_kind="queue", destination_name=queue)
 
 
@@ -497,11 +497,12 @@ async def _as_stored(context: NodeContext, vhost: str, binding: BindingFields) -
     """Give an existing binding its stored arguments, because JSON lacks AMQP's types."""
     source, kind, destination, routing_key, arguments = binding
     existing = context.catalog.model.bindings_to(vhost, cast("DestinationKind", kind), destination)
-    async for one in paced(list(existing) if arguments else []):
+    candidates = list(existing) if arguments else []
+    async for one in paced(candidates):
         is_same = (one.source, one.routing_key) == (source, routing_key)
         if is_same and (shown := arguments_as_json(one.arguments)) == arguments:
             if _properties_key("", shown) != _properties_key("", arguments):
-                continue  # Only Python takes 1 for true.
+                continue  # 1 and True are equal in Python, but not in JSON.
             return source, kind, destination, routing_key, dict(decode_arguments(one.arguments))
     return binding
 
@@ -529,7 +530,11 @@ async def _matching_bindings(
     rows = await call.invoke(
         select_bindings, vhost=vhost, source=source_name, destination=destination
     )
-    return Rows(join_vhosts(rows), lambda one: _binding_json(_binding_info(one)), lambda _: "")
+    return Rows(
+        join_vhosts(rows),
+        to_json=lambda one: _binding_json(_binding_info(one)),
+        name_of=lambda _: "",
+    )
 
 
 async def _find_binding(call: ApiCall, vhost: str, properties_key: str) -> BindingInfo:

@@ -204,9 +204,8 @@ async def get_messages(
                 break
             messages.append(got)
             record = Record(got.record)
-            size_bytes += record.body_size + HEADER_EXPANSION_FACTOR * max(
-                len(record.header) - 1024, 0
-            )
+            expanding_bytes = max(len(record.header) - 1024, 0)
+            size_bytes += record.body_size + HEADER_EXPANSION_FACTOR * expanding_bytes
         if messages:
             channel.settle_all(end)
     return [_message_json(got, encoding, truncate) async for got in paced(messages)]
@@ -225,9 +224,8 @@ def _encode_header(properties: Properties, body: bytes) -> bytes:
     try:
         return properties.encode(len(body))
     except (TypeError, ValueError):
-        for name, value in _properties_to_dict(
-            properties
-        ).items():  # find the property that is at fault
+        # Find the property that is at fault.
+        for name, value in _properties_to_dict(properties).items():
             try:
                 Properties(**{name: value}).encode(0)
             except (TypeError, ValueError) as error:

@@ -50,7 +50,8 @@ def _count_depths(services: BrokerServices) -> Steps[list[GroupDepth]]:
                 live[queue.shard] += state.live_count
                 unacked[queue.shard] += services.directory.unacked_count(queue.uid)
         yield
-    roles = [(0, 0, True), *((number, one.term, one.is_leader) for number, one in shards.items())]
+    roles = [(0, 0, True)]  # A node always leads its transient queues, which have no term.
+    roles += [(number, shard.term, shard.is_leader) for number, shard in shards.items()]
     # Approximate: the two counts are taken at different times, and omit messages being settled.
     return [
         GroupDepth(group, term, is_leader, max(live[group] - unacked[group], 0), unacked[group])
@@ -69,7 +70,9 @@ def cluster_totals(reports: Iterable[list[GroupDepth]]) -> tuple[int, int]:
     newest: dict[tuple[int, int], GroupDepth] = {}
     for index, report in enumerate(reports):
         for one in report:
-            key = one.group, 0 if one.group else index
+            # Each node has a group 0 of its own. For the others, the newest term's leader wins.
+            owner = index if one.group == 0 else 0
+            key = one.group, owner
             newest[key] = max(one, newest.get(key, one))
     chosen = newest.values()
     return sum(one.ready for one in chosen), sum(one.unacknowledged for one in chosen)

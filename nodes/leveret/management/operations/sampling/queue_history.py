@@ -121,7 +121,7 @@ class QueueStatsHistory:
         next_uid = services.catalog.model.next_queue_uid
         uids: set[int] = set()
         for queues in services.directory.queue_actors, counters, self._counters.worker_queues:
-            yield from map(uids.add, list(queues))
+            yield from map(uids.add, list(queues))  # one step for each queue
         busy_count = len(uids)
         for uid in list(self._histories):
             if uid not in uids and self.is_active(uid):
@@ -165,12 +165,13 @@ class QueueStatsHistory:
         if (uid := queue.uid) in self._services.system_queues:
             return
         ends = self._current_ends(queue, slot)
-        if not any(ends[1:]) and uid not in self._ends:
+        has_counts = ends.finished or ends.failed or ends.failed_after_ack
+        if not has_counts and uid not in self._ends:
             return
         samples = self._ends[uid] = self._ends.get(uid) or self._earlier_ends(uid, slot)
         while samples and samples[-1].slot > slot:  # the time was set back
             samples.pop()
-        if not samples or samples[-1][1:] != ends[1:]:
+        if not samples or samples[-1][1:] != ends[1:]:  # compares all but the slots
             samples.append(ends)
 
     def _earlier_ends(self, uid: int, slot: int) -> list[CallEnds]:
@@ -250,10 +251,12 @@ class QueueStatsHistory:
         until = slot = self._services.now_ms() // HISTORY_INTERVAL_MS
         history = self._histories.get(queue.uid)
         if not history:
-            return 0, float(not self.current_sample(queue).ready)
+            return 0, (0.0 if self.current_sample(queue).ready else 1.0)
         # Messages from the last 100 ms may just be passing through, so they aren't a backlog.
-        came = history[-1][1].arrivals - history[0][1].arrivals
-        passing = 1 + came * 100 // HISTORY_INTERVAL_MS // max(slot - history[0][0], 1)
+        first_slot, first = history[0]
+        last_slot, last = history[-1]
+        span_ms = max(slot - first_slot, 1) * HISTORY_INTERVAL_MS
+        passing = 1 + (last.arrivals - first.arrivals) * 100 // span_ms
         free = 0
         for since, sample in reversed(history):
             begin = max(since, slot - SLOTS_PER_MINUTE)
@@ -263,8 +266,8 @@ class QueueStatsHistory:
             if begin > since:
                 break
         if until == slot:
-            return history[-1][0], float(history[-1][1].ready <= passing)
-        return history[-1][0], free / (slot - until)
+            return last_slot, (1.0 if last.ready <= passing else 0.0)
+        return last_slot, free / (slot - until)
 
     def history_of(self, queue: Queue) -> QueueHistory:
         """Return a queue's history, ending with its current counts."""

@@ -104,8 +104,8 @@ class NodeRateMeter:
         """Return each counter's recent rate per second."""
         if len(self._samples) < 2:
             return Rates(**dict.fromkeys(_COUNTER_NAMES, 0.0))
-        (since_s, before) = self._samples[0]
-        (until_s, now) = self._samples[-1]
+        since_s, before = self._samples[0]
+        until_s, now = self._samples[-1]
         span_s = until_s - since_s
         return Rates(
             **{
@@ -152,7 +152,7 @@ class RateTracker:
         if not span_s:
             return (0.0,) * len(counts)
         pairs = zip(counts, before.counts, strict=True)
-        return tuple((now_there - was_there) / span_s for now_there, was_there in pairs)
+        return tuple((count - earlier) / span_s for count, earlier in pairs)
 
     def drop(self, key: Hashable) -> None:
         """Drop the samples for `key`."""

@@ -84,7 +84,8 @@ async def diagnose_queue(context: NodeContext, vhost: VhostArgument, queue: str)
         causes.insert(0, Bottleneck("no_leader", text, "Start the nodes that are down."))
         return Diagnosis(causes=causes, summary="The queue is unavailable.")
     causes += _imbalance_bottlenecks(context, found)
-    flow = f"Messages per second: {rates[0]:,.0f} in, {rates[1]:,.0f} out."
+    in_rate, out_rate = rates
+    flow = f"Messages per second: {in_rate:,.0f} in, {out_rate:,.0f} out."
     summary = flow if causes else f"Nothing limits the queue: {flow}"
     balance = next((one.balance for one in replies.values() if one.balance), None)
     return Diagnosis(causes=causes, summary=summary, balance=balance)
@@ -155,8 +156,8 @@ async def diagnose_local_node(context: NodeContext, uid: int) -> _NodeDiagnosis:
     causes: list[Bottleneck] = []
     rates = None
     if len(observations) > 1:
-        (began_s, first) = observations[0]
-        (ended_s, last) = observations[-1]
+        began_s, first = observations[0]
+        ended_s, last = observations[-1]
         span_s = ended_s - began_s
         rates = (last.arrived - first.arrived) / span_s, (last.left - first.left) / span_s
         if last.ready and not last.is_paused and is_delay_queue(context, queue):
@@ -171,7 +172,7 @@ async def diagnose_local_node(context: NodeContext, uid: int) -> _NodeDiagnosis:
         causes += (
             Bottleneck(one.kind, one.text, one.remedy)
             for one in await local_problems(context)
-            if one.kind in _PROBLEM_KINDS and one.key[1:] == (queue.vhost, queue.name)
+            if one.kind in _PROBLEM_KINDS and (one.vhost, one.subject) == (queue.vhost, queue.name)
         )
     name = context.identity.name
     delay_s = median(delays)

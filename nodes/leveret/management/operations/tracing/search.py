@@ -174,8 +174,9 @@ def _search_queues(
         raise click.UsageError("use only one of the options --move-to, --requeue and --delete")
     if changes and not queues:
         raise click.UsageError("the argument QUEUE is missing")
-    for queue in queues if changes else ():
-        confirm_if_system_queue(target, asked["vhost"], queue)
+    if changes:
+        for queue in queues:
+            confirm_if_system_queue(target, asked["vhost"], queue)
     if not queues:
         listed = target.invoke(list_queues, vhost=asked["vhost"])
         queues = tuple(row.name for row in listed.rows if row.messages != 0)

@@ -101,9 +101,9 @@ class TimelineStep(msgspec.Struct, frozen=True, kw_only=True):
 def parent_id_of(fingerprint: ParsedFingerprint) -> str:
     """Return the id of the task or workflow that called a task; empty if none did."""
     is_call = fingerprint.task_id or fingerprint.type == records.START
-    return fingerprint.header_text("parent_id") or (
-        run_id_of(fingerprint.reply_to) if is_call else ""
-    )
+    if parent_id := fingerprint.header_text("parent_id"):
+        return parent_id
+    return run_id_of(fingerprint.reply_to) if is_call else ""
 
 
 def run_id_of(queue: str) -> str:
@@ -173,7 +173,7 @@ def to_timeline_step(
         text = f"Called the task {task}"
     else:
         text = _event_text(group, fingerprint)
-    exchange, key = (*group.details, "", "")[:2]
+    exchange, key, *_ = (*group.details, "", "")
     return TimelineStep(
         at_ms=group.at_ms,
         kind=kind,
@@ -250,7 +250,8 @@ def _delay_text(delay_ms: object) -> str:
 
 def _event_text(group: EventGroup, fingerprint: ParsedFingerprint) -> str:
     queue = f'"{group.queue}"'
-    first, second, third = (*group.details, "", "", "")[:3]
+    # What the details mean depends on the kind of event. Missing ones are empty.
+    first, second, third, *_ = (*group.details, "", "", "")
     match group.kind:
         case "published":
             text = f"Published to {queue}"
@@ -259,7 +260,8 @@ def _event_text(group: EventGroup, fingerprint: ParsedFingerprint) -> str:
             elif _retry_count(fingerprint):
                 text = f"Published to {queue} for retry {_retry_count(fingerprint)}"
             if first:
-                text += f'{_ROUTE_PREFIX}"{second}", through {third or f"the exchange {first!r}"}'
+                route = third or f"the exchange {first!r}"
+                text += f'{_ROUTE_PREFIX}"{second}", through {route}'
             return text + _delay_text(fingerprint.headers.get("x-delay"))
         case "refused":
             return f"Refused by {queue}, because the queue was full or its node was down"

@@ -111,7 +111,9 @@ def result_error(result: Record) -> str:
     error = failure_reason(
         records.Record(records.STEP_FAILED, content_type="application/json", body=body)
     )
-    return "" if error.startswith(("{", "null")) or not body.startswith(b"{") else error
+    if not body.startswith(b"{") or error.startswith(("{", "null")):
+        return ""
+    return error
 
 
 def with_errors(steps: list[TimelineStep], errors: Errors) -> list[TimelineStep]:

@@ -328,7 +328,9 @@ async def find_local_waiting_tasks(
     steps = []
     with trio.move_on_after(SCAN_TIMEOUT_S) as timeout:
         async for queue in paced(await context.task_queues.list_all()):
-            for value in values if scope.can_read_queue(queue.vhost, queue.name) else ():
+            if not scope.can_read_queue(queue.vhost, queue.name):
+                continue
+            for value in values:
                 steps += await waiting_task_steps(context, queue, value)
     return Timeline(steps=steps, is_cut=timeout.cancelled_caught)
 
@@ -473,7 +475,7 @@ def _search_patterns(values: Sequence[str]) -> list[bytes]:
     numbers = [int(value) for value in values if _NUMBER.fullmatch(value)]
     return [
         *(value.encode("utf-8", "replace") for value in values),
-        *(number.to_bytes((number.bit_length() + 7) // 8 or 1) for number in numbers),
+        *(number.to_bytes(max((number.bit_length() + 7) // 8, 1)) for number in numbers),
     ]
 
 
@@ -519,7 +521,8 @@ def _timeline_lines(timeline: Timeline, value: str) -> Iterator[str]:
     for step in timeline.steps:
         child = f"  [{step.id}] " if step.is_child else ""
         by = ", ".join(filter(None, (step.user, step.client, step.node)))
-        yield f"{_format_local_time(step.at_ms)}  {child}{step.text}{by and f' ({by})'}"
+        line = f"{_format_local_time(step.at_ms)}  {child}{step.text}"
+        yield f"{line} ({by})" if by else line
     if timeline.steps:
         yield timeline.summary
         return
@@ -532,6 +535,5 @@ def _timeline_lines(timeline: Timeline, value: str) -> Iterator[str]:
 
 
 def _format_local_time(at_ms: int) -> str:
-    return (
-        datetime.fromtimestamp(at_ms / 1000, UTC).astimezone().isoformat(" ", "milliseconds")[:23]
-    )
+    local = datetime.fromtimestamp(at_ms / 1000, UTC).astimezone()
+    return local.replace(tzinfo=None).isoformat(" ", "milliseconds")

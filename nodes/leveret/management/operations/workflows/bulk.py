@@ -193,7 +193,8 @@ def _unless_run_has_changed() -> Generator[None]:
 
 
 async def _load(context: NodeContext, queue: Queue) -> History:
-    return (await repeat_through_failover(partial(load_history, context, queue)))[0]
+    history, _was_repeated = await repeat_through_failover(partial(load_history, context, queue))
+    return history
 
 
 async def _discard(context: NodeContext, queue: Queue) -> None:

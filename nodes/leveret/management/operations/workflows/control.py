@@ -303,7 +303,7 @@ def _make_request_record(kind: str, name: str, value: str) -> Record:
 
 async def _publish_and_wait(context: NodeContext, queue: Queue, request: Record) -> RunReply:
     """Publish a request, and wait until its reply appears in the history."""
-    latest = await read_history_messages(context, queue, -1)
+    latest = await read_history_messages(context, queue, first_sequence=-1)
     first = latest[-1].sequence + 1 if latest else 1
     request.reply_to = queue.name
     with trio.move_on_after(REPLY_TIMEOUT_S):

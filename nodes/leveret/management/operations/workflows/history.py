@@ -101,9 +101,8 @@ async def read_history(
 
     A run that has expired has no messages.
     """
-    queue = (await read_catalog_requiring(context, vhost=vhost)).queue(
-        vhost, records.history_queue_name(workflow, run)
-    )
+    model = await read_catalog_requiring(context, vhost=vhost)
+    queue = model.queue(vhost, records.history_queue_name(workflow, run))
     if queue is None or not queue.shard:
         return []
     return await call_queue_leader(context, queue, read_local_history, first=first, is_whole=True)

@@ -128,7 +128,7 @@ class RunDetails(RunSummary, kw_only=True):
 async def list_workflows(context: NodeContext, vhost: VhostArgument) -> list[WorkflowInfo]:
     """List the workflows with their workers, and count each workflow's runs by state."""
     model = await read_catalog_requiring(context, vhost=vhost)
-    totals = Counter(dict.fromkeys((name for name, _, _ in run_counts_by_state(model, vhost)), 0))
+    totals = Counter({name: 0 for name, _, _ in run_counts_by_state(model, vhost)})
     totals.update(
         records.split_history_queue_name(queue.name)[0]
         for queue in await history_queues(context, vhost, "")
@@ -191,10 +191,11 @@ async def list_runs(
     found: list[tuple[Queue, RunSummary]] = []
     async for queue in paced(reversed(await history_queues(context, vhost, workflow or ""))):
         name, run = records.split_history_queue_name(queue.name)
-        if text.lower() in run.lower() and (
-            (now := listed_run_state(model, queue)) in wanted or not state
-        ):
-            row = RunSummary(vhost=vhost, workflow=name, run=run, queue=queue.name, state=now)
+        if text.lower() not in run.lower():
+            continue
+        listed = listed_run_state(model, queue)
+        if not state or listed in wanted:
+            row = RunSummary(vhost=vhost, workflow=name, run=run, queue=queue.name, state=listed)
             found.append((queue, row))
             if len(found) == count and not waits_for:
                 break
@@ -204,8 +205,12 @@ async def list_runs(
     for queue, row in asked:
         row.waits = waits.get(queue.uid)
     if waits_for:  # Runs that weren't read may match too, so they follow.
-        found = [run for run in asked if any(wait.kind == waits_for for wait in run[1].waits or ())]
-        found += [run for run in running if run[1].waits is None]
+        found = [
+            (queue, row)
+            for queue, row in asked
+            if any(wait.kind == waits_for for wait in row.waits or ())
+        ]
+        found += [(queue, row) for queue, row in running if row.waits is None]
         if count:
             found = found[:count]
     rows = {queue.uid: row for queue, row in found[:RUNS_WITH_TIMES_MAX]}
@@ -218,9 +223,8 @@ async def list_runs(
         for queue, row in found[:RUNS_WITH_REASON_MAX]:
             if row.state in _STATES_WITH_REASON:
                 with suppress(OperationError):
-                    row.reason = (await _read_failure_reason(context, queue, row.state)).partition(
-                        "\n"
-                    )[0]
+                    reason = await _read_failure_reason(context, queue, row.state)
+                    row.reason = reason.partition("\n")[0]
     return [row for _, row in found]
 
 
@@ -250,7 +254,11 @@ async def show_run(
     events = timeline(history)
     groups = group_steps(events)[:count]
     names = {(group.kind, group.name) for group in groups}
-    failed = [e for e in events if e.state in {"failed", "timed out"} and (e.kind, e.name) in names]
+    failed = [
+        event
+        for event in events
+        if event.state in {"failed", "timed out"} and (event.kind, event.name) in names
+    ]
     if grouped:  # The page shows only the counts of these steps, and their failures.
         events = [event for event in events if (event.kind, event.name) not in names]
     last = history.pause_record if history.end_record is None else history.end_record
@@ -273,7 +281,8 @@ async def show_run(
         groups=groups,
         failed_steps=failed[:count],
     )
-    start_ms, end_ms = (one.at_ms if one else None for one in (history.start, history.end_record))
+    start_ms = history.start.at_ms if history.start else None
+    end_ms = history.end_record.at_ms if history.end_record else None
     details.set_times(start_ms, end_ms, context.services.now_ms())
     return details
 
@@ -331,7 +340,7 @@ async def _read_failure_reason(context: NodeContext, queue: Queue, state: str) -
 
 @list_runs.command(without=("waits_for",))
 def _print_runs(target: CommandTarget, reply: list[RunSummary]) -> None:
-    # Scripts read the columns by position, so their output keeps its four.
+    # Scripts read the columns by position, so they get only the first four.
     columns = ("workflow", "run", "state", "reason", "started", "duration_s")
     rows = [
         msgspec.structs.asdict(run)

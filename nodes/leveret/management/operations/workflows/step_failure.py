@@ -72,7 +72,7 @@ def find_interruption(history: History, cancel_id: str) -> StepFailure | None:
     later = {step_id for step_id, one in history.steps.items() if one.after >= position}
     affected = stopped | failed | later
     steps = [event for event in timeline(history) if event.step in affected]
-    return StepFailure(steps[0], steps, bool(later - stopped)) if steps else None
+    return StepFailure(steps[0], steps, has_cleaned_up=bool(later - stopped)) if steps else None
 
 
 async def plan_retries(history: History, steps: list[Event]) -> list[Record]:

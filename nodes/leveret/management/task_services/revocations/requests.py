@@ -78,14 +78,16 @@ async def _revoke(
     ids = [id_ for id_ in request.ids if 0 < len(id_.encode()) <= KEY_BYTES_MAX]
     keys = dict.fromkeys([*ids, *stamp_keys(stamps)])
     if request.is_relayed:
-        for key, revoked_s in (await store.look_up(keys, terminates=bool(request.signal))).items():
+        known = await store.look_up(keys, terminates=bool(request.signal))
+        for key, revoked_s in known.items():
             if revoked_s + REUSE_AFTER_S > context.services.now_ms() / 1000:
                 del keys[key]
         ids = [id_ for id_ in ids if id_ in keys]
     # A starting worker reads the store, and then only later announcements.
     await store.add(keys, request.signal)
     start = await store.end_of_announcements() if ids and not request.is_relayed else 0
-    await store.announce(ids, stamps if len(keys) > len(set(ids)) else {}, request.signal)
+    has_stamp_keys = len(keys) > len(set(ids))
+    await store.announce(ids, stamps if has_stamp_keys else {}, request.signal)
     found = await find_calls(context, vhost, keys, "release")
     # Revoke the matching calls by ID, too. A revoked stamp doesn't apply to calls that are made
     # much later, and not every call says when it was made.
@@ -111,7 +113,8 @@ async def _end_calls(
     store = RevocationStore(context, vhost)
     steps = set(found.step_ids)
     # A step that has begun ends with its result.
-    wanted = set(() if request.is_relayed else ids) - steps.intersection(dict(found.holders))
+    begun_steps = steps.intersection(dict(found.holders))
+    wanted = set() if request.is_relayed else set(ids) - begun_steps
     confirmed: set[str] = set()
     with suppress(OperationError):
         confirmed = wanted.difference(await find_unconfirmed(context, vhost, wanted, found, start))
@@ -130,7 +133,8 @@ async def _end_calls(
         succeeded = [
             id_ for id_ in ended - found.names.keys() if stored[id_].state == states.SUCCESS
         ]
-        await store.close(list(filter(is_generated_id, succeeded)) if found.is_complete else ())
+        if found.is_complete:
+            await store.close(list(filter(is_generated_id, succeeded)))
     confirm_later(context, vhost, dict.fromkeys(sorted(wanted - names.keys() - steps), start))
     return names
 

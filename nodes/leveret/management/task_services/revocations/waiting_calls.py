@@ -120,8 +120,9 @@ async def find_local_calls(
     wanted = set(keys)
     failures = 0
     with trio.move_on_after(SEARCH_TIMEOUT_S):
-        for group in found.groups if mode == "find" else ():  # an absence must be certain
-            await catch_up(context, group)
+        if mode == "find":  # an absence must be certain
+            for group in found.groups:
+                await catch_up(context, group)
         async for queue in paced(await context.calls.find_queues(vhost, keys)):
             try:
                 await _QueueSearch(context, queue, wanted, found).run(mode)

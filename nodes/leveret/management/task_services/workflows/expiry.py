@@ -59,7 +59,8 @@ async def expire_run(context: NodeContext, uid: int, header: bytes) -> bool:
         # The history decides between a resume and this deletion, however long this node stalls.
         expired = retention.record_for_end(records.EXPIRED, history)
         await publish_records(context, queue.vhost, [expired], queue.name)
-        if not (await _load_current(context, uid))[1].is_expired:
+        _, history = await _load_current(context, uid)
+        if not history.is_expired:
             return True
     await change_catalog(context, DeleteQueue(queue.vhost, queue.name, uid))
     if has_failed and expiry.reason != retention.ALWAYS:

@@ -155,7 +155,7 @@ async def _find_unstartable(context: NodeContext, vhost: str, steps: dict[str, _
     # A revocation may be stored, but not yet announced.
     store = RevocationStore(context, vhost)
     start = await store.end_of_announcements()
-    await store.announce(keys, {}, "")
+    await store.announce(keys, stamps={}, signal="")
     keys.difference_update(await find_unconfirmed(context, vhost, keys, found, start))
     if not keys <= found.queues.keys():  # It may just have replaced itself with a chain.
         await trio.sleep(FRESH_S)

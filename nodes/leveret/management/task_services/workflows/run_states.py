@@ -146,4 +146,4 @@ async def _read_all(context: NodeContext, queue: Queue, stored: QueueState) -> t
         history.add(record)
         if record is history.end_record:
             end_sequence = sequence
-    return history.state, end_sequence if history.end_record else 0
+    return history.state, (end_sequence if history.end_record else 0)

@@ -69,9 +69,13 @@ class WakeupIndex:
         run_hash = _hash(run)
         live: list[int] = []
         gone: list[int] = []
-        sequence = 0
-        while sequence := self._by_run.next_candidate(run_hash, sequence + 1) or 0:
-            (live if self.state.is_live(sequence) else gone).append(sequence)
+        sequence = self._by_run.next_candidate(run_hash, 1)
+        while sequence:
+            if self.state.is_live(sequence):
+                live.append(sequence)
+            else:
+                gone.append(sequence)
+            sequence = self._by_run.next_candidate(run_hash, sequence + 1)
         if gone:
             self._by_run.remove([(run_hash, gone)])
         return live

@@ -350,14 +350,16 @@ class RunWatchdog:
         last = Record("")
         is_visited = False
         has_lost_worker = bool(owner.name)
-        async for sequence, location in paced([] if state is None else list(state.live_from(1))):
+        stored = [] if state is None else list(state.live_from(1))
+        async for sequence, location in paced(stored):
             if not self._is_unchanged(queue, watch):
                 return
             record = read_local_record(self._context, queue, location)
             watch.last_sequence = sequence
             is_marker = record.kind == records.WORKER_MARKER
             if not (is_marker and record.name == records.SHARED_MARKER):
-                last = last if record.kind == records.RELEASED else record
+                if record.kind != records.RELEASED:
+                    last = record
                 has_lost_worker |= is_marker
                 is_visited = sequence < owner.claimed_sequence
                 history.add(record)
@@ -409,7 +411,11 @@ class RunWatchdog:
 
     async def _check_tasks(self, runs: _Runs) -> None:
         began_ms = self._services.now_ms()
-        active = [run for run in runs if run[1].waits.tasks and run[1].next_check_ms <= began_ms]
+        active = [
+            (queue, watch)
+            for queue, watch in runs
+            if watch.waits.tasks and watch.next_check_ms <= began_ms
+        ]
         ids = [id_ for _, watch in active for id_, _ in watch.waits.tasks]
         missing = await missing_tasks(self._context, ids) if ids else set()
         revoked = await self._find_revoked(active)
@@ -426,7 +432,8 @@ class RunWatchdog:
                 self._context.runs_with_revocations.add(queue.vhost, [queue.name])
             if lost is not None and watch.known_at_ms >= since_ms[lost] + MISSING_GRACE_MS:
                 since_ms.clear()
-                self._to_pause[queue] = f"{lost[1]}, {_LOST_TASK}", lost[0]
+                task_id, description = lost
+                self._to_pause[queue] = f"{description}, {_LOST_TASK}", task_id
 
     async def _find_revoked(self, active: _Runs) -> set[str]:
         ids_by_vhost = defaultdict[str, list[str]](list)
@@ -473,7 +480,9 @@ class RunWatchdog:
             return  # The next worker declares it again.
         counts = await ask_queue_actor(self._context, wakeups, GetCounts())
         if counts.ready:
-            runs = [one for one in runs if counts.consumers and one[1].wakeup is None]
+            runs = [
+                (queue, watch) for queue, watch in runs if counts.consumers and watch.wakeup is None
+            ]
             runs = sorted(runs, key=lambda one: one[1].wake_at_ms)[:BACKLOG_WAKEUPS_MAX]
         for start in range(0, len(runs), WAKEUPS_PER_BATCH):
             batch = runs[start : start + WAKEUPS_PER_BATCH]
@@ -511,27 +520,23 @@ class RunWatchdog:
             self._to_relist = {}
             # A workflow has no such exchange until its first worker starts.
             exchanges = sorted({_paused_binding(queue)[:2] for queue in changes})
-            await change_catalog_batch(
-                context,
-                [
-                    *(
-                        DeclareExchange(
-                            vhost,
-                            name,
-                            "fanout",
-                            durable=True,
-                            auto_delete=False,
-                            internal=True,
-                            arguments=_NO_ARGUMENTS,
-                        )
-                        for vhost, name in exchanges
-                    ),
-                    *(
-                        (Bind if is_paused else Unbind)(*_paused_binding(queue))
-                        for queue, is_paused in changes.items()
-                    ),
-                ],
-            )
+            declarations = [
+                DeclareExchange(
+                    vhost,
+                    name,
+                    "fanout",
+                    durable=True,
+                    auto_delete=False,
+                    internal=True,
+                    arguments=_NO_ARGUMENTS,
+                )
+                for vhost, name in exchanges
+            ]
+            bindings = [
+                Bind(*_paused_binding(queue)) if is_paused else Unbind(*_paused_binding(queue))
+                for queue, is_paused in changes.items()
+            ]
+            await change_catalog_batch(context, [*declarations, *bindings])
 
 
 def _next_wakeup_ms(waits: Waits, watch: _Watch) -> float:
