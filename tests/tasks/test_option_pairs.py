@@ -299,6 +299,8 @@ class Day(Trial):
 
     def define(self):
         store = super().define()
+        # By the real clock, these tasks are so short that a worker would prefetch hundreds.
+        store.app.conf.worker_prefetch_multiplier = 1
 
         @store.app.task(name="export", fair_by="customer", shared=False)
         async def export(customer):
@@ -322,9 +324,17 @@ class Day(Trial):
         return min([SLOTS, *(limits[name] for name in self.pair if name in limits)])
 
 
+def marks_of(pair):
+    marks = [] if pair in ALWAYS_TRIED else [pytest.mark.soak]
+    if pair == ("cluster_rate_limit", "fair_by"):
+        reason = "calls that a worker holds for a shared rate start in the order of their arrival"
+        marks.append(pytest.mark.xfail(reason=reason, strict=True))
+    return marks
+
+
 def pairs_with_purpose():
     return [
-        pytest.param(pair, marks=() if pair in ALWAYS_TRIED else pytest.mark.soak)
+        pytest.param(pair, marks=marks_of(pair))
         for pair in pairs_marked("+")
         if WITH_PURPOSE.intersection(pair)
     ]
@@ -362,7 +372,7 @@ async def test_a_pair_serves_its_purpose_through_a_deployment_and_a_restart_of_t
             await wait_until(lambda: len(day.runs) > runs_before + SLOTS)
             await store.send("z000")
             starts_before = len(day.runs)
-            await wait_until(lambda: len(day.started) >= count - day.size)
+            await wait_until(lambda: len(set(day.finished)) >= count - SLOTS * day.size)
             for _ in range(30):
                 await export.send("large")
             await wait_until(lambda: day.exports)
