@@ -141,6 +141,7 @@ class Amqp091Channel(Channel):
                 permissions = self.connection.permissions
                 with suppress(PermissionPending):  # The complete message is checked again.
                     permissions.authorize_publish(method.exchange, method.routing_key)
+            # A client asks for a release by adding `RELEASE_BIT` to the delivery tag.
             case spec.BasicReject(requeue=True) | spec.BasicNack(requeue=True, multiple=False) if (
                 tag := method.delivery_tag - spec.RELEASE_BIT
             ) in self.ack_handler.unacked:
@@ -266,7 +267,7 @@ class Amqp091Channel(Channel):
         else:
             self.publish_handler.flush_responses()
             self._write(reply)
-            self.connection.depend_on(0, 1)
+            self.connection.depend_on(record=0, part_count=1)
 
     def _write(self, method: Method) -> None:
         self.connection.write(self.number, method)
@@ -415,9 +416,8 @@ class Amqp091Channel(Channel):
 
     def _write_consume_ok(self, tag: str) -> None:
         reply_tag = tag
-        if self.connection.session.client_properties.get(failover.STREAM_STARTS) is True and (
-            start := self.delivery_handler.stream_start(tag)
-        ):
+        wants_start = self.connection.session.client_properties.get(failover.STREAM_STARTS) is True
+        if wants_start and (start := self.delivery_handler.stream_start(tag)):
             reply_tag = failover.add_stream_start(tag, failover.StreamStart(*start))
         elif tag in self.consumers and (grant := self.consumers[tag].grant):
             reply_tag = add_grant(tag, grant)
@@ -458,7 +458,7 @@ class Amqp091Channel(Channel):
                 frame_max=self.connection.frame_max,
             )
         )
-        self.connection.depend_on(self.reply_record, 1)
+        self.connection.depend_on(self.reply_record, part_count=1)
         return None
 
     async def _request(self, method: spec.BasicRequest) -> ReplyWriter:

@@ -51,7 +51,7 @@ async def confirm_acks(channel: ChannelState, method: spec.QueueDeclare) -> Meth
 
     def on_settled(uid: int, sequences: Collection[int]) -> None:
         removed[uid] = sequences
-        if len(removed) > len(by_queue):
+        if len(removed) > len(by_queue):  # `removed` also has the entry for `REVOKED_UID`
             all_settled.open()
 
     for uid, sequences in by_queue.items():
@@ -78,7 +78,8 @@ def _parse_delivery_tags(method: spec.QueueDeclare) -> list[int]:
     listed = method.arguments.get(TAGS_ARGUMENT)
     if isinstance(listed, list):
         tags = [int(tag) for tag in listed if isinstance(tag, int)]
-        if len(set(tags)) == len(listed) <= TAGS_MAX:
+        are_distinct_integers = len(set(tags)) == len(listed)
+        if are_distinct_integers and len(listed) <= TAGS_MAX:
             return tags
     raise errors.precondition_failed(
         f"invalid arg '{TAGS_ARGUMENT}' for queue '{ACK_QUEUE}': expected an array of up to "

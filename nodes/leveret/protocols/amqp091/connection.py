@@ -130,9 +130,8 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
         if not (uses_reserve or self.session.failover_key):
             super()._update_blocked()
             return
-        reserve = flow.reserve = (
-            flow.budget.alarm_reserve if alarm and uses_reserve and not is_cut_off(alarm) else None
-        )
+        has_reserve = alarm and uses_reserve and not is_cut_off(alarm)
+        reserve = flow.reserve = flow.budget.alarm_reserve if has_reserve else None
         flow.has_overdrawn &= reserve is not None and reserve.is_empty
         blocks = self._is_blocked_by_alarm()
         flow.set_blocked(blocked=blocks)
@@ -288,7 +287,9 @@ class Amqp091Connection(ConnectionActor[Amqp091Channel]):
     def on_return(self, channel: int, record: bytes) -> None:
         """Write basic.return."""
         self._output.channels.add(channel)
-        self.out.append(encode_return(channel, 312, "NO_ROUTE", record, frame_max=self.frame_max))
+        self.out.append(
+            encode_return(channel, spec.NO_ROUTE, "NO_ROUTE", record, frame_max=self.frame_max)
+        )
 
     def on_cancel(self, channel: int, tag: str) -> None:
         """Write basic.cancel, if the client supports it."""

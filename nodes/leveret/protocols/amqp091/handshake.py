@@ -114,14 +114,13 @@ class Handshake(LoginBase[ServerConnection]):
             await self._read_events()
         if self._events:
             await self._next_event()  # The only possible event at this point is a failure.
+        mechanisms = self._usable_mechanisms("EXTERNAL", "AMQPLAIN", "PLAIN")
         await self._send(
             spec.ConnectionStart(
                 version_major=0,
                 version_minor=9,
                 server_properties={"capabilities": CAPABILITIES, **self._server_info.properties},
-                mechanisms=" ".join(
-                    self._usable_mechanisms("EXTERNAL", "AMQPLAIN", "PLAIN")
-                ).encode(),
+                mechanisms=" ".join(mechanisms).encode(),
                 locales=b"en_US",
             )
         )

@@ -139,7 +139,8 @@ def _fail(channel: ChannelState, unacked: UnackedMessage, request: OutcomeReques
         send_to_queue(channel.connection, unacked.uid, note)
     if keeps:
         headers = encode_table(outcomes.headers_for_copy(request.headers))
-        fields = *held, request.keep_in, headers, fate != _NO_EXCHANGE
+        has_exchange = fate != _NO_EXCHANGE
+        fields = *held, request.keep_in, headers, has_exchange
         keep = protocol.Fail(*fields)
         if _is_ordinary(channel, request):
             attempts = min(request.attempts + 1, outcomes.ATTEMPTS_MAX)
@@ -157,7 +158,7 @@ def describe_delivery(channel: ChannelState, query: Table) -> tuple[int, int]:
     if unacked is None:
         return _NO_EXCHANGE, 0
     if (features := _queue_features(channel, unacked)) is None:
-        return _NO_EXCHANGE, IS_TAKEN_BACK if unacked.uid == REVOKED_UID else 0
+        return _NO_EXCHANGE, (IS_TAKEN_BACK if unacked.uid == REVOKED_UID else 0)
     key = str(query.get("x-routing-key"))[:255]
     fate = _dead_letter_fate(channel, features, key)
     limits = features.message_ttl_ms, features.max_length, features.max_length_bytes

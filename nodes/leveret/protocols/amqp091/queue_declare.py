@@ -61,7 +61,10 @@ def _count_ahead(channel: ChannelState, queue: Queue, asked: spec.QueueDeclare) 
     # A declaration that will be refused must not keep the queue from expiring.
     wanted = asked.durable, asked.exclusive, asked.auto_delete, asked.arguments
     current = queue.durable, False, queue.auto_delete, decode_arguments(queue.arguments)
-    if queue.exclusive or (asked.arguments if asked.passive else wanted != current):
+    if queue.exclusive:
+        return None
+    may_be_refused = asked.arguments if asked.passive else wanted != current
+    if may_be_refused:
         return None
     ref = channel.services.directory.queue(queue.uid)
     request = GetCounts(is_use=True)

@@ -28,8 +28,12 @@ PART_BYTES_MIN: Final = 4_096
 memory, even if it is empty."""
 
 _FRAME_HEADER: Final = Struct(">IBBH")
+"""The frame's size, data offset, type and channel."""
+DATA_OFFSET: Final = 2
+"""Where the body starts in the broker's frames, in words of four bytes."""
+AMQP_FRAME_TYPE: Final = 0
 _SASL_FRAME_TYPE: Final = 1
-EMPTY_FRAME: Final = _FRAME_HEADER.pack(8, 2, 0, 0)
+EMPTY_FRAME: Final = _FRAME_HEADER.pack(_FRAME_HEADER.size, DATA_OFFSET, AMQP_FRAME_TYPE, 0)
 """An empty frame, which serves as a heartbeat."""
 
 
@@ -157,7 +161,7 @@ class Decoder:
             raise Amqp10Error(
                 FRAMING_ERROR, f"the frame's data offset {offset} lies outside the frame"
             )
-        if frame_type != (_SASL_FRAME_TYPE if self.state is DecoderState.SASL else 0):
+        if frame_type != (_SASL_FRAME_TYPE if self.state is DecoderState.SASL else AMQP_FRAME_TYPE):
             raise Amqp10Error(FRAMING_ERROR, f"unexpected frame type {frame_type}")
         if start == size:
             return None
@@ -168,9 +172,8 @@ class Decoder:
         if type(performative) is Detach:
             self._drop_partial_message((channel, performative.handle))
         elif type(performative) is End:
-            for link_key in [
-                link_key for link_key in self._partial_messages if link_key[0] == channel
-            ]:
+            ended = [link_key for link_key in self._partial_messages if link_key[0] == channel]
+            for link_key in ended:
                 self._drop_partial_message(link_key)
         return FrameReceived(channel, performative)
 
@@ -226,5 +229,7 @@ def encode_frame(
 ) -> bytes:
     """Encode a frame with a performative and an optional payload."""
     raw = performative.encode()
-    head = _FRAME_HEADER.pack(8 + len(raw) + len(payload), 2, is_sasl, channel)
+    size = _FRAME_HEADER.size + len(raw) + len(payload)
+    frame_type = _SASL_FRAME_TYPE if is_sasl else AMQP_FRAME_TYPE
+    head = _FRAME_HEADER.pack(size, DATA_OFFSET, frame_type, channel)
     return b"".join((head, raw, payload))

@@ -45,6 +45,9 @@ from .management import ManagementLinks, RequestHandler, is_management_link
 from .outcomes import FAILED, RELEASED, Outcome, apply_resumed_outcomes
 from .outgoing import AvailableCounted, OutgoingHandler
 from .performatives import (
+    RECEIVER_FIRST,
+    SENDER_SETTLED,
+    SENDER_UNSETTLED,
     Accepted,
     Attach,
     Begin,
@@ -309,7 +312,8 @@ class Amqp10Connection(OneChannelConnection[None]):
             self, ONLY_CHANNEL, channel.consumers, self._outgoing_links
         )
         if open_frame.idle_time_out:
-            self._send_heartbeats(open_frame.idle_time_out / 2000)
+            idle_timeout_s = open_frame.idle_time_out / 1000
+            self._send_heartbeats(idle_timeout_s / 2)
         if self.session.heartbeat_s:
             self._monitor_heartbeats(self.session.heartbeat_s / CHECKS_PER_HEARTBEAT)
 
@@ -445,12 +449,12 @@ class Amqp10Connection(OneChannelConnection[None]):
             except Amqp10Error as failure:
                 refuse(failure)
             return
-        if attach.role:
+        if attach.role:  # the client is the receiver
             tag = f"{session.channel}.{attach.handle}"
             link = OutgoingLink(session, attach.handle, attach.name, tag)
             link.message_size_max = attach.max_message_size or 0
             link.fail = lambda failure: tell(self.ref, _LinkFailed(link, failure))
-            link.is_presettled = attach.snd_settle_mode == 1
+            link.is_presettled = attach.snd_settle_mode == SENDER_SETTLED
             link.tags_to_ack = self._outgoing.tags_to_ack
             session.links[attach.handle] = self._outgoing_links[tag] = link
             self.run_in_background(self._attach_outgoing(link, attach), refuse)
@@ -478,7 +482,7 @@ class Amqp10Connection(OneChannelConnection[None]):
                 attach.handle,
                 role=True,
                 snd_settle_mode=attach.snd_settle_mode,
-                rcv_settle_mode=0,
+                rcv_settle_mode=RECEIVER_FIRST,
                 source=attach.source,
                 target=attach.target,
                 max_message_size=self._codec.decoder.message_size_max,
@@ -504,7 +508,7 @@ class Amqp10Connection(OneChannelConnection[None]):
                 attach.name,
                 attach.handle,
                 role=False,
-                snd_settle_mode=1 if link.is_presettled else 0,
+                snd_settle_mode=SENDER_SETTLED if link.is_presettled else SENDER_UNSETTLED,
                 rcv_settle_mode=attach.rcv_settle_mode,
                 source=source,
                 target=attach.target,

@@ -135,12 +135,11 @@ def compile_selector(source: bytes, now_ms: Callable[[], int]) -> Selector:
 
 def describe_filters(accepted: Mapping[object, object]) -> dict[str, str]:
     """Convert a link's filters to shortened strings, by name, for listings of consumers."""
-    return {
-        str(name)[:DISPLAY_LENGTH_MAX]: str(one.value if isinstance(one, Described) else one)[
-            :DISPLAY_LENGTH_MAX
-        ]
-        for name, one in accepted.items()
-    }
+    shown = {}
+    for name, one in accepted.items():
+        value = one.value if isinstance(one, Described) else one
+        shown[str(name)[:DISPLAY_LENGTH_MAX]] = str(value)[:DISPLAY_LENGTH_MAX]
+    return shown
 
 
 def _invalid_filter_error(name: object, reason: str) -> Amqp10Error:
@@ -198,4 +197,5 @@ def _field_matches(expected: Any, actual: object) -> bool:  # noqa: ANN401 - wha
         if expected.startswith("&s:"):
             return actual.endswith(expected[3:])
         expected = expected[1:] if expected.startswith("&&") else expected
+    # In Python, True equals 1, but a boolean must match only a boolean.
     return isinstance(actual, bool) is isinstance(expected, bool) and bool(actual == expected)

@@ -45,6 +45,8 @@ CAPABILITIES: Final = ("LINK_PAIR_V1_0", "ANONYMOUS-RELAY")
 IDLE_TIMEOUT_MS_MIN: Final = 1_000
 VHOST_PREFIX: Final = "vhost:"
 """A `hostname` with this prefix names a virtual host rather than a machine."""
+_SASL_OK: Final = 0
+_SASL_BAD_CREDENTIALS: Final = 1
 
 
 class Amqp10Codec(OneChannelCodec[Decoder]):
@@ -71,7 +73,7 @@ class Amqp10Login(LoginBase[Amqp10Codec]):
         assert isinstance(init, FrameReceived), "the decoder lets nothing else through"
         assert isinstance(init.performative, SaslInit), "likewise"
         user = await self._run_sasl(init.performative)
-        await self._send(SaslOutcome(0), is_sasl=True)
+        await self._send(SaslOutcome(_SASL_OK), is_sasl=True)
         await self._expect_header(ProtocolHeader.AMQP, should_echo=True)
         open_frame = await self._next_event()
         assert isinstance(open_frame, FrameReceived), "the decoder lets nothing else through"
@@ -90,7 +92,7 @@ class Amqp10Login(LoginBase[Amqp10Codec]):
                 name, mechanism, self._authenticate_response(mechanism, response)
             )
         except LoginRefused:
-            await self._send(SaslOutcome(1), is_sasl=True)
+            await self._send(SaslOutcome(_SASL_BAD_CREDENTIALS), is_sasl=True)
             raise HandshakeFailed from None
 
     async def _authenticate_response(self, mechanism: str, response: bytes) -> Account:
@@ -118,11 +120,12 @@ class Amqp10Login(LoginBase[Amqp10Codec]):
         )
         self._protocol.frame_max = min(max(frame_max, FRAME_MIN), FRAME_MAX)
         properties = server_info.properties
+        half_heartbeat_ms = server_info.heartbeat_s * 500
         reply = Open(
             container_id=str(properties["cluster_name"]),
             max_frame_size=FRAME_MAX,
             channel_max=channel_max,
-            idle_time_out=server_info.heartbeat_s * 500 or None,
+            idle_time_out=half_heartbeat_ms or None,
             offered_capabilities=Array(map(Symbol, CAPABILITIES)),
             properties={
                 Symbol(name): RABBITMQ_VERSION if name == "version" else value

@@ -14,7 +14,15 @@ from leveret.broker.channels.state import ChannelState
 
 from .errors import INVALID_FIELD, PRECONDITION_FAILED, RESOURCE_LIMIT, TOO_LARGE, Amqp10Error
 from .messages import PROPERTIES_SECTION, VALUE_SECTION, encode_section, iter_sections
-from .performatives import Accepted, Attach, Disposition, Source, Target
+from .performatives import (
+    RECEIVER_FIRST,
+    SENDER_SETTLED,
+    Accepted,
+    Attach,
+    Disposition,
+    Source,
+    Target,
+)
 from .session import RequestLink, ResponseLink
 from .values import SERIAL_MASK, Symbol, ValueReader, decode_error
 
@@ -80,13 +88,13 @@ class ManagementLinks:
             attach.name,
             attach.handle,
             role=not attach.role,
-            snd_settle_mode=1,
-            rcv_settle_mode=0,
+            snd_settle_mode=SENDER_SETTLED,
+            rcv_settle_mode=RECEIVER_FIRST,
             source=attach.source,
             target=attach.target,
             properties={Symbol("paired"): True},
         )
-        if attach.role:
+        if attach.role:  # the client is the receiver
             session.links[attach.handle] = ResponseLink(session, attach.handle, attach.name)
             session.links[attach.handle].address = MANAGEMENT_ADDRESS
             reply.initial_delivery_count = 0
@@ -115,12 +123,12 @@ class ManagementLinks:
             return
         if message.is_too_large or len(message.payload or b"") > REQUEST_BYTES_MAX:
             raise Amqp10Error(TOO_LARGE, f"a request has more than {REQUEST_BYTES_MAX} bytes")
-        response_link = [
+        paired = [
             one
             for one in session.links.values()
             if isinstance(one, ResponseLink) and one.name == link.name
         ]
-        if not response_link or not response_link[0].credit:
+        if not paired or not paired[0].credit:
             detail = "there is no link with credit for the response to a request"
             raise Amqp10Error(PRECONDITION_FAILED, detail, scope="session")
         self._links_with_unsent_responses = {
@@ -142,7 +150,7 @@ class ManagementLinks:
                 role=True, first=delivery_id, last=delivery_id, settled=True, state=Accepted()
             )
             self._host.send_frame(session, disposition)
-        work = self._respond(link, response_link[0], message_id, request)
+        work = self._respond(link, paired[0], message_id, request)
         self._host.run_in_background(work, partial(self._host.detach, link))
 
     async def _respond(
@@ -165,6 +173,7 @@ class ManagementLinks:
         session = link.session
         if session.is_ended or session.links.get(response_link.handle) is not response_link:
             return
+        # The fields are message-id, user-id, to, subject, reply-to and correlation-id.
         properties = [None, None, None, str(response.status), None, message_id]
         payload = (
             encode_section(PROPERTIES_SECTION, properties)

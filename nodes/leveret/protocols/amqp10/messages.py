@@ -76,11 +76,14 @@ _ANNOTATIONS_SECTION: Final = 0x72
 PROPERTIES_SECTION: Final = 0x73
 _APPLICATION_PROPERTIES_SECTION: Final = 0x74
 _DATA_SECTION: Final = 0x75
+_SEQUENCE_SECTION: Final = 0x76
 VALUE_SECTION: Final = 0x77
 _FOOTER_SECTION: Final = 0x78
 _BINARY_OFFSETS: Final = {0xA0: 2, 0xB0: 5}
 """For each type code of a binary value, the number of bytes that precede its data."""
 
+_CONTENT_HEADER_START: Final = b"\0\x3c\0\0"
+"""The class ID of `basic`, and the unused weight."""
 _BODY_SIZE_END: Final = 12
 """The offset of the first byte after the body size field in a content header."""
 _SHORTSTR_MAX: Final = 255
@@ -109,6 +112,18 @@ _MQTT_QOS_HEADER: Final = "x-mqtt-publish-qos"
 """Every message published with MQTT has this header."""
 _ID_HEADERS: Final = frozenset({"x-message-id", "x-correlation-id"})
 _RESPONSE_TOPIC_HEADER: Final = "x-reply-to-topic"
+
+# The positions of fields in the properties section.
+_MESSAGE_ID: Final = 0
+_USER_ID: Final = 1
+_REPLY_TO: Final = 4
+_CORRELATION_ID: Final = 5
+_CONTENT_TYPE: Final = 6
+_CONTENT_ENCODING: Final = 7
+_CREATION_TIME: Final = 9
+_GROUP_ID: Final = 10
+_NO_PROPERTIES: Final = (None,) * 13
+_DEFAULT_PRIORITY: Final = 4
 
 _BareMessageValues = tuple[list[object], dict[str, object]]
 """The properties and the application-properties of a message."""
@@ -164,11 +179,10 @@ def convert_from_amqp10(payload: bytes) -> ConvertedMessage:
     if not is_encoded and len(body) != 1:
         sizes = encode(Array(UInt(len(one)) for one in body))
     is_small = len(head) + len(sizes) + len(footer) <= CACHED_HEADER_BYTES_MAX
-    encoded_properties, named = (_convert_head if is_small else _convert_head.__wrapped__)(
-        head, is_encoded, sizes, footer
-    )
+    convert_head = _convert_head if is_small else _convert_head.__wrapped__  # without the cache
+    encoded_properties, named = convert_head(head, is_encoded, sizes, footer)
     data = b"".join(body)
-    header = b"\0\x3c\0\0" + len(data).to_bytes(8, "big") + encoded_properties
+    header = _CONTENT_HEADER_START + len(data).to_bytes(8, "big") + encoded_properties
     return ConvertedMessage(header, data, *named)
 
 
@@ -204,12 +218,14 @@ _SECTION_CODES: Final[dict[object, int]] = {
     "amqp:properties:list": PROPERTIES_SECTION,
     "amqp:application-properties:map": _APPLICATION_PROPERTIES_SECTION,
     "amqp:data:binary": _DATA_SECTION,
-    "amqp:amqp-sequence:list": 0x76,
+    "amqp:amqp-sequence:list": _SEQUENCE_SECTION,
     "amqp:amqp-value:*": VALUE_SECTION,
     "amqp:footer:map": _FOOTER_SECTION,
 }
 _KNOWN_SECTIONS: Final = frozenset(_SECTION_CODES.values())
-_BODY_SECTIONS: Final = frozenset({_DATA_SECTION, 0x76, VALUE_SECTION, _FOOTER_SECTION})
+_BODY_SECTIONS: Final = frozenset(
+    {_DATA_SECTION, _SEQUENCE_SECTION, VALUE_SECTION, _FOOTER_SECTION}
+)
 
 
 @lru_cache(maxsize=1024)
@@ -236,8 +252,10 @@ def _convert_head(
     values: dict[str, Any] = {}
     headers: dict[str, fields.Value] = {}
     _convert_header_section(sections.get(_HEADER_SECTION, []), values)
-    property_values = [*sections.get(PROPERTIES_SECTION, []), *[None] * 13]
-    if not isinstance(property_values[1], bytes | None):
+    # A sender may omit trailing fields.
+    property_values = [*sections.get(PROPERTIES_SECTION, []), *_NO_PROPERTIES]
+    _message_id, user_id, to, subject = property_values[:4]
+    if not isinstance(user_id, bytes | None):
         raise Amqp10Error(INVALID_FIELD, "the user-id of a message must be binary")
     _convert_properties(property_values, values, headers)
     for name, value in sections.get(_APPLICATION_PROPERTIES_SECTION, {}).items():
@@ -260,9 +278,8 @@ def _convert_head(
         name: one for name, one in ((_SIZES_HEADER, sizes), (_FOOTER_HEADER, footer)) if one
     }
     try:
-        encoded_properties = Properties(headers=headers or None, **values).encode(0)[
-            _BODY_SIZE_END:
-        ]
+        properties = Properties(headers=headers or None, **values)
+        encoded_properties = properties.encode(0)[_BODY_SIZE_END:]
         if len(encoded_properties) > HEADER_BYTES_MAX:
             _compact_headers(headers, sections)
             encoded_properties = Properties(headers=headers, **values).encode(0)[_BODY_SIZE_END:]
@@ -273,7 +290,6 @@ def _convert_head(
             TOO_LARGE,
             f"the message's properties and annotations are larger than {HEADER_BYTES_MAX} bytes",
         )
-    _, user_id, to, subject = property_values[:4]
     exchange, key = map(sections.get(_ANNOTATIONS_SECTION, {}).get, ("x-exchange", "x-routing-key"))
     return encoded_properties, (
         to if isinstance(to, str) else None,
@@ -331,7 +347,7 @@ def _encode_canonical(sections: Mapping[int, Any]) -> bytes:
 
 def _convert_header_section(header_fields: list[object], values: dict[str, Any]) -> None:
     # A sender may omit trailing fields.
-    durable, priority, ttl = (*header_fields[:3], None, None, None)[:3]
+    durable, priority, ttl = (*header_fields, None, None, None)[:3]
     if durable is not False:
         values["delivery_mode"] = _DELIVERY_MODE_PERSISTENT
     if isinstance(priority, int):
@@ -343,7 +359,7 @@ def _convert_header_section(header_fields: list[object], values: dict[str, Any])
 def _convert_properties(
     property_values: list[Any], values: dict[str, Any], headers: dict[str, fields.Value]
 ) -> None:
-    for index, name in ((0, "message_id"), (5, "correlation_id")):
+    for index, name in ((_MESSAGE_ID, "message_id"), (_CORRELATION_ID, "correlation_id")):
         value = property_values[index]
         if isinstance(value, UUID):
             value = f"urn:uuid:{value}"
@@ -353,16 +369,21 @@ def _convert_properties(
             values[name] = value
         elif isinstance(value, str | bytes):
             headers[f"x-{name.replace('_', '-')}"] = value
-    if isinstance(property_values[1], bytes):
-        values["user_id"] = property_values[1].decode("utf-8", "surrogateescape")
-    if isinstance(property_values[4], str):
+    if isinstance(user_id := property_values[_USER_ID], bytes):
+        values["user_id"] = user_id.decode("utf-8", "surrogateescape")
+    if isinstance(reply_to := property_values[_REPLY_TO], str):
         # AMQP 0-9-1 programs expect a plain queue name to reply to.
-        values["reply_to"] = queue_of_address(property_values[4]) or property_values[4]
-    for index, name in ((6, "content_type"), (7, "content_encoding"), (10, "app_id")):
+        values["reply_to"] = queue_of_address(reply_to) or reply_to
+    for index, name in (
+        (_CONTENT_TYPE, "content_type"),
+        (_CONTENT_ENCODING, "content_encoding"),
+        (_GROUP_ID, "app_id"),
+    ):
         if isinstance(property_values[index], str):
             values[name] = str(property_values[index])
-    if isinstance(property_values[9], int) and property_values[9] >= 0:
-        values["timestamp"] = property_values[9] // 1000
+    created_ms = property_values[_CREATION_TIME]
+    if isinstance(created_ms, int) and created_ms >= 0:
+        values["timestamp"] = created_ms // 1000
     for name in ("reply_to", "content_type", "content_encoding", "app_id"):
         if len(values.get(name, "").encode()) > _SHORTSTR_MAX:
             del values[name]
@@ -424,7 +445,7 @@ def convert_to_amqp10(record: bytes, *, redelivered: bool) -> bytes:
         if len(encoded_properties) <= CACHED_HEADER_BYTES_MAX
         else _encode_head.__wrapped__
     )
-    may_be_redelivered = redelivered or record[1] & _DEAD_LETTER_FLAG > 0
+    may_be_redelivered = redelivered or (record[1] & _DEAD_LETTER_FLAG) != 0
     route = record[2 : header_at - 4]
     try:
         head, is_encoded, ends, footer = encode_head(route, encoded_properties, may_be_redelivered)
@@ -445,12 +466,10 @@ def get_filterable_fields(record: bytes | memoryview) -> Mapping[tuple[str, str]
     """Return the fields of a stored message that filters can test, by section and name."""
     header_at, body_at = record_offsets(record)
     encoded_properties = bytes(record[header_at + _BODY_SIZE_END : body_at])
+    is_small = len(encoded_properties) <= CACHED_HEADER_BYTES_MAX
+    parse_fields = _parse_fields if is_small else _parse_fields.__wrapped__  # without the cache
     try:
-        return (
-            _parse_fields
-            if len(encoded_properties) <= CACHED_HEADER_BYTES_MAX
-            else _parse_fields.__wrapped__
-        )(encoded_properties)
+        return parse_fields(encoded_properties)
     except _CONVERSION_ERRORS as error:
         return _parse_fields(_without_headers(encoded_properties, error))
 
@@ -474,10 +493,9 @@ def _without_headers(encoded_properties: bytes, error: Exception) -> bytes:
 @lru_cache(maxsize=1024)
 def _parse_fields(encoded_properties: bytes) -> dict[tuple[str, str], object]:
     properties, headers = _decode_stored(encoded_properties)
-    property_values, application = _original_values(properties, headers) or _bare_message_values(
-        properties, headers
-    )
-    field_values: dict[tuple[str, str], object] = {("h", "priority"): 4}
+    original = _original_values(properties, headers)
+    property_values, application = original or _bare_message_values(properties, headers)
+    field_values: dict[tuple[str, str], object] = {("h", "priority"): _DEFAULT_PRIORITY}
     for short, values in (("h", _header_values(properties)), ("p", property_values)):
         pairs = zip(_FIELD_NAMES[short], values, strict=False)
         field_values |= {(short, name): one for name, one in pairs if one is not None}
@@ -554,7 +572,7 @@ def _encode_head(
     for name, value in headers.items():
         if name.startswith(_EXACT_VALUE_PREFIX + "x-") and name.isascii() and values_left > 0:
             plain = Symbol(name.removeprefix(_EXACT_VALUE_PREFIX))
-            (exact, count) = _decode_header_value(value)
+            exact, count = _decode_header_value(value)
             values_left -= count
             # Use the exact value only if the ordinary header hasn't been changed since it was
             # stored.
@@ -670,7 +688,7 @@ def _original_values(
     checked = properties.user_id
     user_id = None if checked is None else checked.encode(errors="surrogateescape")
     codes = [code for code, *_ in iter_sections(encoded)]
-    claimed_user_id = property_values[1] if len(property_values) > 1 else None
+    claimed_user_id = property_values[_USER_ID] if len(property_values) > _USER_ID else None
     if claimed_user_id != user_id or codes.count(PROPERTIES_SECTION) > 1:
         return None
     return property_values, application
@@ -680,9 +698,9 @@ def _encode_bare(properties: Properties, headers: Mapping[str, fields.Value]) ->
     """Return the sections for the properties and application-properties of a message."""
     property_values, application = _bare_message_values(properties, headers)
     data = encode_section(PROPERTIES_SECTION, property_values) if property_values else b""
-    return (
-        data + encode_section(_APPLICATION_PROPERTIES_SECTION, application) if application else data
-    )
+    if application:
+        data += encode_section(_APPLICATION_PROPERTIES_SECTION, application)
+    return data
 
 
 def _bare_message_values(
@@ -702,13 +720,13 @@ def _bare_message_values(
     property_values: list[object] = [
         _to_message_id(properties.message_id),
         None if properties.user_id is None else properties.user_id.encode(errors="surrogateescape"),
-        None,
-        None,
+        None,  # to
+        None,  # subject
         reply_to,
         correlation,
         _to_symbol(properties.content_type),
         _to_symbol(properties.content_encoding),
-        None,
+        None,  # absolute-expiry-time
         None if seconds is None or seconds >= 1 << 53 else Timestamp(seconds * 1000),
         properties.app_id,
     ]
@@ -751,7 +769,9 @@ def _to_symbol(text: str | None) -> Symbol | None:
 def _convert_deaths(value: object) -> Array:
     """Convert `x-death` into RabbitMQ's `x-opt-deaths` annotation."""
     deaths = Array()
-    for death in value[:DEATHS_MAX] if isinstance(value, list) else ():
+    if not isinstance(value, list):
+        return deaths
+    for death in value[:DEATHS_MAX]:
         if not isinstance(death, dict):
             continue
         time = death.get("time")

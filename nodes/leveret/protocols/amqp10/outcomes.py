@@ -38,7 +38,7 @@ class Outcome(NamedTuple):
     """The annotations to add to the message, encoded as an AMQP 0-9-1 table."""
 
 
-RELEASED: Final = Outcome("requeue", -1)
+RELEASED: Final = Outcome("requeue", count_offset=-1)
 FAILED: Final = Outcome("failed requeue")
 
 
@@ -52,12 +52,12 @@ def parse_outcome(state: object) -> Outcome:
         case Accepted():
             return Outcome("ack")
         case Rejected():
-            return Outcome("reject", 1)
+            return Outcome("reject", count_offset=1)
         case Released():
             return RELEASED
         case Modified():
             headers = _encode_annotations(state.message_annotations or {})
-            failures = int(bool(state.delivery_failed))
+            failures = 1 if state.delivery_failed else 0
             if state.undeliverable_here:
                 return Outcome("reject", failures, headers)
             return Outcome("failed requeue" if failures else "requeue", failures - 1, headers)

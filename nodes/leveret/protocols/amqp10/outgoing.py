@@ -135,9 +135,8 @@ class OutgoingHandler:
                 if queue is not None:
                     counts = await request_unless_deleted(channel, queue, GetCounts(entry.consumer))
             available = counts.ready if counts else 0
-            idle_polls = (
-                idle_polls + 1 if before == (link.delivery_count, link.skipped_count) else 0
-            )
+            is_idle = before == (link.delivery_count, link.skipped_count)
+            idle_polls = idle_polls + 1 if is_idle else 0
             if (
                 not is_drain
                 or not available
@@ -209,9 +208,8 @@ class OutgoingHandler:
         if outcome.ack_outcome != "ack":
             sequences_by_consumer: dict[tuple[int, LocalConsumer], list[int]] = {}
             for unacked in filter(None, map(channel.ack_handler.unacked.get, tags)):
-                sequences_by_consumer.setdefault((unacked.uid, unacked.consumer), []).append(
-                    unacked.sequence
-                )
+                key = unacked.uid, unacked.consumer
+                sequences_by_consumer.setdefault(key, []).append(unacked.sequence)
             for (uid, consumer), sequences in sequences_by_consumer.items():
                 annotate = Annotate(
                     consumer.number, sequences, outcome.headers, outcome.count_offset

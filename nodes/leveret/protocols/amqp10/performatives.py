@@ -17,6 +17,12 @@ VALUE_OVERHEAD_BYTES: Final = 64
 """The memory that a decoded value takes in addition to its encoded size."""
 
 
+# The values of `snd_settle_mode` and `rcv_settle_mode`.
+SENDER_UNSETTLED: Final = 0
+SENDER_SETTLED: Final = 1
+RECEIVER_FIRST: Final = 0
+
+
 class Composite:
     """Base class of AMQP's composite types, which are lists with named fields."""
 
@@ -57,7 +63,8 @@ def _register_composite(cls: _C) -> _C:
     """Register a composite class for decoding, under its numeric and symbolic descriptors."""
     cls._field_names = tuple(cls.__annotations__)
     assert len(cls._field_names) == len(cls.FIELD_TYPES)
-    name = "".join(f"-{c.lower()}" if c.isupper() else c for c in cls.__name__)[1:]
+    # For example, `SaslInit` becomes `sasl-init`.
+    name = "".join(f"-{c.lower()}" if c.isupper() else c for c in cls.__name__).removeprefix("-")
     _COMPOSITES_BY_DESCRIPTOR[cls.CODE] = _COMPOSITES_BY_DESCRIPTOR[f"amqp:{name}:list"] = cls
     return cls
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final
 
 from leveret.broker.connections.descriptions import LinkDescription
 
-from .codec import encode_frame
+from .codec import AMQP_FRAME_TYPE, DATA_OFFSET, encode_frame
 from .errors import TOO_LARGE, WINDOW_VIOLATION, Amqp10Error
 from .filters import DISPLAY_LENGTH_MAX
 from .messages import convert_to_amqp10
@@ -44,6 +44,22 @@ _TRANSFER_LAYOUT: Final = Struct(f">IBBH3sBBBBIBIBB{DELIVERY_TAG.size}sBBB5s")
 present."""
 _TRANSFER_BYTES: Final = _TRANSFER_LAYOUT.size
 _TRANSFER_DESCRIPTOR: Final = b"\0\x53\x14"
+_TRANSFER_FIELD_COUNT: Final = 11
+_TRANSFER_LIST_BYTES: Final = 21 + DELIVERY_TAG.size
+"""The size of a transfer's fields and their count."""
+_NULL_FIELDS: Final = b"\x40" * 5
+"""A transfer's fields from rcv-settle-mode to batchable."""
+
+# The type codes in a transfer.
+_TRUE: Final = 0x41
+_FALSE: Final = 0x42
+_UINT_ZERO: Final = 0x43
+_UINT: Final = 0x70
+_SHORT_BINARY: Final = 0xA0
+_SHORT_LIST: Final = 0xC0
+
+_SERIAL_DISTANCE_MAX: Final = SERIAL_MASK >> 1
+"""A larger difference between two serial numbers stands for a negative one."""
 
 
 class Amqp10Session:
@@ -76,7 +92,13 @@ class Amqp10Session:
     def encode_begin(self) -> bytes:
         """Encode the reply to the client's `begin`."""
         window = 0 if self.is_blocked else INCOMING_WINDOW
-        performative = Begin(self.channel, _FIRST_TRANSFER_ID, window, SERIAL_MASK, LINKS_MAX - 1)
+        performative = Begin(
+            remote_channel=self.channel,
+            next_outgoing_id=_FIRST_TRANSFER_ID,
+            incoming_window=window,
+            outgoing_window=SERIAL_MASK,
+            handle_max=LINKS_MAX - 1,
+        )
         return encode_frame(self.channel, performative)
 
     def encode_flow(
@@ -84,10 +106,10 @@ class Amqp10Session:
     ) -> bytes:
         """Encode a `flow` with the session's windows, and the state of `link` if given."""
         performative = Flow(
-            self._next_incoming_id,
-            0 if self.is_blocked else self._incoming_window,
-            self._next_outgoing_id,
-            SERIAL_MASK,
+            next_incoming_id=self._next_incoming_id,
+            incoming_window=0 if self.is_blocked else self._incoming_window,
+            next_outgoing_id=self._next_outgoing_id,
+            outgoing_window=SERIAL_MASK,
         )
         if link is not None:
             performative.handle = link.handle
@@ -153,7 +175,7 @@ class Amqp10Session:
             _FIRST_TRANSFER_ID if flow.next_incoming_id is None else flow.next_incoming_id
         )
         in_flight = (self._next_outgoing_id - next_incoming_id) & SERIAL_MASK
-        if in_flight > SERIAL_MASK >> 1:
+        if in_flight > _SERIAL_DISTANCE_MAX:
             raise Amqp10Error(
                 WINDOW_VIOLATION,
                 "the client claims to have received transfers that the broker never sent. It sent "
@@ -217,16 +239,25 @@ class Amqp10Session:
             part = payload if len(payload) <= size_max else payload[start : start + size_max]
             has_more = start + size_max < len(payload)
             head = _TRANSFER_LAYOUT.pack(
-                *(_TRANSFER_BYTES + len(part), 2, 0, self.channel, _TRANSFER_DESCRIPTOR),
-                *(0xC0, 21 + DELIVERY_TAG.size, 11),
-                *(0x70, link.handle, 0x70, delivery_id),
-                *(
-                    0xA0,
-                    DELIVERY_TAG.size,
-                    DELIVERY_TAG.pack(tag & SERIAL_MASK, link.queue_uid, sequence),
-                    0x43,
-                ),
-                *(0x41 if link.is_presettled else 0x42, 0x41 if has_more else 0x42, b"\x40" * 5),
+                _TRANSFER_BYTES + len(part),
+                DATA_OFFSET,
+                AMQP_FRAME_TYPE,
+                self.channel,
+                _TRANSFER_DESCRIPTOR,
+                _SHORT_LIST,
+                _TRANSFER_LIST_BYTES,
+                _TRANSFER_FIELD_COUNT,
+                _UINT,
+                link.handle,
+                _UINT,
+                delivery_id,
+                _SHORT_BINARY,
+                DELIVERY_TAG.size,
+                DELIVERY_TAG.pack(tag & SERIAL_MASK, link.queue_uid, sequence),
+                _UINT_ZERO,  # message-format
+                _TRUE if link.is_presettled else _FALSE,
+                _TRUE if has_more else _FALSE,
+                _NULL_FIELDS,
             )
             if self.is_window_full:
                 self._pending_frames.append((link, head + part))
@@ -239,15 +270,16 @@ class Amqp10Session:
         """Remove and yield the unsettled deliveries with IDs from `first` to `last`."""
         count = ((last - first) & SERIAL_MASK) + 1
         oldest = next(iter(self.unsettled), self._next_delivery_id)
-        if (first - oldest) & SERIAL_MASK >= (self._next_delivery_id - oldest) & SERIAL_MASK and (
-            (oldest - first) & SERIAL_MASK >= count
-        ):
+        outstanding_count = (self._next_delivery_id - oldest) & SERIAL_MASK
+        is_first_outstanding = ((first - oldest) & SERIAL_MASK) < outstanding_count
+        includes_oldest = ((oldest - first) & SERIAL_MASK) < count
+        if not (is_first_outstanding or includes_oldest):
             return  # none of them is unsettled
         if count > len(self.unsettled):
             delivery_ids = [
                 delivery_id
                 for delivery_id in self.unsettled
-                if (delivery_id - first) & SERIAL_MASK < count
+                if ((delivery_id - first) & SERIAL_MASK) < count
             ]
         else:
             delivery_ids = [(first + step) & SERIAL_MASK for step in range(count)]
@@ -388,7 +420,7 @@ class OutgoingLink(Link):
         if delivery_count is None:
             delivery_count = 0
         left = (delivery_count + credit - self.delivery_count) & SERIAL_MASK
-        self.credit = left if left <= SERIAL_MASK >> 1 else 0
+        self.credit = left if left <= _SERIAL_DISTANCE_MAX else 0
 
 
 class RequestLink(Link):
@@ -403,7 +435,7 @@ class ResponseLink(OutgoingLink):
 
     def __init__(self, session: Amqp10Session, handle: int, name: str) -> None:
         """name: the same as that of the request link."""
-        super().__init__(session, handle, name, "")
+        super().__init__(session, handle, name, tag="")
         self.is_presettled = True
 
 

@@ -226,7 +226,9 @@ class _Parser:
         if self._accept("IS"):
             is_negated = self._accept("NOT")
             self._expect("NULL")
-            return lambda fields: (left(fields) is None) is not bool(is_negated)
+            if is_negated:
+                return lambda fields: left(fields) is not None
+            return lambda fields: left(fields) is None
         is_negated = self._accept("NOT")
         if self._accept("LIKE"):
             pattern = self._parse_string()
@@ -330,7 +332,8 @@ class _Parser:
             case "text":
                 value = _unquote(text)
             case "binary":
-                value = bytes.fromhex(text[2:].rjust(len(text) - 2 + len(text) % 2, "0"))
+                digits = text.removeprefix("0x")
+                value = bytes.fromhex(f"0{digits}" if len(digits) % 2 else digits)
             case _:
                 raise SqlError(f"unexpected {text!r}")
         return lambda _: value
@@ -379,7 +382,7 @@ def _logical_and(left: Expression, right: Expression) -> Expression:
 def _logical_not(inner: Expression) -> Expression:
     def evaluate(fields: Fields) -> bool | None:
         one = inner(fields)
-        return not one if isinstance(one, bool) else None
+        return (not one) if isinstance(one, bool) else None
 
     return evaluate
 
@@ -425,7 +428,7 @@ def _comparable_type(value: object) -> type | None:
 
 def _divide(dividend: float, divisor: float) -> float:
     """Divide two numbers. Integers that divide evenly give an exact integer."""
-    is_whole = isinstance(dividend, int) and isinstance(divisor, int) and not dividend % divisor
+    is_whole = isinstance(dividend, int) and isinstance(divisor, int) and dividend % divisor == 0
     return dividend // divisor if is_whole else dividend / divisor
 
 

@@ -123,7 +123,7 @@ def from_table(value: object) -> Any:  # noqa: ANN401 - whatever AMQP has
 def has_too_many_values(table: Mapping[str, object]) -> bool:
     """Return whether a table would have more than `VALUES_MAX` values in AMQP 1.0."""
     pending: list[object] = [table]
-    for value in pending:
+    for value in pending:  # the list grows during the loop
         if isinstance(value, dict):
             pending += value.items()
         elif isinstance(value, list):

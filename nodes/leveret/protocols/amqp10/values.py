@@ -120,6 +120,8 @@ _LENGTH: Final = Struct(">I")
 _COMPOUND_HEADER: Final = Struct(">II")
 _WIDTHS: Final = {4: 0, 5: 1, 6: 2, 7: 4, 8: 8, 9: 16}
 """The size of a fixed-width value, by the high four bits of its type code."""
+_WIDE_BIT: Final = 0x10
+"""Set in the type code of a value whose size field takes four bytes instead of one."""
 
 
 def _decode_char(raw: bytes) -> Char:
@@ -193,7 +195,7 @@ def skip_value(data: bytes, at: int) -> int:
     try:
         code = data[at]
         depth = 0
-        while code == 0:
+        while code == 0:  # a descriptor precedes the value
             depth += 1
             if depth > DEPTH_MAX:
                 raise decode_error("values are nested too deeply")
@@ -206,9 +208,9 @@ def skip_value(data: bytes, at: int) -> int:
         kind = code >> 4
         if kind in _WIDTHS:
             end = at + 1 + _WIDTHS[kind]
-        elif kind in {0xA, 0xC, 0xE}:
+        elif kind in {0xA, 0xC, 0xE}:  # the size takes one byte
             end = at + 2 + data[at + 1]
-        elif kind in {0xB, 0xD, 0xF}:
+        elif kind in {0xB, 0xD, 0xF}:  # the size takes four bytes
             end = at + 5 + _LENGTH.unpack_from(data, at + 1)[0]
         else:
             raise decode_error(f"a value has the unknown type code {code:#04x}")
@@ -272,12 +274,13 @@ class ValueReader:
         data = self._data
         fixed = _FIXED_WIDTH_DECODERS.get(code)
         if fixed is not None:
-            return fixed[1](fixed[0].unpack_from(data, at)[0]), at + fixed[0].size
+            layout, convert = fixed
+            return convert(layout.unpack_from(data, at)[0]), at + layout.size
         if code in _ZERO_WIDTH_VALUES:
             return _ZERO_WIDTH_VALUES[code], at
         if code == 0x45:  # list0
             return [], at
-        is_wide = bool(code & 0x10)
+        is_wide = bool(code & _WIDE_BIT)
         width = 4 if is_wide else 1
         size = _LENGTH.unpack_from(data, at)[0] if is_wide else data[at]
         at += width
@@ -333,7 +336,8 @@ class ValueReader:
             at = end
         code = self._data[at]
         at += 1
-        if code >> 4 == 4 and count > EMPTY_ELEMENTS_MAX:
+        is_zero_width = (code >> 4) == 4
+        if is_zero_width and count > EMPTY_ELEMENTS_MAX:
             raise decode_error(
                 f"an array has more than {EMPTY_ELEMENTS_MAX} elements of zero length"
             )
@@ -395,7 +399,7 @@ def _encode_variable(code: int, data: bytes) -> bytes:
     size = len(data)
     if size <= 0xFF:
         return _SINGLE_BYTES[code] + _SINGLE_BYTES[size] + data
-    return _SINGLE_BYTES[code + 0x10] + _LENGTH.pack(size) + data
+    return _SINGLE_BYTES[code | _WIDE_BIT] + _LENGTH.pack(size) + data
 
 
 def _encode_compound(code: int, items: Sequence[object]) -> bytes:
@@ -403,7 +407,7 @@ def _encode_compound(code: int, items: Sequence[object]) -> bytes:
     data = b"".join(map(encode, items)) if items else b""
     if len(data) < 0xFF:
         return _SHORT_COMPOUND_HEADER.pack(code, len(data) + 1, len(items)) + data
-    return _SINGLE_BYTES[code + 0x10] + _with_size_and_count(len(items), data)
+    return _SINGLE_BYTES[code | _WIDE_BIT] + _with_size_and_count(len(items), data)
 
 
 _SINGLE_BYTES: Final = [bytes((number,)) for number in range(256)]
@@ -445,8 +449,9 @@ def _wide_code_and_data(value: object) -> tuple[int, bytes]:
     """Return a value's type code and bytes, in the widest encoding of its type."""
     number = _NUMBER_FORMATS.get(type(value))
     if number is not None:
+        code, layout = number
         try:
-            return number[0], number[1].pack(value)
+            return code, layout.pack(value)
         except struct.error as error:
             raise ValueError(f"{value!r}: {error}") from None
     match value:

@@ -65,6 +65,22 @@ _WILL_RETAIN_FLAG: Final = 0x20
 _PASSWORD_FLAG: Final = 0x40
 _USER_NAME_FLAG: Final = 0x80
 
+# The flags of PUBLISH.
+RETAIN_FLAG: Final = 0x01
+DUP_FLAG: Final = 0x08
+
+# The options of a subscription.
+_NO_LOCAL_OPTION: Final = 0x04
+_RETAIN_AS_PUBLISHED_OPTION: Final = 0x08
+_RESERVED_OPTIONS_V3: Final = 0xFC
+_RESERVED_OPTIONS_V5: Final = 0xC0
+
+# The first bytes of the broker's packets.
+_CONNACK_BYTE: Final = 0x20
+_SUBACK_BYTE: Final = 0x90
+_UNSUBACK_BYTE: Final = 0xB0
+_DISCONNECT_BYTE: Final = 0xE0
+
 _PING: Final = PingReq()
 _ACKNOWLEDGEMENTS: Final[dict[int, type[PubAck | PubRec | PubRel | PubComp]]] = {
     4: PubAck,
@@ -166,7 +182,7 @@ class Decoder:
             first_byte = data[at]
             size = data[at + 1]
             begin = at + 2
-            if size & 0x80:
+            if size & 0x80:  # The length continues, with seven bits in each byte.
                 size &= 0x7F
                 for shift in (7, 14, 21):
                     if begin == end:
@@ -185,9 +201,9 @@ class Decoder:
             if stop > end:
                 self._needed_bytes = stop - at
                 return at
-            if first_byte >> 4 == _PUBLISH:
+            if (first_byte >> 4) == _PUBLISH:
                 packets.append(self._decode_publish(first_byte, data, begin, stop))
-            elif first_byte == _PINGREQ << 4 and not size:
+            elif first_byte == (_PINGREQ << 4) and not size:
                 packets.append(_PING)  # one read can contain 32,768 of them
             else:
                 packets.append(self._decode_packet(first_byte >> 4, FieldReader(data, begin, stop)))
@@ -199,14 +215,14 @@ class Decoder:
         """Reject an invalid or oversized packet before it is buffered."""
         packet_type = first_byte >> 4
         if not self.protocol_level:
-            if packet_type != 1:
+            if packet_type != _CONNECT:
                 raise MqttError(ReasonCode.PROTOCOL_ERROR, "the first packet is not CONNECT")
             size_max = CONNECT_BYTES_MAX
         elif packet_type == _PUBLISH:
             size_max = self._publish_size_max
         else:
             size_max = CONTROL_PACKET_BYTES_MAX
-        if packet_type != _PUBLISH and _REQUIRED_FLAGS.get(packet_type) != first_byte & 0x0F:
+        if packet_type != _PUBLISH and _REQUIRED_FLAGS.get(packet_type) != (first_byte & 0x0F):
             raise malformed_error(f"unknown packet type 0x{first_byte:02x}")
         if size > size_max:
             raise MqttError(
@@ -215,18 +231,18 @@ class Decoder:
             )
 
     def _decode_publish(self, first_byte: int, data: bytes, at: int, stop: int) -> Publish:
-        qos = first_byte >> 1 & 3
+        qos = (first_byte >> 1) & 3
         if qos == 3:
             raise malformed_error("a packet has QoS 3, but the highest QoS is 2")
         if stop - at < 2:
             raise malformed_error("the packet ends in the middle of a field")
-        end = at + 2 + (data[at] << 8 | data[at + 1])
+        end = at + 2 + ((data[at] << 8) | data[at + 1])
         packet_id = 0
         if qos:
             packet_id = int.from_bytes(data[end : end + 2], "big")
             body_at = end + 2
         else:
-            if first_byte & 8:
+            if first_byte & DUP_FLAG:
                 raise malformed_error("DUP must not be set with QoS 0")
             body_at = end
         if body_at > stop:
@@ -234,21 +250,13 @@ class Decoder:
         if qos and not packet_id:
             raise _zero_packet_id_error()
         topic = decode_string(data[at + 2 : end])
+        is_retained = (first_byte & RETAIN_FLAG) != 0
+        is_duplicate = (first_byte & DUP_FLAG) != 0
         if self.protocol_level < V5:
-            return Publish(
-                topic, data[body_at:stop], qos, first_byte & 1 == 1, first_byte & 8 == 8, packet_id
-            )
+            return Publish(topic, data[body_at:stop], qos, is_retained, is_duplicate, packet_id)
         reader = FieldReader(data, body_at, stop)
         props = reader.read_properties(_PUBLISH_PROPERTIES)
-        return Publish(
-            topic,
-            reader.read_rest(),
-            qos,
-            first_byte & 1 == 1,
-            first_byte & 8 == 8,
-            packet_id,
-            props,
-        )
+        return Publish(topic, reader.read_rest(), qos, is_retained, is_duplicate, packet_id, props)
 
     def _decode_packet(self, packet_type: int, reader: FieldReader) -> Packet:
         is_v5 = self.protocol_level >= V5
@@ -290,7 +298,7 @@ class Decoder:
             packet = Unsubscribe(packet_id, filters)
         elif packet_type == _PINGREQ:
             packet = _PING
-        else:
+        else:  # DISCONNECT
             reason = 0
             props = {}
             if is_v5 and reader.remaining:
@@ -366,10 +374,13 @@ def _parse_subscription_options(
     topic_filter: str, options: int, *, is_v5: bool
 ) -> SubscriptionRequest:
     qos = options & 3
-    handling = options >> 4 & 3
-    if qos == 3 or handling == 3 or options & (0xC0 if is_v5 else 0xFC):
+    handling = (options >> 4) & 3
+    reserved = options & (_RESERVED_OPTIONS_V5 if is_v5 else _RESERVED_OPTIONS_V3)
+    if qos == 3 or handling == 3 or reserved:
         raise malformed_error(f"SUBSCRIBE has the invalid subscription options 0x{options:02x}")
-    return SubscriptionRequest(topic_filter, qos, options & 4 != 0, options & 8 != 0, handling)
+    no_local = (options & _NO_LOCAL_OPTION) != 0
+    retain_as_published = (options & _RETAIN_AS_PUBLISHED_OPTION) != 0
+    return SubscriptionRequest(topic_filter, qos, no_local, retain_as_published, handling)
 
 
 class Encoder:
@@ -381,13 +392,15 @@ class Encoder:
     def connack(self, reason: ReasonCode, *, is_session_present: bool, props: Properties) -> bytes:
         """Encode a CONNACK packet."""
         if not self.is_v5:
-            return bytes((0x20, 2, is_session_present, connack_return_code(reason)))
-        return _encode_packet(0x20, bytes((is_session_present, reason)) + encode_properties(props))
+            return bytes((_CONNACK_BYTE, 2, is_session_present, connack_return_code(reason)))
+        return _encode_packet(
+            _CONNACK_BYTE, bytes((is_session_present, reason)) + encode_properties(props)
+        )
 
     def acknowledge(self, packet: Acknowledgement) -> bytes:
         """Encode a PUBACK, PUBREC, PUBREL or PUBCOMP packet."""
         packet_type = _PACKET_TYPES[type(packet)]
-        first_byte = packet_type << 4 | _REQUIRED_FLAGS[packet_type]
+        first_byte = (packet_type << 4) | _REQUIRED_FLAGS[packet_type]
         packet_id = packet.packet_id
         if packet.reason and self.is_v5:
             return bytes((first_byte, 3, packet_id >> 8, packet_id & 0xFF, packet.reason))
@@ -397,11 +410,11 @@ class Encoder:
         """Encode a SUBACK packet, with the granted QoS or error for each topic filter."""
         if not self.is_v5:
             reasons = [min(reason, ReasonCode.UNSPECIFIED_ERROR) for reason in reasons]
-        return self._encode_reply(0x90, packet_id, bytes(reasons))
+        return self._encode_reply(_SUBACK_BYTE, packet_id, bytes(reasons))
 
     def unsuback(self, packet_id: int, reasons: Sequence[int]) -> bytes:
         """Encode an UNSUBACK packet."""
-        return self._encode_reply(0xB0, packet_id, bytes(reasons) if self.is_v5 else b"")
+        return self._encode_reply(_UNSUBACK_BYTE, packet_id, bytes(reasons) if self.is_v5 else b"")
 
     def _encode_reply(self, first_byte: int, packet_id: int, payload: bytes) -> bytes:
         empty_properties = b"\0" if self.is_v5 else b""
@@ -409,7 +422,7 @@ class Encoder:
 
     def disconnect(self, reason: ReasonCode) -> bytes:
         """Encode a DISCONNECT packet. In MQTT 3.1.1 a server sends none, so return b""."""
-        return bytes((0xE0, 1, reason)) if self.is_v5 else b""
+        return bytes((_DISCONNECT_BYTE, 1, reason)) if self.is_v5 else b""
 
 
 PINGRESP: Final = b"\xd0\x00"

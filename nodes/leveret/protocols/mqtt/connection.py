@@ -186,11 +186,11 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
             case Publish():
                 self._publish(packet)
             case PubAck():
-                self._ack_delivery(packet.packet_id, 1)
+                self._ack_delivery(packet.packet_id, qos=1)
             case PubRec():
                 sent = self._mqtt_session.deliveries.unacked.get(packet.packet_id)
                 if packet.reason >= ReasonCode.UNSPECIFIED_ERROR:
-                    self._ack_delivery(packet.packet_id, 2)
+                    self._ack_delivery(packet.packet_id, qos=2)
                 else:
                     reason = ReasonCode.SUCCESS if sent else ReasonCode.PACKET_IDENTIFIER_NOT_FOUND
                     self.out.append(self._encoder.acknowledge(PubRel(packet.packet_id, reason)))
@@ -201,7 +201,7 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
                 self._unreleased_packet_ids.discard(packet.packet_id)
                 self.out.append(self._encoder.acknowledge(PubComp(packet.packet_id, reason)))
             case PubComp():
-                self._ack_delivery(packet.packet_id, 2)
+                self._ack_delivery(packet.packet_id, qos=2)
             case PingReq():
                 self.out.append(PINGRESP)
             case Subscribe():
@@ -306,7 +306,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
     def _on_subscribe(self, packet: Subscribe) -> None:
         ended = self._mqtt_session.unsubscribed_queues
         # BACKLOG_END must follow all copies for the ended subscription.
-        if len(self._unsent_retained) > (0 if ended else UNSENT_RETAINED_MAX):
+        unsent_max = 0 if ended else UNSENT_RETAINED_MAX
+        if len(self._unsent_retained) > unsent_max:
             self._add_to_backlog(packet, is_first=True)
             self.start_work(self._resume_retained(ROOM_POLL_INTERVAL_S))
             return
@@ -388,9 +389,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
         if topic == self._will_topic and self._may_replace_will(packet):
             return
         if qos == 2:
-            if (
-                packet_id in self._unreleased_packet_ids
-            ):  # The client is resending, because the first PUBREC is pending or lost.
+            if packet_id in self._unreleased_packet_ids:
+                # The client is resending, because the first PUBREC is pending or lost.
                 self._receipts.add(PubRec(packet_id), ())
                 self._write_receipts()
                 return
@@ -633,7 +633,8 @@ class MqttConnection(OneChannelConnection[PubAck | PubRec]):
 
 
 def _make_publish_ack(packet: Publish, reason: ReasonCode = ReasonCode.SUCCESS) -> PubAck | PubRec:
-    return (PubAck if packet.qos == 1 else PubRec)(packet.packet_id, reason)
+    ack_class = PubAck if packet.qos == 1 else PubRec
+    return ack_class(packet.packet_id, reason)
 
 
 @lru_cache(maxsize=4096)
@@ -659,7 +660,7 @@ def _packet_size(packet: object) -> int:
         case Disconnect():
             return MESSAGE_OVERHEAD_BYTES + _properties_size(packet.properties)
         case Unsubscribe():
-            return sum((MESSAGE_OVERHEAD_BYTES + len(one) for one in packet.topic_filters), 0)
+            return sum(MESSAGE_OVERHEAD_BYTES + len(one) for one in packet.topic_filters)
     return MESSAGE_OVERHEAD_BYTES
 
 

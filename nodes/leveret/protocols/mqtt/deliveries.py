@@ -9,6 +9,7 @@ from leveret.amqp.delivery import Record, encode_route, record_offsets
 from leveret.amqp.events import split_route
 from leveret.amqp.properties import Properties
 
+from .codec import DUP_FLAG, RETAIN_FLAG
 from .fields import FieldReader, Property, encode_binary, encode_properties, encode_varint
 from .messages import (
     EXPIRY_S_MAX,
@@ -24,7 +25,11 @@ from .topics import matches
 
 PACKET_ID_MAX: Final = 65_535
 """The highest packet identifier. Identifiers start at 1."""
-BACKLOG_END: Final = encode_retained_copy(encode_route("", ""), b"", 0, {}, 0)[0]
+_PUBLISH_TYPE: Final = 0x30
+"""The first byte of a PUBLISH packet without flags."""
+BACKLOG_END: Final = encode_retained_copy(
+    encode_route("", ""), payload=b"", qos=0, props={}, now_ms=0
+)[0]
 """Follows the messages of an ended subscription, which may be older than a later retained copy. It
 has no topic, so it isn't sent to the client."""
 
@@ -94,7 +99,8 @@ class RetainedOrder:
                 return True
         self._has_sent = True
         live_hash = self._live_hashes.get(route)
-        if remaining := self._queued_counts.pop(route, 1) - 1:
+        remaining = self._queued_counts.pop(route, 1) - 1
+        if remaining:
             self._queued_counts[route] = remaining
         elif not self._is_subscribing:
             self._live_hashes.pop(route, None)
@@ -150,7 +156,9 @@ class DeliveryState:
             new_props = encode_varint(len(content)) + content
             new_topic = encode_binary(b"") if topic in self._aliases else topic
             new_size = size + len(new_topic) - len(topic) + len(new_props) - len(props)
-            if 1 + len(encoded_size := encode_varint(new_size)) + new_size <= self.packet_size_max:
+            encoded_size = encode_varint(new_size)
+            fixed_header_size = 1 + len(encoded_size)
+            if fixed_header_size + new_size <= self.packet_size_max:
                 self._aliases[topic] = alias
                 return new_topic, new_props, encoded_size
         return topic, props, encode_varint(size)
@@ -214,11 +222,11 @@ class PublishEncoder:
             options = self._resolve_delivery_options(route)
         attributes = parse_content_header(record[header_at:body_at])
         qos = 0 if self._auto_ack else min(attributes.qos, options.qos)
-        first_byte = 0x30 | qos << 1
+        first_byte = _PUBLISH_TYPE | (qos << 1)
         if attributes.retain and (
             attributes.retain == RETAINED_COPY or options.retain_as_published
         ):
-            first_byte |= 1
+            first_byte |= RETAIN_FLAG
         encoded_properties = b""
         if deliveries.is_v5:
             encoded_properties = b"\0"
@@ -263,7 +271,7 @@ class PublishEncoder:
             )
             return
         if redelivered:
-            first_byte |= 8
+            first_byte |= DUP_FLAG
         packet_id = deliveries.allocate_packet_id(delivery_tag, qos)
         out += (
             bytes((first_byte,)) + encoded_size,

@@ -240,7 +240,7 @@ def encode_varint(value: int) -> bytes:
         return bytes((value,))
     raw = bytearray()
     while value > 0x7F:
-        raw.append(value & 0x7F | 0x80)
+        raw.append((value & 0x7F) | 0x80)
         value >>= 7
     raw.append(value)
     return bytes(raw)

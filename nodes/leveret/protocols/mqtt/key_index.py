@@ -94,7 +94,7 @@ class KeyIndex:
                 if len(self._cache) > CACHED_FILTERS_MAX:
                     del self._cache[next(iter(self._cache))]
             yield key, is_match
-            start = key + "\0"
+            start = key + "\0"  # the smallest string that sorts after `key`
 
     def _next_key(self, pattern: str, terms: list[str], start: str) -> str | None:
         cached = self._cache.get(pattern)

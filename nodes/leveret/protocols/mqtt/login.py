@@ -158,4 +158,4 @@ def _check_connect(connect: Connect, *, needs_user_name: bool) -> None:
     if needs_user_name and connect.user is None and connect.password:
         raise MqttError(ReasonCode.BAD_USER_NAME_OR_PASSWORD, "the user name is missing")
     if connect.will is not None:
-        topic_to_routing_key(connect.will.topic)
+        topic_to_routing_key(connect.will.topic)  # Raises if the topic is invalid.

@@ -48,6 +48,8 @@ USER_PROPERTIES_BYTES_MAX: Final = 2 * HEADER_BYTES_MAX
 """The maximum total size of a delivery's user properties. It exceeds the header limit because a
 list header becomes one property per value, each repeating the name."""
 
+_CONTENT_HEADER_START: Final = b"\0\x3c\0\0"
+"""The class ID of `basic`, and the unused weight."""
 _BODY_SIZE_OFFSET: Final = 4
 _BODY_SIZE_END: Final = 12
 _NO_PROPERTIES: Final[Properties] = {}
@@ -84,7 +86,7 @@ def encode_content_header(
             )
     else:
         encoded_properties = _encode_plain_properties(qos, retain)
-    return b"\0\x3c\0\0" + size_bytes.to_bytes(8, "big") + encoded_properties
+    return _CONTENT_HEADER_START + size_bytes.to_bytes(8, "big") + encoded_properties
 
 
 def encode_retained_copy(
@@ -99,7 +101,9 @@ def encode_retained_copy(
 
 @lru_cache(maxsize=16)
 def _encode_plain_properties(qos: int, retain: int) -> bytes:
-    return _encode_properties(_to_amqp_properties(qos, retain, _NO_PROPERTIES, 0, ""))
+    return _encode_properties(
+        _to_amqp_properties(qos, retain, _NO_PROPERTIES, now_ms=0, publisher="")
+    )
 
 
 def _encode_properties(properties: amqp.Properties) -> bytes:

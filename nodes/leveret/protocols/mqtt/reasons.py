@@ -52,6 +52,7 @@ class MqttError(ProtocolError):
         self.reason = reason
 
 
+_SERVER_UNAVAILABLE: Final = 3
 _RETURN_CODES: Final = {
     ReasonCode.SUCCESS: 0,
     ReasonCode.UNSUPPORTED_PROTOCOL_VERSION: 1,
@@ -63,7 +64,7 @@ _RETURN_CODES: Final = {
 
 def connack_return_code(reason: ReasonCode) -> int:
     """Return the MQTT 3.1.1 CONNACK code for `reason`. The default is "server unavailable"."""
-    return _RETURN_CODES.get(reason, 3)
+    return _RETURN_CODES.get(reason, _SERVER_UNAVAILABLE)
 
 
 def reason_code_for(error: Exception) -> ReasonCode:

@@ -125,7 +125,11 @@ class RetainedIndex:
             heappush(self._deadlines, (deadline_ms, sequence, key))
         if len(self._deadlines) > 2 * len(self._sequences):
             current = self._sequences.get
-            self._deadlines = [one for one in self._deadlines if current(one[2]) == one[1]]
+            self._deadlines = [
+                (at_ms, number, name)
+                for at_ms, number, name in self._deadlines
+                if current(name) == number
+            ]
             heapify(self._deadlines)
 
     def _discard(self, key: str) -> None:

@@ -215,7 +215,7 @@ class MqttSession:
             )
             return False
         # Only a check: it raises if the will's properties can't be encoded.
-        encode_content_header(len(will.payload), will.qos, 0, will.properties)
+        encode_content_header(len(will.payload), will.qos, retain=0, props=will.properties)
         if will.retain and will.payload:
             with trio.move_on_after(requests.REQUEST_TIMEOUT_S):
                 await self._retained.ensure_stream(self._vhost)
@@ -356,9 +356,10 @@ class MqttSession:
             retained.extend(await self._add_subscription(request, identifier))
             return min(request.qos, self.deliveries.qos_max)
 
-        return await self._for_each_filter(
+        results = await self._for_each_filter(
             packet.requests, lambda request: request.topic_filter, add
-        ), retained
+        )
+        return results, retained
 
     async def _for_each_filter(
         self,

@@ -25,6 +25,9 @@ when it is full."""
 _QOS_ARGUMENT: Final = "x-mqtt-qos"
 _OPTIONS_ARGUMENT: Final = "x-mqtt-options"
 _IDENTIFIER_ARGUMENT: Final = "x-mqtt-identifier"
+# The bits of `_OPTIONS_ARGUMENT`.
+_NO_LOCAL: Final = 0x01
+_RETAIN_AS_PUBLISHED: Final = 0x02
 
 
 class Subscription(NamedTuple):
@@ -41,7 +44,9 @@ class Subscription(NamedTuple):
     def binding_arguments(self) -> dict[str, Value]:
         """The options as binding arguments, so that any node can resume the session."""
         arguments: dict[str, Value] = {_QOS_ARGUMENT: self.qos}
-        options = self.no_local | self.retain_as_published << 1
+        options = _NO_LOCAL if self.no_local else 0
+        if self.retain_as_published:
+            options |= _RETAIN_AS_PUBLISHED
         if options:
             arguments[_OPTIONS_ARGUMENT] = options
         if self.identifier:
@@ -60,7 +65,9 @@ def subscription_from_binding(
     ):
         case int(qos), int(options), int(identifier):
             pattern = TopicFilter("", routing_key.replace("*", "+"))
-            return Subscription(pattern, qos, options & 1 != 0, options & 2 != 0, identifier)
+            no_local = (options & _NO_LOCAL) != 0
+            retain_as_published = (options & _RETAIN_AS_PUBLISHED) != 0
+            return Subscription(pattern, qos, no_local, retain_as_published, identifier)
         case _:
             return None
 
@@ -144,9 +151,9 @@ class Subscriptions(dict[str, Subscription]):
                 is_hidden_system_topic(one.filter.pattern, topic) for one in candidates
             )
         return DeliveryOptions(
-            encode_binary(topic.encode(errors="replace")) if is_deliverable else b"",
-            max((one.qos for one in matching), default=1),
-            bool(matching) and all(one.no_local for one in matching),
-            any(one.retain_as_published for one in matching),
-            [one.identifier for one in matching if one.identifier],
+            topic=encode_binary(topic.encode(errors="replace")) if is_deliverable else b"",
+            qos=max((one.qos for one in matching), default=1),
+            no_local=bool(matching) and all(one.no_local for one in matching),
+            retain_as_published=any(one.retain_as_published for one in matching),
+            identifiers=[one.identifier for one in matching if one.identifier],
         )

@@ -54,7 +54,7 @@ def routing_key_to_topic(routing_key: str, *, keeps_dots: bool = False) -> str:
 
 def is_valid_topic(topic: str) -> bool:
     """Return whether a topic may be sent to clients. Routing keys can contain anything."""
-    return bool(topic) and not set("+#\0") & set(topic)
+    return bool(topic) and not (set("+#\0") & set(topic))
 
 
 class TopicFilter(NamedTuple):

@@ -176,7 +176,8 @@ class WillPublisher:
                     await self._trigger_wills_if_lost(boot, since_s)
 
     async def _trigger_wills_if_lost(self, boot: tuple[int, int], since_s: float) -> None:
-        is_lost = partial(self._links.verdicts.is_lost, boot[0], boot=boot[1], since_s=since_s)
+        node, boot_number = boot
+        is_lost = partial(self._links.verdicts.is_lost, node, boot=boot_number, since_s=since_s)
         if not is_lost(after_s=self._lost_after_s):
             return
         stored = list(self._model.wills.by_boot.get(boot, {}).values())
@@ -188,7 +189,7 @@ class WillPublisher:
         if wills:
             log.info(
                 "a node has failed; publishing the Will Messages of its MQTT clients",
-                extra={"node": boot[0]},
+                extra={"node": node},
             )
             *others, last = wills
             async for will in paced(others):

@@ -139,7 +139,8 @@ class Decoder:
         size = frame.int_header("content-length") if frame.command == "SEND" else None
         if size is None:
             end = data.find(b"\0", body_at)
-            if (end if end >= 0 else len(data)) - body_at > size_max:
+            end_so_far = end if end >= 0 else len(data)
+            if end_so_far - body_at > size_max:
                 raise _too_large_error(f"above {size_max}", size_max)
             self._awaited_byte = b"\0"
             return None if end < 0 else end
@@ -271,6 +272,7 @@ def split_frames(data: bytes) -> Iterator[bytes]:
             at += 1
             continue
         length = _CONTENT_LENGTH.search(data, at, blank + 2)
-        end = blank + 4 + (0 if length is None else int(length[1]))
+        body_size = 0 if length is None else int(length[1])
+        end = blank + 2 + body_size + 2  # two newlines before the body, NUL and newline after it
         yield data[at:end]
         at = end

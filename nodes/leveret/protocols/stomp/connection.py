@@ -128,16 +128,15 @@ class StompConnection(OneChannelConnection[str]):
 
     def _handle_transaction(self, frame: Frame) -> Steps[None]:
         tags: list[int] = []
-        for count, (step, receipt, cost_bytes) in enumerate(
-            self._transactions.handle_frame(frame), 1
-        ):
+        steps = self._transactions.handle_frame(frame)
+        for count, (step, receipt, cost_bytes) in enumerate(steps, start=1):
             self.flow.release_transaction(cost_bytes)
             if frame.command == "COMMIT":
                 if receipt is None:
                     tags += self._perform_step(step)
                 else:  # This step's receipt is sent before the receipt for COMMIT.
                     self._queue_receipt(receipt, self._perform_step(step))
-            if not count % STEP_MESSAGES_MAX and self._is_channel_open:
+            if count % STEP_MESSAGES_MAX == 0 and self._is_channel_open:
                 self.channel.flush()
             yield
         self._send_receipt(frame, tags)
@@ -244,9 +243,8 @@ class StompConnection(OneChannelConnection[str]):
         self._queue_receipt(frame.headers.get("receipt"), tags)
 
     def _queue_receipt(self, receipt: str | None, tags: Sequence[int]) -> None:
-        if (
-            receipt is not None and self._is_channel_open
-        ):  # the frame may have closed the connection
+        # The frame may have closed the connection.
+        if receipt is not None and self._is_channel_open:
             self._receipts.add(receipt, tags)
             self._write_receipts()
 

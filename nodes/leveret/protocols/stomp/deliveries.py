@@ -98,7 +98,8 @@ class MessageEncoder:
         head = _encode_utf8(
             f"MESSAGE\n{self._subscription_header_line}destination:{destination}\nmessage-id:"
         )
-        self._frame_prefix_by_route[route] = head = head + self._message_id_prefix
+        head += self._message_id_prefix
+        self._frame_prefix_by_route[route] = head
         return head
 
 

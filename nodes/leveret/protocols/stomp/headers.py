@@ -24,6 +24,9 @@ from .codec import escape
 from .destinations import reply_destination
 from .frames import Frame, StompError
 
+_CONTENT_HEADER_START: Final = b"\0\x3c\0\0"
+"""The class ID of `basic`, and the unused weight."""
+
 _STRING_PROPERTIES: Final = {
     "content-type": "content_type",
     "content-encoding": "content_encoding",
@@ -61,7 +64,7 @@ def encode_content_header(frame: Frame) -> bytes:
         if frame.size_bytes <= CACHED_HEADER_BYTES_MAX
         else _encode_properties.__wrapped__
     )
-    return b"\0\x3c\0\0" + len(frame.body).to_bytes(8, "big") + encode_properties(items)
+    return _CONTENT_HEADER_START + len(frame.body).to_bytes(8, "big") + encode_properties(items)
 
 
 @lru_cache(maxsize=1024)

@@ -137,7 +137,9 @@ def subscription_queue_name(frame: Frame, destination: Destination, suffix: str)
 
 def _encode_erlang_string(text: str) -> bytes:
     data = text.encode("utf-8", "surrogateescape")
-    return b"k" + len(data).to_bytes(2, "big") + data if data else b"j"
+    if not data:
+        return b"j"  # NIL_EXT
+    return b"k" + len(data).to_bytes(2, "big") + data  # STRING_EXT
 
 
 def _consumer_arguments(frame: Frame) -> dict[str, Value]:
@@ -271,7 +273,7 @@ class Subscriptions:
     async def subscribe(self, frame: Frame) -> None:
         """Handle SUBSCRIBE: declare and bind the queue if necessary, and start the consumer."""
         text = require_destination(frame)
-        is_durable(frame)
+        is_durable(frame)  # Raises if a durable subscription has no `id`.
         destination = parse_destination(text)
         if destination.kind == "temp_queue":
             raise StompError(
@@ -331,5 +333,5 @@ class Subscriptions:
         channel = self._get_channel()
         await consumers.cancel_consumer(channel, tag)
         if deletes_queue and subscription.destination.kind == "topic":
-            name = subscription_queue_name(frame, subscription.destination, "")
+            name = subscription_queue_name(frame, subscription.destination, suffix="")
             await queues.handle_queue_delete(channel, name)

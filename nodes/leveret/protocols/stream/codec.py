@@ -65,6 +65,13 @@ _DELIVER_V1_HEADER: Final = Struct(">IHHB")
 _DELIVER_V2_HEADER: Final = Struct(">IHHBQ")
 _CHUNK_HEADER: Final = Struct(">BBHIQQQIIII")
 _CHUNK_MAGIC: Final = 0x50
+_USER_CHUNK: Final = 0
+_EPOCH: Final = 1
+_RESERVED: Final = 0
+_TRAILER_OVERHEAD_BYTES: Final = 10
+"""The size of a chunk's trailer without the publisher's reference."""
+_NULL_SIZE: Final = 0xFFFFFFFF
+"""The size -1, which marks a null field, read as an unsigned number."""
 
 
 class _FieldReader:
@@ -86,7 +93,7 @@ class _FieldReader:
             return self._read_bytes(max(self.read(frames.I16), 0)).decode()
         if field_type is bytes:
             size = self.read(frames.U32)
-            return self._read_bytes(0 if size == 0xFFFFFFFF else size)
+            return self._read_bytes(0 if size == _NULL_SIZE else size)
         if field_type is OffsetSpec:
             start = OffsetType(self.read(frames.U16))
             if start < OffsetType.OFFSET:
@@ -222,7 +229,8 @@ class Decoder:
             )
         _, key, version = _FRAME_HEADER.unpack_from(data, at)
         frame_class = frames.FRAME_CLASSES_BY_KEY.get(key)
-        if frame_class is None or not 1 <= version <= (2 if frame_class is Publish else 1):
+        version_max = 2 if frame_class is Publish else 1
+        if frame_class is None or not 1 <= version <= version_max:
             raise RequestRefused(
                 ResponseCode.UNKNOWN_FRAME, f"unknown frame: key {key}, version {version}"
             )
@@ -479,9 +487,19 @@ def encode_deliver_header(
     """
     # For a named publisher, RabbitMQ reports the size of a trailer, but doesn't send the trailer.
     # We do the same.
-    trailer = reference_size and reference_size + 10
+    trailer = reference_size + _TRAILER_OVERHEAD_BYTES if reference_size else 0
     chunk = _CHUNK_HEADER.pack(
-        _CHUNK_MAGIC, 0, entries, messages, stamp_ms, 1, offset, crc, size, trailer, 0
+        _CHUNK_MAGIC,
+        _USER_CHUNK,
+        entries,
+        messages,
+        stamp_ms,
+        _EPOCH,
+        offset,
+        crc,
+        size,
+        trailer,
+        _RESERVED,
     )
     rest = _CHUNK_HEADER.size + size - ENTRY_SIZE_STRUCT.size
     if committed is None:

@@ -104,7 +104,8 @@ class StreamConnection(OneChannelConnection[None]):
         self._request_handler = StreamRequestHandler(
             hub, self.permissions, self.vhost, self.session.origin, host=host, is_tls=is_tls
         )
-        self.chunk_bytes_max = min(self.frame_max or codec.FRAME_MAX, codec.FRAME_MAX) - 64
+        frame_bytes_max = min(self.frame_max or codec.FRAME_MAX, codec.FRAME_MAX)
+        self.chunk_bytes_max = frame_bytes_max - 64  # room for the headers of Deliver and the chunk
         self.publishers: dict[int, StreamPublisher] = {}
         self.subscriptions: dict[int, StreamSubscription] = {}
         self._publishers_to_submit: dict[StreamPublisher, None] = {}

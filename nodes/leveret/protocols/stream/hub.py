@@ -87,7 +87,9 @@ class StreamHub:
         """Return a node's address for a client that connected to `host`, or None."""
         plain, tls = self._addresses.get(node, (None, None))
         advertised = tls if is_tls else plain
-        return advertised and Address(advertised.host or host, advertised.port)
+        if advertised is None:
+            return None
+        return Address(advertised.host or host, advertised.port)
 
     def _send_addresses(self, node: NodeId) -> None:
         own = self._addresses.get(self.services.node)
@@ -149,14 +151,16 @@ class StreamHub:
                 for absent_member in self._absent_members(shard):
                     if absent_member in previously_absent:
                         evict = partial(self._evict, shard, absent_member)
-                        nodes = {absent_member[2].node} - {self.services.node}
+                        _, _, consumer = absent_member
+                        nodes = {consumer.node} - {self.services.node}
                         self.services.queue_context.revoke_leases(nodes, evict)
                     else:
                         self._absent_at_last_poll.add(absent_member)
 
     def _evict(self, shard: Shard, member: tuple[int, str, GroupMember]) -> None:
-        identity = self._links.identity(NodeId(member[2].node))
-        if shard.is_leader and (identity is None or identity.boot != member[2].boot):
+        _, _, consumer = member
+        identity = self._links.identity(NodeId(consumer.node))
+        if shard.is_leader and (identity is None or identity.boot != consumer.boot):
             leave = commands.Leave(*member).encode()
             shard.submit(leave, lambda _: None)
 

@@ -135,10 +135,9 @@ class StreamLogin(LoginBase[StreamCodec]):
         if self._hub.is_cluster_upgraded:
             return
         code = ResponseCode.PRECONDITION_FAILED
-        answer = codec.encode_response(open_request, code) + codec.encode_close(
-            code, NOT_UPGRADED_TEXT
-        )
-        await self._refuse(NOT_UPGRADED_TEXT, answer)
+        response = codec.encode_response(open_request, code)
+        close = codec.encode_close(code, NOT_UPGRADED_TEXT)
+        await self._refuse(NOT_UPGRADED_TEXT, response + close)
 
     async def _expect(self, frame_class: type[F]) -> F:
         while True:

@@ -70,7 +70,7 @@ def _convert_message(message: bytes) -> ConvertedMessage:
                 return convert_from_amqp10(_repair_sections(message, parts))
             except Amqp10Error as failure:
                 return _convert_body_only(message, parts, failure)
-    return ConvertedMessage(_PERSISTENT.encode(len(message)), message, None, None)
+    return ConvertedMessage(_PERSISTENT.encode(len(message)), message, to=None, user_id=None)
 
 
 def _without_user_id(message: bytes) -> bytes:

@@ -90,8 +90,10 @@ class StreamPublisher:
             if not all(map(lt, publishing_ids, publishing_ids[1:])):
                 # The IDs aren't ascending. Remove the duplicates here, because the stream drops
                 # duplicates only at the start of a chunk.
-                is_new = map(lt, accumulate(publishing_ids, max, initial=-1), publishing_ids)
-                new = _join_frames([*compress(_split_frame(_join_frames(buffered), 1), is_new)])
+                highest_before = accumulate(publishing_ids, max, initial=-1)
+                is_new = map(lt, highest_before, publishing_ids)
+                single_entries = _split_frame(_join_frames(buffered), count=1)
+                new = _join_frames([*compress(single_entries, is_new)])
                 buffered = [new]
                 ids = new.ids
                 messages = new.messages
@@ -137,18 +139,26 @@ def _split_frame(frame: Publish, count: int) -> Iterator[Publish]:
         data = frame.entries[part[0][0] : part[-1][1]]
         messages = sum(map(itemgetter(2), part))
         values = frame.values[first:stop]
-        yield Publish(frame.publisher, ids, data, messages, values, b"", len(ids) + len(data))
+        yield Publish(
+            frame.publisher,
+            ids,
+            data,
+            messages,
+            values,
+            invalid=b"",
+            size_bytes=len(ids) + len(data),
+        )
         first = stop
 
 
 def _join_frames(parts: Sequence[Publish]) -> Publish:
     """Return one frame with the entries of several."""
     return Publish(
-        parts[0].publisher,
-        b"".join(part.ids for part in parts),
-        b"".join(part.entries for part in parts),
-        sum(part.messages for part in parts),
-        [value for part in parts for value in part.values],
-        b"",
-        sum(part.size_bytes for part in parts),
+        publisher=parts[0].publisher,
+        ids=b"".join(part.ids for part in parts),
+        entries=b"".join(part.entries for part in parts),
+        messages=sum(part.messages for part in parts),
+        values=[value for part in parts for value in part.values],
+        invalid=b"",
+        size_bytes=sum(part.size_bytes for part in parts),
     )

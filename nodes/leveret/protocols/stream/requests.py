@@ -123,15 +123,12 @@ class StreamRequestHandler:
                 await topology.delete(request.stream)
             case frames.QueryPublisherSequence():
                 queue = await self.find_stream(request.stream, "write", "read")
-                return u64(
-                    (await self._query_offsets_and_sequence(queue, request.reference)).publishing_id
-                    or 0
-                )
+                result = await self._query_offsets_and_sequence(queue, request.reference)
+                return u64(result.publishing_id or 0)
             case frames.QueryOffset():
                 queue = await self.find_stream(request.stream, "read")
-                offset = (
-                    await self._query_offsets_and_sequence(queue, request.reference)
-                ).stored_offset
+                result = await self._query_offsets_and_sequence(queue, request.reference)
+                offset = result.stored_offset
                 if offset is None:
                     raise RequestRefused(
                         ResponseCode.NO_OFFSET,
@@ -139,9 +136,8 @@ class StreamRequestHandler:
                     )
                 return u64(offset)
             case frames.StreamStats():
-                result = await self._query_offsets_and_sequence(
-                    await self.find_stream(request.stream, "read"), ""
-                )
+                queue = await self.find_stream(request.stream, "read")
+                result = await self._query_offsets_and_sequence(queue, reference="")
                 last = dict.fromkeys(
                     ("last_chunk_id", "committed_chunk_id"), result.last_chunk_offset
                 )
@@ -152,17 +148,12 @@ class StreamRequestHandler:
                 return u16(frames.OffsetType.OFFSET) + u64(sequence - 1)
             case frames.Route():
                 await self.check_permission(request.super_stream, "write", kind="exchange")
-                return encode_list(
-                    map(
-                        encode_string,
-                        await topology.route(request.super_stream, request.routing_key),
-                    )
-                )
+                streams = await topology.route(request.super_stream, request.routing_key)
+                return encode_list(map(encode_string, streams))
             case frames.Partitions():
                 await self.check_permission(request.super_stream, "write", "read", kind="exchange")
-                return encode_list(
-                    map(encode_string, await topology.partitions(request.super_stream))
-                )
+                streams = await topology.partitions(request.super_stream)
+                return encode_list(map(encode_string, streams))
             case frames.CreateSuperStream(_, name, partitions, keys, arguments):
                 await self._check_super_stream_permissions(name, partitions)
                 await topology.create_super_stream(name, partitions, keys, arguments)
@@ -239,7 +230,8 @@ class StreamRequestHandler:
             return error.code, []
         queue = self.topology.lookup(name)
         if queue is None:
-            return ResponseCode.NO_STREAM if is_catalog_current else ResponseCode.NOT_AVAILABLE, []
+            code = ResponseCode.NO_STREAM if is_catalog_current else ResponseCode.NOT_AVAILABLE
+            return code, []
         shard = self._hub.shard_of(queue)
         if shard.leader is None or not self._hub.has_leader(queue):
             return ResponseCode.NOT_AVAILABLE, []

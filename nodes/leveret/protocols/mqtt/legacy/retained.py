@@ -143,7 +143,8 @@ class MigratingRetainedStore(RetainedStore):
         async def move(queue: Queue, record: bytes | None) -> None:
             if record is not None:
                 expires_s = parse_content_header(Record(record).header).expires_s
-                deadline_ms = expires_s and (expires_s + 1) * 1000  # it was rounded down
+                # Add a second, because `expires_s` was rounded down.
+                deadline_ms = (expires_s + 1) * 1000 if expires_s else 0
                 stored = encode_stream_record(_topic_key(queue), record, deadline_ms)
                 sequence = PublisherSequence(RETAINED_STREAM, queue.uid - 1)
                 if not await channel.store_as_node(RETAINED_STREAM, [stored], sequence=sequence):
