@@ -29,6 +29,8 @@ from leveret.amqp.fields import (
 )
 
 _STRING_TAG: Final = ord("S")
+CONTENT_HEADER_START: Final = b"\0\x3c\0\0"
+"""The class ID of `basic`, and the unused weight."""
 
 CONTENT_TYPE: Final = 1 << 15
 CONTENT_ENCODING: Final = 1 << 14

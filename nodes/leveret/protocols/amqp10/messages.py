@@ -27,7 +27,7 @@ from leveret.amqp.delivery import record_offsets
 from leveret.amqp.editing import CONVERSION_ERROR_HEADER, HEADER_BYTES_MAX
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.events import split_route
-from leveret.amqp.properties import Properties
+from leveret.amqp.properties import CONTENT_HEADER_START, Properties
 from leveret.broker.queues.leader.annotations import DELIVERY_COUNT_OFFSET_HEADER
 
 from .addresses import exchange_address, queue_of_address
@@ -82,8 +82,6 @@ _FOOTER_SECTION: Final = 0x78
 _BINARY_OFFSETS: Final = {0xA0: 2, 0xB0: 5}
 """For each type code of a binary value, the number of bytes that precede its data."""
 
-_CONTENT_HEADER_START: Final = b"\0\x3c\0\0"
-"""The class ID of `basic`, and the unused weight."""
 _BODY_SIZE_END: Final = 12
 """The offset of the first byte after the body size field in a content header."""
 _SHORTSTR_MAX: Final = 255
@@ -182,7 +180,7 @@ def convert_from_amqp10(payload: bytes) -> ConvertedMessage:
     convert_head = _convert_head if is_small else _convert_head.__wrapped__  # without the cache
     encoded_properties, named = convert_head(head, is_encoded, sizes, footer)
     data = b"".join(body)
-    header = _CONTENT_HEADER_START + len(data).to_bytes(8, "big") + encoded_properties
+    header = CONTENT_HEADER_START + len(data).to_bytes(8, "big") + encoded_properties
     return ConvertedMessage(header, data, *named)
 
 

@@ -24,6 +24,7 @@ from leveret.amqp.delivery import encode_record
 from leveret.amqp.editing import CONVERSION_ERROR_HEADER, HEADER_BYTES_MAX
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Value
+from leveret.amqp.properties import CONTENT_HEADER_START
 
 from .fields import FIELD_BYTES_MAX, PROPERTIES_MAX, Properties, Property
 from .reasons import MqttError, ReasonCode
@@ -48,8 +49,6 @@ USER_PROPERTIES_BYTES_MAX: Final = 2 * HEADER_BYTES_MAX
 """The maximum total size of a delivery's user properties. It exceeds the header limit because a
 list header becomes one property per value, each repeating the name."""
 
-_CONTENT_HEADER_START: Final = b"\0\x3c\0\0"
-"""The class ID of `basic`, and the unused weight."""
 _BODY_SIZE_OFFSET: Final = 4
 _BODY_SIZE_END: Final = 12
 _NO_PROPERTIES: Final[Properties] = {}
@@ -86,7 +85,7 @@ def encode_content_header(
             )
     else:
         encoded_properties = _encode_plain_properties(qos, retain)
-    return _CONTENT_HEADER_START + size_bytes.to_bytes(8, "big") + encoded_properties
+    return CONTENT_HEADER_START + size_bytes.to_bytes(8, "big") + encoded_properties
 
 
 def encode_retained_copy(

@@ -16,16 +16,13 @@ from typing import Final
 from leveret.amqp.editing import HEADER_BYTES_MAX
 from leveret.amqp.errors import AmqpError
 from leveret.amqp.fields import Long, Value
-from leveret.amqp.properties import Properties
+from leveret.amqp.properties import CONTENT_HEADER_START, Properties
 from leveret.broker.arguments import QUEUE_ARGUMENT_TYPES, parse_rate
 from leveret.broker.stream_keys import DELETE_HEADER, END_HEADER
 
 from .codec import escape
 from .destinations import reply_destination
 from .frames import Frame, StompError
-
-_CONTENT_HEADER_START: Final = b"\0\x3c\0\0"
-"""The class ID of `basic`, and the unused weight."""
 
 _STRING_PROPERTIES: Final = {
     "content-type": "content_type",
@@ -64,7 +61,7 @@ def encode_content_header(frame: Frame) -> bytes:
         if frame.size_bytes <= CACHED_HEADER_BYTES_MAX
         else _encode_properties.__wrapped__
     )
-    return _CONTENT_HEADER_START + len(frame.body).to_bytes(8, "big") + encode_properties(items)
+    return CONTENT_HEADER_START + len(frame.body).to_bytes(8, "big") + encode_properties(items)
 
 
 @lru_cache(maxsize=1024)
