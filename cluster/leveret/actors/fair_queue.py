@@ -219,7 +219,8 @@ class Account:
         self._waited_s += max(now_s - self._waiting_since_s, 0)
         if (total_count := int(self._waited_s / WAIT_MARK_S)) > marked_count:
             kept_count = int(ALLOWANCE_MAX_S / WAIT_MARK_S)
-            marks_s = self._marks_s = self._marks_s or array("d")
+            self._marks_s = self._marks_s or array("d")
+            marks_s = self._marks_s
             for number in range(max(marked_count, total_count - kept_count), total_count):
                 marks_s.append(now_s - self._waited_s + (number + 1) * WAIT_MARK_S)
             del marks_s[:-kept_count]
@@ -517,4 +518,4 @@ def current_fair_queue() -> FairQueue:
         trio.lowlevel.spawn_system_task(queue.run)
         return queue
     except RuntimeError:
-        return FairQueue()
+        return FairQueue()  # No event loop is running.

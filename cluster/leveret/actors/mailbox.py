@@ -133,7 +133,9 @@ class Mailbox(Ref[M]):
         queue = self._queue
         if actor is None:
             weight = self._start()
-            return weight + self.run_batch() if weight and queue else weight
+            if weight and queue:
+                weight += self.run_batch()
+            return weight
         count = weight = len(queue)
         if count > self._peak_queued_count:  # noqa: PLR1730 - no call for what is rare
             self._peak_queued_count = count

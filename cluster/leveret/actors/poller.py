@@ -143,16 +143,19 @@ class Poller:
                 clients: list[int] = []
                 watched: list[int] = []
                 for descriptor, _ in ready:
-                    (clients if descriptor in readers else watched).append(descriptor)
+                    if descriptor in readers:
+                        clients.append(descriptor)
+                    else:
+                        watched.append(descriptor)
                 ready_count = client_count = len(clients)
                 if len(ready) == SOCKETS_PER_TURN_MAX:
-                    ready_count = len(readers)  # Any of them may be.
+                    ready_count = len(readers)  # The poll was full, so any may be ready.
                     watched = [*self._watchers]  # Votes and syncs never queue behind clients.
                 if clients:
                     forwarded_count += self._read_clients(clients, polled_s, ready_count)
                 if watched:
                     self._read_watched(watched)
-                poll_count = poll_count + 1
+                poll_count += 1
                 polled_s = now_s()
                 if forwarded_count < client_count // 2 and polled_s < started_s + SLICE_S:
                     continue  # Deferring is cheap. Get past a burst, to the clients after it.
@@ -193,7 +196,10 @@ class Poller:
         with self._turn:
             for descriptor in descriptors:
                 try:
-                    if descriptor not in watchers or watchers[descriptor][0]():
+                    if descriptor not in watchers:
+                        continue
+                    read, _ = watchers[descriptor]
+                    if read():
                         continue
                     result: outcome.Outcome[None] = outcome.Value(None)
                 except Exception as error:
@@ -201,7 +207,8 @@ class Poller:
                         raise
                     result = outcome.Error(error)
                 if descriptor in watchers:
-                    trio.lowlevel.reschedule(watchers.pop(descriptor)[1], result)
+                    _, task = watchers.pop(descriptor)
+                    trio.lowlevel.reschedule(task, result)
 
 
 NODE_POLLER: ContextVar[Poller | None] = ContextVar("leveret poller", default=None)

@@ -116,9 +116,9 @@ class Supervisor:
                     if is_fatal(error):
                         error.add_note(f"{mailbox.name} was not restarted after this error")
                         raise
-                    if self._record_crash(
-                        mailbox, error, crash_times_s, "replace" if fallback else "give up"
-                    ):
+                    action = "replace" if fallback else "give up"
+                    is_exceeded = self._record_crash(mailbox, error, crash_times_s, action)
+                    if is_exceeded:
                         if fallback is None:
                             raise
                         factory = partial(fallback, error)

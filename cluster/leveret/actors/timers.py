@@ -110,7 +110,8 @@ class RepeatingTimer:
     def fire(self) -> bool:
         """Call the function, and schedule the next call. Calls that were missed are skipped."""
         now_s = trio.current_time()
-        self._due_s += self._interval_s * (1 + max(now_s - self._due_s, 0) // self._interval_s)
+        missed_count = max(now_s - self._due_s, 0) // self._interval_s
+        self._due_s += self._interval_s * (1 + missed_count)
         self._wheel.schedule(self, max(math.ceil(self._due_s / SLOT_S), self._slot + 1))
         self._function()
         return True
@@ -202,7 +203,8 @@ class TimerWheel:
             if not timers:
                 self._empty_slot_count -= 1
             undelivered += [timer for timer in timers if not timer.fire()]
-            if self._heap and self._heap[0] * SLOT_S <= now_s < trio.current_time() - SLICE_S / 2:
+            is_more_due = self._heap and self._heap[0] * SLOT_S <= now_s
+            if is_more_due and now_s < trio.current_time() - SLICE_S / 2:
                 break  # The rest follows in the next iteration of the event loop.
         for timer in undelivered:
             # Retry two slots later, because rounding could make the next slot due right now.

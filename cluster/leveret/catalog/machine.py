@@ -166,7 +166,8 @@ class CatalogMachine:
 
     def restore(self, state: bytes) -> None:
         """Replace the model with the snapshot `state`."""
-        run_at_once(self.prepare_restore(state))()
+        replace_model = run_at_once(self.prepare_restore(state))
+        replace_model()
 
     def prepare_restore(self, state: bytes) -> Steps[Callable[[], None]]:
         """Decode a snapshot, and return the function that replaces the model with it.
@@ -188,14 +189,17 @@ class CatalogMachine:
         yield from model.load(msgspec.msgpack.decode(memoryview(state)[1:], type=CatalogSnapshot))
         switches: list[Callable[[], None]] = [partial(self.model.replace_with, model)]
         for build in self.index_builders:
-            switches += [(yield from build(model))]
+            use_index = yield from build(model)
+            switches.append(use_index)
 
         def restore() -> None:
             for switch in switches:
                 switch()
-            # A node that is starting may have added more since the last step.
-            for build in self.index_builders[len(switches) - 1 :]:
-                run_at_once(build(model))()
+            # A node that is starting may have added index builders since the last step.
+            built_count = len(switches) - 1
+            for build in self.index_builders[built_count:]:
+                use_index = run_at_once(build(model))
+                use_index()
             self._events[:] = [c.Restored()]
 
         return restore
@@ -217,7 +221,7 @@ class CatalogMachine:
         return c.CommandResult("changed", self.model.cluster)
 
     def _apply_as_user(self, command: c.AsUser) -> Steps[c.Reply]:
-        steps = self.apply_in_steps(0, 0, command.command, 0)
+        steps = self.apply_in_steps(index=0, timestamp_ms=0, command=command.command, offset=0)
         events = self._events
         while True:
             first = len(events)  # events may be taken between two steps
@@ -281,7 +285,14 @@ class CatalogMachine:
         old = self.model.node(node_id)
         if old is not None and old.incarnation == command.incarnation:
             return c.CommandResult("exists", old)
-        node = Node(node_id, command.name, (), 0, command.peer, command.incarnation)
+        node = Node(
+            node_id,
+            command.name,
+            addresses=(),
+            boot=0,
+            peer=command.peer,
+            incarnation=command.incarnation,
+        )
         yield from self._drop_local_queues(node)
         return self._put_node(node)
 
@@ -501,7 +512,8 @@ class CatalogMachine:
     # Wills.
 
     def _put_will(self, command: c.PutWill) -> c.Reply:
-        if self.model.vhost(vhost := command.client[0]) is None:
+        vhost, _ = command.client
+        if self.model.vhost(vhost) is None:
             return c.Refusal("not_found", "vhost", vhost)
         if (old := self.model.wills.by_client.get(command.client)) is not None:
             if old.number or old.connection != command.replaces:

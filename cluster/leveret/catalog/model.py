@@ -355,7 +355,18 @@ class CatalogModel:
     """Increases whenever a policy changes, so that callers can invalidate their caches."""
 
     def __init__(self) -> None:
-        run_at_once(self.load(CatalogSnapshot(None, 1, (), (), (), (), (), (), ())))
+        empty = CatalogSnapshot(
+            cluster=None,
+            next_queue_uid=1,
+            nodes=(),
+            vhosts=(),
+            users=(),
+            permissions=(),
+            exchanges=(),
+            queues=(),
+            bindings=(),
+        )
+        run_at_once(self.load(empty))
 
     def replace_with(self, other: CatalogModel) -> None:
         """Take over the contents of `other`, so that references to this model stay valid."""
@@ -560,7 +571,9 @@ class CatalogModel:
     def is_at_queue_limit(self, vhost: VirtualHost) -> bool:
         """Return whether `max-queues` is reached. The broker's own queues don't count."""
         built_in = self._built_in_counts[vhost.name] if self.format >= Format.SYSTEM_QUEUES else 0
-        return NO_LIMIT != vhost.queues_max <= len(self.queues(vhost.name)) - built_in
+        if vhost.queues_max == NO_LIMIT:
+            return False
+        return len(self.queues(vhost.name)) - built_in >= vhost.queues_max
 
     def queues_in_shard(self, shard: int) -> Collection[Queue]:
         """Return the replicated queues that `shard` stores."""
@@ -568,9 +581,9 @@ class CatalogModel:
 
     def queue_uids(self, shard: int | None = None) -> Collection[int]:
         """Return the uids of all queues, or of those that `shard` stores."""
-        return (
-            self._queues_by_uid if shard is None else self._queues_by_shard.get(shard, {})
-        ).keys()
+        if shard is None:
+            return self._queues_by_uid.keys()
+        return self._queues_by_shard.get(shard, {}).keys()
 
     def local_queues(self, node: int) -> Collection[Queue]:
         """Return the non-replicated queues that live on `node`."""
@@ -714,6 +727,7 @@ class CatalogModel:
             self._sorted_exchanges.remove(exchange.vhost, exchange)
 
     def add_queue(self, queue: Queue) -> None:
+        # The values stay equal, but similar queues now share their memory.
         force_setattr(queue, "vhost", self._vhosts[queue.vhost].name)
         force_setattr(queue, "arguments", interned(queue.arguments))
         self._queues[queue.vhost][queue.name] = queue

@@ -66,9 +66,11 @@ def target_replica_count(
         best: set[int] = set()
         while len(best) < count and (others := sorted(locations.keys() - best)):
             best.add(min(others, key=lambda n: _colocation_cost({*best, n}, locations, count)))
-        return [votes > 0 for votes in _colocation_cost(best, locations, count)[:2]]
+        excess_votes = _colocation_cost(best, locations, count)[:2]
+        return [votes > 0 for votes in excess_votes]
 
-    fewest = max(FAULT_TOLERANT_REPLICAS, min(replicas, len(failure_domains(locations, "machine"))))
+    machine_count = len(failure_domains(locations, "machine"))
+    fewest = max(FAULT_TOLERANT_REPLICAS, min(replicas, machine_count))
     # An even count tolerates no more failures than the next lower one.
     counts = [n for n in range(most, fewest - 1, -1) if n % 2 == 1 or n in (most, fewest)]
     return min(counts, key=risks)

@@ -100,6 +100,7 @@ class QuorumReads:
             if is_wanted and node not in self._formats:
                 meets_older_release = True
             elif is_wanted and (node not in asked or (is_urgent and not asked[node])):
+                # A node is asked again only if the question has become urgent.
                 asked[node] = is_urgent
                 question = self._round, engine.applied_index, is_urgent
                 self._links.send(node, CHANNEL, question, is_urgent=is_urgent)

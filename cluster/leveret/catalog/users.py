@@ -107,6 +107,6 @@ class UserCommandHandlers:
                 self._model.remove_topic_permission(one)
                 self._events.append(c.Deleted(one))
                 removed.append(one)
-        return (
-            c.CommandResult("deleted", removed[0]) if removed else c.CommandResult("absent", None)
-        )
+        if not removed:
+            return c.CommandResult("absent", None)
+        return c.CommandResult("deleted", removed[0])

@@ -217,9 +217,9 @@ def decode_entry(payload: bytes | memoryview, *, newest_format: int = NEWEST_FOR
                 raise BadEntry(
                     "the log entry is damaged: it ends in the middle of a batch of commands"
                 )
-            batches.append(
-                (batch_from_tuple((node, boot, sequence, commands, body, 1, False)), offset)
-            )
+            # The last two fields aren't stored with a batch, so they get their defaults.
+            batch = batch_from_tuple((node, boot, sequence, commands, body, 1, False))
+            batches.append((batch, offset))
             offset += size
     except struct.error as error:
         raise BadEntry(

@@ -68,12 +68,13 @@ def decode_configuration(data: bytes | memoryview) -> Configuration:
         for node, incarnation in part.items():
             if not (type(node) is int and 0 < node < 65536 and type(incarnation) is int):
                 raise BadEntry("the member list of a Raft group contains an invalid node id")
-    if not parts[0] or parts[0].keys() & parts[1].keys():
+    voters, learners = parts
+    if not voters or voters.keys() & learners.keys():
         raise BadEntry(
             "the member list of a Raft group is invalid: either it has no voters, or one node is "
             "both a voter and a learner"
         )
-    return Configuration(*parts)
+    return Configuration(voters, learners)
 
 
 class ConfigurationHistory:

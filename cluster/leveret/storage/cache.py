@@ -23,7 +23,7 @@ class CommandCache:
 
     def get(self, segment: int, offset: int) -> bytes | None:
         """Return the command at `offset` of `segment`, or None if it isn't cached."""
-        key = segment << 32 | offset
+        key = (segment << 32) | offset
         return self._commands.get(key) or self._transient.get(key)
 
     def clear(self) -> None:
@@ -34,14 +34,14 @@ class CommandCache:
 
     def put_transient(self, segment: int, offset: int, command: bytes) -> None:
         """Cache a command only until the next `put_transient`, without evicting anything."""
-        self._transient = {segment << 32 | offset: command}
+        self._transient = {(segment << 32) | offset: command}
 
     def put(self, segment: int, offset: int, command: bytes) -> None:
         """Cache a command, and evict the oldest ones above the size limit.
 
         The newest command always stays, because it is about to be sent to the followers.
         """
-        key = segment << 32 | offset
+        key = (segment << 32) | offset
         if key in self._commands:
             return
         self._commands[key] = command

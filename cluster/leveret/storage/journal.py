@@ -59,6 +59,8 @@ _DISK_FULL_RETRY_DELAY_S = 0.5
 _SEGMENT_BYTES_MIN = 1 << 16  # This is the smallest segment size to try on a nearly full disk.
 _MARK_DURABLE_INTERVAL_S = 1.0
 _CHECKPOINT_SPACING_FACTOR = 16
+_CHECKPOINT_RECORDS_PER_GROUP = 4  # See `WrittenState.checkpoint_records`.
+_POSITION_OFFSET_BITS = 36  # In a position, the higher bits hold the segment's number.
 _POSTPONED_SYNC_S = 0.005  # This is how long a sync that nobody waits for may be postponed.
 # This limits how much data a power loss can destroy in queues with `x-durability: written`.
 _UNSYNCED_BYTES_MAX = 8 << 20
@@ -397,9 +399,9 @@ class Journal:
     def durable_position(self) -> int:
         """Return a number that grows with each sync, and that no crash or power loss lowers."""
         if (active := self._active_segment) is not None and active.durable_bytes:
-            return active.number << 36 | active.durable_bytes
+            return (active.number << _POSITION_OFFSET_BITS) | active.durable_bytes
         number, size = max(self.sealed_segment_sizes.items(), default=(0, 0))
-        return number << 36 | size
+        return (number << _POSITION_OFFSET_BITS) | size
 
     def durable_segment_sizes(self) -> dict[int, int]:
         """Return the number of durable bytes in each segment."""
@@ -751,7 +753,8 @@ class Journal:
         return ActiveSegment(number, file, self._reserve.size_bytes)
 
     def _has_reserve(self, needed_bytes: int) -> bool:
-        return 0 < self._reserve.size_bytes >= needed_bytes and self._reserve.is_allocated
+        size_bytes = self._reserve.size_bytes
+        return size_bytes > 0 and size_bytes >= needed_bytes and self._reserve.is_allocated
 
     def _next_flush(
         self, active: ActiveSegment, opening_records: Sequence[JournalRecord]
@@ -759,9 +762,8 @@ class Journal:
         """Return how many buffered changes fit into the next write, and the records to write."""
         records = list(opening_records)
         changes = 0
-        if (
-            len(self._buffered_changes) == 1
-        ):  # the first change is always included, whatever its size
+        # The first change is always included, whatever its size.
+        if len(self._buffered_changes) == 1:
             records += self._buffered_changes[0][0]
             changes = 1
         else:
@@ -859,7 +861,7 @@ class Journal:
         active = self._active_segment
         if active is None or not active.durable_bytes:
             return
-        size = len(self._logs) * 4 * HEADER_BYTES
+        size = len(self._logs) * _CHECKPOINT_RECORDS_PER_GROUP * HEADER_BYTES
         is_due = active.size - active.checkpoint_offset > spacing_factor * size
         if is_due and not self._is_writing_in_thread:
             self._write_unsynced(active, self._checkpoint_records(self.sealed_segment_sizes))

@@ -280,7 +280,7 @@ class GroupLog:
                 f"{last_index}"
             )
         self._drop_from(min(base, self.commit_index + 1))
-        for index in list(filter(base.__le__, self.fetched_entries)):
+        for index in [index for index in self.fetched_entries if index >= base]:
             del self.fetched_entries[index]
         for index in [index for index in self._unwritten_records if index >= base]:
             del self._unwritten_records[index]
@@ -449,7 +449,9 @@ class GroupLog:
     def matches_committed(self, index: int, term: int) -> bool:
         """Return whether the log contains, or once contained, this committed entry."""
         known = self.known_term(index) if index >= self.first_index else None
-        return index <= self.commit_index if known is None else known == term
+        if known is None:
+            return index <= self.commit_index
+        return known == term
 
     def locate(self, index: int) -> EntryLocation | None:
         """Return an entry's location on disk, or None if the log doesn't have it."""
@@ -534,7 +536,10 @@ class GroupLog:
                 self.damaged_entries[index] = row.term
                 self.on_damage()
                 raise DamagedEntry(self.group_id, index)
-            (cache.put_transient if skip_cache else cache.put)(row.segment, row.offset, command)
+            if skip_cache:
+                cache.put_transient(row.segment, row.offset, command)
+            else:
+                cache.put(row.segment, row.offset, command)
         return command
 
     def skim(self, index: int, base: int) -> EntryView | None:
@@ -602,7 +607,8 @@ class GroupLog:
             if is_current:
                 # The log's own entries are the last rows of the table, without gaps.
                 at = index - self.last_index - 1
-                at = at if index >= self.first_index else self.table.find_position(index)
+                if index < self.first_index:
+                    at = self.table.find_position(index)
                 self.table.set_location(at, segment, offset)
                 self._written_index = index
             return
@@ -685,11 +691,12 @@ class GroupLog:
             self.speculative_index = 0
         self._latest_record = None
         if self._unwritten_records:
-            for at in [
+            dropped = [
                 at
                 for at in self._unwritten_records
                 if at >= index and self.table.find_position(at) >= 0
-            ]:
+            ]
+            for at in dropped:
                 del self._unwritten_records[at]
         self.table.truncate_from(index)
         if self.damaged_entries:

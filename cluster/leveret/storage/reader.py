@@ -198,11 +198,9 @@ class SegmentReader:
         at = self.end_offset + 1 + _KIND_OFFSET
         self.end_offset = size
         while (match := _HEADER_PATTERN.search(self.data, at, size)) is not None:
-            if (
-                parse_record(self.view, match.start() - _KIND_OFFSET, self.segment_number)
-                is not None
-            ):
-                self.end_offset = match.start() - _KIND_OFFSET
+            record_offset = match.start() - _KIND_OFFSET
+            if parse_record(self.view, record_offset, self.segment_number) is not None:
+                self.end_offset = record_offset
                 break
             at = match.start() + 1
         return gap
@@ -257,7 +255,8 @@ class SegmentReader:
         record = self._parse_with_correction(start)
         if record is None or record.kind != RecordKind.FLUSH:
             return None
-        stop = start + FLUSH_HEADER_BYTES + read_flush_header(self.view, record)[1]
+        _, length = read_flush_header(self.view, record)
+        stop = start + FLUSH_HEADER_BYTES + length
         return None if self._lacks_sector(start, stop) else stop
 
     def _lacks_sector(self, start: int, stop: int) -> bool:
@@ -276,6 +275,7 @@ class SegmentReader:
         if stop > len(self.data):
             return True
         for at in range(offset - offset % _SECTOR_BYTES, stop, _SECTOR_BYTES):
-            if not self.data[max(at, start) : min(at + _SECTOR_BYTES, stop)].strip(b"\0"):
+            sector = self.data[max(at, start) : min(at + _SECTOR_BYTES, stop)]
+            if not sector.strip(b"\0"):
                 return True
         return False

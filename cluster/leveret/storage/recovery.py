@@ -84,7 +84,8 @@ class RecoveredGroup:
         elif kind == RecordKind.TRUNCATE:
             self._truncate_from(index)
         elif kind == RecordKind.RESET:
-            self._truncate_from(min(index, term + 1))
+            last_needed_index = term  # See `RecordKind.RESET`.
+            self._truncate_from(min(index, last_needed_index + 1))
             self.fetched_entries = {
                 at: row for at, row in self.fetched_entries.items() if at < index
             }
@@ -175,9 +176,8 @@ class RecoveredGroup:
     def _truncate_from(self, index: int) -> None:
         self._is_after_gap = False
         self.table.truncate_from(index)
-        if (
-            self.fetched_entries
-        ):  # These may be repaired entries whose original records were deleted.
+        # These may be repaired entries whose original records were deleted.
+        if self.fetched_entries:
             cut = range(index, self.written_state.last_index + 1)
             self.fetched_entries = {
                 at: row for at, row in self.fetched_entries.items() if at not in cut
@@ -388,9 +388,9 @@ def _read_newest_segment(
         reader = SegmentReader(disk, number)
         end = known if number == known.segment else JournalEnd()
         # A segment is created only after the previous one is synced.
-        parts = list(
-            reader.read_newest(end._replace(durable_bytes=max(end.durable_bytes, number != last)))
-        )
+        if number != last:
+            end = end._replace(durable_bytes=max(end.durable_bytes, 1))
+        parts = list(reader.read_newest(end))
         if parts:
             return reader, parts
         disk.remove(reader.file_name)
@@ -403,7 +403,9 @@ def _older_segment_sizes(
     """Return the older segments' sizes from the last intact checkpoint, or None."""
     expected: dict[int, int] | None = None
     for part in parts:
-        for record in part if isinstance(part, list) else ():
+        if not isinstance(part, list):
+            continue
+        for record in part:
             if record.kind == RecordKind.CHECKPOINT:
                 expected = read_segment_list(newest.view, record)
             elif record.kind == RecordKind.DROP and expected is not None:

@@ -264,7 +264,7 @@ class SnapshotFiles:
             return b""
         try:
             if bypass_cache:
-                file.evict_from_page_cache(0, 0)
+                file.evict_from_page_cache(0, 0)  # A size of 0 means the whole file.
             parts: list[bytes] = []
             while part := file.read(len(parts) * _READ_BYTES, _READ_BYTES):
                 parts.append(part)
@@ -304,7 +304,8 @@ def _is_intact(data: bytes | bytearray) -> bool:
         return False
     view = memoryview(data)
     seed = xxh3_64_intdigest(view[_CHECKSUM.size : _STATE_OFFSET])
-    return (xxh3_64_intdigest(view[_STATE_OFFSET:], seed),) == _CHECKSUM.unpack_from(data)
+    stored_checksum: int = _CHECKSUM.unpack_from(data)[0]
+    return xxh3_64_intdigest(view[_STATE_OFFSET:], seed) == stored_checksum
 
 
 def _decode(data: bytes, group: int) -> Snapshot | None:

@@ -83,7 +83,8 @@ class SyncBarrier:
         """
         if not self._waiters:
             self._call_at_turn_end(self.poll_sync)
-        waiter = self.written_count if record == ALL_RECORDS else record, callback
+        needed_count = self.written_count if record == ALL_RECORDS else record
+        waiter = needed_count, callback
         if before_others:
             self._waiters.appendleft(waiter)
         else:

@@ -241,7 +241,8 @@ class Connector:
 
         def check_peer(peer_hello: Hello) -> None:
             self._disputes.check_not_overruled(peer_hello)
-            if not (is_witness := self._witness and peer_hello.testimony):
+            is_witness = self._witness and peer_hello.testimony
+            if not is_witness:
                 self._check_peer(peer_hello)
             if (node := peer_hello.identity.node) < self._identity.node:
                 if node not in self._links:
@@ -463,7 +464,8 @@ class Connector:
     def reload_certificates(self) -> None:
         """Use the current TLS files for new links, or raise `TransportError` and change nothing."""
         if (tls := self._tls_files) is not None:
-            server, client = (tls.create_ssl_context(server_side=side) for side in (True, False))
+            server = tls.create_ssl_context(server_side=True)
+            client = tls.create_ssl_context(server_side=False)
             me = self._identity
             # The other nodes probably trust the authorities that this one has trusted so far.
             for verifier in client, self._client_tls or client:

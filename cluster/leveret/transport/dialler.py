@@ -200,12 +200,15 @@ class Dialler:
         if link.is_stalled:
             # Prefer a relay, because a path that passes the handshake may still drop large packets.
             return link.session_id > 0 and not self._relays.relays_to(node)
-        return link.via is not None and trio.current_time() >= sum(self._relay_hold_periods[node])
+        if link.via is None:
+            return False
+        since_s, duration_s = self._relay_hold_periods[node]
+        return trio.current_time() >= since_s + duration_s
 
     def _has_relay_turned_slow(self, link: Link) -> bool:
-        return link.via is not None and self._round_trip_s(link.via) >= slow_limit_s(
-            self._relay_round_trips_s[link.node]
-        )
+        if link.via is None:
+            return False
+        return self._round_trip_s(link.via) >= slow_limit_s(self._relay_round_trips_s[link.node])
 
     async def _dial(self, node: NodeId) -> None:
         hint, listed = self._addresses(node)
@@ -245,7 +248,7 @@ class Dialler:
 
     def _start_relay_hold(self, node: NodeId) -> None:
         now_s = trio.current_time()
-        (minimum_s, maximum_s) = RELAY_HOLD_RANGE_S
+        minimum_s, maximum_s = RELAY_HOLD_RANGE_S
         since_s, duration_s = self._relay_hold_periods.get(node, (-math.inf, 0.0))
         is_relapse = now_s < since_s + duration_s + maximum_s
         self._relay_hold_periods[node] = (

@@ -201,9 +201,9 @@ class Disputes:
     def rival_link(self, peer: Identity) -> Link | None:
         """Return the link to another process with the same node ID, if there is one."""
         link = self._links.get(peer.node)
-        return (
-            link if link and not link.failure_reason and link.peer_hello.identity != peer else None
-        )
+        if link and not link.failure_reason and link.peer_hello.identity != peer:
+            return link
+        return None
 
     def check_testimony_is_current(self, peer: Identity, sent: Testimony | None) -> None:
         """Abort a handshake during which another process has acted as the same node."""

@@ -104,7 +104,10 @@ class FrameEncoder:
         size = len(value)
         parts = value.parts
         self._attachments.append(LENGTH_PREFIX.pack(size))
-        self._attachments += parts if size >= PART_BYTES_MIN * len(parts) else (bytes(value),)
+        if size >= PART_BYTES_MIN * len(parts):
+            self._attachments += parts
+        else:
+            self._attachments += (bytes(value),)
         return _PLACEHOLDER
 
 
@@ -172,7 +175,8 @@ def _decode_parts(parts: list[Buffer]) -> ChannelMessage:
         return b"".join(body.take(size))
 
     def next_section(*_: object) -> bytes:
-        return take(*LENGTH_PREFIX.unpack(take(LENGTH_PREFIX.size)))
+        (size,) = LENGTH_PREFIX.unpack(take(LENGTH_PREFIX.size))
+        return take(size)
 
     take(len(_ATTACHMENTS_MARKER))
     message = decode_body(next_section(), next_section)

@@ -74,7 +74,7 @@ class Hello:
         """Return the frame's payload."""
         me = self.identity
         known = self.testimony
-        return {
+        fields: dict[str, object] = {
             "magic": PROTOCOL_MAGIC,
             "version": self.version,
             "oldest": self.oldest_version,
@@ -91,11 +91,17 @@ class Hello:
             "dial": self.dial_number,
             "nonce": self.nonce,
             "resume": self.resume_session,
-            **({"cluster_id": self.cluster_id} if self.cluster_id else {}),
-            **({"only_voter": 1} if self.is_only_voter else {}),
-            **({"seen": (*map(int, known[:4]), *known.sighting)} if known else {}),
-            **(self.address._asdict() if self.address and self.address.port else {}),
         }
+        if self.cluster_id:
+            fields["cluster_id"] = self.cluster_id
+        if self.is_only_voter:
+            fields["only_voter"] = 1
+        if known:
+            scalars = known.node, known.incarnation, known.session_boot, known.is_taken
+            fields["seen"] = (*map(int, scalars), *known.sighting)
+        if self.address and self.address.port:
+            fields.update(self.address._asdict())
+        return fields
 
     @classmethod
     def parse(cls, payload: object) -> Hello:
@@ -129,15 +135,15 @@ class Hello:
             )
         return cls(
             identity,
-            dial,
-            version,
-            oldest,
-            fields.nonce(),
-            resume,
-            address,
-            known,
-            fields.optional_integer("cluster_id"),
-            bool(fields.optional_integer("only_voter")),
+            dial_number=dial,
+            version=version,
+            oldest_version=oldest,
+            nonce=fields.nonce(),
+            resume_session=resume,
+            address=address,
+            testimony=known,
+            cluster_id=fields.optional_integer("cluster_id"),
+            is_only_voter=bool(fields.optional_integer("only_voter")),
         )
 
 
@@ -224,8 +230,9 @@ class Handshaker:
         peer_hello = self._parse_hello(wire, hello_frame)
         their_body = hello_frame.body
         testimony = await testify(peer_hello) if testify else None
+        resume_session = peer_hello.resume_session if can_resume(peer_hello) else 0
         my_body = await self._send_hello(
-            wire, 0, peer_hello.resume_session if can_resume(peer_hello) else 0, testimony
+            wire, dial_number=0, resume_session=resume_session, testimony=testimony
         )
         answer = await self._read_frame(wire, PROOF_CHANNEL)
         self._check_proof(answer.payload, self._compute_proof("dialler", their_body, my_body))

@@ -179,7 +179,7 @@ class FieldReader:
         """Return the newest and the oldest version spoken by the other side.
 
         Raises:
-            Refused: the other side speaks a different protocol, or there is no common version.
+            HandshakeRefused: the other side speaks another protocol, or no version in common.
         """
         if self._payload.get("magic") != PROTOCOL_MAGIC:
             raise HandshakeRefused("the other side is not a Leveret node")
@@ -230,7 +230,8 @@ class FieldReader:
         value = self._payload.get(key)
         if not (isinstance(value, str) and value.isprintable()):
             raise self._malformed_field_error(key)
-        if not (0 if may_be_empty else 1) <= len(value.encode()) <= TEXT_MAX_BYTES:
+        bytes_min = 0 if may_be_empty else 1
+        if not bytes_min <= len(value.encode()) <= TEXT_MAX_BYTES:
             raise self._malformed_field_error(key)
         return value
 

@@ -326,7 +326,7 @@ class _JoinClient:
         """Write the credentials into the folder.
 
         Raises:
-            Refused: the certificates are invalid.
+            HandshakeRefused: the certificates are invalid.
             OSError: the folder cannot be written.
         """
         cluster = admitted.cluster

@@ -165,12 +165,13 @@ class JoinServer:
                 authority = self._load_authority(request) if wire.is_tls else None
                 await self._probe_address(request, wire, proofs)
                 admission = await self._handler(request)
+                certificates = None
+                if authority:
+                    certificates = self._issue_certificates(authority, request, admission)
                 return AdmittedFrame(
                     cluster=self._handshaker.identity.cluster,
                     admission=admission,
-                    certificates=self._issue_certificates(authority, request, admission)
-                    if authority
-                    else None,
+                    certificates=certificates,
                     restore_id=self._handshaker.identity.restore_id,
                 )
         finally:

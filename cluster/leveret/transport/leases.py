@@ -98,7 +98,7 @@ class LapseCounter:
         self._count = 0
         self._is_held = True
         self._deadline_s = math.inf
-        self._now_s: Callable[[], float] = float
+        self._now_s: Callable[[], float] = float  # It returns 0 until `hold_until` sets a clock.
         self._waiters: dict[Callable[[], None], None] = {}
 
     def count(self) -> int:
@@ -201,7 +201,7 @@ class Leases:
             self._nursery = None
 
     def _voters(self) -> Collection[int]:
-        return self._links.voters() or self._links.known_nodes | {self._node}
+        return self._links.voters() or (self._links.known_nodes | {self._node})
 
     def _on_message(self, node: NodeId, message: Message) -> None:
         match message:

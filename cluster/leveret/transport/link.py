@@ -376,7 +376,7 @@ class Link:
         while self.failure_reason is None:
             if self._next_connection is not None:
                 self._previous_wires.append(self._wire)
-                (self._wire, welcome_frame) = self._next_connection
+                self._wire, welcome_frame = self._next_connection
                 self._next_connection = None
                 offset = _RESUME_OFFSET.pack(self._acked_bytes)
                 resent = b"".join((welcome_frame, offset, *self._resend_buffer.parts))
@@ -638,9 +638,8 @@ class Link:
             )
         elif channel == REFUSED_CHANNEL:
             self.fail(f"the other node refused this node: {parse_refusal(payload)}")
-        elif (
-            not self._has_warned_of_unknown_channel
-        ):  # another version may have channels that this one lacks
+        elif not self._has_warned_of_unknown_channel:
+            # Another version may have channels that this one lacks.
             self._has_warned_of_unknown_channel = True
             log.warning(
                 "ignoring messages of an unknown type from another node, which probably runs a "

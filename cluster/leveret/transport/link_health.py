@@ -167,9 +167,9 @@ class LinkHealth:
         The reports may still be on their way, or their sender may have failed.
         """
         was_reported = self._released_at_s > self._fast_at_s
-        return (
-            was_reported or trio.current_time() < self._fast_at_s + REPORT_WAIT_S
-        ) and self._peers.delivery_leases.majority_round_trip_s() >= SLOW_ROUND_TRIP_S
+        expects_report = was_reported or trio.current_time() < self._fast_at_s + REPORT_WAIT_S
+        leases = self._peers.delivery_leases
+        return expects_report and leases.majority_round_trip_s() >= SLOW_ROUND_TRIP_S
 
     def is_slow_on(self, node: NodeId) -> bool:
         """Return whether a node is slow, or at one end of a slow link."""

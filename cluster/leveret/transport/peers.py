@@ -403,8 +403,9 @@ class Peers:
             for node in self.verdicts.tick(self._contacts(), next_in_s=interval_s):
                 for on_overdue in self._overdue_listeners:
                     on_overdue(NodeId(node))
-            for listener in self._tick_listeners if self._members else ():
-                listener()
+            if self._members:
+                for listener in self._tick_listeners:
+                    listener()
 
     def _observe_links(self) -> None:
         self.verdicts.observe(self._contacts())

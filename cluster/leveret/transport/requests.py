@@ -166,8 +166,8 @@ class Requests(Generic[Q, R]):
             del self._link_watchers[on_up]
 
     def _on_message(self, node: NodeId, payload: object) -> None:
-        (request_tag, request_type) = self._type.request
-        (reply_tag, reply_type) = self._type.reply
+        request_tag, request_type = self._type.request
+        reply_tag, reply_type = self._type.reply
         try:
             match payload:
                 case (tag, self._id_type() as request_id, *fields) if tag == request_tag:

@@ -441,7 +441,7 @@ def others_may_read(status: os.stat_result) -> bool:
 
     A file owned by root may be group-readable, because Kubernetes mounts secrets that way.
     """
-    is_owned_by_root = status.st_uid == 0 != os.geteuid()
+    is_owned_by_root = status.st_uid == 0 and os.geteuid() != 0
     return bool(stat.S_IMODE(status.st_mode) & (0o037 if is_owned_by_root else 0o077))
 
 
@@ -484,6 +484,7 @@ def _build_certificate(
     """Return a signed certificate. Without `issuer`, it is a self-signed CA certificate."""
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, common_name)])
     is_authority = issuer is None
+    constraints = x509.BasicConstraints(ca=is_authority, path_length=0 if is_authority else None)
     usage = x509.KeyUsage(
         digital_signature=not is_authority,
         key_cert_sign=is_authority,
@@ -500,7 +501,7 @@ def _build_certificate(
         .serial_number(x509.random_serial_number())
         .not_valid_before(now - CLOCK_SKEW)
         .not_valid_after(now + timedelta(days=days))
-        .add_extension(x509.BasicConstraints(is_authority, 0 if is_authority else None), True)
+        .add_extension(constraints, critical=True)
         .add_extension(usage, critical=True)
     )
     identifiers: list[x509.ExtensionType] = [x509.SubjectKeyIdentifier.from_public_key(key)]

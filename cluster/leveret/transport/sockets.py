@@ -36,7 +36,7 @@ def send_now(socket: trio.socket.SocketType, *parts: Buffer) -> int:
         return os.writev(descriptor, parts[:_IOV_MAX]) if descriptor >= 0 else 0
     except BlockingIOError:
         return 0
-    except NotImplementedError:
+    except NotImplementedError:  # an in-memory socket
         data = parts[0] if len(parts) == 1 else b"".join(parts)
         return cast("SupportsSendNow", socket).send_now(data) if hasattr(socket, "send_now") else 0
 
@@ -88,7 +88,10 @@ class PlainSocket:
         """Send all of `parts`; a checkpoint only if it waits."""
         rest = BufferQueue(filter(None, parts))
         while rest.size:
-            rest.take(self.send_now(*rest.parts) or await self.socket.send(rest.parts[0]))
+            sent = self.send_now(*rest.parts)
+            if not sent:
+                sent = await self.socket.send(rest.parts[0])
+            rest.take(sent)
 
     async def wait_writable(self) -> None:
         """Wait until `send_now` may be able to send something."""

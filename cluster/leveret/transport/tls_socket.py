@@ -60,7 +60,7 @@ class TlsSocket:
                 self._encrypted_bytes = self._tls.write(view[sent : sent + ENCRYPTED_AT_ONCE_BYTES])
             if not self._flush_now():
                 break
-            sent = sent + self._encrypted_bytes
+            sent += self._encrypted_bytes
             self._encrypted_bytes = 0
         return sent
 

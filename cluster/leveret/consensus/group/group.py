@@ -471,9 +471,10 @@ class Group(Actor[GroupMessage]):
                     member.on_connected(node, incarnation)
                 else:
                     member.on_disconnected(node)
-            case PeerMessage(sender, peer_message) if not member.is_leaving or type(
-                peer_message
-            ) in {LeaderAnnouncement, LeaderResignation}:
+            case PeerMessage(sender, peer_message):
+                for_non_members = (LeaderAnnouncement, LeaderResignation)
+                if member.is_leaving and type(peer_message) not in for_non_members:
+                    return
                 try:
                     member.receive(sender, peer_message)
                 except SafetyViolation as violation:

@@ -278,7 +278,8 @@ class RaftMember:
             snapshot_position = SnapshotPosition(snapshot.index, snapshot.term, snapshot.prev_term)
             # Check this before the state machine is changed.
             check_log_matches_snapshot(self.log, snapshot_position)
-            run_at_once(self.applier.prepare_restore(manifest))()
+            restore = run_at_once(self.applier.prepare_restore(manifest))
+            restore()
             self._on_snapshot_restored(snapshot_position, manifest, len(snapshot.state))
             self._restart_engine(snapshot_position, manifest.configuration)
 
@@ -337,9 +338,8 @@ class RaftMember:
         if self.engine.paused_followers or self.non_members.paused_nodes:
             self.non_members.update_paused_nodes(self.engine)
         self.non_members.needs_announcement |= self._leader is None and not self.outbox.is_empty
-        if (
-            self.non_members.needs_announcement
-        ):  # Announce first, because a membership change would delay the announcement.
+        # Announce first, because a membership change would delay the announcement.
+        if self.non_members.needs_announcement:
             self.submissions.announce_or_find_leader(self.engine, self.connected_nodes)
         members = self.engine.configuration
         self._reconciler.tick(self.engine)
@@ -515,7 +515,8 @@ class RaftMember:
     def _release_commit_waiters(self) -> None:
         waiters = self.commit_waiters
         while waiters and waiters[0][0] <= self.log.commit_index:
-            waiters.pop(0)[1]()
+            _, on_committed = waiters.pop(0)
+            on_committed()
         if waiters and self.is_remote:
             self._resubmit_commit_waiters()
 
@@ -584,9 +585,8 @@ class RaftMember:
         self.reads.on_role_change()
         self._reconciler.on_role_change()
         fields = {"group": self.group_id, "term": term, "leader": leader, "ready": is_ready}
-        level = (
-            logging.DEBUG if engine.is_only_voter else logging.INFO
-        )  # a single node always leads
+        # A single node always leads.
+        level = logging.DEBUG if engine.is_only_voter else logging.INFO
         log.log(level, "the leadership of a Raft group changed", extra=fields)
         self._notify_role_listeners()
 
@@ -674,7 +674,8 @@ class RaftMember:
     def _encode_snapshot(self, configuration: Configuration) -> Steps[bytes]:
         retention = self.retention
         retention.applied_bytes += self.applier.bytes_since_snapshot
-        state = (yield from self.applier.take_snapshot(configuration)).encode()
+        manifest = yield from self.applier.take_snapshot(configuration)
+        state = manifest.encode()
         retention.snapshot_size_bytes = len(state)
         return state
 

@@ -161,10 +161,9 @@ class NonMembers:
     def resend_reply(self, batch: Batch, sessions: SessionTable) -> None:
         """Reply to a non-voter's repeated batch, if the batch was already applied."""
         node, boot, sequence = batch[:3]
-        if node not in self.last_reply_by_node or sessions.last_applied_batch(node) < (
-            boot,
-            sequence,
-        ):
+        if node not in self.last_reply_by_node:
+            return
+        if sessions.last_applied_batch(node) < (boot, sequence):
             return
         for result in self._recent_replies.get(node, ()):
             if result[:2] == (boot, sequence):

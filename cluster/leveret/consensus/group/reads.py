@@ -102,7 +102,8 @@ class ReadIndexTracker:
 
     def forget(self, node: NodeId) -> None:
         """Drop the requests of a disconnected node, so that its next boot gets no stale answer."""
-        for requests in self._unconfirmed_requests, *(one[2] for one in self._heartbeat_rounds):
+        in_rounds = [requests for _, _, requests in self._heartbeat_rounds]
+        for requests in (self._unconfirmed_requests, *in_rounds):
             requests[:] = [request for request in requests if request[0] != node]
 
     def on_role_change(self) -> None:
@@ -170,9 +171,8 @@ class PendingReads:
         """The waiting readers, keyed by the ID of the first request that was sent for them, in
         ascending order."""
         self._needs_retry = False
-        self._granted_readers: list[
-            tuple[int, int, list[ReadCallback]]
-        ] = []  # This is a heap, ordered by read index and then by request ID.
+        self._granted_readers: list[tuple[int, int, list[ReadCallback]]] = []
+        """A heap, ordered by read index and then by request ID."""
         self._last_request_at_s = 0.0
 
     def add(self, reader: ReadCallback) -> None:

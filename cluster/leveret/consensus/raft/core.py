@@ -4,8 +4,8 @@ Only this module uses PySyncObj's internals. The subclass here disables its appe
 sending and snapshots, which the engine does itself. Its timers are set to years, so its clock and
 random numbers have no effect.
 
-This module and `guard` depend on the exact source, so the version is pinned and a test checks the
-hash of `syncobj.py`.
+This module and `safety_guard` depend on the exact source, so the version is pinned and a test
+checks the hash of `syncobj.py`.
 """
 
 from __future__ import annotations
@@ -157,7 +157,7 @@ class SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # the base class is unt
     """Makes `dir()` empty. PySyncObj then skips its scan for replicated methods, which takes half
     of the setup time."""
 
-    # Disable the steps that the engine does itself.
+    # Disable the steps that the engine does itself. `bool` is a no-op that costs no Python call.
     _checkCommandsToApply = __applyLogEntries = __sendAppendEntries = __tryLogCompaction = bool
     # A disabled timer needs no new random timeout for each append.
     __generateRaftTimeout = DISABLED_TIMEOUT_S.__float__

@@ -3,8 +3,8 @@
 The caller passes in messages, link changes and ticks, calls `advance`, and then sends the messages
 from `take_outgoing`. Committed entries go to the `apply` callback.
 
-PySyncObj decides votes, terms and commits (`core`), and `guard` makes it safe. Nothing outside the
-engine depends on PySyncObj, so it could be replaced.
+PySyncObj decides votes, terms and commits (`core`), and `safety_guard` makes it safe. Nothing
+outside the engine depends on PySyncObj, so it could be replaced.
 """
 
 from __future__ import annotations
@@ -290,7 +290,7 @@ class RaftEngine:
         urgent_count = barrier.urgent_count
         is_accepted = self._propose(frame_entry(*payload))
         if apply_before_commit:
-            barrier.urgent_count = urgent_count
+            barrier.urgent_count = urgent_count  # This entry doesn't make a sync urgent.
         if apply_before_commit and is_accepted and not self.is_only_voter:
             self._speculative.on_proposed(sum(map(len, payload)))
         return is_accepted
@@ -424,9 +424,9 @@ class RaftEngine:
         if not self.is_ready:
             return None
         self._update_clock()
-        return self._replication.start_heartbeat_round(), max(
-            self._core.commit_index, self.applied_index
-        )
+        round_number = self._replication.start_heartbeat_round()
+        read_index = max(self._core.commit_index, self.applied_index)
+        return round_number, read_index
 
     def read_index_for(self, voter: NodeId, term: int) -> int | None:
         """Return the read index for a node that was in `term` after its read had begun.

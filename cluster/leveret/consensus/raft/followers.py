@@ -112,7 +112,7 @@ class FollowerProgress:
 
     def needs_commit_notice(self, commit_index: int) -> bool:
         """Return whether the follower is waiting for a commit that it hasn't been sent."""
-        return commit_index != self.commit_index < self.awaited_commit_index
+        return commit_index != self.commit_index and self.commit_index < self.awaited_commit_index
 
     def should_send_speculative(self, index: int) -> bool:
         """Return whether to send `ApplySpeculatively` for `index`, and if so mark it as sent."""

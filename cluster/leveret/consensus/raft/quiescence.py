@@ -131,11 +131,9 @@ class CoalescedHeartbeats:
         Return -inf if the peer's heartbeats don't cover this group and term.
         """
         link = self._links.get(peer)
-        return (
-            NEVER_S
-            if link is None or link.received_claims.get(group) != term
-            else link.last_contact_s
-        )
+        if link is None or link.received_claims.get(group) != term:
+            return NEVER_S
+        return link.last_contact_s
 
     def claim_group(self, peer: NodeId, group: int, term: int) -> None:
         """Tell `peer` that this node's heartbeats also count for `group` in `term`."""
@@ -218,7 +216,7 @@ class CoalescedHeartbeats:
                 and now_s - link.last_contact_s >= self._silence_timeout_s
             ):
                 self._drop_claims(link)
-                link.local_session = link.local_session + 1
+                link.local_session += 1
                 link.peer_session = 0
                 link.must_send_session = True
             is_due = link.must_send_session or link.sent_claims or link.received_claims
@@ -263,7 +261,9 @@ class Quiescence:
     def update_followers(self) -> None:
         """As the leader, count the followers' coalesced heartbeats as heartbeat responses."""
         guard = self.guard
-        for peer, follower in guard.replication.followers.items() if guard.core.is_leader else ():
+        if not guard.core.is_leader:
+            return
+        for peer, follower in guard.replication.followers.items():
             contact_s = (
                 self._last_contact_s(peer) if peer in guard.links.connected_members else NEVER_S
             )

@@ -255,7 +255,9 @@ class Replication:
 
     def has_ack_beyond(self, index: int) -> bool:
         """Return whether any follower has acknowledged an entry after `index`."""
-        return any(map(index.__lt__, map(_get_match_index, self.followers.values())))
+        # Unlike a generator, `map` makes no Python call for each follower.
+        match_indexes = map(_get_match_index, self.followers.values())
+        return any(map(index.__lt__, match_indexes))
 
     def can_make_progress(self) -> bool:
         """Return whether an entry could be committed, or a follower could be sent more."""

@@ -312,7 +312,7 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
         """Move PySyncObj to a newer term, by passing it a vote request that it can't grant."""
         if self.core.is_leader:  # A leader's election timer may have expired long ago.
             self._election_timer.on_election(self.core.now_s)
-        self._request_vote(peer, term, -1, -1)
+        self._request_vote(peer, term, last_index=-1, last_term=-1)
 
     def _request_vote(self, peer: NodeId, term: int, last_index: int, last_term: int) -> None:
         request = {"term": term, "last_log_index": last_index, "last_log_term": last_term}
@@ -417,7 +417,8 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
             matched_term = term
         new = entries[matched - previous :]
         if not new:
-            return last, matched_term if matched == last else log.term_at(last), [], matched
+            last_term = matched_term if matched == last else log.term_at(last)
+            return last, last_term, [], matched
         if matched < last and matched < self.core.commit_index:
             raise SafetyViolation(
                 f"this node and the leader disagree about log entry {matched + 1}, which is "
@@ -443,9 +444,11 @@ class SafetyGuard(Transport):  # type: ignore[misc]  # the base class is untyped
         if not self.links.may_vote() or (not message.is_transfer and self._has_live_leader()):
             return
         if message.term > self.core.term:
-            timer = self._election_timer
-            (timer.reset if message.is_transfer else timer.on_election)(self.core.now_s)
-        self._request_vote(peer, *message[:3])
+            if message.is_transfer:
+                self._election_timer.reset(self.core.now_s)
+            else:
+                self._election_timer.on_election(self.core.now_s)
+        self._request_vote(peer, message.term, message.last_index, message.last_term)
 
     def _has_live_leader(self) -> bool:
         """Return whether this node is the leader or has recently heard from the leader."""

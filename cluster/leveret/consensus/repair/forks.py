@@ -56,7 +56,8 @@ def last_mark(log: GroupLog) -> Mark | None:
 
 def end_marks(log: GroupLog) -> list[Mark]:
     """Return the marks that another log must share to be a continuation of this one."""
-    return list(dict.fromkeys(filter(None, (_mark_at(log, log.commit_index), last_mark(log)))))
+    marks = filter(None, (_mark_at(log, log.commit_index), last_mark(log)))
+    return list(dict.fromkeys(marks))  # The two may be the same.
 
 
 def lacks_mark(response: RepairResponse, group: int, mark: Mark) -> bool:
@@ -75,7 +76,9 @@ def watch_for_forks(peers: Peers, logs: Sequence[GroupLog]) -> None:
     """
 
     def send_marks(node: NodeId) -> None:
-        for log in logs if peers.newest_format(node) >= Format.FORK_CHECKS else ():
+        if peers.newest_format(node) < Format.FORK_CHECKS:
+            return
+        for log in logs:
             if mark := last_mark(log):
                 peers.send(node, CHANNEL, CommittedEntry(log.group_id, *mark))
 
@@ -85,7 +88,8 @@ def watch_for_forks(peers: Peers, logs: Sequence[GroupLog]) -> None:
         if own is None:
             return
         _, own_term, own_stamp_ms = own
-        is_same = own_stamp_ms == stamp_ms if own_stamp_ms and stamp_ms else own_term == term
+        have_timestamps = own_stamp_ms and stamp_ms
+        is_same = (own_stamp_ms == stamp_ms) if have_timestamps else (own_term == term)
         if is_same:
             return
         reason = f"node {node} has replaced the committed entry {index} of group {group}"
@@ -93,7 +97,7 @@ def watch_for_forks(peers: Peers, logs: Sequence[GroupLog]) -> None:
             peers.send(node, CHANNEL, CommittedEntry(group, *own))
         elif peers.overrule(node, reason) or not stamp_ms:
             return
-        elif own[2]:
+        elif own_stamp_ms:
             raise SafetyViolation(reason)
         elif peers.newest_format(node) >= Format.FORK_TERMS:
             peers.send(node, CHANNEL, CommittedEntry(group, *own))  # That node may have a majority.

@@ -121,19 +121,18 @@ def build_response(replica: RepairSource, request: RepairRequest) -> RepairRespo
             break
     last = group_log.last_index
     members = replica.members
+    fetch = request.snapshot_request
     return RepairResponse(
-        replica.is_consistent,
-        group_log.term,
-        group_log.first_index,
-        (group_log.known_term(last) or 0, last),
-        replica.snapshot_index,
-        tuple(members.voters),
-        tuple(members.learners),
-        tuple(entries),
-        tuple(damaged),
-        None
-        if request.snapshot_request is None
-        else replica.read_snapshot_chunk(request.snapshot_request),
+        is_consistent=replica.is_consistent,
+        term=group_log.term,
+        first_index=group_log.first_index,
+        last_term_and_index=(group_log.known_term(last) or 0, last),
+        snapshot_index=replica.snapshot_index,
+        voters=tuple(members.voters),
+        learners=tuple(members.learners),
+        entries=tuple(entries),
+        damaged_indexes=tuple(damaged),
+        snapshot_chunk=None if fetch is None else replica.read_snapshot_chunk(fetch),
     )
 
 
@@ -231,9 +230,12 @@ class RepairRpc:
                 request, nodes, is_sufficient=lambda one: bool(one.entries)
             )
             before = len(group_log.damaged_entries)
-            for index, term, command in (e for one in responses.values() for e in one.entries):
-                if (index, group_log.damaged_entries.get(index, -1)) in request.wanted_entries:
-                    group_log.repair(command, index, term)
+            for response in responses.values():
+                for index, term, command in response.entries:
+                    if index not in group_log.damaged_entries:
+                        continue
+                    if (index, group_log.damaged_entries[index]) in request.wanted_entries:
+                        group_log.repair(command, index, term)
             repaired += before - len(group_log.damaged_entries)
             wanted = tuple(
                 one for one in request.wanted_entries if one[0] in group_log.damaged_entries

@@ -322,7 +322,8 @@ class GroupRecovery:
         marks = end_marks(group_log)
         wanted = tuple(mark[:2] for mark in marks)
         asked = RepairRequest(group_log.group_id, wanted, snapshot_index=group_log.commit_index + 1)
-        responses = {n: one for n, one in (await rpc.query(asked)).items() if one.is_consistent}
+        answers = await rpc.query(asked)
+        responses = {node: one for node, one in answers.items() if one.is_consistent}
         forked = {
             node
             for node, response in responses.items()
@@ -365,13 +366,11 @@ class GroupRecovery:
     async def _copy_log(self, rpc: RepairRpc, node: NodeId, last: tuple[int, int]) -> bool:
         """Copy the log of `node` up to the entry `last`, given as (term, index)."""
         group_log = self.log
-        (last_term, last_index) = last
+        last_term, last_index = last
         next_index = group_log.commit_index + 1
         while next_index <= last_index:
-            wanted = tuple(
-                (i, None)
-                for i in range(next_index, min(last_index + 1, next_index + FETCH_ENTRIES_MAX))
-            )
+            stop = min(last_index + 1, next_index + FETCH_ENTRIES_MAX)
+            wanted = tuple((index, None) for index in range(next_index, stop))
             request = RepairRequest(
                 group_log.group_id, wanted, anchor_entry=(last_index, last_term)
             )
@@ -404,7 +403,8 @@ class GroupRecovery:
             (last, self._node),
             *((response.last_term_and_index, node) for node, response in responses.items()),
         ]
-        longest = max(ends, key=lambda end: (end[0], -end[1]))[1]
+        # Among equal logs, the lowest node ID wins.
+        _, longest = max(ends, key=lambda end: (end[0], -end[1]))
         self.blocker = RecoveryBlocker(
             reason, tuple(sorted(unavailable)), None if longest == self._node else longest
         )

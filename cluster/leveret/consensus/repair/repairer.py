@@ -187,7 +187,7 @@ class Repairer:
             return
         have_all_answered = group.configuration.voters.keys() - {self._node} <= responses.keys()
         if key not in self._bit_flip_tried_entries and await self._try_bit_correction(
-            group_log, index, have_all_answered
+            group_log, index, is_last_resort=have_all_answered
         ):
             self.repaired_count += 1
             group.wake()
@@ -210,10 +210,7 @@ class Repairer:
             group_log.mark_lost(index)
 
     async def _try_bit_correction(
-        self,
-        group_log: GroupLog,
-        index: int,
-        is_last_resort: bool,  # noqa: FBT001
+        self, group_log: GroupLog, index: int, *, is_last_resort: bool
     ) -> bool:
         if group_log.damaged_entries.get(index) is None and not is_last_resort:
             # The entry's term is unknown, so a later leader may have replaced the entry.
@@ -227,5 +224,6 @@ async def correct_flipped_bit(journal: Journal, group_log: GroupLog, index: int)
     row = group_log.locate(index)
     corrected = None if row is None else await journal.files.read_corrected(group_log.group_id, row)
     if corrected is not None and group_log.locate(index) == row:
-        group_log.repair(corrected[0], index, corrected[1])
+        command, term = corrected
+        group_log.repair(command, index, term)
     return index not in group_log.damaged_entries

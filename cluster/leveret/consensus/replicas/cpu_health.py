@@ -81,9 +81,8 @@ class CpuHealth:
 
     def is_slow_on(self, node: NodeId) -> bool:
         """Return whether another node gets very little CPU time, and far less than this one."""
-        return self._peer_limits.get(node, math.inf) < min(
-            STARVED_SHARE, self.limit / FASTER_FACTOR
-        )
+        peer_limit = self._peer_limits.get(node, math.inf)
+        return peer_limit < min(STARVED_SHARE, self.limit / FASTER_FACTOR)
 
     def is_faster_on(self, node: NodeId) -> bool:
         """Return whether another node can get far more CPU time. An older release can't tell."""

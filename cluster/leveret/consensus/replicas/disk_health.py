@@ -37,6 +37,9 @@ class DiskReport(PeerMessage, frozen=True):
     longest_sync_s: float
 
 
+_NO_REPORT: Final = DiskReport(is_slow=False, longest_sync_s=0.0)
+
+
 class DiskHealth:
     """Monitors the speed of this node's disk. Call `tick` every `tick_s` seconds.
 
@@ -64,30 +67,31 @@ class DiskHealth:
         self._loop_delay_s = 0.0
         """The part of `_sync_wait_s` during which the event loop was too busy to notice that a sync
         had finished."""
-        self._peer_reports: dict[NodeId, tuple[bool, float]] = {}
+        self._peer_reports: dict[NodeId, DiskReport] = {}
         peers.on_message(CHANNEL, typed_handler(CHANNEL, DiskReport, self._receive))
         peers.on_up(self._on_link_up)
         peers.on_down(self._on_link_down)
 
     def is_slow_on(self, node: NodeId) -> bool:
         """Return whether another node's disk is slow, or less than half as fast as this one."""
-        is_slow, sync_s = self._peer_reports.get(node, (False, 0.0))
-        return is_slow or sync_s > 2 * self.longest_sync_s
+        report = self._peer_reports.get(node, _NO_REPORT)
+        return report.is_slow or report.longest_sync_s > 2 * self.longest_sync_s
 
     def is_hanging_on(self, node: NodeId) -> bool:
         """Return whether another node reports that its disk hangs or is very slow."""
-        return self._peer_reports.get(node, (False, 0.0))[0]
+        return self._peer_reports.get(node, _NO_REPORT).is_slow
 
     def is_faster_on(self, node: NodeId) -> bool:
         """Return whether another node's disk is at least twice as fast as this one."""
-        return 2 * self._peer_reports.get(node, (False, 0.0))[1] < self._longest_single_sync_s
+        report = self._peer_reports.get(node, _NO_REPORT)
+        return 2 * report.longest_sync_s < self._longest_single_sync_s
 
     def tick(self, now_s: float) -> None:
         """Check the journal's progress since the last tick."""
         journal = self._journal
-        blocked_s = self._last_blocked_s
+        earlier_blocked_s = self._last_blocked_s
         self._last_blocked_s = journal.disk_blocked_s
-        blocked_s = self._last_blocked_s - blocked_s
+        blocked_s = self._last_blocked_s - earlier_blocked_s
         has_synced = journal.durable_count > self._last_durable_count
         self._sync_wait_s += blocked_s
         if not has_synced and self._last_appended_count > self._last_durable_count:
@@ -154,7 +158,8 @@ class DiskHealth:
         else:
             sync_s = min(samples) if len(samples) == SAMPLE_COUNT else 0.0
         is_lagging = any(
-            2 * reports.get(node, (False, 0.0))[1] < sync_s for node in self._peers.up_nodes
+            2 * reports.get(node, _NO_REPORT).longest_sync_s < sync_s
+            for node in self._peers.up_nodes
         )
         if is_lagging and not (self.is_lagging or self.is_slow):
             log.warning(
@@ -176,4 +181,4 @@ class DiskHealth:
         self._peer_reports.pop(node, None)
 
     def _receive(self, sender: NodeId, report: DiskReport) -> None:
-        self._peer_reports[sender] = report.is_slow, report.longest_sync_s
+        self._peer_reports[sender] = report

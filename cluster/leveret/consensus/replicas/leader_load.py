@@ -59,13 +59,10 @@ class LoadTracker:
         self._first_sample_s = self._first_sample_s or now_s
         decay = 0.5 ** (since_s / HALF_LIFE_S)
         for group, count in work_units.items():
-            rate = min(
-                max(count - self._work_units_by_group.get(group, count), 0) / since_s,
-                GROUP_LOAD_MAX,
-            )
-            self._load_by_group[group] = self._load_by_group.get(group, 0.0) * decay + rate * (
-                1 - decay
-            )
+            new_units = max(count - self._work_units_by_group.get(group, count), 0)
+            rate = min(new_units / since_s, GROUP_LOAD_MAX)
+            earlier_load = self._load_by_group.get(group, 0.0)
+            self._load_by_group[group] = earlier_load * decay + rate * (1 - decay)
         self._work_units_by_group = dict(work_units)
         self._has_requested_busy_group = False
 
@@ -79,11 +76,10 @@ class LoadTracker:
             rate for group, rate in self._load_by_group.items() if self._get_leader(group) == node
         )
         reported, at_s = self._peer_reports.get(node, (0.0, 0.0))
-        return (
-            known
-            if node == self._node or self._last_sample_at_s - at_s > self._report_ttl_s
-            else max(known, reported)
-        )
+        is_report_stale = self._last_sample_at_s - at_s > self._report_ttl_s
+        if node == self._node or is_report_stale:
+            return known
+        return max(known, reported)
 
     def may_take_leadership(self, group: int) -> bool:
         """Return whether this node can take over a group without unbalancing the load."""
@@ -116,15 +112,13 @@ class LoadTracker:
         candidates: the possible new leaders of each group that this node leads.
         """
         own_load = self.node_load(self._node)
-        gains = [
-            (own_load - max(own_load - rate, self.node_load(node) + rate), group, node)
-            for group, nodes in candidates.items()
-            if is_high_load(rate := self._load_by_group.get(group, 0.0))
-            for node in nodes
-        ]
+        gains = []
+        for group, nodes in candidates.items():
+            rate = self._load_by_group.get(group, 0.0)
+            if is_high_load(rate):
+                for node in nodes:
+                    busier_load = max(own_load - rate, self.node_load(node) + rate)
+                    gains.append((own_load - busier_load, group, node))
         gain, group, node = max(gains, default=(0.0, 0, self._node))
-        return (
-            (group, node)
-            if gain >= max(HIGH_LOAD_THRESHOLD, LOAD_REDUCTION_FRACTION_MIN * own_load)
-            else None
-        )
+        gain_min = max(HIGH_LOAD_THRESHOLD, LOAD_REDUCTION_FRACTION_MIN * own_load)
+        return (group, node) if gain >= gain_min else None

@@ -125,9 +125,8 @@ class LeaderBalancer:
 
     def _start_transfer(self, group: Group, candidates: Sequence[NodeId]) -> None:
         """Start a leadership transfer to one of `candidates`, preferring those that keep up."""
-        eligible = [
-            node for node in self._caught_up_voters(group) if node in candidates
-        ] or candidates
+        caught_up = [node for node in self._caught_up_voters(group) if node in candidates]
+        eligible = caught_up or candidates
         # Rotate through the candidates, to spread the groups over the nodes.
         rotation = self._next_candidate.get(group.group_id, group.group_id)
         candidate = eligible[rotation % len(eligible)]
@@ -203,7 +202,7 @@ class LeaderBalancer:
     def _yield_to_node_with_room(self, group: Group) -> None:
         """Give up a group's leadership if the nodes with room form a majority."""
         members = group.configuration
-        roomy = sorted(self._peers.up_nodes & members.voters.keys() - self._low_nodes)
+        roomy = sorted(self._peers.up_nodes & (members.voters.keys() - self._low_nodes))
         if not members.is_majority(len(roomy)):
             return
         # A transfer stops the group until its target has caught up.
@@ -272,10 +271,8 @@ class LeaderBalancer:
         default_leader = voters[group_id % len(voters)] if first is None else NodeId(first)
         if self._preferred_leader_overrides.get(group_id, default_leader) != self._node:
             return False
-        if (
-            now_s - self._leadership_requested_at_s.get(group_id, -1e9)
-            < self._config.balance_retry_s
-        ):
+        requested_at_s = self._leadership_requested_at_s.get(group_id, -math.inf)
+        if now_s - requested_at_s < self._config.balance_retry_s:
             return False
         if group_id in self._preferred_leader_overrides:
             return True
@@ -301,12 +298,15 @@ class LeaderBalancer:
                 voters = self._caught_up_voters(group)
                 eligible[group.group_id] = [node for node in voters if node not in excluded]
         transfer = self._loads.best_transfer(eligible)
-        if transfer is not None and self._groups[transfer[0]].transfer_leadership(transfer[1]):
+        if transfer is None:
+            return
+        group_id, successor = transfer
+        if self._groups[group_id].transfer_leadership(successor):
             self._last_shed_s = now_s
             log.info(
                 "this node is busy, so it is handing over the leadership of a Raft group to "
                 "another node",
-                extra={"group": transfer[0], "to": transfer[1], "load": int(load)},
+                extra={"group": group_id, "to": successor, "load": int(load)},
             )
 
     def _receive_load(self, sender: NodeId, load: int) -> None:

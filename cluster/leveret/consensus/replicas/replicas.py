@@ -305,7 +305,8 @@ class Replicas:
         draining = self.draining_nodes
         placement = self._placement(group)
         # If another node can replace a draining node, wait for the catalog to reassign the group.
-        if not members.keys() - draining - set(placement or voters):
+        replacements = members.keys() - draining - set(placement or voters)
+        if not replacements:
             for node in draining & voters.keys():
                 learners[node] = voters.pop(node)
         return Configuration(voters, learners)
@@ -341,7 +342,9 @@ class Replicas:
     def draining_nodes(self) -> set[NodeId]:
         """The nodes that are being drained for removal."""
         now_s = trio.current_time()
-        self._draining_until_s = {n: s for n, s in self._draining_until_s.items() if s > now_s}
+        self._draining_until_s = {
+            node: until_s for node, until_s in self._draining_until_s.items() if until_s > now_s
+        }
         return set(self._draining_until_s)
 
     async def run(
@@ -455,9 +458,12 @@ class Replicas:
         self._is_batching_heartbeats = True
         for heartbeat in payload:
             parsed = self._parse_message(sender, heartbeat)
-            if parsed is not None and isinstance(parsed[1], Heartbeat | HeartbeatResponse):
+            if parsed is None:
+                continue
+            group, message = parsed
+            if isinstance(message, Heartbeat | HeartbeatResponse):
                 with suppress(ActorStopped):
-                    parsed[0].receive_heartbeat(sender, parsed[1])
+                    group.receive_heartbeat(sender, message)
         self._is_batching_heartbeats = False
 
     def _receive_coalesced_heartbeat(self, sender: NodeId, payload: object) -> None:

@@ -111,7 +111,9 @@ class SparsePlanner:
                 layouts[index] = SparseLayout([(0, ENTRY_HEAD_BYTES, 0)])
                 saved_bytes += waste
             yield
-        for parts in self._machine.live_parts() if layouts else ():
+        if not layouts:
+            return layouts, saved_bytes
+        for parts in self._machine.live_parts():
             for index, offset, size, tag in parts:
                 if index in layouts:
                     layouts[index].add(PAYLOAD_SLICE.start + offset, size, tag)

@@ -70,6 +70,7 @@ class LogRetention:
         earlier.append((self.snapshot_index, self._applied_bytes_at_snapshot))
         self.snapshot_index = index
         self._applied_bytes_at_snapshot = self.applied_bytes
+        # Drop the oldest while the log since the next one is long enough for lagging members.
         while len(earlier) > 1 and (
             index - earlier[1][0] >= config.snapshot_entries
             or self.applied_bytes - earlier[1][1] >= config.snapshot_bytes

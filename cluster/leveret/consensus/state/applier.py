@@ -139,10 +139,13 @@ class EntryApplier:
             for command, offset in split_commands(batch):
                 arguments = index, timestamp_ms, command, batch_offset + offset
                 try:
-                    if command and self._long_commands is not None:
-                        replies.append((yield from self._long_commands.apply_in_steps(*arguments)))
+                    if not command:  # An empty command is only a marker.
+                        replies.append(None)
+                    elif self._long_commands is not None:
+                        reply = yield from self._long_commands.apply_in_steps(*arguments)
+                        replies.append(reply)
                     else:
-                        replies.append(self._machine.apply(*arguments) if command else None)
+                        replies.append(self._machine.apply(*arguments))
                 except (MemoryError, RecursionError):
                     raise  # These errors aren't caused by the command, so a restart may succeed.
                 except Exception as error:  # noqa: BLE001 - it is logged
@@ -176,9 +179,8 @@ class EntryApplier:
         snapshot = self._newest_snapshot()
         manifest = None if snapshot is None else SnapshotManifest.decode(snapshot.state)
         self._machine.restore(self._empty_state if manifest is None else manifest.machine_state)
-        for to_apply in self._logged_commands(
-            1 if snapshot is None else snapshot.index, manifest, until.entry
-        ):
+        after = 1 if snapshot is None else snapshot.index
+        for to_apply in self._logged_commands(after, manifest, until.entry):
             if self._term_user is not None:
                 self._term_user.term = self._log.term_at(to_apply.entry)
             if (to_apply.entry, to_apply.offset) == (until.entry, until.offset):
@@ -216,7 +218,7 @@ class EntryApplier:
         """
         self.entries_since_snapshot = self.bytes_since_snapshot = 0
         timestamp_ms = self.timestamp_ms
-        (sessions, _) = SessionTable.decode(self.sessions.encode(), 0)
+        sessions, _ = SessionTable.decode(self.sessions.encode(), 0)  # a copy
         if isinstance(self._machine, HasLargeState):
             live, state = yield from self._machine.snapshot_in_steps()
         else:

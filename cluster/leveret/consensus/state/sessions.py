@@ -313,11 +313,8 @@ class CommandOutbox:
         """
         self.end_deferral()
         in_flight = self.pending_bytes - self._unbatched_bytes
-        if (
-            self._pending_batches
-            and now_s - self._last_progress_s
-            > resend_timeout_s + in_flight / ASSUMED_THROUGHPUT_BYTES_PER_S
-        ):
+        timeout_s = resend_timeout_s + in_flight / ASSUMED_THROUGHPUT_BYTES_PER_S
+        if self._pending_batches and now_s - self._last_progress_s > timeout_s:
             self.rewind()
 
     @property
@@ -348,9 +345,8 @@ class CommandOutbox:
             if not self._pending_batches:
                 self._last_progress_s = now_s
             self._make_batch(now_s)
-        if (
-            self._sent_sequence == self._last_sequence - 1
-        ):  # fast path: only the newest batch is unsent
+        # Fast path: only the newest batch is unsent.
+        if self._sent_sequence == self._last_sequence - 1:
             self._sent_sequence += 1
             if len(self._pending_batches) == 1:
                 self._last_progress_s = now_s
@@ -381,9 +377,7 @@ class CommandOutbox:
             return True
         if not self._has_urgent_command or (self.is_only_voter and self._pending_batches):
             return False
-        return not self._pending_batches or self._unbatched_bytes >= _send_threshold(
-            len(self._pending_batches)
-        )
+        return not pending or self._unbatched_bytes >= _send_threshold(len(pending))
 
     def batch_all(self, now_s: float) -> None:
         """Put all queued commands into batches, regardless of the limits on batches in flight."""

@@ -32,7 +32,9 @@ def parse(text: str) -> tuple[RefusalCode | None, int]:
     """Return the code that a text stands for, and its sender if the text names it."""
     if text.endswith(_PROBE_ENDED_BEFORE_FORMAT_8):
         return RefusalCode.PROBE_ENDED, 0
-    node, sender, *_ = *map(int, re.findall("[0-9]+", text)), 0, 0
+    numbers = [int(digits) for digits in re.findall("[0-9]+", text)]
+    node = numbers[0] if numbers else 0
+    sender = numbers[1] if len(numbers) > 1 else 0
     for code, template in _RELEASED_TEXTS.items():
         if text == template.format(node=node, sender=sender):
             return code, sender
