@@ -168,11 +168,11 @@ class Connection(ProtocolStateMachine):
                 self._payload_max,
                 self._message_size_max,
             )
-            if end - used < 7:
-                self._needed_bytes = 7
+            if end - used < _FRAME_HEAD_BYTES:
+                self._needed_bytes = _FRAME_HEAD_BYTES
                 return used
             kind, channel, size = _FRAME_HEAD.unpack_from(data, used)
-            start = used + 7
+            start = used + _FRAME_HEAD_BYTES
             stop = start + size
             if size > self._payload_max:
                 raise self._framing_error(frames.frame_too_large(kind, size, self.frame_max), end)
@@ -190,7 +190,7 @@ class Connection(ProtocolStateMachine):
             error = frames.invalid_frame_end(kind, data[start:stop], data[stop])
             raise self._framing_error(error, len(data))
         try:
-            if kind == 3 and self._expects_body(channel, stop - start):
+            if kind == spec.FRAME_BODY and self._expects_body(channel, stop - start):
                 event = self._handle_body(channel, [memoryview(data)[start:stop]])
             else:
                 event = self._handle_frame(kind, channel, data[start:stop])

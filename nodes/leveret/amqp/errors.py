@@ -83,11 +83,8 @@ class AmqpError(ProtocolError):
 
         Unknown codes close the connection.
         """
-        return (
-            "channel"
-            if REPLY_CODES.get(self.reply_code, ("", ""))[1] == "channel"
-            else ("connection")
-        )
+        _, scope = REPLY_CODES.get(self.reply_code, ("", ""))
+        return "channel" if scope == "channel" else "connection"
 
     @property
     def is_answer(self) -> bool:

@@ -81,7 +81,7 @@ def take_messages(
         payload = data[start:stop]
         if size == _ACK_PAYLOAD_BYTES and payload[:4] == _ACK_ID and data[stop] == FRAME_END:
             tag, bits = _unpack_tag(payload, 4)
-            append(Ack(channel, tag, bits & 1 != 0))
+            append(Ack(channel, tag, (bits & 1) != 0))
             at = stop + 1
             continue
         if event_type is None or stop + 20 > end:
@@ -102,7 +102,9 @@ def take_messages(
                 break
             tag, bits = _unpack_tag(payload, tag_end)
             header, body, at = parsed
-            append(event_type(channel, payload[5:tag_end], tag, bits & 1 != 0, route, header, body))
+            append(
+                event_type(channel, payload[5:tag_end], tag, (bits & 1) != 0, route, header, body)
+            )
     return at
 
 
@@ -161,7 +163,7 @@ def _parse_publish(payload: bytes) -> tuple[bytes, bool, bool] | None:
     # Class, method and ticket take 6 bytes. The last byte holds the flags.
     if payload[:4] != _PUBLISH_ID or not _is_route(payload[6:-1]):
         return None
-    return payload[6:-1], payload[-1] & 1 != 0, payload[-1] & 2 != 0
+    return payload[6:-1], (payload[-1] & 1) != 0, (payload[-1] & 2) != 0
 
 
 @lru_cache(_CACHE_SIZE)

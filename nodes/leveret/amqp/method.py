@@ -83,7 +83,7 @@ class Method:
         has_content: bool = False,
     ) -> None:
         cls.CLASS_ID, cls.METHOD_ID = ids
-        cls.ID = ids[0] << 16 | ids[1]
+        cls.ID = (ids[0] << 16) | ids[1]
         kind, *words = re.findall("[A-Z][a-z]+", cls.__name__)
         cls.NAME = f"{kind}.{'-'.join(words)}".lower()
         cls.SYNCHRONOUS = synchronous
@@ -96,7 +96,9 @@ class Method:
         cls._OPTIONAL_TABLES = tuple(name for name, value in cls._DEFAULTS.items() if value is None)
         cls._CODECS = []
         for is_bits, same_kind in groupby(wire, lambda name: wire[name] == "Bit"):
-            for names in [list(same_kind)] if is_bits else [[name] for name in same_kind]:
+            adjacent = list(same_kind)
+            name_groups = [adjacent] if is_bits else [[name] for name in adjacent]
+            for names in name_groups:
                 write, read = _field_codec(
                     wire[names[0]], len(names), requires_utf8=not has_content
                 )
@@ -146,7 +148,7 @@ class Method:
                     values[names] = value
                 else:
                     for bit, name in enumerate(names):
-                        values[name] = value >> bit & 1 == 1
+                        values[name] = ((value >> bit) & 1) == 1
         except (IndexError, struct.error, UnicodeDecodeError):
             at = -1
         if at != len(payload):

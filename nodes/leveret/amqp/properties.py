@@ -70,7 +70,7 @@ _SIZE_BY_TYPE: Final = {"octet": 1, "longlong": 8, "shortstr": _SHORTSTR, "table
 
 def flags(header: bytes | memoryview) -> int:
     """Return the flags of a content header payload, which say which properties are present."""
-    return header[12] << 8 | header[13]
+    return (header[12] << 8) | header[13]
 
 
 def body_size(header: bytes | memoryview) -> int:
@@ -87,7 +87,7 @@ def is_well_formed(header: bytes) -> bool:
     size = len(header)
     if size < HEADER_BYTES_MIN:
         return False
-    property_flags = header[12] << 8 | header[13]
+    property_flags = (header[12] << 8) | header[13]
     if property_flags & _UNSUPPORTED_FLAGS:
         return False
     at = HEADER_BYTES_MIN

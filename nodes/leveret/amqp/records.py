@@ -29,7 +29,7 @@ def encode_record(
 
     body: the body, or a list of its fragments.
     """
-    size = len(route) | _DEAD_LETTER_BIT if is_dead_letter else len(route)
+    size = (len(route) | _DEAD_LETTER_BIT) if is_dead_letter else len(route)
     start = _ROUTE_LENGTH.pack(size), route, _HEADER_LENGTH.pack(len(header)), header
     return b"".join((*start, *body) if isinstance(body, list) else (*start, body))
 

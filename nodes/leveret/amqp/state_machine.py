@@ -130,11 +130,11 @@ class ProtocolStateMachine:
         elif frame_type == spec.FRAME_HEARTBEAT and not payload:
             if channel == 0:
                 return None
-        elif frame_type != 3:
+        elif frame_type != spec.FRAME_BODY:
             raise frames.unknown_frame(frame_type, payload)
         if channel == 0:
             raise frames.misplaced_frame(frame_type, payload)
-        if frame_type == 8 or self.state is not ConnectionState.RUNNING:
+        if frame_type == spec.FRAME_HEARTBEAT or self.state is not ConnectionState.RUNNING:
             raise frames.misplaced_frame(frame_type, payload)
         return self._handle_channel_frame(frame_type, channel, payload)
 
@@ -143,7 +143,7 @@ class ProtocolStateMachine:
     ) -> Event | None:
         """Handle close and close-ok on a closing connection, and drop all other frames."""
         if (
-            frame_type != 1
+            frame_type != spec.FRAME_METHOD
             or channel != 0
             or int.from_bytes(payload[:4], "big") not in _CLOSE_METHOD_IDS
         ):
@@ -177,7 +177,7 @@ class ProtocolStateMachine:
             return self._handle_closing_channel_frame(frame_type, channel_number, channel, payload)
         if channel is not None and channel.assembler is not None:
             return self._handle_content_frame(frame_type, channel_number, channel, payload)
-        if frame_type != 1:
+        if frame_type != spec.FRAME_METHOD:
             raise errors.unexpected_frame("expected method frame, got non method frame instead")
         if channel is not None and payload[:4] == _PUBLISH_ID and self.role is Role.SERVER:
             if parse_publish(payload) is None:
@@ -201,7 +201,7 @@ class ProtocolStateMachine:
         self, frame_type: int, channel_number: int, channel: _Channel, payload: bytes
     ) -> Event | None:
         """Handle close and close-ok on a closing channel, and drop all other frames."""
-        if frame_type != 1:
+        if frame_type != spec.FRAME_METHOD:
             return None
         method_id = int.from_bytes(payload[:4], "big")
         if (channel.state, self.role.peer, method_id) not in CHANNEL_TRANSITIONS:

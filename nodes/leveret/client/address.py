@@ -53,7 +53,9 @@ class Address(NamedTuple):
 
         Return None if `name` is "", which turns off the check of the name.
         """
-        return (name or None) if name is not None else self.host
+        if name is None:
+            return self.host
+        return name or None
 
 
 @dataclass(frozen=True)
@@ -197,7 +199,9 @@ def announced_addresses(urls: object, *, is_secure: bool) -> dict[Address, str |
     """
     scheme, port = ("amqps", TLS_PORT) if is_secure else ("amqp", PORT)
     usable: dict[Address, str | None] = {}
-    for url in urls if isinstance(urls, list) else []:
+    if not isinstance(urls, list):
+        return usable
+    for url in urls:
         if not isinstance(url, str) or not url.startswith(f"{scheme}://"):
             continue
         parts = split_url(url)

@@ -171,9 +171,8 @@ class BaseConnection:
         if self._should_fail_over:
             now = now_s()
             was_recent = now - self._failed_over_at_s < _RECENT_FAILOVER_S
-            return min(
-                deadline_s, now + (REPEATED_PARTITION_GRACE_S if was_recent else PARTITION_GRACE_S)
-            )
+            grace_s = REPEATED_PARTITION_GRACE_S if was_recent else PARTITION_GRACE_S
+            return min(deadline_s, now + grace_s)
         if core.pop_recovery_progress():
             # A whole timeout would keep the client longer at a node that soon stops answering.
             extended_s = now_s() + self._target.connect_timeout_s / 2

@@ -142,8 +142,8 @@ class RateLimiter:
 
     The caller supplies the current time.
 
-    rate_per_s: messages per second, or infinity. burst: how many messages may be sent at once after
-        a pause.
+    rate_per_s: messages per second, or infinity.
+    burst: how many messages may be sent at once after a pause.
 
     Raises:
         ValueError: the rate is not above 0, or the burst below 1.

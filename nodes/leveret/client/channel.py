@@ -233,7 +233,8 @@ class Channel(ChannelDeclarations):
 
     async def _send_later(self, message: tuple[str, str, bytes, bytes], *, is_held: bool) -> None:
         connection = self._connection
-        if not (is_held and await connection._publish_in_order(partial(self._try_send, message))):
+        is_sent = is_held and await connection._publish_in_order(partial(self._try_send, message))
+        if not is_sent:
             while not self._try_send(message):
                 await connection._wait_ready()
                 if (commit := self._core.transaction.pending_commit) is not None:
@@ -600,8 +601,10 @@ class Channel(ChannelDeclarations):
             batch = messages[start : start + confirmed_acks.TAGS_PER_REQUEST_MAX]
             if not core.sessions.resumed.is_done and any(held.is_suspended for held in batch):
                 await self.wait_resumed()
-            epoch = core.settlements.epoch if core.settlements.is_channel_open else object()
-            unsettled = {id(message): message for message in batch if message._epoch is epoch}
+            epoch = core.settlements.epoch
+            unsettled = {}
+            if core.settlements.is_channel_open:
+                unsettled = {id(message): message for message in batch if message._epoch is epoch}
             for key, message in list(unsettled.items()):
                 if not message.delivery_tag:  # Its queue is deleted, so nobody else can get it.
                     results[key] = unsettled.pop(key)._ack()

@@ -211,9 +211,8 @@ class Deliveries:
             while consumer.ready:
                 result = take(consumer.ready.popleft())  # type: ignore[arg-type]  # it's this kind
                 if result is not None and is_unawaited(result):
-                    unawaited_results.append(
-                        result
-                    )  # raising here would end the connection's reader
+                    # Raising here would end the connection's reader.
+                    unawaited_results.append(result)
                     break
             if consumer.is_finished or unawaited_results:
                 self._message_wakeup.wake()

@@ -205,9 +205,8 @@ class ReconnectPolicy:
         if is_permanent_refusal(error):
             return error
         waited_s = now_s - self._attempt_started_at_s
-        self._was_cut_short |= self.greeting_timeout_s - _CLOCK_SLACK_S <= waited_s and (
-            self.greeting_timeout_s < self._connect_timeout_s
-        )
+        has_timed_out = waited_s >= self.greeting_timeout_s - _CLOCK_SLACK_S
+        self._was_cut_short |= has_timed_out and self.greeting_timeout_s < self._connect_timeout_s
         self._has_quick_failure |= waited_s < self.greeting_timeout_s - _CLOCK_SLACK_S
         if self._is_round_over:
             del self._failures[: -len(self.addresses)]

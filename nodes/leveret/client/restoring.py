@@ -192,7 +192,7 @@ class Restorer:
         if is_root:
             values = {"root": data}
         elif isinstance(data, list) and hasattr(kind, "__struct_config__"):
-            start = kind.__struct_config__.tag is not None
+            start = 0 if kind.__struct_config__.tag is None else 1
             values = dict(zip(fields, data[start:], strict=False))
         elif isinstance(data, dict):
             values = {

@@ -69,7 +69,7 @@ def _walk(value: object) -> Iterator[Any]:
             continue
         yield one
         if isinstance(one, dict):
-            pending += *one, *one.values()
+            pending += (*one, *one.values())
         elif isinstance(one, _COLLECTIONS):
             pending += one
         else:

@@ -48,9 +48,9 @@ def _murmur3(data: bytes) -> int:
     for (block,) in iter_unpack("<I", data[:aligned_length]):
         state = (_rotate_left(state ^ _mix_block(block), 13) * 5 + 0xE6546B64) & _UINT32_MASK
     state ^= _mix_block(int.from_bytes(data[aligned_length:], "little")) ^ len(data)
-    state = (state ^ state >> 16) * 0x85EBCA6B & _UINT32_MASK
-    state = (state ^ state >> 13) * 0xC2B2AE35 & _UINT32_MASK
-    return state ^ state >> 16
+    state = ((state ^ (state >> 16)) * 0x85EBCA6B) & _UINT32_MASK
+    state = ((state ^ (state >> 13)) * 0xC2B2AE35) & _UINT32_MASK
+    return state ^ (state >> 16)
 
 
 def _mix_block(block: int) -> int:
@@ -58,4 +58,4 @@ def _mix_block(block: int) -> int:
 
 
 def _rotate_left(number: int, bits: int) -> int:
-    return (number << bits | number >> 32 - bits) & _UINT32_MASK
+    return ((number << bits) | (number >> (32 - bits))) & _UINT32_MASK

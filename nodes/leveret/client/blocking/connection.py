@@ -43,6 +43,8 @@ from .waits import run_within, time_left
 
 log = logging.getLogger("leveret.client")
 
+_WAIT_MAX_S = 60  # A selector refuses an infinite timeout.
+
 
 def connect(
     url: str | Sequence[str] = "amqp://guest:guest@localhost:5672/",
@@ -311,7 +313,8 @@ class Connection(ConnectionIO):
             if self._is_flush_scheduled and flush_at == float("inf"):
                 flush_at = now + FLUSH_DELAY_S
             next_at = min(heartbeat_at, keep_alive_at, deadline, flush_at, poll_at)
-            transport.wait(max(min(next_at, now + 60) - now, 0))
+            wake_at = min(next_at, now + _WAIT_MAX_S)
+            transport.wait(max(wake_at - now, 0))
             data = None
             if not core.is_buffer_full:
                 # TLS shares its state between both directions, so no thread may write during a
@@ -332,7 +335,7 @@ class Connection(ConnectionIO):
                     if keep_alive_at == float("inf") and keep_alives.are_running:
                         keep_alive_at = now + CHECK_INTERVAL_S
                 if transport.unsent_bytes:
-                    transport.send(b"")
+                    transport.send(b"")  # This sends the buffered bytes.
                 if data or now >= flush_at:
                     self._is_flush_scheduled = False
                     flush_at = float("inf")

@@ -23,8 +23,13 @@ from .waits import time_left, timed_out_error, wait_for_lock
 FLUSH_DELAY_S: Final = 0.02
 """Maximum time that output, such as acknowledgements, is buffered to form a batch."""
 _ORDINARY_ERRORS: Final = (
-    *(ClientError, StopIteration, TypeError, ValueError),
-    *(AttributeError, OverflowError, struct.error),
+    ClientError,
+    StopIteration,
+    TypeError,
+    ValueError,
+    AttributeError,
+    OverflowError,
+    struct.error,
 )
 """The client's own errors, for example for an argument that can't be encoded."""
 
@@ -203,9 +208,9 @@ class ConnectionIO(BaseConnection):
 
     def _wait_drained(self) -> None:
         """Wait while more than `OUTPUT_BYTES_MAX` bytes are unsent."""
-        while (
-            transport := self._transport
-        ) is not None and transport.unsent_bytes > OUTPUT_BYTES_MAX:
+        while (transport := self._transport) is not None:
+            if transport.unsent_bytes <= OUTPUT_BYTES_MAX:
+                return
             if not time_left(FLUSH_DELAY_S):
                 raise timed_out_error(self.timeout_s)
             self._interruptible_sleep.wait(FLUSH_DELAY_S)

@@ -101,15 +101,16 @@ class Consumer(BaseConsumer[Connection, Handler]):
                     subscriptions.append(consume(prefetch=prefetch))
                     subscriptions[-1].hand_to(lambda one: jobs.put((one, False)), lambda: None)
 
+            def on_ended() -> None:
+                if not cancelled.is_set():
+                    self._events.put(deliveries.error)
+
             handlers = [
                 _start_thread("handler", self._handler_loop, channel, jobs, cancelled)
                 for _ in range(self._concurrency)
             ]
             try:
-                deliveries.hand_to(
-                    lambda message: jobs.put((message, False)),
-                    lambda: None if cancelled.is_set() else self._events.put(deliveries.error),
-                )
+                deliveries.hand_to(lambda message: jobs.put((message, False)), on_ended)
                 failure = self._schedule_retries(retries, jobs, consume_extra)
             finally:
                 self._is_stopping = True

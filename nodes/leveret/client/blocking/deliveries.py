@@ -117,10 +117,8 @@ class Deliveries:
                 except IndexError:
                     pass
                 else:
-                    if (
-                        len(self._channel._core.settlements.epoch.unsent_acks)
-                        >= _ACK_FLUSH_THRESHOLD
-                    ):
+                    unsent_acks = self._channel._core.settlements.epoch.unsent_acks
+                    if len(unsent_acks) >= _ACK_FLUSH_THRESHOLD:
                         with self._connection._lock, self._connection._guard:
                             self._connection._flush()
                     return message  # type: ignore[return-value]  # the core makes this kind

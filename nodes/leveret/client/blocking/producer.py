@@ -115,7 +115,8 @@ class Producer(BaseProducer[Connection, Publisher]):
         """Wait until everything that was sent is confirmed.
 
         Raises:
-            ClientError: a message failed. TimedOut: some messages weren't confirmed in time.
+            ClientError: a message failed.
+            TimedOut: some messages weren't confirmed in time.
 
         Examples:
             >>> with connect(url) as connection:

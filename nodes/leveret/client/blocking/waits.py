@@ -38,12 +38,14 @@ def run_within(
 
 def time_left(timeout_s: float) -> float:
     """Return how long a wait with this timeout may take inside `run_within`."""
-    return max(min(timeout_s, _limit.get()[0] - time.monotonic()), 0)
+    deadline_s, _ = _limit.get()
+    return max(min(timeout_s, deadline_s - time.monotonic()), 0)
 
 
 def timed_out_error(timeout_s: float) -> TimedOut:
     """Return the error for a wait that has used up its `time_left`."""
-    expired_s = timeout_s if time_left(math.inf) else _limit.get()[1]
+    _, shared_timeout_s = _limit.get()
+    expired_s = timeout_s if time_left(math.inf) else shared_timeout_s
     return TimedOut(f"the broker did not answer within {expired_s:g} s")
 
 

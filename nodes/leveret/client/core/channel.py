@@ -17,7 +17,7 @@ from typing import Final
 from leveret.amqp import Method, Properties, spec
 from leveret.amqp.events import Ack, ContentReceived
 from leveret.amqp.fields import Table, Value, encode_shortstr
-from leveret.amqp.frames import encode_content
+from leveret.amqp.frames import FRAME_OVERHEAD, encode_content
 from leveret.amqp.system_queues import SYSTEM_ARGUMENT
 from leveret.client.errors import (
     ChannelClosed,
@@ -430,7 +430,8 @@ class ChannelCore:
     def encode_publish(self, exchange: str, routing_key: str, header: bytes, body: bytes) -> bytes:
         """Encode the frames of a publish without confirm, for a caller that sends them itself."""
         method = _encode_publish_method(exchange, routing_key)
-        return encode_content(self.number, method, header, body, self._wire.payload_max + 8)
+        frame_max = self._wire.payload_max + FRAME_OVERHEAD
+        return encode_content(self.number, method, header, body, frame_max)
 
     # Transactions
 
@@ -649,12 +650,13 @@ class ChannelCore:
             return
         culprits: Sequence[Future[object] | PendingPublish] = []
         suspect = self._pending_calls.find_failed_call(cause, error.reply_text)
-        if cause == _QUEUE_DECLARE_IDS and not (suspect and suspect[0]):
+        score, failed_call = suspect or (0, None)
+        if cause == _QUEUE_DECLARE_IDS and not score:
             # The broker confirms earlier messages before it closes the channel.
             culprits = self.confirm_window.first_declaring_publish()
-        if suspect is not None and not culprits:
-            self._pending_calls.remove(suspect[1])
-            culprits = [suspect[1]]
+        if failed_call is not None and not culprits:
+            self._pending_calls.remove(failed_call)
+            culprits = [failed_call]
         elif cause == _PUBLISH_IDS:
             culprits = self.confirm_window.find_close_causes(error)
         if not culprits:

@@ -25,7 +25,7 @@ from leveret.amqp.events import (
     MethodReceived,
 )
 from leveret.amqp.fields import Table, Value
-from leveret.amqp.frames import HEARTBEAT
+from leveret.amqp.frames import FRAME_OVERHEAD, HEARTBEAT
 from leveret.amqp.states import ConnectionState
 from leveret.client.capabilities import read_capabilities
 from leveret.client.errors import (
@@ -55,6 +55,8 @@ from .wire import Wire
 log = logging.getLogger("leveret.client")
 
 _CHANNEL_NUMBER_MAX: Final = 65_535
+_CHANNEL_OPEN_IDS: Final = (spec.ChannelOpen.CLASS_ID, spec.ChannelOpen.METHOD_ID)
+_UNLIMITED_FRAME_BYTES: Final = 1 << 30
 
 
 class State(Enum):
@@ -453,7 +455,8 @@ class ConnectionCore:
 
     def _end_late_closes(self) -> None:
         while self._late_close_oks:
-            self._late_close_oks.popitem()[1].succeed(None)
+            _, close_ok = self._late_close_oks.popitem()
+            close_ok.succeed(None)
 
     def _finish_closing(self, channel_number: int, method: Method) -> None:
         """Finish closing a channel whose close the program no longer waits for."""
@@ -472,7 +475,7 @@ class ConnectionCore:
                 if channel.error is None and self.state in _OPEN_STATES:
                     channel.open()
             case spec.BasicCancel(consumer_tag=tag) if channel.number == CONTROL_CHANNEL:
-                self.topology.on_deleted(tag[:1], tag[1:])
+                self.topology.on_deleted(kind=tag[:1], name=tag[1:])
             case spec.BasicCancel():
                 consumer = channel.on_basic_cancel(method)
                 if consumer is None:
@@ -496,7 +499,8 @@ class ConnectionCore:
                 )
                 self.heartbeats = Heartbeats(answer.heartbeat, is_quick=self._has_quick_heartbeats)
                 self._send_handshake_reply(answer)
-                self.wire.payload_max = max((answer.frame_max or 1 << 30) - 8, 1)
+                frame_max = answer.frame_max or _UNLIMITED_FRAME_BYTES
+                self.wire.payload_max = max(frame_max - FRAME_OVERHEAD, 1)
                 self._send_handshake_reply(spec.ConnectionOpen(virtual_host=login.vhost))
             case spec.ConnectionOpenOk():
                 self.logged_in.succeed(None)
@@ -578,10 +582,8 @@ class ConnectionCore:
         error = login.refusal_error(code, text) if is_refusal else connection_error(code, text)
         self.wire.failure = error
         cause = close.class_id, close.method_id
-        self._has_refused_channel |= cause == (
-            spec.ChannelOpen.CLASS_ID,
-            spec.ChannelOpen.METHOD_ID,
-        )
+        if cause == _CHANNEL_OPEN_IDS:
+            self._has_refused_channel = True
         channels = list(self.channels.values())
         if self._recovery is not None:
             channels.append(self._recovery.channel)

@@ -139,11 +139,15 @@ class ConsumerCore:
         """Handle basic.consume-ok, to which Leveret adds a stream's start or an owner's number."""
         assert isinstance(reply, spec.BasicConsumeOk)
         self._stream_id = None
-        if reply.consumer_tag != self.tag and (start := split_stream_start(reply.consumer_tag)[1]):
+        start = None
+        if reply.consumer_tag != self.tag:
+            _, start = split_stream_start(reply.consumer_tag)
+        if start:
             self._stream_id, self._next_offset = start
             self.track_offsets()
         elif OWNER in self.arguments:
-            if (grant := split_grant(reply.consumer_tag)[1]) is None:
+            _, grant = split_grant(reply.consumer_tag)
+            if grant is None:
                 self.finish(OwnershipLost(f"the broker didn't grant the queue {self.queue!r}"))
                 return
             self.ownership = Ownership(self.queue, *grant)

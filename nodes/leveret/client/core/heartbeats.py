@@ -28,7 +28,8 @@ class Heartbeats:
 
     def __init__(self, interval_s: int, *, is_quick: bool) -> None:
         """interval_s: the negotiated heartbeat interval. 0 turns heartbeats off."""
-        self.tick_s = QUICK_TICK_S if is_quick else interval_s / 2 or float("inf")
+        usual_tick_s = interval_s / 2 if interval_s else float("inf")
+        self.tick_s = QUICK_TICK_S if is_quick else usual_tick_s
         self.has_sent = False
         """Set this when the client sends anything but a heartbeat."""
         self.has_received = False

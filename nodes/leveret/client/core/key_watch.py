@@ -74,14 +74,17 @@ class WatchedKeys:
             request.remove.append(encoded)
             room -= len(encoded) + _KEY_OVERHEAD_BYTES
         self._added = []
-        for key in () if self._to_remove else self._to_add:
+        # Keys are added only once no removal is left for a later request.
+        addable = () if self._to_remove else self._to_add
+        for key in addable:
             is_full = len(self._offsets) >= WATCHED_KEYS_MAX and key not in self._offsets
             if is_full or room <= 0 or len(request.add) == KEYS_PER_REQUEST_MAX:
                 break
             if key not in removed:  # or a late message would hide the ones before it
                 self._added.append(key)
-                request.add.append((_encode(key), self._offsets.setdefault(key, self._start)))
-                room -= len(request.add[-1][0]) + _KEY_OVERHEAD_BYTES
+                encoded = _encode(key)
+                request.add.append((encoded, self._offsets.setdefault(key, self._start)))
+                room -= len(encoded) + _KEY_OVERHEAD_BYTES
         for key in self._added:
             del self._to_add[key]
         if not request.add and not request.remove:

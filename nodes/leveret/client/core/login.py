@@ -68,15 +68,16 @@ class Login:
         offered = start.mechanisms.decode("utf-8", "replace").split()
         mechanism = next((one for one in self.mechanisms if one in offered), None)
         if mechanism is None:
-            raise AuthenticationRefused(
-                f"the broker offers the mechanisms {' '.join(offered)}, not "
-                f"{' or '.join(self.mechanisms)}: "
-                + (
+            if "EXTERNAL" in self.mechanisms:
+                advice = (
                     "enable it there (for RabbitMQ, rabbitmq_auth_mechanism_ssl), or log in with "
                     "user and password"
-                    if "EXTERNAL" in self.mechanisms
-                    else "choose one with auth_mechanism=… in the URL, or enable it there"
                 )
+            else:
+                advice = "choose one with auth_mechanism=… in the URL, or enable it there"
+            raise AuthenticationRefused(
+                f"the broker offers the mechanisms {' '.join(offered)}, not "
+                f"{' or '.join(self.mechanisms)}: {advice}"
             )
         response = self._sasl_response(mechanism)
         properties: Table = {
@@ -95,7 +96,8 @@ class Login:
         if mechanism == "EXTERNAL":
             return self.identity.encode()
         if mechanism == "AMQPLAIN":
-            return encode_table({"LOGIN": self.user, "PASSWORD": self.password})[4:]
+            table = encode_table({"LOGIN": self.user, "PASSWORD": self.password})
+            return table[4:]  # without its length
         return f"\0{self.user}\0{self.password}".encode("utf-8", "surrogateescape")
 
     def refusal_error(self, reply_code: int, reply_text: str) -> BrokerError:
@@ -144,4 +146,4 @@ class Login:
 
 def _lower_limit(first: int, second: int) -> int:
     """Return the lower of two limits, where 0 means unlimited."""
-    return min(first, second) if first and second else first or second
+    return min(first, second) if first and second else (first or second)

@@ -166,7 +166,8 @@ class BaseMessage(Delivery):
         if multiple and (settle_earlier := self._settlements.settle_earlier) and not self.is_stale:
             arrival = None if self._session is None else self._arrival
             multiple = settle_earlier(self.delivery_tag, arrival, refuse=refuse, requeue=requeue)
-        self._epoch = settlement = None
+        self._epoch = None
+        settlement = None
         if self._session is not None and (refuse or release):
             send = partial(
                 self._settlements.settle,

@@ -52,7 +52,8 @@ def _send_again(channel: ChannelCore, request: OutcomeRequest, tag: int) -> None
         elif call.error is None:
             channel.settlements.settle(tag, multiple=False, refuse=True, requeue=True)
 
-    channel.call(_method(request, tag), spec.QueueDeclareOk, is_repeatable=False).on_done = on_reply
+    call = channel.call(_method(request, tag), spec.QueueDeclareOk, is_repeatable=False)
+    call.on_done = on_reply
 
 
 def answer_to(call: MethodCall) -> Answer:

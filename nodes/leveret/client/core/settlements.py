@@ -20,7 +20,7 @@ from .wire import Wire
 
 _pack_ack: Final = Struct(">BHIIQBB").pack
 _ACK_SIZE: Final = 13
-_ACK_ID: Final = 60 << 16 | 80
+_ACK_ID: Final = (60 << 16) | 80  # basic.ack
 _FRAME_END: Final = 0xCE
 OUT_OF_ORDER_MAX: Final = 4_096
 """Beyond this many settled tags after an unsettled one, an epoch lists the unsettled instead."""

@@ -132,11 +132,13 @@ class Topology:
         kind, name = resource
         if kind == EXCHANGE:
             yield from (key[0] for key in self._bindings_of.get(resource, ()) if key[1] == resource)
-        declaration = (self._exchanges if kind == EXCHANGE else self._queues).get(name)
+        declarations = self._exchanges if kind == EXCHANGE else self._queues
+        declaration = declarations.get(name)
         if not by_arguments or declaration is None:
             return
         arguments = declaration.arguments
-        match arguments.get("alternate-exchange" if kind == EXCHANGE else "x-dead-letter-exchange"):
+        argument_name = "alternate-exchange" if kind == EXCHANGE else "x-dead-letter-exchange"
+        match arguments.get(argument_name):
             case "":
                 yield QUEUE, self._original_name(str(arguments.get("x-dead-letter-routing-key")))
             case str(exchange):
@@ -241,8 +243,9 @@ class Topology:
 
     def remove_consumer(self, name: str, *, is_done: bool) -> None:
         """is_done: the program itself has ended a consumer that was running."""
-        if count := self._consumer_counts.pop(name) - 1:
-            self._consumer_counts[name] = count
+        remaining_count = self._consumer_counts.pop(name) - 1
+        if remaining_count:
+            self._consumer_counts[name] = remaining_count
             return
         # Any other auto-delete queue may have consumers elsewhere.
         queue = self._queues.get(name)

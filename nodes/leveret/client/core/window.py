@@ -15,7 +15,7 @@ from typing import Final
 
 from leveret.amqp import Properties, spec
 from leveret.amqp.fields import encode_table
-from leveret.amqp.frames import append_body, encode_method
+from leveret.amqp.frames import FRAME_OVERHEAD, append_body, encode_method
 from leveret.amqp.owners import OWNER
 from leveret.amqp.properties import with_table_entry
 from leveret.client.errors import (
@@ -203,7 +203,8 @@ class ConfirmWindow:
             )
         else:
             pieces: list[bytes | memoryview] = [prefix, header, _FRAME_END]
-            append_body(pieces, self._channel_number, memoryview(body), wire.payload_max + 8)
+            frame_max = wire.payload_max + FRAME_OVERHEAD
+            append_body(pieces, self._channel_number, memoryview(body), frame_max)
             wire.output.append(b"".join(pieces))
         wire.count_output(size + _FRAMING_BYTES)
 
@@ -216,9 +217,8 @@ class ConfirmWindow:
     ) -> bytes:
         """Build and cache a publish's method frame, plus the start of its header frame."""
         method = spec.BasicPublish(exchange=exchange, routing_key=routing_key, mandatory=mandatory)
-        prefix = encode_method(self._channel_number, method.encode()) + _pack_header_frame_start(
-            2, self._channel_number, header_size
-        )
+        prefix = encode_method(self._channel_number, method.encode())
+        prefix += _pack_header_frame_start(spec.FRAME_HEADER, self._channel_number, header_size)
         if len(self._frame_prefix_cache) >= _PREFIX_CACHE_MAX:
             self._frame_prefix_cache.clear()
         self._frame_prefix_cache[(exchange, routing_key, mandatory, header_size)] = prefix
@@ -258,8 +258,8 @@ class ConfirmWindow:
 
     def add_header_to_all(self, name: str) -> None:
         """Set the header `name` to True in each unconfirmed message that lacks it and has room."""
-        entry = encode_table({name: True})[4:]
-        key = entry[:-2]
+        entry = encode_table({name: True})[4:]  # without the table's length
+        key = entry[:-2]  # without the value's tag and octet
         size_max = self._wire.payload_max - len(entry)
         for publish in self._unconfirmed:
             if key not in publish.header and len(publish.header) <= size_max:
