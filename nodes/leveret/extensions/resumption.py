@@ -199,4 +199,8 @@ def digest_of(correlation_id: str) -> bytes:
 
 def ids_per_request(frame_max: int) -> int:
     """Return how many delivery IDs are sure to fit into one request."""
-    return min((frame_max - 1024) // (ID_BYTES_MAX + 2), IDS_MAX) if frame_max else IDS_MAX
+    if not frame_max:
+        return IDS_MAX
+    room_bytes = frame_max - 1024  # the rest is for the request's other fields
+    encoded_id_bytes = ID_BYTES_MAX + 2  # with MessagePack's type and length
+    return min(room_bytes // encoded_id_bytes, IDS_MAX)

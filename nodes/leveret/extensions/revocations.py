@@ -107,4 +107,8 @@ Reply = Revoked | Released | Closed | LookedUp | Hashes
 
 def keys_per_request(frame_max: int) -> int:
     """Return how many keys or names are sure to fit into one request or reply."""
-    return min((frame_max - 1024) // (NAME_BYTES_MAX + 2), KEYS_MAX) if frame_max else KEYS_MAX
+    if not frame_max:
+        return KEYS_MAX
+    room_bytes = frame_max - 1024  # the rest is for the other fields
+    encoded_name_bytes = NAME_BYTES_MAX + 2  # with MessagePack's type and length
+    return min(room_bytes // encoded_name_bytes, KEYS_MAX)

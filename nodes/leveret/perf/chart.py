@@ -48,14 +48,15 @@ def render_svg(brokers: Sequence[tuple[str, Sequence[IntervalResult]]], *, title
         use the same scales, so that they can be compared by eye.
     """
     # Skip the short last interval of a run, whose rates are unreliable.
-    shortest_s = max((f.span_s for _, intervals in brokers for f in intervals), default=0.0) / 2
+    spans_s = (interval.span_s for _, intervals in brokers for interval in intervals)
+    shortest_s = max(spans_s, default=0.0) / 2
     kept = []
     for name, intervals in brokers:
         kept.append((name, [interval for interval in intervals if interval.span_s > shortest_s]))
     all_intervals = [interval for _, intervals in kept for interval in intervals]
-    rates = linear_axis(max((c.value(f) for c in RATE_CURVES for f in all_intervals), default=0.0))
-    values = [c.value(f) for c in LATENCY_CURVES for f in all_intervals]
-    latencies = log_axis([value for value in values if value > 0])
+    rates = linear_axis(max(_values_of(RATE_CURVES, all_intervals), default=0.0))
+    latency_values = _values_of(LATENCY_CURVES, all_intervals)
+    latencies = log_axis([value for value in latency_values if value > 0])
     end_s = 0.0
     for _, intervals in kept:
         end_s = max(end_s, sum(interval.span_s for interval in intervals))
@@ -72,6 +73,10 @@ def render_svg(brokers: Sequence[tuple[str, Sequence[IntervalResult]]], *, title
             canvas.draw_text(left, top + 20, f"{name}: {unit}", weight="bold")
             _draw_chart(canvas, top + 30, time_axis, intervals, curves, axis)
     return canvas.to_svg(_TOP_MARGIN + _ROW_HEIGHT * len(kept))
+
+
+def _values_of(curves: Sequence[Curve], intervals: Sequence[IntervalResult]) -> list[float]:
+    return [curve.value(interval) for curve in curves for interval in intervals]
 
 
 def _rate(count: int, interval: IntervalResult) -> float:

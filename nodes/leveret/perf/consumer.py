@@ -36,6 +36,7 @@ class Consumer:
         self._cancel_scope = trio.CancelScope()
         # The plan's message limit applies to consumers only if there are no producers.
         self._remaining_messages = plan.messages if plan.messages and not plan.producers else -1
+        """Negative if there is no limit, so that it never reaches 0."""
         self.stopped_at_s = 0.0
         """When the consumer stopped, in seconds since the start of the run."""
 

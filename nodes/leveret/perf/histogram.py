@@ -75,4 +75,5 @@ def _bucket_middle_us(bucket: int) -> int:
     if shift <= 0:
         return bucket
     low = (bucket - (shift << _PRECISION_BITS)) << shift
-    return low + (1 << shift >> 1)
+    width = 1 << shift
+    return low + width // 2

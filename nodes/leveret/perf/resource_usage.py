@@ -82,9 +82,12 @@ class BrokerProcesses:
                 continue
             for row in rows:
                 fields = row.split()
-                port = int(fields[1].rpartition(":")[2], 16)
-                if fields[3] == _LISTEN_STATE and port in self._ports:
-                    yield fields[9]
+                local_address = fields[1]
+                state = fields[3]
+                port = int(local_address.rpartition(":")[2], 16)
+                if state == _LISTEN_STATE and port in self._ports:
+                    inode = fields[9]
+                    yield inode
 
     def _all_pids(self) -> Iterator[int]:
         try:
@@ -111,7 +114,9 @@ class BrokerProcesses:
         state, *fields = text.rpartition(")")[2].split()
         if state == "Z":
             return None
-        return (int(fields[10]) + int(fields[11])) / os.sysconf("SC_CLK_TCK")
+        user_ticks = int(fields[10])
+        system_ticks = int(fields[11])
+        return (user_ticks + system_ticks) / os.sysconf("SC_CLK_TCK")
 
     def _read_memory_bytes(self, pid: int) -> int:
         try:

@@ -195,7 +195,8 @@ def _is_disk_bound(result: RunResult) -> bool:
     plan = result.plan
     rate = _rate(result.total.confirmed, result.confirmed_s)
     is_synced = plan.is_durable and plan.arguments.get("x-durability") != "written"
-    keeps_up = 0 < 0.95 * plan.rate_per_s * plan.producers <= rate
+    nearly_planned_rate = 0.95 * plan.rate_per_s * plan.producers  # 0 without a rate limit
+    keeps_up = 0 < nearly_planned_rate <= rate
     if not (result.disk_sync_ms and rate and is_synced) or keeps_up:
         return False
     window_ms = plan.producers * plan.window / rate * 1000

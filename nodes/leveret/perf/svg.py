@@ -55,8 +55,8 @@ class SvgCanvas:
         dashes: str = "",
     ) -> None:
         """Draw a straight line, in the grid colour by default."""
-        (x1, y1) = start
-        (x2, y2) = end
+        x1, y1 = start
+        x2, y2 = end
         self._elements.append(
             f'<line x1="{x1:.1f}" y1="{y1:.1f}" x2="{x2:.1f}" y2="{y2:.1f}" '
             f'stroke="{color}" stroke-dasharray="{dashes}"/>'
@@ -154,7 +154,8 @@ class TimeAxis(NamedTuple):
             (step for step in _TIME_TICK_STEPS_S if self.x(step) - self.left >= _TIME_LABEL_WIDTH),
             _TIME_TICK_STEPS_S[-1],
         )
-        for number in range(int(self.end_s / step_s + 1e-9) + 1):
+        last_number = int(self.end_s / step_s + 1e-9)  # a rounding error must not drop a tick
+        for number in range(last_number + 1):
             x = self.x(number * step_s)
             if top is not None:
                 canvas.draw_line((x, top), (x, bottom))

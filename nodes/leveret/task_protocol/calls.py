@@ -14,6 +14,8 @@ from leveret.amqp import Properties
 REPR_LENGTH_MAX: Final = 1024
 """The maximum length of the `argsrepr` and `kwargsrepr` headers, used by logs and monitors."""
 _SCALAR_TYPES: Final = frozenset({int, float, bool, type(None)})
+_SHORT_STRING_MAX: Final = 200
+_SMALL_INT_BITS_MAX: Final = 128
 _bounded_repr = reprlib.Repr()
 _bounded_repr.maxlevel = 4
 _bounded_repr.maxtuple = _bounded_repr.maxlist = _bounded_repr.maxdict = _bounded_repr.maxset = 64
@@ -70,10 +72,13 @@ def _is_cheap_to_repr(value: Any) -> bool:
     kind = type(value)
     if (kind is not tuple and kind is not dict) or len(value) > _bounded_repr.maxtuple:
         return False
-    for one in value if kind is tuple else (*value, *value.values()):
+    parts = value if kind is tuple else (*value, *value.values())
+    for one in parts:
         if type(one) is str:
-            if len(one) > 200:
+            if len(one) > _SHORT_STRING_MAX:
                 return False
-        elif type(one) not in _SCALAR_TYPES or (type(one) is int and one.bit_length() > 128):
+        elif type(one) not in _SCALAR_TYPES or (
+            type(one) is int and one.bit_length() > _SMALL_INT_BITS_MAX
+        ):
             return False
     return True

@@ -277,7 +277,7 @@ class State:
         If `ready` is false, forget the unfinished tasks too.
         """
         with self._lock:
-            kept = [one for one in self.tasks.items() if ready and not one[1].ready]
+            kept = [(id_, task) for id_, task in self.tasks.items() if ready and not task.ready]
             self.tasks.clear()
             self.tasks.update(kept)
             self.counts.clear()
@@ -294,14 +294,17 @@ class State:
 
     def tasks_by_type(self, name: str, limit: int | None = None) -> Iterator[tuple[str, Task]]:
         """Yield (ID, task) for each task with the given name, most recent first."""
-        return islice((one for one in self.tasks_by_time() if one[1].name == name), limit)
+        found = ((id_, task) for id_, task in self.tasks_by_time() if task.name == name)
+        return islice(found, limit)
 
     def tasks_by_worker(
         self, hostname: str, limit: int | None = None
     ) -> Iterator[tuple[str, Task]]:
         """Yield (ID, task) for each task of the given worker, most recent first."""
         worker = self.workers.get(hostname)
-        found = (one for one in self.tasks_by_time() if worker and one[1].worker is worker)
+        found = (
+            (id_, task) for id_, task in self.tasks_by_time() if worker and task.worker is worker
+        )
         return islice(found, limit)
 
     def task_types(self) -> list[str]:
@@ -318,7 +321,10 @@ def _copy_fields(target: object, event: Mapping[str, Any], names: frozenset[str]
         value = event[name]
         if name in _STRING_FIELDS and value is not None:
             setattr(target, name, str(value))
-        elif isinstance(value, list) if name in _LIST_FIELDS else is_plausible_number(value):
+        elif name in _LIST_FIELDS:
+            if isinstance(value, list):
+                setattr(target, name, value)
+        elif is_plausible_number(value):
             setattr(target, name, value)
 
 

@@ -26,6 +26,10 @@ _ROUNDS: Final = 8
 _UUID7_PATTERN: Final = re.compile(
     "([0-9a-f]{8})-?([0-9a-f]{4})-?7[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}", re.IGNORECASE
 )
+_TAG_BYTES: Final = 6
+TAG_LENGTH: Final = 2 * _TAG_BYTES
+"""The number of hexadecimal digits at the end of an ID that are its tag."""
+
 TAG_COUNT: Final = 128
 """The choice of a tag adds 7 unpredictable bits. A filter with all tags fits the smallest frame."""
 _counter = itertools.count()
@@ -35,7 +39,8 @@ class _Secrets:
     """The random values from which one process makes its IDs."""
 
     def __init__(self) -> None:
-        self.tags = tuple(secrets.token_bytes(6 * TAG_COUNT).hex(" ", 6).split())
+        tag_bytes = secrets.token_bytes(_TAG_BYTES * TAG_COUNT)
+        self.tags = tuple(tag_bytes.hex(" ", bytes_per_sep=_TAG_BYTES).split())
         self.tag_set = frozenset(self.tags)
         self.key = secrets.token_bytes(16)
         self.round_tables = [
@@ -77,7 +82,7 @@ def id_text(id_: T | UUID) -> T | str:
 
 def is_own_id(task_id: str) -> bool:
     """Return whether this process has made a task ID."""
-    return task_id[-12:] in _own_secrets().tag_set
+    return task_id[-TAG_LENGTH:] in _own_secrets().tag_set
 
 
 def new_id() -> str:
@@ -91,8 +96,10 @@ def new_id() -> str:
     """
     own = _own_secrets()
     count = next(_counter)
-    tag = own.tags[blake2b(b"%b%d" % (own.key, count)).digest()[0] % TAG_COUNT]
+    digest = blake2b(b"%b%d" % (own.key, count)).digest()
+    tag = own.tags[digest[0] % TAG_COUNT]
     bits = _shuffle(count, own.round_tables)
+    # 12 bits follow the UUID's version, 7, and 14 bits follow its variant, 0b10.
     high = bits >> 14
     low = bits & 0x3FFF
     now_ms = int(clock.now().timestamp() * 1000)
@@ -101,21 +108,22 @@ def new_id() -> str:
 
 def _shuffle(count: int, round_tables: list[array[int]]) -> int:
     """Permute a counter with a secret Feistel network. Random values this short would collide."""
-    left = count >> _HALF_BITS & _HALF_MASK
+    left = (count >> _HALF_BITS) & _HALF_MASK
     right = count & _HALF_MASK
     for table in round_tables:
-        left, right = right, left ^ table[right] & _HALF_MASK
-    return left << _HALF_BITS | right
+        left, right = right, left ^ (table[right] & _HALF_MASK)
+    return (left << _HALF_BITS) | right
 
 
 def new_untagged_id() -> str:
     """Return an ID with 74 unpredictable bits, for work whose results nobody fetches by tag."""
-    return new_id()[:-12] + secrets.token_hex(6)
+    return new_id()[:-TAG_LENGTH] + secrets.token_hex(_TAG_BYTES)
 
 
 def id_upper_bound() -> str:
     """Return a string that sorts after all IDs so far. Those of one millisecond have no order."""
-    return new_id()[:14] + "8"
+    time_part = new_id()[:14]
+    return time_part + "8"  # every ID has its version, 7, at this position
 
 
 def is_generated_id(id_: str) -> bool:

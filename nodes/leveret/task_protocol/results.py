@@ -11,6 +11,7 @@ from typing import Any, Final, Self
 from leveret.amqp import Properties
 
 from . import clock, states
+from .ids import TAG_LENGTH
 
 FINISHED_ATTEMPT_HEADER: Final = "x-ended-try"
 """The result header that holds the number of the task's finished attempt. That attempt must not run
@@ -120,7 +121,7 @@ def result_headers(task_id: str, finished_attempt: int | None) -> dict[str, Any]
 
     finished_attempt: the number of the attempt that this result ends, if any.
     """
-    headers: dict[str, Any] = {FILTER_VALUE_HEADER: [task_id, task_id[-12:]]}
+    headers: dict[str, Any] = {FILTER_VALUE_HEADER: [task_id, task_id[-TAG_LENGTH:]]}
     if finished_attempt is not None:
         headers[FINISHED_ATTEMPT_HEADER] = finished_attempt
     return headers

@@ -45,7 +45,10 @@ class WorkReport(NamedTuple):
     @classmethod
     def from_key(cls, key: str) -> Self | None:
         """Return the report in a routing key, or None if the key is a lease."""
-        return cls(*key.split("\t", len(cls._fields))[1:]) if key.startswith("\t") else None
+        if not key.startswith("\t"):
+            return None
+        _, *values = key.split("\t", maxsplit=len(cls._fields))
+        return cls(*values)
 
 
 class AnyAttempt(Protocol):

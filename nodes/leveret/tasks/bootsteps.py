@@ -190,8 +190,8 @@ def _reporting_missing_attribute(step: type[Step], parent: object) -> Generator[
 class Blueprint:
     """A set of steps that start and stop together.
 
-    on_start: called before the first step starts. on_close, on_stopped: called before and after
-    the steps stop.
+    on_start: called before the first step starts.
+    on_close, on_stopped: called before and after the steps stop.
 
     Examples:
         >>> class Lamp(StartStopStep):
@@ -215,7 +215,9 @@ class Blueprint:
         self.order: list[Step] = []
         """The enabled steps, in start order."""
         self._started: list[StartStopStep] = []
-        self._hooks = on_start, on_close, on_stopped
+        self._on_start = on_start
+        self._on_close = on_close
+        self._on_stopped = on_stopped
 
     def apply(self, parent: object, **options: Any) -> Blueprint:
         """Instantiate the steps, and keep those whose `include_if` returns true."""
@@ -229,7 +231,7 @@ class Blueprint:
 
     def start(self, parent: object) -> None:
         """Start all steps."""
-        self._hooks[0]()
+        self._on_start()
         for step in self.order:
             if isinstance(step, StartStopStep):
                 self._started.append(step)
@@ -238,11 +240,11 @@ class Blueprint:
 
     def stop(self, parent: object) -> None:
         """Stop the started steps, in reverse order."""
-        self._hooks[1]()
+        self._on_close()
         while self._started:
             step = self._started.pop()
             try:
                 step.stop(parent)
             except (Exception, SystemExit):
                 log.exception("could not stop the bootstep %s", type(step).__name__)
-        self._hooks[2]()
+        self._on_stopped()

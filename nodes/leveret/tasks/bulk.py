@@ -134,7 +134,8 @@ class _HttpApi:
         from http import client  # noqa: PLC0415 - slow to import, and rarely needed
 
         url = self._url
-        login = b64encode(unquote(f"{url.username or ''}:{url.password or ''}").encode()).decode()
+        credentials = unquote(f"{url.username or ''}:{url.password or ''}")
+        login = b64encode(credentials.encode()).decode()
         headers = {"Authorization": f"Basic {login}", "Content-Type": "application/json"}
         kind = client.HTTPSConnection if url.scheme == "https" else client.HTTPConnection
         address = url.netloc.rpartition("@")[2]

@@ -114,7 +114,9 @@ class chain(_CompositeSignature):  # noqa: N801 - Celery's name
         if cls is not chain or options or is_single_signature or not tasks:
             return super().__new__(cls)
         steps = _to_signatures(tasks)
-        return cls.of([cls._from_steps(steps)] if steps and isinstance(steps[0], chord) else steps)
+        if steps and isinstance(steps[0], chord):  # `of` might return the chord, not a chain
+            return cls.of([cls._from_steps(steps)])
+        return cls.of(steps)
 
     def __init__(self, *tasks: Any, app: App | None = None, **options: Any) -> None:
         if not self:  # `__new__` may have initialized it already
@@ -155,7 +157,8 @@ class chain(_CompositeSignature):  # noqa: N801 - Celery's name
         """Return copies of the steps, with the chain's options and arguments applied to them."""
         steps = [task.clone() for task in self.tasks]
         if steps:
-            distribute_options(steps, split_options(self.options, frozenset({"link"}))[1])
+            _, without_link = split_options(self.options, frozenset({"link"}))
+            distribute_options(steps, without_link)
             for callback in to_signatures(as_list(self.options.get("link"))):
                 steps[-1].link(callback)  # as an option, it would move to the end of a longer chord
             steps[0].take(self.args, None)
@@ -702,7 +705,9 @@ def ends_in_group(task: Signature) -> bool:
     """Return whether the signature's result comes from a group, not from a single task."""
     if isinstance(task, chain):
         return ends_in_group(task.steps()[-1])
-    return ends_in_group(task.body) if isinstance(task, chord) else isinstance(task, group | chunks)
+    if isinstance(task, chord):
+        return ends_in_group(task.body)
+    return isinstance(task, group | chunks)
 
 
 def errbacks_of(task: Signature) -> list[Any]:
@@ -760,6 +765,5 @@ def add_end_options(last: Signature, options: Mapping[str, Any]) -> Signature:
 
 def upgrade_to_chord(header: group, step: Signature) -> chord:
     """Convert `header | step` into a chord, with the group as header and `step` as body."""
-    return chord(
-        header, step, args=header.args, **split_options(header.options, GROUP_ONLY_OPTIONS)[1]
-    )
+    _, options = split_options(header.options, GROUP_ONLY_OPTIONS)
+    return chord(header, step, args=header.args, **options)

@@ -173,7 +173,7 @@ class Control:
         except BrokerTimeout:
             if not is_sent:
                 raise
-        return replies.copy()
+        return replies.copy()  # after a timeout, the request's thread may still add to the list
 
     def _send_request(
         self,
@@ -447,11 +447,10 @@ class Control:
                         for message in messages:
                             message.ack()
                             if KEY_HEADER in message.headers:
-                                keys[str(message.headers[KEY_HEADER])] = str(
-                                    message.headers.get("id")
-                                )
-                            count = count + 1
-                            remaining = remaining - 1
+                                key = str(message.headers[KEY_HEADER])
+                                keys[key] = str(message.headers.get("id"))
+                            count += 1
+                            remaining -= 1
                             if not remaining:
                                 break
                 count += channel.purge_queue(queue.name)

@@ -151,8 +151,9 @@ class binding:  # noqa: N801 - kombu's name
 class Queue(_Entity):
     """A queue with its bindings, like kombu's `Queue`.
 
-    exchange: may be given by its name. routing_key: used for the binding, and for tasks sent
-    through a topic exchange. message_ttl, expires: in seconds.
+    exchange: may be given by its name.
+    routing_key: used for the binding, and for tasks sent through a topic exchange.
+    message_ttl, expires: in seconds.
 
     Examples:
         >>> Queue("hipri", Exchange("hipri"), routing_key="hipri").name
@@ -474,7 +475,9 @@ class Routes:
                 queues.setdefault(one, self._make_queue(one))  # adding a queue defines it
             found.append(self.queue(one))
         by_name = {one.name: one for one in found}
-        return [one for one in by_name.values() if not queues.excluded & {one.name, one.alias}]
+        return [
+            one for one in by_name.values() if queues.excluded.isdisjoint({one.name, one.alias})
+        ]
 
     def queue(self, name: str | Queue) -> Queue:
         """Return the named queue, creating it if needed. Given a `Queue`, fill in its defaults.
@@ -494,7 +497,8 @@ class Routes:
             found = self.queues[name] = self._make_missing_queue(name)
             self._created_names[name] = None
             if len(self._created_names) > KNOWN_QUEUES_MAX:
-                self.queues.pop(self._created_names.popitem(last=False)[0], None)
+                oldest_name, _ = self._created_names.popitem(last=False)
+                self.queues.pop(oldest_name, None)
         return found
 
     def forget_queue(self, name: str) -> None:

@@ -466,19 +466,20 @@ class solar(BaseSchedule):  # noqa: N801 - Celery's name
 
     def next_after(self, moment: datetime) -> datetime:
         ephem = self._ephem
-        (motion, horizon) = _SOLAR_EVENTS[self.event]
+        motion, horizon = _SOLAR_EVENTS[self.event]
         observer = ephem.Observer()
         observer.lat = str(self.lat)
         observer.lon = str(self.lon)
         observer.horizon = horizon
         observer.pressure = 0
         # The result varies slightly with the start of the search, so each event has a fixed start.
-        end = to_utc(moment) - (moment - EPOCH) % _SOLAR_SEARCH_STEP
+        end = to_utc(moment) - ((moment - EPOCH) % _SOLAR_SEARCH_STEP)
         while end < moment + timedelta(days=370):
             observer.date = end.replace(tzinfo=None)
             end += _SOLAR_SEARCH_STEP
             # Dawn and dusk use the sun's centre; sunrise and sunset use its edge.
-            options = {"use_center": True} if "-" in horizon and ":" not in horizon else {}
+            is_twilight = self.event.startswith(("dawn_", "dusk_"))
+            options = {"use_center": True} if is_twilight else {}
             try:
                 found = getattr(observer, motion)(ephem.Sun(), **options)
             except ephem.CircumpolarError:

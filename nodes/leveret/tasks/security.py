@@ -10,6 +10,7 @@ covers the serialized body, so nothing is deserialized before it has been verifi
 from __future__ import annotations
 
 import binascii
+import codecs
 from base64 import b64decode, b64encode
 from collections.abc import Iterable
 from pathlib import Path
@@ -179,7 +180,7 @@ def register_auth_serializer(
 
 def _read_file(path: Path) -> bytes:
     try:
-        return path.read_bytes().removeprefix(b"\xef\xbb\xbf")
+        return path.read_bytes().removeprefix(codecs.BOM_UTF8)
     except OSError as error:
         raise ImproperlyConfigured(f"{path} cannot be read: {error.strerror}") from None
 

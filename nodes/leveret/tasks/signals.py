@@ -117,7 +117,7 @@ class Signal:
         )
         with self._lock:
             alive = [one for one in self.receivers if one.handler_ref() is not None]
-            if not any(one[:2] == new[:2] for one in alive):
+            if not any((one.uid, one.sender) == (new.uid, new.sender) for one in alive):
                 alive.append(new)
             self.receivers = tuple(alive)
         return handler
@@ -137,7 +137,7 @@ class Signal:
         wanted = (uid, None if sender is None else _identity_key(sender))
         with self._lock:
             before = self.receivers
-            self.receivers = tuple(one for one in before if one[:2] != wanted)
+            self.receivers = tuple(one for one in before if (one.uid, one.sender) != wanted)
             return len(before) != len(self.receivers)
 
     def has_listeners(self, sender: object = None) -> bool:

@@ -224,7 +224,9 @@ class Signature(dict[str, Any]):
     def stamps(self) -> dict[str, Any]:
         """The options that are stamps, including `stamped_headers`. `clone` can't override them."""
         names = self.options.get("stamped_headers") or ()
-        return {name: self.options[name] for name in (*names, "stamped_headers") if names}
+        if not names:
+            return {}
+        return {name: self.options[name] for name in (*names, "stamped_headers")}
 
     def stamp(
         self,

@@ -245,10 +245,11 @@ class Outbox:
         return self._database(engine, options)
 
     def _database(self, engine: Engine, options: Mapping[str, Any]) -> Database:
-        key = engine.dialect, schema_of(self.table, options)  # `execution_options` copies engines
+        schema = schema_of(self.table, options)
+        key = engine.dialect, schema  # `execution_options` copies engines
         with self._lock:
             if (database := self._databases.get(key)) is None:
-                database = Database(self.app, _apps, engine, self.table, key[1])
+                database = Database(self.app, _apps, engine, self.table, schema)
                 self._databases[key] = database
             return database
 

@@ -69,9 +69,9 @@ class _SpanRecorder:
         """Start the span for a run of a task."""
         if _is_step(sender):
             return
-        call = current_call.get()
-        headers = call[1].headers if call is not None else {}
-        delivery = call[1].delivery_info if call is not None else {}
+        _task, request = current_call.get() or (None, None)
+        headers = request.headers if request is not None else {}
+        delivery = request.delivery_info if request is not None else {}
         routing_key = str(delivery.get("routing_key") or "")
         span = self._tracer.start_span(
             f"run/{sender.name}",
@@ -81,7 +81,7 @@ class _SpanRecorder:
                 "celery.action": "run",
                 "celery.task_name": sender.name,
                 **_messaging_attributes("process", task_id, routing_key, delivery),
-                "celery.retries": call[1].retries if call is not None else 0,
+                "celery.retries": request.retries if request is not None else 0,
             },
         )
         _current_span.set((span, context.attach(trace.set_span_in_context(span))))

@@ -148,7 +148,7 @@ class History:
         The key changes if a retry of the run repeats the step.
         """
         first = self.steps.get(step_id)
-        return self.key_named(step_id if first is None else first.key or step_id)
+        return self.key_named(step_id if first is None else (first.key or step_id))
 
     def key_named(self, name: str) -> str:
         """Return the idempotency key that is derived from `name`, which is usually a step's ID."""
@@ -202,7 +202,8 @@ class History:
         """Return the IDs of the records that the workflow had consumed up to `position`."""
         kept = unread_ids | {event.id for event in self.events if event.position > position}
         read = (id_ for id_ in self._seen_ids if id_ not in kept)
-        return dict.fromkeys([*list(self._consumed_ids)[-CONSUMED_IDS_KEPT:], *read])
+        earlier = list(self._consumed_ids)[-CONSUMED_IDS_KEPT:]
+        return dict.fromkeys([*earlier, *read])
 
     @staticmethod
     def with_consumed_ids(restart: Record, consumed_ids: Iterable[str]) -> Record:

@@ -57,7 +57,7 @@ def open_waits(history: History, now_ms: int) -> list[Wait]:
         if not (is_open and kind) or (kind == "timer" and not due_ms):
             continue
         name = first.name.removeprefix("wait for ") if first.step != "condition" else ""
-        wait = waits.setdefault((kind, name), Wait(kind, name, 0))
+        wait = waits.setdefault((kind, name), Wait(kind, name, count=0))
         wait.count += 1
         if due_ms:
             wait.due_ms = min(due_ms, wait.due_ms or due_ms)

@@ -218,6 +218,7 @@ class Record:
     def properties(self, now_ms: int, **extra_headers: Value) -> Properties:
         """Return the properties of the record's message."""
         values = _get_header_values(self)
+        # This leaves out the empty values, without a Python call for each.
         headers = dict(compress(zip(_HEADER_TYPES, values, strict=True), values))
         return Properties(
             content_type=self.content_type,

@@ -168,14 +168,17 @@ def _add_result(event: Event, record: Record) -> None:
     meta = _parse_json(record)
     if not isinstance(meta, dict):
         text = _body_preview(record)
-        event.value, event.error = (text, "") if event.state == "done" else ("", text)
+        is_done = event.state == "done"
+        event.value = text if is_done else ""
+        event.error = "" if is_done else text
         return
     result = meta.get("result")
     if event.state == "done":
         event.value = _json_preview(result)
     elif isinstance(result, dict) and isinstance(words := result.get("exc_message"), list):
         error = ", ".join(map(str, words))
-        event.error = f"{result.get('exc_type')}{': ' if error else ''}{error}"[:PREVIEW_LENGTH_MAX]
+        separator = ": " if error else ""
+        event.error = f"{result.get('exc_type')}{separator}{error}"[:PREVIEW_LENGTH_MAX]
     else:
         event.error = _json_preview(result)
     event.stack = str(meta.get("traceback") or "")[-TRACEBACK_LENGTH_MAX:]

@@ -103,7 +103,7 @@ INCLUDE_ENV_VARIABLE: Final = "LEVERET_INCLUDE"
 _UNSUPPORTED_ARGUMENTS: Final = ("amqp", "control", "events", "fixups", "loader", "tasks")
 """The arguments with which a project replaces parts of Celery's app."""
 _BUILT_IN_AMQP: Final = "leveret.tasks.backends.celery_amqp:AMQP"
-"""The class with which Celery sends groups as we always do."""
+"""Makes Celery wait for a group's confirms together, as Leveret always does."""
 _ENTRY_DIGEST_LENGTH: Final = 16
 """How much of the hash of its hidden arguments goes into the name of a schedule's entry."""
 
@@ -136,7 +136,9 @@ class TaskRegistry(dict[str, Task[..., Any, Any]]):
             return self[name]
         if (import_modules := self._pending_import) is not None:
             import_modules()
-        return self[name] if name in self else self.get(self.former_names.get(name, name))
+        if name in self:
+            return self[name]
+        return self.get(self.former_names.get(name, name))
 
     def names(self) -> list[str]:
         """Return the sorted task names."""
@@ -212,7 +214,9 @@ class App(Forwarders):
         self.task_cls = task_cls or self.task_cls
         self.log_cls = settings.get("log") or self.log_cls
         replaced = {name: settings.get(name) for name in _UNSUPPORTED_ARGUMENTS}
-        warn_of_unknown("Celery", replaced, "amqp" if replaced["amqp"] == _BUILT_IN_AMQP else "")
+        if replaced["amqp"] == _BUILT_IN_AMQP:
+            del replaced["amqp"]
+        warn_of_unknown("Celery", replaced)
         self.strict_typing = strict_typing
         method = getattr(self, "on_configure", None)  # a subclass may define it
         self.on_configure: Once = Once("on_configure")
@@ -258,7 +262,8 @@ class App(Forwarders):
             if os.environ.get(variable):  # the environment overrides the arguments
                 self.conf.pin(name, os.environ[variable])
         for name, function in BUILTIN_TASKS.items():
-            self.task(name=name, bind=True)(function)._keeps_tags = True
+            builtin = self.task(name=name, bind=True)(function)
+            builtin._keeps_tags = True
         if set_as_current:
             self.set_current()
         self.on_init()
@@ -546,7 +551,7 @@ class App(Forwarders):
         self.conf.load_lazily(source, namespace=namespace)
         if force:
             try:
-                len(self.conf)
+                len(self.conf)  # loads the source
             except ImportError:
                 if not silent:
                     raise

@@ -75,9 +75,8 @@ class Connections:
         if not uses_real_kombu():
             urls = urls_with_login(url, login)
             is_own = urls == url == app.broker_urls(app.conf.broker_write_url)
-            return Connection(
-                urls, **{"opened": app._transports.blocking.channel if is_own else None, **options}
-            )
+            open_channel = app._transports.blocking.channel if is_own else None
+            return Connection(urls, **{"opened": open_channel, **options})
         options["transport_options"] = {
             **(app.conf.broker_transport_options or {}),
             **(options.get("transport_options") or {}),

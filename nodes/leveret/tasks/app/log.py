@@ -29,8 +29,13 @@ class TaskFormatter(ColorFormatter):
 
     def format(self, record: logging.LogRecord) -> str:
         call = current_call.get()
-        for name, value in (("task_id", call and call[1].id), ("task_name", call and call[1].task)):
-            record.__dict__.setdefault(name, value or "???")
+        task_id = task_name = None
+        if call is not None:
+            _, request = call
+            task_id = request.id
+            task_name = request.task
+        record.__dict__.setdefault("task_id", task_id or "???")
+        record.__dict__.setdefault("task_name", task_name or "???")
         return super().format(record)
 
 
@@ -113,8 +118,10 @@ class Logging:
     ) -> LoggingProxy:
         """Send everything that the program prints to a logger."""
         proxy: Any = LoggingProxy(logger, loglevel)
-        sys.stdout = proxy if stdout else sys.stdout
-        sys.stderr = proxy if stderr else sys.stderr
+        if stdout:
+            sys.stdout = proxy
+        if stderr:
+            sys.stderr = proxy
         return proxy  # type: ignore[no-any-return]  # `sys` wants a whole file
 
 

@@ -126,9 +126,11 @@ def _without_input(request: Request, error: Any) -> Exception | None:
     else:
         return None
     # The rest of a path may be a key of a dictionary.
-    names = ", ".join(dict.fromkeys(re.split(r"[.\[]", path)[0] for path in paths)) or "a value"
+    first_parts = dict.fromkeys(re.split(r"[.\[]", path)[0] for path in paths)
+    names = ", ".join(first_parts) or "a value"
     text = f"{names} is invalid. The reason may quote an argument, so read it in the result"
-    stand_in: Exception = type(type(error).__name__, (Exception,), {})(text)
+    same_named_class = type(type(error).__name__, (Exception,), {})
+    stand_in: Exception = same_named_class(text)
     return stand_in.with_traceback(error.__traceback__)
 
 

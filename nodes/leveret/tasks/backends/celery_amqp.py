@@ -97,7 +97,8 @@ class _Pipeline(Producer):
             attempt()
 
     def _publish(self, body: bytes, *details: Any) -> None:
-        if self._window_bytes > WINDOW_BYTES or len(self.unconfirmed) > len(self._unanswered):
+        has_refused = len(self.unconfirmed) > len(self._unanswered)
+        if self._window_bytes > WINDOW_BYTES or has_refused:
             self._await_confirms()
         with self._attempt():
             self._write(body, *details)
@@ -144,7 +145,8 @@ class _Pipeline(Producer):
             raise
 
     def _open(self) -> None:
-        if self.unconfirmed and not self._retries[0]:  # an event or `rpc://` has hidden the error
+        may_retry, _, _ = self._retries
+        if self.unconfirmed and not may_retry:  # an event or `rpc://` has hidden the error
             raise RecoverableConnectionError("the connection was lost before all confirms arrived")
         channel = self.connection.default_channel.connection.channel()
         del channel.basic_publish  # `confirm_publish` has replaced it with one that waits
@@ -213,8 +215,9 @@ class _PooledProducer(Producer):
         _open_groups.set(_open_groups.get()[:-1])
         try:
             # After an error of the program, the earlier calls must still arrive.
-            is_program_error = self.pipeline.is_open and not isinstance(error[1], AMQPError)
-            if error[1] is None or is_program_error:
+            _, exception, _ = error
+            is_program_error = self.pipeline.is_open and not isinstance(exception, AMQPError)
+            if exception is None or is_program_error:
                 self.pipeline.wait()
         finally:
             if self.pipeline.unconfirmed:

@@ -182,7 +182,8 @@ class LeveretBackend(KeyValueStoreBackend):
 
     def _broker_urls(self) -> tuple[str, ...]:
         conf = self.app.conf
-        if (self.url or "").partition("://")[2].strip("/ "):
+        _, _, address = (self.url or "").partition("://")
+        if address.strip("/ "):
             urls = broker_urls(self.url.replace("leveret://", "amqp://"))
             tls = None
         else:
@@ -396,7 +397,8 @@ class LeveretBackend(KeyValueStoreBackend):
             ):
                 readers = self._readers(stored, deadline)
                 for reader in readers.values():
-                    yield from map(self._meta_of, reader.records[0 if with_history else -1 :])
+                    records = reader.records[:] if with_history else reader.records[-1:]
+                    yield from map(self._meta_of, records)
                 reports = {id_: reader.current for id_, reader in readers.items()}
                 while remaining_s := deadline.wait_s:
                     if (message := receive(min(remaining_s, INTERVAL_S))) is None:
@@ -618,7 +620,10 @@ def _unfinished_ids(results: Iterable[Any]) -> Iterator[str]:
 
 def _flatten(nesting: list[Any]) -> Iterator[str]:
     for one in nesting:
-        yield from _flatten(one) if isinstance(one, list) else [one]
+        if isinstance(one, list):
+            yield from _flatten(one)
+        else:
+            yield one
 
 
 def _nested_ids(results: Iterable[Any]) -> list[Any]:

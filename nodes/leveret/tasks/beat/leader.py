@@ -531,7 +531,8 @@ class Beat:
         if latest is None:
             return None
         is_missed = latest >= sent + RESEND_WINDOW
-        return latest if is_missed or (deduplicates and latest > now - RESEND_WINDOW) else None
+        is_safe_to_repeat = deduplicates and latest > now - RESEND_WINDOW
+        return latest if is_missed or is_safe_to_repeat else None
 
     async def _send_due_ticks(self, transport: AsyncTransport, entry: PeriodicEntry) -> None:
         """Send all ticks of an entry that are due.
@@ -642,11 +643,9 @@ class Beat:
                 return
         else:
             batch.messages.append(self.app.outgoing(call, chain=()))
-        key = (
-            unique.attach_key(self.app, batch, call)
-            if unique.may_have_key(self.app, call)
-            else None
-        )
+        key = None
+        if unique.may_have_key(self.app, call):
+            key = unique.attach_key(self.app, batch, call)
         if key is not None and (
             holder := await transport.run_operation(
                 lambda channel: unique_keys.acquire_key(channel, key.name, id_)

@@ -309,7 +309,9 @@ class Scheduler:
             self.apply_entry(entry)
         # An entry that isn't due moves back too, or it would hold up the others.
         heapq.heappush(heap, event_t(self._when(next_entry, wait_s), priority, next_entry))
-        return 0 if is_due or heap[0].entry is not entry else min(wait_s, self.max_interval)
+        if is_due or heap[0].entry is not entry:
+            return 0
+        return min(wait_s, self.max_interval)
 
     # Sending
 
@@ -340,7 +342,8 @@ class Scheduler:
         """
         check_unused("Scheduler.apply_async", unused)
         require_own_broker(self.app, {"producer": producer})
-        entry = self.reserve(entry) if advance else entry
+        if advance:
+            entry = self.reserve(entry)
         task = self.app.tasks.get(str(entry.task))
         try:
             call = evaluate_lazy_arguments(entry.args), evaluate_lazy_arguments(entry.kwargs)
@@ -449,8 +452,8 @@ class Service:
         """Import the scheduler's class.
 
         Raises:
-            ImportError: its class can't be imported. ImproperlyConfigured: the class isn't a
-                `Scheduler`.
+            ImportError: its class can't be imported.
+            ImproperlyConfigured: the class isn't a `Scheduler`.
         """
         scheduler_class = self.scheduler_cls
         if isinstance(scheduler_class, str):

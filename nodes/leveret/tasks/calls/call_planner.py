@@ -69,7 +69,9 @@ def plan_call(
         yield from plan_messages_incrementally(batch, call, app, args, kwargs, inherited)
         if isinstance(result, GroupResult) and len(result) == 1:
             # If a group's only member ends in a group, return that inner group's result.
-            result = result[0] if isinstance(result[0], GroupResult) else result
+            only_member = result[0]
+            if isinstance(only_member, GroupResult):
+                result = only_member
     return Plan(call, result, batch, may_have_own_id)
 
 
@@ -99,5 +101,8 @@ def inherited_options(app: App, parent: Request, options: Mapping[str, Any]) -> 
 def record_child(result: AnyResult, options: Mapping[str, Any]) -> None:
     """Add a result to the running task's children, unless `trail` or `add_to_parent` is off."""
     call = current_call.get()
-    if call is not None and call[0].trail and options.get("add_to_parent", True):
-        call[1].children.append(result.as_tuple())
+    if call is None:
+        return
+    task, request = call
+    if task.trail and options.get("add_to_parent", True):
+        request.children.append(result.as_tuple())

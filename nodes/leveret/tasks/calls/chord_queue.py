@@ -133,7 +133,10 @@ class CompleteHeader:
                 pass  # another task has submitted a part in its place
         values: list[Any] = []
         for headers, value in decoded:
-            values += value if headers.get(MULTI_PART_HEADER) else [value]
+            if headers.get(MULTI_PART_HEADER):
+                values.extend(value)
+            else:
+                values.append(value)
         return values
 
 

@@ -61,7 +61,10 @@ class Destination:
     def parent(self) -> Request | None:
         """Return the request of the task whose child a call becomes."""
         call = current_call.get()
-        return None if call is None or call[1].called_directly else call[1]
+        if call is None:
+            return None
+        _, request = call
+        return None if request.called_directly else request
 
     def reply_to(self, app: App, call: Signature) -> str | None:
         """Return the address for the results of a call's tasks that have none."""

@@ -103,6 +103,7 @@ class DynamicSchedule:
             OperationalError: the broker didn't confirm the change.
         """
         parsed_schedule = as_schedule(schedule, app_timezone(self._app.conf))
+        # These two calls only check the schedule and the signature.
         parsed_schedule.next_after(clock.now())
         build_message(self._app, sig.clone(task_id=new_id()), ())
         entry = {

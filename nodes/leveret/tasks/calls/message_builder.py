@@ -142,9 +142,10 @@ def _merge_options(call: Signature, defaults: CallDefaults) -> dict[str, Any]:
     for name, value in defaults.options.items():
         if name not in options or (options[name] is None and not routes.dialect.none_clears_option):
             options[name] = value
-    route_name = (
-        routes.dialect.routes_maps_as_their_task and options.get("route_name")
-    ) or call.task
+    if routes.dialect.routes_maps_as_their_task:
+        route_name = options.get("route_name") or call.task
+    else:
+        route_name = call.task
     if "router" in options and (router := options.pop("router")):
         options = router.route(options, route_name, args, kwargs, task)
     else:
@@ -292,12 +293,10 @@ def sent_events(app: App, messages: Iterable[OutgoingMessage]) -> list[OutgoingM
 
 def after_publish_notifier(batch: OutgoingBatch) -> Callable[[], None]:
     """Return a function that sends `after_task_publish` for the batch's messages."""
+    if not after_task_publish.receivers or batch.is_announced:
+        return _do_nothing
     # Copy the messages, because the transport removes them from the batch.
-    return (
-        partial(send_after_publish, tuple(batch.messages), after_task_publish)
-        if after_task_publish.receivers and not batch.is_announced
-        else _do_nothing
-    )
+    return partial(send_after_publish, tuple(batch.messages), after_task_publish)
 
 
 def _do_nothing() -> None:

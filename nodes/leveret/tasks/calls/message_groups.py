@@ -103,10 +103,9 @@ def retry_headers(request: Request) -> dict[str, Any]:
 
 def keep_order(replaced: Request, headers: dict[str, Any]) -> None:
     """Give a replacement the position of the ordered call, unless it has a group of its own."""
-    if "task" in headers and headers.get(GROUP_HEADER) in (
-        None,
-        replaced.headers.get(GROUP_HEADER),
-    ):
+    group = headers.get(GROUP_HEADER)
+    has_own_group = group is not None and group != replaced.headers.get(GROUP_HEADER)
+    if "task" in headers and not has_own_group:
         headers.update(retry_headers(replaced))
 
 

@@ -65,7 +65,7 @@ def _check_time_limit(name: str, value: Any) -> float:
         number = float(value)
     except (TypeError, ValueError):
         number = -1.0
-    if not number >= 0:
+    if not number >= 0:  # also refuses NaN
         raise ValueError(f"{name} must be a number of seconds (0 means no limit), not {value!r}")
     return number
 
@@ -136,9 +136,8 @@ names are accepted as custom options."""
 @lru_cache(1_000)
 def _suggest_option(name: str) -> str | None:
     """Return the option that `name` is probably a misspelling of, or None."""
-    return next(
-        iter(difflib.get_close_matches(name, _KNOWN_OPTIONS, 1, _TYPO_SIMILARITY_MIN)), None
-    )
+    matches = difflib.get_close_matches(name, _KNOWN_OPTIONS, n=1, cutoff=_TYPO_SIMILARITY_MIN)
+    return matches[0] if matches else None
 
 
 def reject_misspelled(options: Mapping[str, Any]) -> Mapping[str, Any]:

@@ -130,7 +130,11 @@ class _Claim:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, _: object) -> None:
-        if error is None or self._is_held.cancel() or not self._is_held.result():
+        if error is None:
+            return
+        if self._is_held.cancel():
+            return  # `acquire` hasn't finished, and will release the key itself
+        if not self._is_held.result():
             return
         if isinstance(error, OperationalError):
             return  # the broker is away, or the key is released already
@@ -195,9 +199,8 @@ def handle_duplicate(
 def may_have_key(app: App, task: Signature) -> bool:
     """Return whether the task is declared unique, or the call has the `unique_key` option."""
     registered_task = app.tasks.find(task.task)
-    return (
-        registered_task is not None and bool(registered_task.unique)
-    ) or "unique_key" in task.options
+    is_declared_unique = registered_task is not None and bool(registered_task.unique)
+    return is_declared_unique or "unique_key" in task.options
 
 
 def attach_key(app: App, batch: OutgoingBatch, task: Signature) -> UniqueKey | None:

@@ -207,7 +207,8 @@ def _alias_billiard() -> None:
         return
     ours = importlib.import_module(f"{_ALIAS_TARGETS['billiard']}.exceptions")
     for module in ("billiard", "billiard.exceptions"):
-        vars(importlib.import_module(module)).update({n: getattr(ours, n) for n in ours.__all__})
+        namespace = vars(importlib.import_module(module))
+        namespace.update({name: getattr(ours, name) for name in ours.__all__})
     ExceptionInfo.__bases__ = (importlib.import_module("billiard.einfo").ExceptionInfo,)
 
 

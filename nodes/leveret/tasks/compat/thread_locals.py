@@ -55,7 +55,9 @@ def applied(values: Values) -> Generator[None]:
     finally:
         for visible, earlier, own, initial in swapped:
             # Another thread may be using `own`, so write only the changes.
-            own.update((k, v) for k, v in visible.items() if initial.get(k, own) is not v)
+            for name, value in visible.items():
+                if name not in initial or initial[name] is not value:
+                    own[name] = value
             for name in initial.keys() - visible.keys():
                 own.pop(name, None)
             _replace(visible, earlier)

@@ -127,8 +127,8 @@ _EMPTY_SOURCE: Final = SettingsSource({})
 class Configuration(MutableMapping[str, Any]):
     """The settings of an app, as attributes and as items.
 
-    before_reading: a hook that runs before a source is loaded. before_schedule: a hook that runs
-        before `beat_schedule` is read, and may add entries.
+    before_reading: a hook that runs before a source is loaded.
+    before_schedule: a hook that runs before `beat_schedule` is read, and may add entries.
 
     Examples:
         >>> conf = Configuration()
@@ -171,7 +171,8 @@ class Configuration(MutableMapping[str, Any]):
 
     def _load_defaults(self) -> None:
         while self._unread_defaults:  # as in Celery, later defaults win over earlier ones
-            self._defaults.insert(0, SettingsSource(self._unread_defaults.popleft()()))
+            get_source = self._unread_defaults.popleft()
+            self._defaults.insert(0, SettingsSource(get_source()))
 
     def _lookup_in_sources(self, name: str) -> object:
         found = _MISSING if self._source is _EMPTY_SOURCE else self._source.get(name)
@@ -297,7 +298,9 @@ class Configuration(MutableMapping[str, Any]):
     def retries_first_connection(self) -> bool:
         """Whether a starting worker or scheduler waits for a broker that isn't reachable yet."""
         wanted = self.broker_connection_retry_on_startup
-        return bool(self.broker_connection_retry is not False if wanted is None else wanted)
+        if wanted is None:
+            return self.broker_connection_retry is not False
+        return bool(wanted)
 
     @property
     def changes(self) -> dict[str, object]:
@@ -353,9 +356,9 @@ def _mask_secrets(name: str, value: object) -> object:
         return ";".join(without_password(one, REDACTED) for one in value.split(";"))
     if isinstance(value, list | tuple):
         return type(value)(_mask_secrets(name, inner) for inner in value)
-    return (
-        REDACTED if _SECRET_NAME_PATTERN.search(name) and isinstance(value, str | bytes) else value
-    )
+    if _SECRET_NAME_PATTERN.search(name) and isinstance(value, str | bytes):
+        return REDACTED
+    return value
 
 
 def import_by_name(name: str) -> Any:
@@ -369,7 +372,7 @@ def import_by_name(name: str) -> Any:
         found: object = importlib.import_module(module)
     except ModuleNotFoundError as error:
         parent, _, last = module.rpartition(".")
-        if not parent or not module.startswith(error.name or "\0"):
+        if not parent or not error.name or not module.startswith(error.name):
             raise ImportError(f"there is no module {name!r}: {error}") from error
         found = importlib.import_module(parent)
         attribute = last

@@ -511,7 +511,7 @@ def suggest_setting(key: str) -> str | None:
     if key not in {name, key.upper()} or (key != name and not name.startswith(_SETTING_PREFIXES)):
         return None
     near = difflib.get_close_matches(
-        name, [*SETTINGS, *_SETTING_BY_OLD_NAME], 1, _TYPO_SIMILARITY_MIN
+        name, [*SETTINGS, *_SETTING_BY_OLD_NAME], n=1, cutoff=_TYPO_SIMILARITY_MIN
     )
     return _SETTING_BY_OLD_NAME.get(near[0], near[0]) if near else None
 

@@ -148,7 +148,7 @@ def resolve_option(task: object, name: str, conf: Configuration) -> Any:
     """
     value = getattr(task, name, None)
     check, setting = TASK_OPTIONS[name]
-    is_set = value is not None if check is _FLAG else value
+    is_set = (value is not None) if check is _FLAG else bool(value)
     return value if is_set or setting is None else getattr(conf, setting)
 
 
@@ -207,7 +207,9 @@ def _is_custom(name: str, value: object, base: type) -> bool:
 
 @lru_cache(1_000)
 def _suggest_option(name: str) -> str | None:
-    similar = difflib.get_close_matches(name.lower(), TASK_OPTIONS, 1, _TYPO_SIMILARITY_MIN)
+    similar = difflib.get_close_matches(
+        name.lower(), TASK_OPTIONS, n=1, cutoff=_TYPO_SIMILARITY_MIN
+    )
     return _OTHER_NAMES.get(name) or next(iter(similar), None)
 
 

@@ -85,9 +85,8 @@ def _test_app(
 ) -> Generator[App]:
     mark = request.node.get_closest_marker("celery")
     settings = {**config, **(mark.kwargs if mark else {})}
-    url = settings["broker_url"] = (
-        parameters.get("broker") or settings.get("broker_url") or "memory://"
-    )
+    url = parameters.get("broker") or settings.get("broker_url") or "memory://"
+    settings["broker_url"] = url
     app = TestApp(config=settings, **{**parameters, "broker": url})
     with setup_default_app(app, use_trap=use_trap):
         if not use_trap and not current._apps:  # as in Celery, the project's app stays current

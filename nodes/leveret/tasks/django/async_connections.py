@@ -108,7 +108,8 @@ def _watch_statements(connection: Any, **_: object) -> None:
 
 def _note_tenant(execute: Callable[..., object], sql: object, *args: Any) -> object:
     if _SELECTS_TENANT.match(str(sql)):
-        args[-1]["connection"].leveret_has_session_tenant = True
+        context = args[-1]
+        context["connection"].leveret_has_session_tenant = True
     return execute(sql, *args)
 
 

@@ -122,7 +122,8 @@ class LeveretBackend(BaseTaskBackend):
         count = int(queue.arguments.get(SUBPRIORITIES_ARGUMENT) or 1)
         if task.priority and levels * count < PRIORITY_RANGE:
             _warn_of_few_levels(queue.name, levels)
-        level = int(task.priority + 100) * (levels or QUEUE_PRIORITY_MAX) * count // PRIORITY_RANGE
+        from_lowest = int(task.priority + PRIORITY_RANGE // 2)
+        level = from_lowest * (levels or QUEUE_PRIORITY_MAX) * count // PRIORITY_RANGE
         priority, subpriority = divmod(level, count)
         if subpriority:
             return {"priority": priority, "headers": {SUBPRIORITY_HEADER: subpriority}}

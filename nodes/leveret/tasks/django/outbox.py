@@ -75,7 +75,8 @@ def _fetch_one(using: str, query: str) -> Any:
 
 def _sqlite_file(database: Any) -> str:
     database.ensure_connection()
-    return str(database.connection.execute("PRAGMA database_list").fetchall()[0][2])
+    _, _, main_file = database.connection.execute("PRAGMA database_list").fetchall()[0]
+    return str(main_file)
 
 
 def guard_transactions(connection: Any, **_: object) -> None:
@@ -320,7 +321,8 @@ class _Table:
 
     def replace(self, row: Row, change: Callable[[], Columns | None]) -> None:
         with self._transaction():
-            if not self._rows.filter(pk=row.id, call=row.text).delete()[0]:
+            deleted_count, _ = self._rows.filter(pk=row.id, call=row.text).delete()
+            if not deleted_count:
                 return
             # If a hook's query failed without a savepoint, this row would block all later ones.
             with transaction.atomic(using=self._using):

@@ -43,7 +43,9 @@ def _model_manager(model: str) -> Any:
 def encode_column(value: object, serializer: str) -> tuple[str, str, str]:
     """Serialize a value for a text column, and return (content type, encoding, text)."""
     content_type, encoding, body = serialization.encode(value, serializer)
-    return content_type, encoding, (b64encode(body) if encoding == "binary" else body).decode()
+    if encoding == "binary":
+        body = b64encode(body)
+    return content_type, encoding, body.decode()
 
 
 def _decode_column(conf: Configuration, row: Any, text: str | None, types: object = None) -> Any:

@@ -80,7 +80,10 @@ class OutgoingBatch:
         chunk's publisher and first number.
         """
         all_messages = self.messages
-        for start in range(0, len(all_messages) or bool(self.queues), CHUNK_MESSAGES_MAX):
+        stop = len(all_messages)
+        if not stop and self.queues:
+            stop = 1  # one empty chunk, so that the queues are declared
+        for start in range(0, stop, CHUNK_MESSAGES_MAX):
             self.messages = all_messages[start : start + CHUNK_MESSAGES_MAX]
             if len(all_messages) > CHUNK_MESSAGES_MAX:
                 refresh_delays(self.messages)

@@ -119,7 +119,7 @@ class BlockingTransport(Transport):
         self._waits_for_node = waits_for_node
         self._gave_up_at_s = -inf
         self.checked_offsets: dict[str, int] = {}
-        """The memory of `add_skipped_ends`."""
+        """For each key, how far `add_skipped_ends` has already searched."""
         self.result_queues = {}
         self.watchers = {}
         self._reset()
@@ -128,7 +128,7 @@ class BlockingTransport(Transport):
         self._lock = interruptible_lock()
         self._pid = os.getpid()
         self._idle_watches: dict[bool, list[ReusableWatch]] = {False: [], True: []}
-        """By their `in_full`."""
+        """The watches that no call is using, by their `in_full`."""
         self._timed_out_outage: int | None = None
         """Identifies the outage during which a call last timed out: the connection's number of
         reconnects at that time."""
@@ -376,7 +376,9 @@ class BlockingTransport(Transport):
                 messages = batch.messages[start : start + WRITE_MESSAGES_MAX]
                 lowlevel.write_at_once(connection, partial(write, messages))
         if self._direct_replies is not None and len(sent) == 1:
-            self._direct_replies[0].track_confirm(*sent[0])
+            receiver, _ = self._direct_replies
+            outgoing, confirm = sent[0]
+            receiver.track_confirm(outgoing, confirm)
         return sent
 
     def send(self, batch: OutgoingBatch) -> None:

@@ -212,7 +212,8 @@ class LoopTransport(Transport):
                         options["offset"] = "first"
                 except Exception as error:
                     if not started.done():
-                        return started.set_exception(error)
+                        started.set_exception(error)
+                        return None
                     on_closed(results_error(error))
                     raise
 

@@ -217,7 +217,8 @@ async def declare_once(channel: OperationChannel, queue: Queue) -> None:
 
     Another process may have deleted the queue on purpose by then.
     """
-    (await declare_queue(channel, queue)).forget()
+    declared = await declare_queue(channel, queue)
+    declared.forget()
 
 
 def _declaration_key(queue: Queue) -> tuple[str, str]:

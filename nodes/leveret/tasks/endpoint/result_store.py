@@ -77,7 +77,8 @@ class StoredMessages:
     def pass_to(self, take: Callable[[BaseMessage], None]) -> None:
         """Give all messages to `take`, and don't keep them."""
         while self.by_key:
-            for message in self.by_key.popitem()[1]:
+            _, messages = self.by_key.popitem()
+            for message in messages:
                 take(message)
 
 

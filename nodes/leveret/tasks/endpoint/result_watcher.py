@@ -122,7 +122,8 @@ class ResultWatcher(Generic[L]):
         self._keys.remove(task_id)
         if self._fallback is not None:
             self._fallback.remove(task_id)
-            self._is_closed |= not self._tasks  # The next one may find an upgraded broker.
+            if not self._tasks:
+                self._is_closed = True  # The next watcher may find an upgraded broker.
         if not self._tasks and not self.unused.done():
             self.unused.set_result(None)
         return task.listener

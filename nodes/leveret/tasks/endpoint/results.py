@@ -66,9 +66,11 @@ class Results:
     def are_enabled(self) -> bool:
         """Whether the app stores results."""
         setting = self._app.conf.result_backend
-        if setting is not self._enabled_by[0]:
-            self._enabled_by = setting, results_enabled(setting)
-        return self._enabled_by[1]
+        last_setting, is_enabled = self._enabled_by
+        if setting is not last_setting:
+            is_enabled = results_enabled(setting)
+            self._enabled_by = setting, is_enabled
+        return is_enabled
 
     # Pushed results
 
@@ -297,7 +299,8 @@ class Results:
     def watch(self, task_id: str, *, blocks: bool = False) -> Callable[[], None]:
         """Read a task's states into the cache, until the returned function is called."""
         make_listener = partial(AwaitedTask, self.cache, self.take_reply)
-        return self._join_watcher(task_id, make_listener, 0, blocks=blocks)[1]
+        _, stop_watching = self._join_watcher(task_id, make_listener, start=0, blocks=blocks)
+        return stop_watching
 
     def follow(
         self, task_id: str, *, is_task: bool, blocks: bool

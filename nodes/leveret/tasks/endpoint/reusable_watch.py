@@ -83,7 +83,8 @@ class ReusableWatch:
             key = item.properties.correlation_id or ""
             stored.add(key, item)
             counts[key] += 1
-            stored.is_partial |= counts[key] > POLLED_STATES_MAX and not self._in_full
+            if counts[key] > POLLED_STATES_MAX and not self._in_full:
+                stored.is_partial = True
         return stored
 
     def receive(self, timeout_s: float) -> Message | None:

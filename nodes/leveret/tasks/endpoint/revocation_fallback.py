@@ -36,7 +36,7 @@ def report_batch(
     """Return the messages that store these states, given the tasks' names by their IDs."""
     batch = OutgoingBatch()
     for meta in metas:
-        headers = describe_run(names[meta.task_id] or None, None, None)
+        headers = describe_run(names[meta.task_id] or None, worker=None, runtime_s=None)
         batch.messages.append(
             state_message(meta, reply_to, meta.task_id, serializer, run_headers=headers)
         )

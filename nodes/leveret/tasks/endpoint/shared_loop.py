@@ -92,7 +92,10 @@ def is_cancellation(error: BaseException) -> bool:
 def call_soon(callback: Callable[[], None]) -> bool:
     """Schedule a callback on the shared loop. Return False if this process has none."""
     loop = _loops_by_pid.get(os.getpid())
-    return loop is not None and bool(loop.call_soon_threadsafe(callback))
+    if loop is None:
+        return False
+    loop.call_soon_threadsafe(callback)
+    return True
 
 
 def running_loop() -> asyncio.AbstractEventLoop | None:

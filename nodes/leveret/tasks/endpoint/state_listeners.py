@@ -69,7 +69,8 @@ class FollowedTask:
     def join(self, follower: object) -> None:
         """Collect states for a follower, beginning with the current one."""
         with self._lock:
-            self._unread[follower] = deque(filter(None, [self._current]), UNREAD_STATES_MAX)
+            known = [self._current] if self._current else []
+            self._unread[follower] = deque(known, maxlen=UNREAD_STATES_MAX)
 
     def leave(self, follower: object) -> None:
         """Undo `join`."""
@@ -158,4 +159,5 @@ class FollowedTask:
 
     def _wake_followers(self) -> None:
         while self._wakeups:
-            self._wakeups.popitem()[1].set_result(None)
+            _, wakeup = self._wakeups.popitem()
+            wakeup.set_result(None)

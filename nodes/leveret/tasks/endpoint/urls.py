@@ -146,7 +146,8 @@ def urls_with_login(
         credentials, _, hosts = parts.netloc.rpartition("@")
         user, _, password = credentials.partition(":")
         credentials = f"{choose('userid', user)}:{choose('password', password)}".removesuffix(":")
-        authority = f"{credentials}@{','.join(map(with_port, hosts.split(',')))}".removeprefix("@")
+        addresses = ",".join(map(with_port, hosts.split(",")))
+        authority = f"{credentials}@{addresses}".removeprefix("@")
         path = choose("virtual_host", parts.path[1:])
         return _normalize_url(f"{parts.scheme}://{authority}/{path}?{parts.query}")
 
@@ -174,7 +175,7 @@ def _normalize_url(url: str) -> str:
     if not slash or path in {"", "/"}:
         # kombu's `//`, and no path at all, are the virtual host "/".
         path = "%2F"
-    return f"{amqp_scheme}://{authority}/{re.sub('/', '%2F', path)}{question_mark}{query}"
+    return f"{amqp_scheme}://{authority}/{path.replace('/', '%2F')}{question_mark}{query}"
 
 
 def add_url_parameters(url: str, tls: object = None, **parameters: object) -> str:
@@ -234,9 +235,8 @@ def external_backend(setting: object) -> str | None:
         return None
     if re.match(r"django_celery_results\..*\bDatabaseBackend$", str(setting)):
         return DJANGO_DB
-    if (
-        scheme.partition("+")[0] not in _CELERY_BACKEND_SCHEMES and "." not in scheme
-    ):  # or a class by its name
+    is_class_name = "." in scheme
+    if scheme.partition("+")[0] not in _CELERY_BACKEND_SCHEMES and not is_class_name:
         raise ImproperlyConfigured(
             f"Leveret does not support the result_backend {scheme!r}. Set it to 'rpc://' to keep "
             "results in the broker"
@@ -260,5 +260,5 @@ def results_enabled(setting: object) -> bool:
     Raises:
         ImproperlyConfigured: it isn't valid.
     """
-    external_backend(setting)
+    external_backend(setting)  # only a check
     return bool(setting) and not str(setting).lower().startswith("disabled")

@@ -75,11 +75,9 @@ def apply(
         group_result = _apply_group(
             task.tasks, task.options, args, kwargs, task.options.get("task_id")
         )
-        return (
-            group_result[0]
-            if len(group_result) == 1 and isinstance(group_result[0], GroupResult)
-            else group_result
-        )
+        if len(group_result) == 1 and isinstance(group_result[0], GroupResult):
+            return group_result[0]
+        return group_result
     if isinstance(task, chord):
         return _apply_chord(task, args, kwargs)
     cloned = task.clone(args, kwargs)
@@ -192,9 +190,9 @@ def run_eagerly(
     )
     if app.conf.task_hide_arguments:
         request._hide_arguments()
-    parent = current_call.get()
-    request.parent_id = options.get("parent_id") or (parent and parent[1].id) or None
-    request.root_id = options.get("root_id") or (parent and parent[1].root_id) or request.id
+    _, parent = current_call.get() or (None, None)
+    request.parent_id = options.get("parent_id") or (parent and parent.id) or None
+    request.root_id = options.get("root_id") or (parent and parent.root_id) or request.id
     is_stored = _prepare_result_storage(app, task)
     pending = [request]
     while pending:

@@ -396,9 +396,9 @@ def _handle_return(task: AnyTask, request: Request, value: object, started_at: f
     if type(value) not in _SCALAR_TYPES:
         if isinstance(value, Retry) and value is request.next_attempt:  # retry(throw=False)
             return _handle_exception(task, request, value, started_at)
-        is_needed = not task.is_ignored(task.app.conf, request, states.SUCCESS) or (
-            request.chord and not request.chain
-        )
+        is_ignored = task.is_ignored(task.app.conf, request, states.SUCCESS)
+        is_chord_part = request.chord and not request.chain
+        is_needed = not is_ignored or is_chord_part
         try:
             if is_needed and not request.is_eager:
                 check_serializable(task, request, value)

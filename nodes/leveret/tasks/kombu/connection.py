@@ -38,8 +38,8 @@ class queue_declare_ok_t(NamedTuple):  # noqa: N801 - the name that py-amqp give
 class Connection:
     """A connection that is opened on first use. Leaving a `with` block closes it.
 
-    hostname: the broker's URL. opened: a function that returns a channel to use instead of
-        connecting to the URL.
+    hostname: the broker's URL.
+    opened: a function that returns a channel to use instead of connecting to the URL.
 
     Examples:
         >>> def waiting(url: str) -> int:
@@ -58,8 +58,10 @@ class Connection:
         **options: Any,
     ) -> None:
         login = {name: options.pop(name, None) for name in LOGIN_KEYWORDS}
-        if is_amqp_url(f"{options.get('transport')}://") and options.pop("transport") == "amqps":
-            login["ssl"] = login["ssl"] or True
+        if is_amqp_url(f"{options.get('transport')}://"):
+            transport = options.pop("transport")  # any other one stays, for `check_unused`
+            if transport == "amqps" and not login["ssl"]:
+                login["ssl"] = True
         options |= options.pop("transport_options", None) or {}
         check_unused("Connection", options, "confirm_publish", "heartbeat", "insist")
         self._urls = urls_with_login(hostname, login, url_wins=True)
@@ -373,7 +375,8 @@ class Producer:
     ) -> None:
         """Send a message, and wait until the broker has it.
 
-        declare: queues and exchanges to declare first. expiration: in seconds.
+        declare: queues and exchanges to declare first.
+        expiration: in seconds.
         """
         warn_of_unknown("Producer.publish", unused, "retry", "retry_policy", "delivery_mode")
         for entity in declare or ():

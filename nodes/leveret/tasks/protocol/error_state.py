@@ -152,7 +152,8 @@ class _Budget:
     def spend(self, size: int = 8) -> bool:
         """Count a value, and return whether there is room for it."""
         self.remaining -= size
-        self.has_cut |= self.remaining < 0
+        if self.remaining < 0:
+            self.has_cut = True
         return self.remaining >= 0
 
     def cut(self, text: str | bytes) -> str | bytes:
@@ -228,7 +229,8 @@ def _pack(value: Any, depth: int, budget: _Budget) -> object:
     """Return JSON data for a value. A list in the result starts with the kind of value."""
     if public_data.is_scalar(value):
         return _pack_scalar(value, depth - 1, budget)
-    budget.has_left_out |= depth < 1
+    if depth < 1:
+        budget.has_left_out = True
     if depth < 1 or id(value) in budget.parents or not budget.spend():
         return public_data.stand_in(value)
     budget.parents.add(id(value))
@@ -330,7 +332,7 @@ def _find_class(module: str, qualname: str, *, base: type = object) -> Any:
         found = getattr(found, "__dict__", {}).get(part)
     if found is None and base is not object:  # it may be defined in a function
         classes = [base]
-        for one in classes:
+        for one in classes:  # the list grows
             classes += type.__subclasses__(one)
             if _name_of(one) == (module, qualname) and "_is_look_alike" not in vars(one):
                 found = one

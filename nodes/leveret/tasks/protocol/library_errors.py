@@ -251,7 +251,9 @@ def _url(url: object, text: str, *, keeps_path: bool = False) -> str:
         scheme, address, path, query, _ = urlsplit(whole)
     except ValueError:
         return ""
-    path = path if keeps_path or path in text else ""
-    return urlunsplit(
-        (scheme, address.rpartition("@")[2], path, query if query in text else "", "")
-    )
+    host = address.rpartition("@")[2]
+    if not keeps_path and path not in text:
+        path = ""
+    if query not in text:
+        query = ""
+    return urlunsplit((scheme, host, path, query, ""))

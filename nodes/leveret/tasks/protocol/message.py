@@ -285,7 +285,8 @@ class Request:
     @property
     def snoozes(self) -> int:
         """How often the call has snoozed, unless the program has its own value of that name."""
-        count: int = vars(self).get("snoozes", (self.headers or {}).get("snoozes", self._snoozes))
+        default = (self.headers or {}).get("snoozes", self._snoozes)
+        count: int = vars(self).get("snoozes", default)
         return count
 
     @snoozes.setter
@@ -330,11 +331,9 @@ class Request:
 
         Tracers and handlers of `before_task_publish` read them when the next tasks are sent.
         """
-        return (
-            function(*args)
-            if self._saved_context is None
-            else self._saved_context.run(function, *args)
-        )
+        if self._saved_context is None:
+            return function(*args)
+        return self._saved_context.run(function, *args)
 
     def get(self, name: str, default: object = None) -> Any:
         """Return an attribute or a custom header."""
@@ -391,7 +390,7 @@ class Request:
     def from_values(cls, values: Sequence[Any]) -> Self:
         """Return the request whose `to_values` these are."""
         request = cls.__new__(cls)
-        (portable, properties) = values
+        portable, properties = values
         vars(request).update(zip(_PORTABLE_NAMES, portable, strict=True))
         is_encoded = isinstance(properties, bytes)
         request.message_properties = Properties.decode(properties) if is_encoded else properties
@@ -536,7 +535,8 @@ def decode(properties: Properties, body: bytes, accept: frozenset[str]) -> Reque
         if name not in PROTOCOL_HEADERS:
             request.headers[name] = value
         elif value is not None and (parser := _HEADER_PARSERS.get(name)) is not None:
-            setattr(request, parser[0], value if parser[1] is None else parser[1](value))
+            attribute, convert = parser
+            setattr(request, attribute, value if convert is None else convert(value))
     if SNOOZES_HEADER in headers:
         retries = retry_count(headers)
         request._snoozes = request.retries - retries
@@ -650,7 +650,8 @@ def _parse_time_limits(decoded: object) -> tuple[float | None, float | None]:
 def delay_ms(span: timedelta) -> int:
     """Return the `x-delay` for a task that is due after `span`."""
     # Round up, so that a task never runs before its ETA.
-    return max(-(-min(span, _DELAY_MAX) // timedelta(milliseconds=1)), 0)
+    whole_ms, rest = divmod(min(span, _DELAY_MAX), timedelta(milliseconds=1))
+    return max(whole_ms + 1 if rest else whole_ms, 0)
 
 
 _HEADER_PARSERS: Final[dict[str, tuple[str, Callable[[Any], Any] | None]]] = {

@@ -324,11 +324,13 @@ def get_serializer(name: str) -> Serializer:
 
 
 def encode(value: object, name: str, *, is_call: bool = False) -> EncodedBody:
-    """Serialize `value` with the named serializer. is_call: it holds a call's arguments.
+    """Serialize `value` with the named serializer.
+
+    is_call: the value holds a call's arguments.
 
     Raises:
-        TypeError, ValueError: the value can't be serialized. ImproperlyConfigured: there is no such
-            serializer.
+        TypeError, ValueError: the value can't be serialized.
+        ImproperlyConfigured: there is no such serializer.
     """
     chosen = get_serializer(name)
     try:
@@ -365,7 +367,8 @@ def decode(
     types: the message's header with type tags, which the returned data then remembers.
 
     Raises:
-        ContentDisallowed: the type isn't accepted. InvalidTaskError: the body is malformed.
+        ContentDisallowed: the type isn't accepted.
+        InvalidTaskError: the body is malformed.
     """
     effective_type = content_type or "application/json"
     serializer = _SERIALIZERS_BY_CONTENT_TYPE.get(effective_type)
@@ -472,7 +475,8 @@ def compress(body: bytes, name: str) -> tuple[str, bytes]:
             f"there is no compression method {name!r}: choose one of "
             f"{', '.join(sorted(_COMPRESSIONS))}"
         )
-    return found[0], found[1](body)
+    header, compress_body, _ = found
+    return header, compress_body(body)
 
 
 def decompress(body: bytes, header: str) -> bytes:

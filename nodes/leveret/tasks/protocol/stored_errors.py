@@ -82,7 +82,8 @@ def _pickle_recipe(kind: type[Exception], copy: Exception) -> tuple[object, ...]
         if constructed.args == copy.args:
             # The constructor restores private attributes, so don't overwrite them with None.
             restored = public_data.attributes(constructed)
-            for name in public_data.public_attributes(copy)[1]:
+            _, hidden = public_data.public_attributes(copy)
+            for name in hidden:
                 if state[name] is None and name in restored:
                     del state[name]
             return kind, copy.args, state

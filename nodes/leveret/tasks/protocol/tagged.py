@@ -76,8 +76,10 @@ def attach(data: Any, tag: Tag | None) -> Any:
     needs_own_tag = True
     if tag.kind == "dict" and isinstance(data, dict):
         tags = tag.items(2 * len(data))
-        data = {key: attach(data[key], one) for key, one in zip(data, tags[1::2], strict=True)}
-        needs_own_tag = any(tags[::2])
+        key_tags = tags[::2]
+        value_tags = tags[1::2]
+        data = {key: attach(data[key], one) for key, one in zip(data, value_tags, strict=True)}
+        needs_own_tag = any(key_tags)
     elif tag.kind in {"list", "tuple"} and isinstance(data, list):
         data = list(map(attach, data, tag.items(len(data))))
         needs_own_tag = tag.kind != "list"

@@ -64,7 +64,9 @@ async def run_on(
     stop_delay_s: Callable[[], float] | None = None,
 ) -> T:
     """Run an async function on `library`. Call this from trio. `stop_delay_s` is for asyncio."""
-    return await (function() if library == TRIO else run_on_asyncio(function, stop_delay_s))
+    if library == TRIO:
+        return await function()
+    return await run_on_asyncio(function, stop_delay_s)
 
 
 async def run_async_function(function: Callable[[], Any], setting: str) -> Any:

@@ -67,7 +67,8 @@ def enable_batches(task: RunnableTask[..., Any, Any], options: Mapping[str, Any]
     elif not (isinstance(wait_s, int | float) and 0 <= wait_s < math.inf):
         problem = f"needs a number of seconds as its batch_wait, not {wait_s!r}"
     elif conflict := _find_conflict(task):
-        problem = f"can't have batch_size and {conflict[0]}, because {conflict[1]}"
+        option, reason = conflict
+        problem = f"can't have batch_size and {option}, because {reason}"
     else:
         task._batching = size, wait_s
         task.run = _taking_one_item(task, task.run)
@@ -106,7 +107,10 @@ def _find_conflict(task: RunnableTask[..., Any, Any]) -> tuple[str, str] | None:
         return 'unique_until="start"', "a call keeps its key until its batch has run"
     if not hooks.is_built_in(task.before_start):
         return "before_start", "a call's hooks run after its batch"
-    return next((pair for pair in _CONFLICTS.items() if getattr(task, pair[0], None)), None)
+    for option, reason in _CONFLICTS.items():
+        if getattr(task, option, None):
+            return option, reason
+    return None
 
 
 def _taking_one_item(
@@ -130,13 +134,15 @@ def _taking_one_item(
     def run(*args: Any, **kwargs: Any) -> Any:
         request = task.request
         items = items_of(request, args, kwargs)
-        return _distribute(request, items, function([*items.values()]) if items else None)
+        returned = function([*items.values()]) if items else None
+        return _distribute(request, items, returned)
 
     @wraps(function)
     async def run_async(*args: Any, **kwargs: Any) -> Any:
         request = task.request
         items = items_of(request, args, kwargs)
-        return _distribute(request, items, await function([*items.values()]) if items else None)
+        returned = await function([*items.values()]) if items else None
+        return _distribute(request, items, returned)
 
     signature = signature_of(function)
     wrapper = run_async if task.is_async else run

@@ -49,4 +49,7 @@ class RequestStack:
     def top(self) -> Request | None:
         """The task's current request, if any."""
         call = current_call.get()
-        return call[1] if call is not None and call[0] is self._task else None
+        if call is None:
+            return None
+        task, request = call
+        return request if task is self._task else None

@@ -87,7 +87,8 @@ def has_current() -> bool:
 
 def is_current(app: Endpoint) -> bool:
     """Return whether `app` is the current app."""
-    return any(one is app for one in (_apps or _fallback_apps)[-1:])
+    apps = _apps or _fallback_apps
+    return bool(apps) and apps[-1] is app
 
 
 def set_default_factory(factory: Callable[[], Endpoint]) -> None:

@@ -290,7 +290,8 @@ class RunnableTask(Generic[P, R, T]):
             return True
         # Tracers patch the method of `Task` itself, and only add headers.
         owner = next(owner for owner in (self, *type(self).__mro__) if "apply_async" in vars(owner))
-        return False if owner is not self and owner.__module__ == "leveret.tasks.task" else None
+        is_built_in = owner is not self and owner.__module__ == "leveret.tasks.task"
+        return False if is_built_in else None
 
     def ignores_result(self, conf: Any) -> bool:
         """Return whether the task's results are discarded by default."""
@@ -344,9 +345,11 @@ class RunnableTask(Generic[P, R, T]):
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> R:
         """Call the task's function directly, in this process."""
         call = current_call.get()
-        if call is not None and call[0] is self and call[1].is_called_by_worker:
-            call[1].is_called_by_worker = False  # reached from an overridden `__call__`
-            return cast("R", self.run(*args, **kwargs))
+        if call is not None:
+            task, request = call
+            if task is self and request.is_called_by_worker:
+                request.is_called_by_worker = False  # reached from an overridden `__call__`
+                return cast("R", self.run(*args, **kwargs))
         # Copy the current request, to keep attributes that a test has set and the ID in a recursive
         # call.
         request = self.request.copy(args=args, kwargs=kwargs, called_directly=True)
@@ -354,9 +357,8 @@ class RunnableTask(Generic[P, R, T]):
         try:
             return cast("R", self.run(*args, **kwargs))
         except Exception as error:
-            replacement = self.autoretry(
-                error
-            )  # the same error, unless a test has replaced `retry`
+            # This is the same error, unless a test has replaced `retry`.
+            replacement = self.autoretry(error)
             if replacement is error:
                 raise
             raise replacement from error
@@ -474,11 +476,8 @@ class RunnableTask(Generic[P, R, T]):
         if not eta and countdown is None:
             countdown = self.default_retry_delay
         when = eta or countdown
-        due = parse_time_option(
-            "the delay of a retry",
-            (dialects.current.countdown_overrides_eta and countdown) or when or 0,
-            now,
-        )
+        delay = countdown if countdown and dialects.current.countdown_overrides_eta else when
+        due = parse_time_option("the delay of a retry", delay or 0, now)
         if (args is None) != (kwargs is None):
             args, kwargs = _replace_arguments(self.run, request, args, kwargs)
         for name in options.keys() & {"link", "link_error"}:

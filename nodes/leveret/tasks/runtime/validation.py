@@ -119,7 +119,7 @@ class TypeConverter:
 
     def _convert(self, name: str, value: object) -> object:
         convert = self._converters.get(name)
-        (value, tag) = untag(value)
+        value, tag = untag(value)
         if convert is None or (tag is None and self._only_sent_types):
             return value
         try:
@@ -183,7 +183,8 @@ def convert_to(value: object, annotation: object) -> Any:
 
 def _item_type(annotation: object) -> object:
     """Return X for a batch's `list[X]` or `list[X | Exception]`. Raise if it names no X."""
-    item = typing.get_args(_unwrap_optional(typed_values.unwrap(annotation))[0])[0]
+    list_type, _ = _unwrap_optional(typed_values.unwrap(annotation))
+    item = typing.get_args(list_type)[0]
     members = typing.get_args(item) if typing.get_origin(item) in {Union, UnionType} else [item]
     return functools.reduce(
         operator.or_,
@@ -236,9 +237,9 @@ def _has_typed_keys(annotation: object) -> bool:
     origin = typing.get_origin(annotation)
     parts = typing.get_args(annotation)
     is_mapping = isinstance(origin, type) and issubclass(origin, Mapping)
-    return (is_mapping and any(map(typed_values.is_typed, parts[:1]))) or any(
-        map(_has_typed_keys, parts)
-    )
+    if is_mapping and parts and typed_values.is_typed(parts[0]):
+        return True
+    return any(map(_has_typed_keys, parts))
 
 
 def _is_plain(value: object) -> bool:
@@ -293,7 +294,7 @@ def with_pydantic_validation(
         bound = signature.bind(*args, **kwargs)
         for name in models().keys() & bound.arguments.keys():
             value = bound.arguments[name]
-            (model, may_be_none) = models()[name]
+            model, may_be_none = models()[name]
             if value is not None or not may_be_none:
                 bound.arguments[name] = model.model_validate(
                     value, strict=bool(options.get("pydantic_strict")), context=context
@@ -302,11 +303,9 @@ def with_pydantic_validation(
 
     def dump(value: Any) -> Any:
         model_class, _ = models().get("return", (None, False))
-        return (
-            value.model_dump(**dump_options)
-            if model_class and isinstance(value, model_class)
-            else value
-        )
+        if model_class and isinstance(value, model_class):
+            return value.model_dump(**dump_options)
+        return value
 
     if inspect.iscoroutinefunction(function):
 

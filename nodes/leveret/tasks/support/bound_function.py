@@ -35,6 +35,7 @@ class BoundFunction:
                 return False
             return True
 
-        if fits(*args) and ((args and args[0] is task) or not fits(task, *args)):
+        starts_with_task = args and args[0] is task
+        if fits(*args) and (starts_with_task or not fits(task, *args)):
             return function(*args, **kwargs)
         return function(task, *args, **kwargs)

@@ -31,9 +31,11 @@ _SCALARS: Final = (
     *(NoneType, str, bytes, bytearray, int, float, Decimal),
     *(date, time, timedelta, UUID, PurePath, Enum),
 )
-_FIELD_CLASSES: Final = MemberDescriptorType, type(vars(NamedTuple("_Row", [("x", int)]))["x"])
+_NAMED_TUPLE_FIELD: Final = vars(NamedTuple("_Row", [("x", int)]))["x"]
+_FIELD_CLASSES: Final = MemberDescriptorType, type(_NAMED_TUPLE_FIELD)
 """The descriptors of slots and of a named tuple's fields, which only return a value."""
 _GETTER_CODE: Final = (lambda self: self._name).__code__.co_code
+"""The bytecode of a function that only returns an attribute, whatever its name."""
 
 
 def safe_text(error: BaseException) -> str:
@@ -67,9 +69,8 @@ def collection_class(value: object) -> Any:
     if issubclass(kind, tuple):
         if kind.__module__.startswith("aiohttp."):  # its errors hold a proxy's password in one
             return None
-        return (
-            tuple if getattr(kind.__repr__, "__module__", None) in {None, "collections"} else None
-        )
+        has_standard_repr = getattr(kind.__repr__, "__module__", None) in {None, "collections"}
+        return tuple if has_standard_repr else None
     if kind.__module__ == "httplib2":  # its response is a dictionary of all headers, with cookies
         return None
     return next((base for base in (dict, list, set, frozenset) if issubclass(kind, base)), None)
@@ -163,7 +164,8 @@ def non_public_parts(value: object) -> Iterator[object]:
             yield part
         else:
             waiting += base.__iter__(part)
-            waiting += dict.values(part) if base is dict else ()
+            if base is dict:
+                waiting += dict.values(part)
 
 
 def is_public(value: object) -> bool:
@@ -179,7 +181,8 @@ def printable(value: Any) -> Any:
     has_default_repr = type(type(value).__repr__) is WrapperDescriptorType
     if has_default_repr and len(value.args) > 1 and shows_args(value) and repr(value.args) == text:
         return value
-    return type(type(value).__name__, (Exception,), {})(text)
+    same_named_class = type(type(value).__name__, (Exception,), {})
+    return same_named_class(text)
 
 
 def shows_args(error: BaseException) -> bool:

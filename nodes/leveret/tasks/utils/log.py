@@ -45,8 +45,9 @@ class _TaskContextFilter(logging.Filter):
     def filter(self, record: logging.LogRecord) -> bool:
         call = current_call.get()
         if call is not None:
-            record.task_name = call[1].task
-            record.task_id = call[1].id
+            _, request = call
+            record.task_name = request.task
+            record.task_id = request.id
         return True
 
 

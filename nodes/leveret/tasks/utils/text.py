@@ -29,7 +29,9 @@ def truncate(s: str, maxlen: int = 128, suffix: str = "...") -> str:
         >>> truncate("hares eat clover", 12)
         'hares eat...'
     """
-    return s if maxlen and len(s) < maxlen else s[:maxlen].rsplit(" ", 1)[0] + suffix
+    if maxlen and len(s) < maxlen:
+        return s
+    return s[:maxlen].rsplit(" ", 1)[0] + suffix
 
 
 def pluralize(n: float, text: str, suffix: str = "s") -> str:

@@ -54,8 +54,8 @@ log = logging.getLogger("leveret.tasks.workflows")
 IDLE_LINGER_S: Final = 1.0
 """How long a small idle run stays in memory if its next record may come soon, to save a replay."""
 PARENT_LINGER_MAX_S: Final = 30.0
-"""For how long after a child's last record its large parent may stay, because nodes find lost
-children only after a release."""
+"""How long a large run may stay in memory after the last record about a child. It must leave,
+because nodes find lost children only after a release."""
 TIME_SLICE_S: Final = 5.0
 """How long a busy workflow run may keep its place in the worker while other runs are waiting."""
 REDELIVERED_WAKEUPS_MAX: Final = 10
@@ -188,7 +188,8 @@ class WorkflowActivation:
         is_retrying = self._pause_error is None and any(one.retry_at_ms for one in open_steps)
         if not is_retrying and not self._workflow.is_ordered_until_end:
             return None
-        idle_ms = now_ms - (history.events or [history.latest_start])[-1].at_ms
+        last_record = history.events[-1] if history.events else history.latest_start
+        idle_ms = now_ms - last_record.at_ms
         timers_ms = (one.due_ms - now_ms for one in history.events if one.due_ms > now_ms)
         return max(min(idle_ms // 2, KEY_CHECK_DELAY_MAX_MS, *timers_ms), KEY_CHECK_DELAY_MIN_MS)
 
@@ -345,9 +346,8 @@ class WorkflowActivation:
         """Feed the new history records to the workflow's code. Any error pauses the run."""
         try:
             if not self._replay.scheduler.has_started:
-                self._workflow.begin(
-                    self._replay, records.split_history_queue_name(self._history_queue)[1]
-                )
+                _, run_id = records.split_history_queue_name(self._history_queue)
+                self._workflow.begin(self._replay, run_id)
             while not self._replay.catch_up(RECORDS_PER_CHECKPOINT):
                 await trio.lowlevel.checkpoint()
         except (Exception, SystemExit) as error:  # noqa: BLE001 - shown as the reason
@@ -469,7 +469,8 @@ class WorkflowActivation:
         end = self._end_with_step = self._plain_end()
         self._is_end_reported = end is None
         try:
-            await self._writer.write(result, *filter(None, [end]))
+            written = [result] if end is None else [result, end]
+            await self._writer.write(*written)
         except ClientError as error:
             self.reader.error = error
             raise
@@ -735,7 +736,8 @@ class WorkflowActivation:
             await self._writer.write(Record(records.PAUSED, name=type(error).__name__, body=body))
         if self._history.retry_count or self._history.reopen_count:  # it may be listed as ended
             await self._remove_from_lists(records.FAILURE, records.CANCELLED)
-        await self._start_listing(records.STATE_PAUSED)()
+        wait_until_listed = self._start_listing(records.STATE_PAUSED)
+        await wait_until_listed()
         if is_new:
             await self._tell_followers()
         await self._answer_queries()
@@ -795,11 +797,13 @@ class WorkflowActivation:
             assert history.start is not None
             reply_to = history.start.reply_to if meta.status == states.SUCCESS else None
             unstorable = unstorable_result_error(error, reply_to)
-            result = result if isinstance(result, Error) else Error(unstorable)
+            if not isinstance(result, Error):
+                result = Error(unstorable)
             meta = to_task_meta(unstorable)
             await self._write_end(meta)
         if isinstance(result, Error) and not is_cancelled:
-            request = Request(*records.split_history_queue_name(self._history_queue), (), {})
+            name, run_id = records.split_history_queue_name(self._history_queue)
+            request = Request(name, run_id, args=(), kwargs={})
             await self._worker.report_failure(request, "a workflow run", result.error)
         await self._report_end(meta)
         await self._answer_queries()
@@ -876,7 +880,9 @@ class WorkflowActivation:
         )
 
     def _outlives_results(self) -> bool:
-        return 0 < (self._workflow.app.conf.result_expires or 0) <= self._workflow.keep_s < math.inf
+        """Return whether both expire, and the run no sooner than its stored result."""
+        result_expires_s = self._workflow.app.conf.result_expires or 0
+        return 0 < result_expires_s <= self._workflow.keep_s < math.inf
 
     @property
     def _expiry_reason(self) -> str:

@@ -62,13 +62,12 @@ def current_step() -> StepContext:
     """
     if (context := running_function.get()) is not None:
         return context
-    call = current_call.get()
-    if call is None or not is_step(call[1]):
+    running_task, request = current_call.get() or (None, None)
+    if request is None or not is_step(request):
         raise RuntimeError(
             "current_step() works only in a function or a task that flow.call has started"
         )
-    task: Any = call[0]
-    request = call[1]
+    task: Any = running_task
     app = task.app
     workflow, run_id = records.split_history_queue_name(request.reply_to or "")
 

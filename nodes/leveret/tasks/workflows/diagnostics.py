@@ -54,7 +54,8 @@ def warn_if_from_asyncio(error: Exception) -> None:
     """Report an error that says that a workflow's own code has looked for asyncio's loop."""
     if type(error) is RuntimeError and str(error).startswith(_NO_LOOP_TEXTS):
         frames = list(walk_tb(error.__traceback__))[::-1]
-        if not _module(frames[0][0]).startswith(f"{__package__}."):  # otherwise a step has failed
+        innermost, _ = frames[0]
+        if not _module(innermost).startswith(f"{__package__}."):  # otherwise a step has failed
             _warn_once(_user_line(frames), _AWAIT_ADVICE)
 
 
@@ -78,7 +79,9 @@ def _watch(thread_id: int, stop: threading.Event) -> None:
         point = None if progress is None else progress()
         count = count + 1 if point is not None and point == previous else 0
         previous = point
-        if count >= BLOCKED_INTERVALS and count.bit_count() == 1:  # a loop has many lines
+        # Look ever more rarely, or a long loop would get a warning for each of its lines.
+        is_power_of_two = count.bit_count() == 1
+        if count >= BLOCKED_INTERVALS and is_power_of_two:
             _warn_once(
                 _user_line(_workflow_stack(sys._current_frames().get(thread_id))),
                 "blocks the worker, which can't start other tasks or runs meanwhile. Use `await "

@@ -210,11 +210,9 @@ class StepCaller:
             )
             return untag(value)[0] if task is None else task._convert_result(value, on_misfit)
         function = target.function if isinstance(target, WorkflowDefinition) else target
-        return (
-            convert_result(function, value, on_misfit)
-            if inspect.isroutine(function)
-            else untag(value)[0]
-        )
+        if inspect.isroutine(function):
+            return convert_result(function, value, on_misfit)
+        return untag(value)[0]
 
     def _check_keys(self, name: str, arguments: str) -> None:
         """Warn if separate reads of `flow.key` have given two steps the same key."""
@@ -404,9 +402,8 @@ class Flow(StepCaller):
         """Identify the running branch, and the calls that have led to its current line."""
         frames = (frame for frame, _ in walk_stack(sys._getframe(1)))
         own = takewhile(lambda frame: frame.f_code.co_flags & inspect.CO_COROUTINE, frames)
-        return self._scheduler.running_branch.branch_id, *(
-            (frame.f_code, frame.f_lineno) for frame in own
-        )
+        lines = ((frame.f_code, frame.f_lineno) for frame in own)
+        return self._scheduler.running_branch.branch_id, *lines
 
     async def wait_until(
         self,
@@ -497,9 +494,8 @@ class Flow(StepCaller):
         branch = self._scheduler.running_branch
         update = branch.unanswered_signal
         branch.unanswered_signal = None
-        call = partial(
-            lambda one: one, value if isinstance(value, Exception) else calls.copied(value)
-        )
+        reply = value if isinstance(value, Exception) else calls.copied(value)
+        call = partial(lambda one: one, reply)  # the step gets the reply by calling this
         await self._await_step("answer", "answer", call=call, update=update)
 
     def query(self, function: F) -> F:
@@ -604,7 +600,8 @@ def _source_position(code: CodeType, offset: int) -> object:
 
     One expression can have several offsets, because Python copies code and optimizes it as it runs.
     """
-    position = next(islice(code.co_positions(), offset // 2, None))
+    index = offset // 2  # there is a position for each two bytes of code
+    position = next(islice(code.co_positions(), index, None))
     return offset if None in position else position
 
 

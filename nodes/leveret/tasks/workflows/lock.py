@@ -101,7 +101,7 @@ class RunLock(ABC):
 
     @property
     def is_held(self) -> bool:
-        """Whether the lock is neither lost nor waits for a reconnect. Any thread may ask."""
+        """Whether the lock is neither lost nor waiting for a reconnect. Any thread may ask."""
         first = self.first_delivery
         return not self._has_consumer_ended and (first is None or not first.is_stale)
 
@@ -124,7 +124,8 @@ class RunLock(ABC):
     async def delete_run(self) -> None:
         """Delete the run's queue, which leaves nothing to release."""
         lowlevel.expect_cancel(self._deliveries)
-        await self.start_request(spec.QueueDelete(queue=self._run), spec.QueueDeleteOk)()
+        wait_for_reply = self.start_request(spec.QueueDelete(queue=self._run), spec.QueueDeleteOk)
+        await wait_for_reply()
         self._has_consumer_ended = True
 
     def try_publish(self, body: bytes, queue: str, properties: Properties) -> None:

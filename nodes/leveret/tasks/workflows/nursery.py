@@ -219,7 +219,8 @@ class BranchGroup:
         await self._run(1, lambda *_: None)
         outcome = self._outcomes[0]
         is_raised = isinstance(outcome, Error) and isinstance(outcome.error, Cancelled)
-        self._parent.is_cancel_pending |= self._join.is_cancelled and not is_raised
+        if self._join.is_cancelled and not is_raised:
+            self._parent.is_cancel_pending = True
         return outcome.unwrap()
 
     async def _run(self, limit: int, on_done: Callable[[Branch, Outcome[Any]], None]) -> None:
@@ -242,7 +243,7 @@ class BranchGroup:
                 "flow.gather, flow.first and flow.shield take calls that aren't awaited yet, one "
                 "per argument, as in flow.gather(*(flow.call(work, item) for item in items))"
             )
-        if limit < 1 <= self._count:
+        if limit < 1 and self._count > 0:
             raise ValueError(f"the limit must be at least 1, not {limit}")
         if len(self._parent.key.readers) > 1 and not self._parent.key.is_taken:
             raise RuntimeError(

@@ -249,11 +249,14 @@ class HistoryReader:
             if record.kind == records.WATCH and 0 < record.due_ms < now_ms:
                 history.pending_requests.pop(record.id, None)
                 await one.ack()
-            elif (is_stray and record.at_ms < now_ms - STRAY_RESULT_TTL_MS) or (
+                continue
+            is_old_stray = is_stray and record.at_ms < now_ms - STRAY_RESULT_TTL_MS
+            is_from_before_restart = (
                 needed is not None
                 and record not in needed
                 and record.kind not in {records.QUERY, records.WORKER_MARKER}
-            ):
+            )
+            if is_old_stray or is_from_before_restart:
                 await one.ack()
 
 

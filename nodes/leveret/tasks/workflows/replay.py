@@ -291,11 +291,9 @@ class Replay:
             self.scheduler.complete_step(step, Error(TaskRevokedError("revoked")))
             return
         if kind in {records.STEP_DONE, records.STEP_FAILED}:
-            value: Any = (
-                decoded_result(TaskMeta.from_wire(self.decode_body(record)))
-                if record.body
-                else None
-            )
+            value: Any = None
+            if record.body:
+                value = decoded_result(TaskMeta.from_wire(self.decode_body(record)))
             if kind == records.STEP_FAILED and (
                 isinstance(value, UnusableValue) or is_outdated(value)
             ):

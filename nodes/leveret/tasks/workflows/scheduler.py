@@ -131,11 +131,8 @@ class Branch:
 
     def peek_step_id(self) -> str:
         """Return the ID of the branch's next step."""
-        return (
-            f"{self.branch_id}.{self.step_count + 1}"
-            if self.branch_id
-            else str(self.step_count + 1)
-        )
+        number = self.step_count + 1
+        return f"{self.branch_id}.{number}" if self.branch_id else str(number)
 
 
 @dataclass(eq=False)
@@ -351,7 +348,7 @@ class BranchScheduler:
         if branch.was_cancelled:
             return
         waiting = [branch]
-        for one in waiting:
+        for one in waiting:  # the list grows
             if isinstance(one.waiting_for, NurseryJoin):
                 waiting += (inner for inner in one.waiting_for.branches if not inner.was_cancelled)
         self.cancel_branch(branch)
@@ -416,7 +413,8 @@ class BranchScheduler:
             name for name in self._deferred_names if unread.count(name) and self._is_wanted(name)
         }
         if self._deferred_names:
-            self._hand_over(*unread.pop(min(self._deferred_names, key=unread.first_number)))
+            oldest_name = min(self._deferred_names, key=unread.first_number)
+            self._hand_over(*unread.pop(oldest_name))
         return bool(self._deferred_names)
 
     def _start_handler(self, record: Record, payload: object) -> None:

@@ -97,6 +97,7 @@ class StepExecutor:
         """The steps for which this worker still has to write a record, or to read back a record
         that it wrote."""
         self._timers: list[tuple[int, str]] = []
+        """A heap of due times, each with the ID of its step."""
         functions = filter(self._may_have_begun, self._scheduler.open_steps.values())
         self._interrupted_steps = set(islice(functions, RUNNING_ACTIONS_MAX))
         """The function steps that an earlier worker may have been executing. They are repeated even
@@ -151,7 +152,8 @@ class StepExecutor:
         changed = self._scheduler.changed_steps
         open_ = self._scheduler.open_steps
         while (due_ms := self.next_timer_ms) is not None and due_ms <= messages.now_ms():
-            changed[open_[heappop(self._timers)[1]]] = None
+            _, step_id = heappop(self._timers)
+            changed[open_[step_id]] = None
         self._notify_attempts()
         while changed and self.running_action_count < RUNNING_ACTIONS_MAX:
             step, _ = changed.popitem(last=False)
@@ -249,7 +251,7 @@ class StepExecutor:
     def _next_remote_action(self, step: Step) -> StepAction | None:
         self.has_awaited_child |= step.kind == "workflow"
         begun = step.begun_record
-        (last_action, _) = self._last_action.get(step, (None, 0))
+        last_action, _ = self._last_action.get(step, (None, 0))
         if last_action == self._record_cancelled:
             return self._record_cancelled
         may_be_sent = step.is_sent or last_action == self._send_task_or_child

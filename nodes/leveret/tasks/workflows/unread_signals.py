@@ -44,4 +44,5 @@ class UnreadSignals:
 
     def first_number(self, name: str) -> int:
         """Return how many signals were added before the oldest one of this name."""
-        return self._numbers[self._by_name[name][0][0]]
+        oldest, _ = self._by_name[name][0]
+        return self._numbers[oldest]

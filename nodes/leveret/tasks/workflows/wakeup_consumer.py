@@ -336,7 +336,10 @@ class WakeupConsumer:
         for wakeup in chosen:
             if wakeup in wakeups:
                 after_ms = delay_ms(wakeup.record)
-                await (ack(wakeup) if after_ms is None else self._postpone(wakeup, after_ms, ack))
+                if after_ms is None:
+                    await ack(wakeup)
+                else:
+                    await self._postpone(wakeup, after_ms, ack)
                 wakeups.remove(wakeup)
 
     async def _postpone(

@@ -281,7 +281,8 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         Raises:
             TypeError, ValueError: an argument or the run's ID is invalid.
         """
-        # Also a check: a worker would pause the run, because there the class may have changed.
+        # This also refuses wrong arguments. A worker can't tell them from a changed class, and
+        # would pause the run.
         args, kwargs = convert_arguments(self.function, (None, *arguments[0]), arguments[1])
         start = Record(records.START, start_id, reply_to=reply_to, traceparent=traceparent())
         start.format = records.RECORD_FORMAT
@@ -292,9 +293,10 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         if start.types:
             accept = frozenset({start.content_type or ""})
             arrived = serialization.decode(start.content_type, start.body, accept, start.types)
-            check_arrival(
-                self.function, *([(None, *call[0]), call[1]] for call in (arguments, arrived))
-            )
+            # None stands for the parameter `flow`.
+            sent_call = (None, *arguments[0]), arguments[1]
+            arrived_call = (None, *arrived[0]), arrived[1]
+            check_arrival(self.function, sent_call, arrived_call)
         run = records.checked_history_queue_name(self.name, run_id)
         headers: dict[str, Any] = {}
         if self.fair_by or self.ordered_by:

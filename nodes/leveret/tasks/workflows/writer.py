@@ -131,8 +131,9 @@ class RunWriter:
 
     async def write(self, *written: Record) -> None:
         """Append records to the history, with one sync."""
+        is_mandatory = True
         errors = await self._transport.channel.publish_all(
-            [("", self.run, self._properties(one), one.body, True) for one in written],
+            [("", self.run, self._properties(one), one.body, is_mandatory) for one in written],
             owner=self.lock.record_owner,
         )
         for error in filter(None, errors):

@@ -84,7 +84,8 @@ class OutboxRelay:
         if thread is None or self._pid != os.getpid():
             return
         sent_count = -1
-        while sent_count < (sent_count := self._sent_count):
+        while sent_count < self._sent_count:
+            sent_count = self._sent_count
             thread.join(CLOSE_TIMEOUT_S)
         if thread.is_alive():
             log.warning(

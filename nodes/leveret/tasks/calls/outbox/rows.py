@@ -118,7 +118,8 @@ def own_rows(
                 is_old &= ~has(f'"{APP_KEY}": {json.dumps(other.main)}')
         is_own |= is_old
     name = str(app.main).lower()  # LIKE may ignore the case
-    for broker in {_broker_of(other) for other in apps if str(other.main).lower() == name} - used:
+    same_named_brokers = {_broker_of(other) for other in apps if str(other.main).lower() == name}
+    for broker in same_named_brokers - used:
         is_own &= ~has(f'"{ID_KEY}": "{broker.address}:')
     is_same_vhost = ~has(f'"{VHOST_KEY}": ')
     for broker in used:
@@ -159,8 +160,10 @@ def serialize_call(
     if countdown is not None:  # count from now, not from when the relay sends it
         call.options["eta"] = clock.now() + timedelta(seconds=float(countdown))
     current = current_call.get()
-    if current is not None and not current[1].called_directly:
-        call.options.update(root_id=current[1].root_id, parent_id=current[1].id)
+    if current is not None:
+        _, parent = current
+        if not parent.called_directly:
+            call.options.update(root_id=parent.root_id, parent_id=parent.id)
     result = freeze(call, app, None)
     if result is None:
         raise ImproperlyConfigured("an empty chain cannot be called")
@@ -193,7 +196,7 @@ def serialize_call(
     stored[DRAFT_KEY if row.skipped else MESSAGES_KEY] = encode_batch(batch, key)
     stored[STARTS_KEY] = _start_markers(batch)
     draft = None
-    if None in row.skipped:
+    if None in row.skipped:  # a skipped task leaves `apply_after_commit` undecided
         stored[RESERVED_KEY] = process_tag()
         draft = own_drafts[stored[ID_KEY]] = Draft(deepcopy(call))
     _keep_context(stored[ID_KEY], batch)
@@ -328,7 +331,8 @@ def _build_final(app: App, id_: str, drafted: str | None, call: Signature) -> st
     batch, key = _build(app, call, row, **options)
     if drafted:
         draft_batch, draft_key = decode_batch(drafted)
-        key = key and (draft_key or key)  # it depends on the tenant, and a header names it
+        if key and draft_key:
+            key = draft_key  # it depends on the tenant, and a header names it
         draft_headers = _headers_by_task_id(draft_batch)
         given = call.options.get("headers") or {}  # the task's method may change these
         # In the call's context, a hook's default must not replace what the method has set.

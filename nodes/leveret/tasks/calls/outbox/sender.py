@@ -154,7 +154,8 @@ class OutboxSender:
             return False
         if self._awaited is None or self._awaited[0] != row:
             self._awaited = row, time.monotonic() + RESERVATION_S
-        if time.monotonic() < self._awaited[1]:
+        _, reserved_until_s = self._awaited
+        if time.monotonic() < reserved_until_s:
             return True
         log.warning(
             "a process stopped right after its commit, so the outbox runs the apply_async of %s "

@@ -67,7 +67,7 @@ def _lock(file: str, suffix: str, script: str, **options: Any) -> Generator[sqli
                 with suppress(OSError):
                     database = Path(file).stat()
                     # Copy who may read and write the database. The owner always may.
-                    path.chmod(database.st_mode & 0o666 | 0o600)
+                    path.chmod((database.st_mode & 0o666) | 0o600)
                     owner = -1 if os.geteuid() else database.st_uid  # only root may change it
                     os.chown(path, owner, database.st_gid)
             connection.executescript(script)

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 UNUSED_WAIT_S: Final = 1.5
-"""How long a database counts that this process hasn't used. The shortest deadline is 2 s."""
+"""How long to wait for a database that this process hasn't used. The shortest deadline is 2 s."""
 FIRST_PAUSE_S: Final = 0.01
 PAUSE_MAX_S: Final = 0.25
 

@@ -54,13 +54,15 @@ def require_mysql_fit(
     if len(text) <= ALWAYS_FITS_BYTES:  # the text is ASCII
         return
     column_type = fetch_one(f"SHOW COLUMNS FROM {table} LIKE 'call'")[1]
-    column_type = column_type.decode() if isinstance(column_type, bytes) else column_type
+    if isinstance(column_type, bytes):
+        column_type = column_type.decode()
     if len(text) >= _COLUMN_BYTES.get(column_type, _LONGTEXT_BYTES):
         raise ValueError(
             f"this call takes {len(text)} bytes, which don't fit the outbox's table. Pass smaller "
             f"arguments, or run: ALTER TABLE {table} MODIFY `call` LONGTEXT NOT NULL"
         )
-    needed = copies * (len(text) + sum(map(text.count, "\\\"'"))) + STATEMENT_BYTES
+    escape_count = text.count("\\") + text.count('"') + text.count("'")
+    needed = copies * (len(text) + escape_count) + STATEMENT_BYTES
     if needed > (allowed := fetch_one("SELECT @@max_allowed_packet")[0]):
         raise ValueError(
             f"storing this call takes {needed} bytes, but the database's max_allowed_packet is "

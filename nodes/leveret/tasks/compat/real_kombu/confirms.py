@@ -32,9 +32,9 @@ class _Backlog:
 
 
 def _backlog_of(connection: Any) -> _Backlog:
-    backlog: _Backlog = vars(connection).get("_leveret_backlog") or vars(connection).setdefault(
-        "_leveret_backlog", _Backlog()
-    )
+    backlog: _Backlog | None = vars(connection).get("_leveret_backlog")
+    if backlog is None:
+        backlog = vars(connection).setdefault("_leveret_backlog", _Backlog())
     return backlog
 
 

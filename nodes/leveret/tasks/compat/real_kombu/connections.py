@@ -48,8 +48,8 @@ def _translate(arguments: dict[str, Any], dropped: str = "") -> dict[str, Any]:
     all_hosts: list[str] = []
     for parts in map(split_url, urls):
         login, at, hosts = parts.netloc.rpartition("@")
-        kept = [pair for pair in parse_qsl(parts.query) if _is_kombus(pair[0])]
-        query = urlencode([pair for pair in kept if pair[0] != dropped])
+        kept = [(name, value) for name, value in parse_qsl(parts.query) if _is_kombus(name)]
+        query = urlencode([(name, value) for name, value in kept if name != dropped])
         for host in hosts.split(","):
             all_hosts.append(host)
             url = f"{parts.scheme}://{login}{at}{host}{parts.path}?{query}"
@@ -60,7 +60,8 @@ def _translate(arguments: dict[str, Any], dropped: str = "") -> dict[str, Any]:
             urls[0] = add_url_parameters(urls[0], tls)
             arguments["ssl"] = True
         except ImproperlyConfigured:  # py-amqp gets the options that only it knows
-            if not {TLS_URL_OPTION, "context"} & tls.keys() and tls.get("cert_reqs") != CERT_NONE:
+            has_context = TLS_URL_OPTION in tls or "context" in tls
+            if not has_context and tls.get("cert_reqs") != CERT_NONE:
                 arguments["ssl"] = {_HOSTS_OPTION: f"amqp://{','.join(all_hosts)}", **tls}
     for name, value in _keywords_for(urls[0], all_hosts).items():
         if isinstance(arguments.get(name), bool | None):

@@ -102,7 +102,7 @@ def _durable_by_default(declare: Callable[..., Any], **defaults: object) -> Call
         ):
             # It may exist with kombu's defaults, and a refusal would close the program's channel.
             with channel.connection.channel() as trial, suppress(pyamqp.amqp.PreconditionFailed):
-                declare(trial, **durable | {"nowait": False})
+                declare(trial, **(durable | {"nowait": False}))
                 given = durable
         return declare(channel, **given)
 

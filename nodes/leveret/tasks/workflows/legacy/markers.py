@@ -73,7 +73,8 @@ class Markers:
             if record.kind == records.WORKER_MARKER and record.name != records.SHARED_MARKER:
                 recent.append(record)
         else:  # the earliest marker says whether the run's first worker has died before it
-            count = bool(recent and recent[-1].after)
+            if recent and recent[-1].after:
+                count = 1
         lost = self.of_lost_workers(has_owner_died=False)
         since_ms = messages.now_ms() - CRASH_WINDOW_MS
         return count + sum(one in lost and one.at_ms > since_ms for one in recent)
