@@ -244,8 +244,9 @@ class FlowControl:
         """Record whether there is an alarm."""
         if is_active and not self.earns_reserve and self.delivered_count:
             # The backlog's sizes must count, and not those of months of earlier deliveries.
+            average_bytes = self._average_bytes
             self.delivered_count = 1
-            self.delivered_bytes = self._average_bytes
+            self.delivered_bytes = average_bytes
         self.earns_reserve = is_active
 
     @property
