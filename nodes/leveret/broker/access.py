@@ -84,7 +84,7 @@ CLIENT_ID_PLACEHOLDER: Final = "{client_id}"
 """The placeholder for the MQTT client's ID in the pattern of a topic permission."""
 
 
-INTERNAL_ONLY: Final = (ChainLink(None, None),)
+INTERNAL_ONLY: Final = (ChainLink(authenticator=None, authorizer=None),)
 
 
 class ThreadRunner(Protocol):
@@ -242,7 +242,7 @@ class AccessControl:
         Raises:
             LoginRefused: the text gives the reason, for the log.
         """
-        if ChainLink(None, None) not in self.chain:
+        if ChainLink(authenticator=None, authorizer=None) not in self.chain:
             raise LoginRefused("anonymous logins need the back end `internal` in auth.backends")
         return self.authenticate_without_password(name, is_loopback=is_loopback)
 
@@ -257,9 +257,10 @@ class AccessControl:
 
     async def adopt_renewal(self, user: OutsideUser, renewal: Account, vhost: str) -> None:
         """Like `renew`, but for a client that has already logged in again."""
-        if not isinstance(renewal, OutsideUser) or (renewal.name, renewal.link) != (
-            user.name,
-            user.link,
+        if (
+            not isinstance(renewal, OutsideUser)
+            or renewal.name != user.name
+            or renewal.link != user.link
         ):
             raise LoginRefused(f"the new secret belongs to another user, '{renewal.name}'")
         await renewal.settle(partial(self.check_vhost, renewal, vhost))
@@ -293,7 +294,8 @@ class AccessControl:
         elif link.authorizer is not link.authenticator:
             grant = await link.authorizer.log_in(replace(attempt, password=password))
             gives_tags = not (self._has_strict_pairs and link.authorizer.name == "http")
-            tags = tags + grant.tags if gives_tags else tags
+            if gives_tags:
+                tags = tags + grant.tags
             rules = grant.rules
         return OutsideUser(
             name, tags, rules, expires_at_ms=expires_at_ms, link=link, attempt=attempt
@@ -373,7 +375,8 @@ class AccessControl:
         if user is None:
             raise LoginRefused(f"user '{name}' - invalid credentials")
         listed = self._loopback_users
-        if not is_loopback and (user.loopback_only if listed is None else name in listed):
+        must_be_local = user.loopback_only if listed is None else name in listed
+        if must_be_local and not is_loopback:
             raise LoginRefused(f"user '{name}' can only connect via localhost")
         return user
 

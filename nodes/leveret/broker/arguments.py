@@ -220,16 +220,16 @@ def check_equivalent_arguments(
         AmqpError: 406, naming the first argument that differs.
     """
     keys = keys or _REDECLARATION_KEYS.get(current.get("x-queue-type", "classic"), EQUIVALENCE_KEYS)
-    for key in filter({*requested, *current}.__contains__, keys):
-        if is_equivalent_argument(key, requested, current):
+    given = {*requested, *current}
+    for key in keys:
+        if key not in given or is_equivalent_argument(key, requested, current):
             continue
         received = _describe_argument(requested, key)
         present = _describe_argument(current, key)
         if key in DEFAULT_ARGUMENTS or (key in requested and key in current):
-            received, present = (
-                f"'{_format_value(table.get(key, DEFAULT_ARGUMENTS.get(key)))}'"
-                for table in (requested, current)
-            )
+            default = DEFAULT_ARGUMENTS.get(key)
+            received = f"'{_format_value(requested.get(key, default))}'"
+            present = f"'{_format_value(current.get(key, default))}'"
         raise errors.precondition_failed(
             f"inequivalent arg '{key}' for {kind} '{name}' in vhost '{vhost}': "
             f"received {received} but current is {present}"
@@ -244,7 +244,8 @@ def is_equivalent_argument(
         return field_values_equal(one[key], other[key])
     if key not in one and key not in other:
         return True
-    return key in DEFAULT_ARGUMENTS and {**one, **other}[key] == DEFAULT_ARGUMENTS[key]
+    given = one[key] if key in one else other[key]
+    return key in DEFAULT_ARGUMENTS and given == DEFAULT_ARGUMENTS[key]
 
 
 def _describe_argument(arguments: Mapping[str, object], key: str) -> str:

@@ -83,12 +83,11 @@ class CatalogFollower:
             for changed in self._policies.system_queues.on_created(event.entity):
                 self._services.queue_context.refresh_features(changed.uid)
         match event:
-            case Created(Binding() as binding) | Deleted(Binding() as binding) if is_expiry_binding(
-                binding
-            ):
-                session = self._catalog.model.queue(binding.vhost, binding.destination)
-                if session is not None:
-                    self._services.queue_context.refresh_features(session.uid)
+            case Created(Binding() as binding) | Deleted(Binding() as binding):
+                if is_expiry_binding(binding):
+                    session = self._catalog.model.queue(binding.vhost, binding.destination)
+                    if session is not None:
+                        self._services.queue_context.refresh_features(session.uid)
             case Deleted(Exchange() as exchange):
                 self._services.publish_cache_version += 1
                 self._services.directory.remove_exchange(exchange.vhost, exchange.name)

@@ -49,7 +49,7 @@ if TYPE_CHECKING:
 
 
 class _Callback(NamedTuple):
-    """It waits for its sender's earlier proofs, and for the rules of queue `uid`, if any."""
+    """A call that waits for its sender's earlier proofs, and for queue `uid`'s rules, if any."""
 
     round: int
     sender: object
@@ -151,7 +151,7 @@ class CatalogGuard(LapseBarrier):
     def prove_rules(self, uid: int, callback: Callable[[], object]) -> None:
         """Call back, in order, once no committed change of a queue's rules is missing here."""
         if self.reads.is_needed or self._asking or self._held:
-            self._asking.append(_Callback(self.reads.ask(), uid, callback, uid))
+            self._asking.append(_Callback(self.reads.ask(), sender=uid, finish=callback, uid=uid))
         else:
             callback()
 
@@ -170,6 +170,7 @@ class CatalogGuard(LapseBarrier):
                 self._held.setdefault(waiter.sender, deque()).append((waiter.round, waiter))
                 reads.use_read_index(waiter.round)
             elif self._held and waiter.sender in self._held:
+                # Round 0: it needs no barrier itself, and waits only for the earlier ones.
                 self._held[waiter.sender].append((0, waiter))
             else:
                 waiter.finish()
@@ -177,7 +178,8 @@ class CatalogGuard(LapseBarrier):
     def _release_held(self, current_round: int) -> None:
         for sender, waiters in list(self._held.items()):
             while waiters and waiters[0][0] <= current_round:
-                waiters.popleft()[1].finish()
+                _, waiter = waiters.popleft()
+                waiter.finish()
             if not waiters:
                 del self._held[sender]
 

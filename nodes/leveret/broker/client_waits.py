@@ -74,8 +74,13 @@ class ClientWaits:
 
         consumer: its node and number, or None for all clients that have used the queue.
         """
-        nodes = [self._node, *self._peers.up_nodes] if consumer is None else [consumer[0]]
-        question = Question(uid, None if consumer is None else consumer[1], within_ms / 1000)
+        if consumer is None:
+            nodes = [self._node, *self._peers.up_nodes]
+            consumer_number = None
+        else:
+            consumer_node, consumer_number = consumer
+            nodes = [consumer_node]
+        question = Question(uid, consumer_number, within_ms / 1000)
         wait_s = max(self._ask(NodeId(node), question) for node in nodes)
         return int(1000 * min(wait_s, ALLOWANCE_MAX_S))
 
@@ -123,5 +128,6 @@ class ClientWaits:
                 key = node, message.uid, message.consumer
                 self._answers[key] = message.waited_s, now_s
                 self._answers.move_to_end(key)
+                # Forget the answers that are too old. The one just added ends the loop.
                 while next(iter(self._answers.values()))[1] < now_s - RECENT_S:
                     self._answers.popitem(last=False)

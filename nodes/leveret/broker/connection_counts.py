@@ -169,10 +169,9 @@ class ConnectionCounts:
 
     def _on_catalog_changed(self, event: Event) -> None:
         match event:
-            case Created(User() | VirtualHost()) | Changed(User() | VirtualHost()) | Restored() if (
-                self._local_counts
-            ):
-                self._send_all_counts(self._links.up_nodes)
+            case Created(User() | VirtualHost()) | Changed(User() | VirtualHost()) | Restored():
+                if self._local_counts:
+                    self._send_all_counts(self._links.up_nodes)
 
     def _on_link_up(self, node: NodeId) -> None:
         self._send_all_counts([node])

@@ -88,11 +88,13 @@ class ActorDirectory:
         self.queue_users: dict[int, WeakSet[Account]] = {}
         """The clients of this node that have used each queue with `x-expires`."""
         self.sole_users: dict[int, tuple[Account, int]] = {}
-        """For those that only their creator has used here, it and the leader epoch at that time."""
+        """The queues of `queue_users` that only their creator has used on this node.
+
+        Each value is the creator, and the leader epoch in which it created the queue."""
         self.idle_listeners: list[Callable[[int], None]] = []
         """Each is called with the uid of a queue whose actor has stopped because it was idle."""
         self.change_watches: dict[int, set[int]] = {}
-        """By uid, the set that gets this uid once, when the queue changes on its leader."""
+        """A watcher's set for each uid. The queue's next change on its leader adds the uid."""
         self._quarantine_errors: dict[int, QueueFailed] = {}
         """The errors of the queues that are quarantined on this node, by uid."""
 

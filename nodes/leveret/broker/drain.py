@@ -29,11 +29,17 @@ async def drain_node(services: BrokerServices, *, within_s: float) -> None:
     # one, the client couldn't know whether it took effect.
     services.accepts_confirmed_acks = False
     with trio.move_on_after(step_s):
-        while services.pending_confirmed_acks or any(  # noqa: ASYNC110 - there is no event for it
-            actor_state.orphaned_dead_letters or actor_state.pending_removals
-            for actor_state in services.directory.actor_states.values()
-        ):
+        while _has_pending_work(services):  # noqa: ASYNC110 - there is no event for it
             await trio.sleep(POLL_INTERVAL_S)
+
+
+def _has_pending_work(services: BrokerServices) -> bool:
+    if services.pending_confirmed_acks:
+        return True
+    return any(
+        actor_state.orphaned_dead_letters or actor_state.pending_removals
+        for actor_state in services.directory.actor_states.values()
+    )
 
 
 def _count_unacked(services: BrokerServices) -> int:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import deque
 from functools import partial
-from operator import add
 from typing import TYPE_CHECKING, Final
 
 import msgspec
@@ -53,10 +52,20 @@ class ExchangeBalance(msgspec.Struct, frozen=True):
     @classmethod
     def of(cls, received: int, unroutable: int, returned: int) -> ExchangeBalance:
         """Return the balance for an exchange's counters."""
-        return cls(received, received - unroutable, returned, unroutable - returned)
+        return cls(
+            received=received,
+            routed=received - unroutable,
+            returned=returned,
+            dropped=unroutable - returned,
+        )
 
     def __add__(self, other: ExchangeBalance) -> ExchangeBalance:
-        return ExchangeBalance(*map(add, *map(msgspec.structs.astuple, (self, other))))
+        return ExchangeBalance(
+            received=self.received + other.received,
+            routed=self.routed + other.routed,
+            returned=self.returned + other.returned,
+            dropped=self.dropped + other.dropped,
+        )
 
 
 class RoutingState:
@@ -130,9 +139,10 @@ class RoutingState:
     def admit(self, batch: PublishBatch, queues: tuple[Queue, ...], version: int) -> deque[Queue]:
         """Count and verify a route that this version of the routers found. Return its targets."""
         targets = deque(queues)
-        for queue in queues if len(queues) * WORK_PER_QUEUE <= STEP_MESSAGES_MAX else ():
-            if queue.uid not in self._running_queues and self.find_queue(queue.uid) is None:
-                targets.remove(queue)
+        if len(queues) * WORK_PER_QUEUE <= STEP_MESSAGES_MAX:
+            for queue in queues:
+                if queue.uid not in self._running_queues and self.find_queue(queue.uid) is None:
+                    targets.remove(queue)
         count = batch.pending_queue_count = batch.queue_count = len(targets)
         if not batch.is_due:
             self.publish_in += len(batch.records)
@@ -243,9 +253,8 @@ class ExchangeActor(Actor[PublishBatch]):
         if batch is None:
             return
         while state.targets:
-            state.sub_batches[0].copy_for_queue(state.targets.popleft().name).on_queue_done(
-                accepted=0
-            )
+            queue = state.targets.popleft()
+            state.sub_batches[0].copy_for_queue(queue.name).on_queue_done(accepted=0)
         while state.sub_batches:
             part = state.sub_batches.popleft()
             # A sub-batch that was sent to queues is completed by those queues.
@@ -341,7 +350,8 @@ class ExchangeActor(Actor[PublishBatch]):
             cost = 1
             if part.queue_count * WORK_PER_QUEUE > STEP_MESSAGES_MAX:
                 cost = WORK_PER_QUEUE + len(part.records)
-                count = min(count, max(STEP_WORK_MAX - self._work_done, 0) // cost + 1)
+                work_left = max(STEP_WORK_MAX - self._work_done, 0)
+                count = min(count, work_left // cost + 1)
             state.hand_out(part, state.targets, count)
             self._work_done += count * cost + len(part.cc_keys)
             if state.targets:

@@ -67,8 +67,11 @@ def decode_parameter_value(parameter: Parameter) -> Any:  # noqa: ANN401 - any J
 
 def export_global_parameters(model: CatalogModel) -> list[dict[str, object]]:
     """Return the `global_parameters` section of an export, sorted by name."""
-    found = sorted(one for one in global_parameters(model).items() if one[0] != HOLD_FORMAT)
-    return [{"name": name, "value": decode_parameter_value(parameter)} for name, parameter in found]
+    return [
+        {"name": name, "value": decode_parameter_value(parameter)}
+        for name, parameter in sorted(global_parameters(model).items())
+        if name != HOLD_FORMAT
+    ]
 
 
 def encode_parameter_value(value: object) -> bytes:

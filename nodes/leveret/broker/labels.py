@@ -40,9 +40,8 @@ class MessageLabels:
                 add_span(self._spans, stop, FORGOTTEN)
             else:
                 self._is_fetching = True
-                command = commands.Label(
-                    self._uid, self._current_label(), self._known_stop
-                ).encode()
+                label = self._current_label()
+                command = commands.Label(self._uid, label, self._known_stop).encode()
                 on_reply = partial(self._on_reply, stop, on_fetched)
                 services.logs.log_for(queue).submit(command, on_reply)
         return stop <= self._known_stop

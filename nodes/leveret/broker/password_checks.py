@@ -90,9 +90,8 @@ class PasswordChecker:
         if result is not None:
             return result
         failures, _ = self._failed_logins.get(address, name)
-        async with self._limiter.slot(
-            failures, is_slow=password_hash is not None and is_slow_to_verify(password_hash)
-        ):
+        is_slow = password_hash is not None and is_slow_to_verify(password_hash)
+        async with self._limiter.slot(failures, is_slow=is_slow):
             # Another login may have cached the result during the wait.
             result = self._cached_result(password_hash, digest)
             if result is None and password_hash is not None:
@@ -164,6 +163,7 @@ class PriorityLimiter:
 
     def _release(self) -> None:
         if self._waiting:
-            heappop(self._waiting)[-1].set()
+            *_, granted = heappop(self._waiting)
+            granted.set()
         else:
             self._free_slots += 1

@@ -13,6 +13,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
+import math
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
@@ -25,6 +26,7 @@ _MANAGEMENT_TAGS: Final = frozenset({"administrator", "monitoring", "policymaker
 
 SALT_BYTES: Final = 16
 _QUICK_DIGEST_BYTES: Final = 32
+_SLOW_DIGEST_BYTES: Final = 64
 _QUICK_COST: Final = 2**9
 """The scrypt cost of the quick digest: 0.5 MiB and about 1.5 ms per guess."""
 _SLOW_COST: Final = 2**14
@@ -43,7 +45,7 @@ _ALGORITHMS: Final = {
 
 RabbitMQ supports neither scrypt variant. Earlier Leveret releases don't support the quick one."""
 _ALGORITHM_BY_LENGTH: Final = {
-    -(-(salt_bytes + digest_bytes) // 3) * 4: algorithm
+    4 * math.ceil((salt_bytes + digest_bytes) / 3): algorithm
     for algorithm, (name, salt_bytes, digest_bytes) in _ALGORITHMS.items()
     if name != "scrypt"
 }
@@ -64,7 +66,7 @@ def hash_password(password: bytes, salt: bytes) -> PasswordHash:
 
 def hash_without_quick_digest(password: bytes, salt: bytes) -> PasswordHash:
     """Hash `password` with only the slow digest."""
-    return PasswordHash("scrypt", salt, _scrypt(password, salt, _SLOW_COST, 64))
+    return PasswordHash("scrypt", salt, _scrypt(password, salt, _SLOW_COST, _SLOW_DIGEST_BYTES))
 
 
 def hasher_for(tags: Iterable[str], configured_hasher: PasswordHasher) -> PasswordHasher:
@@ -105,7 +107,7 @@ def verify_password(password_hash: PasswordHash, password: bytes) -> bool:
             digest = _scrypt(password, salt, _QUICK_COST, _QUICK_DIGEST_BYTES)
         case "scrypt":
             expected = password_hash.hash
-            digest = _scrypt(password, password_hash.salt, _SLOW_COST, 64)
+            digest = _scrypt(password, password_hash.salt, _SLOW_COST, _SLOW_DIGEST_BYTES)
         case "md5" | "sha256" | "sha512":
             expected = password_hash.hash
             digest = hashlib.new(password_hash.algorithm, password_hash.salt + password).digest()
@@ -157,9 +159,8 @@ def export_password_hash(password_hash: PasswordHash) -> tuple[str, str]:
     """
     for algorithm, (name, salt_bytes, _) in _ALGORITHMS.items():
         if (name, salt_bytes) == (password_hash.algorithm, len(password_hash.salt)):
-            return algorithm, base64.b64encode(password_hash.salt + password_hash.hash).decode(
-                "ascii"
-            )
+            salted = password_hash.salt + password_hash.hash
+            return algorithm, base64.b64encode(salted).decode("ascii")
     raise ValueError(f"unknown hashing algorithm {password_hash.algorithm!r}")
 
 

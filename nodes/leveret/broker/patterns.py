@@ -13,6 +13,7 @@ the vertical tab, `\U0001f407` a character.
 from __future__ import annotations
 
 import re
+import sys
 from typing import Final
 
 import pcre2
@@ -109,7 +110,7 @@ def _translate_escape(match: re.Match[str]) -> str:
     if match["tab"]:
         return r"\x0b"
     digits = match["eight"] or match["hex"]
-    if digits and int(digits, 16) < 0x110000:
+    if digits and int(digits, 16) <= sys.maxunicode:
         return re.escape(chr(int(digits, 16)))
     return match[0]
 

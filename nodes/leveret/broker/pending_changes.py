@@ -53,7 +53,7 @@ class PendingChanges:
     def affect_route(self, exchange: str, keys: tuple[str, ...]) -> bool:
         """Return whether a message with these routing keys may have to go to other queues."""
         names = [exchange]
-        for name in names:
+        for name in names:  # The list grows as the search finds exchanges.
             if name in self._exchanges or DELAY_QUEUE_PREFIX + name in self._queues:
                 return True
             if not name:
@@ -89,8 +89,9 @@ class PendingChanges:
             return True  # Its last binding takes the bindings that lead here with it.
         if (matcher := self._matchers.get(router)) is None:
             matcher = self._matchers[router] = self._routers.empty_matcher(router.exchange)
-            for key in self._keys_by_source[name] if matcher.routes_by == "keys" else ():
-                matcher.add(Binding(self._vhost, name, "queue", "", key, EMPTY_TABLE))
+            if matcher.routes_by == "keys":
+                for key in self._keys_by_source[name]:
+                    matcher.add(Binding(self._vhost, name, "queue", "", key, EMPTY_TABLE))
         return matcher.routes_by != "keys" or any(any(matcher.match(key, {})) for key in keys)
 
     def _add(self, change: Change) -> None:
@@ -110,17 +111,19 @@ class PendingChanges:
                         self._add_policy(old.pattern, old.apply_to)
             case "node":
                 queues = self._model.local_queues(int(change.name))
-                for queue in queues if self._can_examine(len(queues)) else ():
-                    if queue.vhost == self._vhost:
-                        self._add_queue(queue.name)
+                if self._can_examine(len(queues)):
+                    for queue in queues:
+                        if queue.vhost == self._vhost:
+                            self._add_queue(queue.name)
             case "vhost":
                 self._affects_all = True
 
     def _add_queue(self, name: str) -> None:
         self._queues.add(name)
         bindings = self._model.bindings_to(self._vhost, "queue", name)
-        for binding in bindings if self._can_examine(len(bindings)) else ():
-            self._keys_by_source[binding.source].add(binding.routing_key)
+        if self._can_examine(len(bindings)):
+            for binding in bindings:
+                self._keys_by_source[binding.source].add(binding.routing_key)
 
     def _can_examine(self, deletion_count: int) -> bool:
         self._deletion_count += deletion_count

@@ -115,12 +115,11 @@ class NodeQueueContext:
         self.outdated_features.discard(uid)
         queue = self._catalog.model.queue_by_uid(uid)
         actor_state = self._directory.actor_states.get(uid)
-        if (
-            queue
-            and actor_state
-            and (new := self._services.queue_features(queue)) != actor_state.features
-        ):
-            actor_state.features = new
+        if not (queue and actor_state):
+            return
+        features = self._services.queue_features(queue)
+        if features != actor_state.features:
+            actor_state.features = features
             tell(self._directory.queue_actors[uid], ResumeWork())
 
     def is_delaying_exchange(self, vhost: str, name: str) -> bool:
@@ -144,14 +143,12 @@ class NodeQueueContext:
         """Return whether queues with limits would pass `letter` from `target` to its source."""
         path = [(target, letter.routing_key)]
         seen = set[int]()
-        for features, old_key in path:
+        for features, old_key in path:  # The list grows as the search finds queues.
             exchange = features.dead_letter_exchange
             key = features.dead_letter_routing_key
-            router = (
-                None
-                if exchange is None
-                else self._services.routers.router(features.vhost, exchange)
-            )
+            if exchange is None:
+                continue
+            router = self._services.routers.router(features.vhost, exchange)
             if router is None or features.limit is None:
                 continue
             key = old_key if key is None else key

@@ -37,7 +37,7 @@ class QueueTraits:
     stops_when_idle: bool = False
     """Whether its actor stops between uses, because there are very many such queues."""
     indexes_filter_values: bool = False
-    """Whether a stream keeps them in its key index, because many readers filter it all the time."""
+    """Whether a stream's key index has the filter values, because many readers filter by them."""
     ttl_exemption: bytes = b""
     """The encoded header of the messages to which the queue's TTL doesn't apply."""
     keeps_failures_of: str | None = None
@@ -73,6 +73,7 @@ _PLAN: Final = QueueTraits(feature="its processor", allows_clients=False)
 _HISTORY: Final = QueueTraits(ignores_groups=True, stops_when_idle=True)
 _FILTERED: Final = QueueTraits(indexes_filter_values=True)
 # The header marks a topic's current value on its way to a new subscriber.
+# The slice leaves out the table's length.
 _SUBSCRIPTION: Final = QueueTraits(ttl_exemption=encode_table({"x-mqtt-retain": 2})[4:])
 _SUBSCRIPTION_PREFIX: Final = "mqtt-sub"
 _BUILT_IN_PREFIXES: Final = (DELAY_QUEUE_PREFIX, RETAINED_STREAM, "processor.")

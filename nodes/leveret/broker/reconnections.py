@@ -55,4 +55,5 @@ class Reconnections:
 
     def _disconnect_earlier(self, key: bytes, login_count: int) -> None:
         if key in self._connections and self._connections[key][0] < login_count:
-            self._connections.pop(key)[1]()
+            _, disconnect = self._connections.pop(key)
+            disconnect()

@@ -68,7 +68,8 @@ def parse_duration_ms(text: str) -> int | None:
     match = _DURATION.fullmatch(text)
     if match is None:
         return None
-    return int(match[1]) * _SECONDS_PER_UNIT[match[2]] * 1_000 or None
+    duration_ms = int(match[1]) * _SECONDS_PER_UNIT[match[2]] * 1_000
+    return duration_ms or None
 
 
 def is_stream(queue: Queue) -> bool:

@@ -63,7 +63,8 @@ def parse_key_query(arguments: Mapping[str, Value], *, where: str) -> KeyQuery |
         raise invalid(used[0], f"it can't be combined with '{FILTER_ARGUMENT}'")
     values = _as_list(arguments.get(KEY_ARGUMENT, []))
     keys = [key for key in map(_encode_key, values) if key]
-    if KEY_ARGUMENT in arguments and not 0 < len(keys) == len(values) <= KEYS_MAX:
+    are_valid = len(keys) == len(values) and 0 < len(keys) <= KEYS_MAX
+    if KEY_ARGUMENT in arguments and not are_valid:
         raise invalid(
             KEY_ARGUMENT,
             f"expected a string of 1 to {KEY_BYTES_MAX} bytes, or a list of 1 to {KEYS_MAX} such "
@@ -93,10 +94,8 @@ def parse_watch(arguments: Mapping[str, Value], *, where: str) -> bool:
     """
     if WATCH_ARGUMENT not in arguments:
         return False
-    if arguments[WATCH_ARGUMENT] is not True or arguments.keys() & {
-        FILTER_ARGUMENT,
-        *KEY_ARGUMENTS,
-    }:
+    conflicting = arguments.keys() & {FILTER_ARGUMENT, *KEY_ARGUMENTS}
+    if arguments[WATCH_ARGUMENT] is not True or conflicting:
         raise errors.precondition_failed(
             f"invalid arg '{WATCH_ARGUMENT}' {where}: expected true, without a filter or keys"
         )
@@ -113,5 +112,10 @@ def _encode_key(value: Value) -> bytes | None:
 
 
 def _are_valid_headers(headers: Mapping[str, Value]) -> bool:
-    values = [one for value in headers.values() for one in _as_list(value) or [None]]
+    values: list[Value] = []
+    for value in headers.values():
+        allowed = _as_list(value)
+        if not allowed:
+            return False
+        values += allowed
     return len(values) <= HEADER_VALUES_MAX and all(isinstance(one, str | int) for one in values)

@@ -57,9 +57,9 @@ def field_values_equal(one: object, other: object) -> bool:
     Integers compare by value regardless of width, and a string equals its bytes. But 10 doesn't
     equal 10.0, and 1 doesn't equal true.
     """
-    return _numeric_type(one) == _numeric_type(other) and _encode_if_str(one) == _encode_if_str(
-        other
-    )
+    if _numeric_type(one) != _numeric_type(other):
+        return False
+    return _encode_if_str(one) == _encode_if_str(other)
 
 
 def _numeric_type(value: object) -> type:

@@ -137,8 +137,18 @@ class AuditTrail:
             text[:TEXT_LENGTH_MAX].encode(errors="replace").decode()
             for text in (*origin, vhost, details)
         )
-        key = self._now_ms(), self._node, next(self._numbers)
-        return AuditEntry(*key, user, source, action, vhost, details, messages, 0)
+        return AuditEntry(
+            at_ms=self._now_ms(),
+            node=self._node,
+            number=next(self._numbers),
+            user=user,
+            source=source,
+            action=action,
+            vhost=vhost,
+            details=details,
+            messages=messages,
+            skipped=0,
+        )
 
     def record(self, section: Section, entry: AuditEntry, replaced: tuple[bytes, ...] = ()) -> None:
         """Add an entry, without waiting."""

@@ -97,8 +97,11 @@ class Firehose:
     def _on_catalog_changed(self, event: Event) -> None:
         match event:
             case (
-                Created(VirtualHost()) | Changed(VirtualHost()) | Deleted(VirtualHost())
-            ) | Restored():
+                Created(VirtualHost())
+                | Changed(VirtualHost())
+                | Deleted(VirtualHost())
+                | Restored()
+            ):
                 self._refresh_traced_vhosts()
 
     def _refresh_traced_vhosts(self) -> None:

@@ -295,7 +295,8 @@ class AckHandler:
                 if consumer.stream is None:
                     pending.setdefault(uid, []).extend(sequences)
                 else:
-                    self._pending_stream_acks.setdefault(consumer, (uid, []))[1].extend(sequences)
+                    _, stream_acks = self._pending_stream_acks.setdefault(consumer, (uid, []))
+                    stream_acks.extend(sequences)
             return
         # A consumer's revoked messages have another uid than its valid ones.
         by_source: dict[tuple[int, LocalConsumer], list[int]] = {}
@@ -315,7 +316,8 @@ class AckHandler:
                     self._connection, uid, Requeue(consumer.number, sequences, delivered=True)
                 )
             elif outcome != "reject":
-                release = Release(consumer.number, sequences, outcome == "marked release")
+                is_marked = outcome == "marked release"
+                release = Release(consumer.number, sequences, is_marked)
                 send_to_queue(self._connection, uid, release)
             else:
                 self._counters.settled += len(sequences)
@@ -403,7 +405,8 @@ class AckHandler:
                 if session.is_resuming or session.is_announcing:
                     continue
                 session.is_ended = True
-                if self.session_consumers.get(key := (uid, session.key, session.epoch)) is consumer:
+                key = uid, session.key, session.epoch
+                if self.session_consumers.get(key) is consumer:
                     del self.session_consumers[key]
             del self.cancelled_consumers[consumer]
             send_to_queue(self._connection, uid, Detach(consumer))

@@ -108,11 +108,11 @@ class Channel(ChannelState):
             # yet. Wait for that, and then try this message again before any other request.
             assert self._backlog is not None
             self._backlog.rotate()
-            self._start_operation(
-                ensure_exchange_exists(self, split_route(route)[0])
-                if question is None
-                else self.connection.permissions.fetch_answer(question)
-            )
+            if question is None:
+                exchange, _ = split_route(route)
+                self._start_operation(ensure_exchange_exists(self, exchange))
+            else:
+                self._start_operation(self.connection.permissions.fetch_answer(question))
 
     def settle(self, tag: int, outcome: AckOutcome) -> None:
         """Acknowledge, reject or requeue a delivery after all earlier requests.
@@ -136,7 +136,7 @@ class Channel(ChannelState):
         self._unfinished_steps = steps
         self._add_to_backlog(partial(self._run_in_slices, steps))
         assert self._backlog is not None
-        self._backlog.rotate()
+        self._backlog.rotate()  # Move the request to the front.
         if not self._is_operation_running:
             self._start_operation(wait_for_slice())
 

@@ -30,11 +30,13 @@ they are returned, and whether they came from a former owner."""
 
 def _separate_confirms(result: _ResultRange) -> list[Confirm]:
     first, last, refused, returned, is_former = result
+    count = last - first + 1
+    messages = returned or (None,) * count
     return [
         Confirm(
             tag, multiple=False, refused=refused, returned=message, is_from_former_owner=is_former
         )
-        for tag, message in enumerate(returned or (None,) * (last - first + 1), first)
+        for tag, message in enumerate(messages, first)
     ]
 
 
@@ -104,7 +106,8 @@ class ConfirmTracker:
         acknowledged = 0
         while True:
             if self.unsent_results and self.unsent_results[0][0] == self.next_unconfirmed:
-                _, last, refused, returned, _ = done = heappop(self.unsent_results)
+                done = heappop(self.unsent_results)
+                _, last, refused, returned, _ = done
                 self.next_unconfirmed = last + 1
                 if not refused and not returned:
                     acknowledged = last

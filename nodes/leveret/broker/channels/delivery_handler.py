@@ -106,7 +106,9 @@ class DeliveryHandler:
 
         The caller attaches it for the first time. No events or counters report it.
         """
-        self._consumers[consumer.tag or ""] = ConsumerEntry(uid, consumer, None, 0, auto_ack=True)
+        self._consumers[consumer.tag or ""] = ConsumerEntry(
+            uid, consumer, encoder=None, own_prefetch=0, auto_ack=True
+        )
 
     def on_leader_changed(
         self, uid: int, consumer: LocalConsumer, *, is_unasked: bool = False
@@ -142,7 +144,8 @@ class DeliveryHandler:
         earlier_count = len(tags)
         for sequence in sequences:
             if sequence not in tags:
-                tags[sequence] = self._unacked.last_tag = self._unacked.last_tag + 1
+                self._unacked.last_tag += 1
+                tags[sequence] = self._unacked.last_tag
                 self._unacked[tags[sequence]] = UnackedMessage(uid, sequence, consumer)
         if acks.shared_prefetch is not None:
             acks.shared_prefetch.on_resumed(consumer, len(tags) - earlier_count)
@@ -477,12 +480,14 @@ class DeliveryHandler:
             )
             self._connection.services.directory.add_queue_user(uid, self._connection.flow.account)
             consumer.get_unacked_sequences = WeakMethod(self.sequences_held_by)
-            entry = self.basic_get_consumers[uid] = ConsumerEntry(uid, consumer, None, 0)
+            entry = ConsumerEntry(uid, consumer, encoder=None, own_prefetch=0)
+            self.basic_get_consumers[uid] = entry
         return entry
 
     def register_get(self, entry: ConsumerEntry, get_ok: GetOk, *, no_ack: bool) -> int:
         """Record a message fetched with basic.get, and return its delivery tag."""
-        tag = self._unacked.last_tag = self._unacked.last_tag + 1
+        self._unacked.last_tag += 1
+        tag = self._unacked.last_tag
         entry.consumer.pending_get = None
         self._counters.count_get(
             self._counts, entry.uid, redelivered=get_ok.redelivered, no_ack=no_ack

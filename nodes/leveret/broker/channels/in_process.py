@@ -118,7 +118,7 @@ class InProcessChannel(Actor[object]):
         self.out: list[bytes | memoryview] = []
         self.unsent_leases: dict[DeliveryLease, None] = {}
         self.frame_max = frame_max
-        self.channel = Channel(_CHANNEL, 1, self)
+        self.channel = Channel(_CHANNEL, epoch=1, connection=self)
         """The channel to pass to the functions in `operations/`."""
         self.channel.publish_handler.confirms = ConfirmTracker()
         self.consumer_tag = ""
@@ -194,7 +194,8 @@ class InProcessChannel(Actor[object]):
 
     def settle_all(self, outcome: AckOutcome) -> None:
         """Acknowledge, reject or requeue all messages that the user has consumed or fetched."""
-        self.channel.ack_handler.settle([(0, True)], outcome)
+        all_deliveries = (0, True)  # See `AckedTag`.
+        self.channel.ack_handler.settle([all_deliveries], outcome)
         self.channel.ack_handler.flush_acks()
 
     # For the node itself

@@ -44,10 +44,9 @@ def parse_owner(value: object) -> Fence | KeyClaim:
             return Fence(queue, int(queue_id), int(number))
         case [str(queue), "", ""] if is_valid_name(queue):
             return KeyClaim(queue, WHOLE_QUEUE, "")
-        case [str(queue), str(key), str(name)] if all(
-            map(is_valid_name, (queue, key, name or key))
-        ):
-            return KeyClaim(queue, key, name)
+        case [str(queue), str(key), str(name)] if is_valid_name(queue) and is_valid_name(key):
+            if not name or is_valid_name(name):
+                return KeyClaim(queue, key, name)
     raise errors.precondition_failed(
         f"invalid '{OWNER}': expected [queue, queue ID, number] or [queue, key, name], with "
         f"strings of 1 to {NAME_BYTES_MAX} bytes"
@@ -58,7 +57,7 @@ def parse_owner_header(value: object) -> Fence | KeyClaim | DeliveryClaim:
     """Like `parse_owner`, but a message may also name a delivery."""
     match value:
         case [str(queue), str(delivery_id), str(session), "delivery"] if is_valid_name(queue):
-            parse_id(delivery_id, 0)
+            parse_id(delivery_id, 0)  # This only checks the form.
             return DeliveryClaim(queue, delivery_id, session)
     return parse_owner(value)
 

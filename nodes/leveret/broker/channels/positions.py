@@ -20,6 +20,8 @@ POSITION_ARGUMENT: Final = "x-leveret-position-header"
 POSITION_NAME_MAX: Final = 63
 """The maximum length of the header's name. So many characters always fit into 255 bytes."""
 _FRAME_OVERHEAD_BYTES: Final = 8
+_LENGTH_BYTES: Final = 4
+"""The size of the length that precedes a table or a long string."""
 
 
 class Position(NamedTuple):
@@ -43,10 +45,10 @@ class PositionHeader(NamedTuple):
 
     def add_to(self, header: bytes, sequence: int, frame_max: int) -> bytes:
         """Return a content header with a message's position as its last header, if that fits."""
-        has_table = int(flags(header) & HEADERS > 0)
+        has_table = 1 if flags(header) & HEADERS else 0
         queue = f"{self.queue}.{self.labels[sequence]}".removesuffix(".")
-        entry = encode_table({self.name: f"{queue} {sequence} {has_table}"})[4:]
-        if len(header) + len(entry) + 4 > frame_max - _FRAME_OVERHEAD_BYTES:
+        entry = encode_table({self.name: f"{queue} {sequence} {has_table}"})[_LENGTH_BYTES:]
+        if len(header) + len(entry) + _LENGTH_BYTES > frame_max - _FRAME_OVERHEAD_BYTES:
             return header
         return with_table_entry(header, entry)
 
@@ -56,9 +58,10 @@ def take_position(header: bytes, name: bytes) -> tuple[bytes, Position | None]:
     name_at = header.rfind(name)
     if name_at < 0:
         return header, None
-    value_at = name_at + len(name) + 5  # after the type and the length
-    size_bytes = int.from_bytes(header[value_at - 4 : value_at], "big")
+    value_at = name_at + len(name) + 1 + _LENGTH_BYTES  # after the type and the length
+    size_bytes = int.from_bytes(header[value_at - _LENGTH_BYTES : value_at], "big")
     queue, sequence, has_table = header[value_at : value_at + size_bytes].decode().rsplit(" ", 2)
-    entry_bytes = value_at + size_bytes - (name_at - 1)
+    entry_at = name_at - 1  # One byte holds the name's length.
+    entry_bytes = value_at + size_bytes - entry_at
     original = without_last_table_entry(header, entry_bytes, keep_table=has_table == "1")
     return original, Position(queue, int(sequence))

@@ -112,8 +112,10 @@ class PrefetchAllocator:
                 left[consumer] -= 1
                 if not left[consumer]:
                     del left[consumer]
+        # Move the served consumers to the end of the line, in the order of their last slots.
         for consumer in reversed(dict.fromkeys(reversed(order))):
-            consumer_share = self._shares[consumer] = self._shares.pop(consumer)
+            consumer_share = self._shares.pop(consumer)
+            self._shares[consumer] = consumer_share
             consumer_share.turn = next(self._turns)
             consumer_share.is_waiting = (
                 not consumer_share.is_auto_ack and consumer_share.unacked_count >= consumer.prefetch
@@ -214,9 +216,9 @@ class PrefetchAllocator:
                 # The leader removes no-ack messages on delivery, so they can't be requeued.
                 consumer_share.is_paused = not room
             elif consumer_share.is_auto_ack:
-                consumer_share.is_waiting = consumer_share.is_paused = (
-                    consumer_share.is_waiting and not room
-                )
+                if room:
+                    consumer_share.is_waiting = False
+                consumer_share.is_paused = consumer_share.is_waiting
             elif consumer_share in waiting and free > 0:
                 free -= share
                 consumer_share.is_waiting = consumer_share.is_paused = False

@@ -196,7 +196,7 @@ class PublishHandler:
         if authorized is None:
             return False
         present, found, body_bytes, smallest, largest = summarize_records(records, self._markers)
-        is_traced = found > _CHECKED_MARKER_BITS
+        is_traced = found > _CHECKED_MARKER_BITS  # The higher bits are for the traced headers.
         if present & CHECKED_PROPERTIES or found & _CHECKED_MARKER_BITS:
             self._check_and_add(authorized, records, mandatory=mandatory, is_traced=is_traced)
             return True
@@ -296,6 +296,7 @@ class PublishHandler:
             if self._transaction.is_selected:
                 self._flow.check_transaction_limit()
             self._open_route = route
+            # The arguments are positional for speed: a batch may have only one message.
             batch = self.open_batch = PublishBatch(
                 self._connection.ref,
                 route.exchange,
@@ -351,9 +352,9 @@ class PublishHandler:
     def renumber(self, sequence: PublisherSequence | None) -> None:
         """Number the following messages from `sequence` on. The open batch must be flushed."""
         published = 0 if self.confirms is None else self.confirms.last_issued_tag
-        self._publisher_sequence = sequence and sequence._replace(
-            last_sequence=sequence.last_sequence - published
-        )
+        if sequence is not None:
+            sequence = sequence._replace(last_sequence=sequence.last_sequence - published)
+        self._publisher_sequence = sequence
 
     def forget_routes(self) -> None:
         """Check the permissions again at the next publish to each route."""
@@ -549,9 +550,8 @@ class PublishHandler:
 
     def flush_responses(self) -> None:
         """Write all available confirms, so that they precede the reply to the next method."""
-        if (
-            self.confirms is not None and self.has_pending_responses
-        ):  # `wait_for_responses` has timed out.
+        if self.confirms is not None and self.has_pending_responses:
+            # `wait_for_responses` has timed out.
             self.confirms.skip_oldest()
         self.write_confirms()
 

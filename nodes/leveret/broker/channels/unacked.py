@@ -69,7 +69,8 @@ class UnackedMessages(OrderedDict[int, UnackedMessage]):
             room = count_max - len(taken)
             last = tag or next(reversed(self), 0)
             while first != last:
-                if (room := room - 1) < 0:
+                room -= 1
+                if room < 0:
                     return [(last, True), *remaining]
                 first, unacked = self.popitem(last=False)
                 taken.append(unacked)

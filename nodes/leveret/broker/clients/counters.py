@@ -135,7 +135,7 @@ class NodeCounters(DeliveryCounts):
         self.count_bodies(1, size_bytes, size_bytes, size_bytes)
 
     def count_bodies(self, count: int, total_bytes: int, smallest: int, largest: int) -> bool:
-        """Add published bodies to the histogram, if their sizes share a bucket. Return if so."""
+        """Add bodies to the histogram. Return False instead if their buckets differ."""
         bucket = bisect_left(BODY_SIZE_BUCKETS, largest)
         if bucket and smallest <= BODY_SIZE_BUCKETS[bucket - 1]:
             return False

@@ -45,9 +45,11 @@ class DeletionNotices:
                 del self._listeners[resource]
 
     def _on_catalog_changed(self, event: Event) -> None:
-        if type(event) is not Deleted or not isinstance(entity := event.entity, Queue | Exchange):
+        if type(event) is not Deleted or not isinstance(event.entity, Queue | Exchange):
             return
-        resource = entity.vhost, QUEUE if isinstance(entity, Queue) else EXCHANGE, entity.name
+        entity = event.entity
+        kind = QUEUE if isinstance(entity, Queue) else EXCHANGE
+        resource = entity.vhost, kind, entity.name
         for listener in self._listeners.pop(resource, ()):
             self._resources[listener].remove(resource)
             if not event.is_lost:  # Clients should restore what has gone with its node.

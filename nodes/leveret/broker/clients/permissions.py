@@ -152,7 +152,8 @@ class ClientPermissions:
         queue = None if exchange else self._services.catalog.model.queue(self._vhost, routing_key)
         if queue is not None and is_built_in(queue):
             traits = traits_of(queue)
-            if not (traits.allows_clients or traits.is_filled_by_exchange):  # That has no route.
+            # A queue that its exchange fills needs no refusal, because its name routes nowhere.
+            if not (traits.allows_clients or traits.is_filled_by_exchange):
                 raise errors.access_refused(traits.describe_refusal(queue))
         known = self._services.catalog.model.exchange(self._vhost, exchange)
         if known is None:

@@ -65,7 +65,7 @@ if TYPE_CHECKING:
 
 CATALOG_ENTRIES_PER_THING: Final = 5
 MESSAGES_PER_THING: Final = 20
-"""So many of a leader's tracked messages have at most as many objects as a connection."""
+"""How many of a leader's tracked messages count as one connection in `count_things`."""
 
 
 class BrokerServices:
@@ -315,6 +315,7 @@ class BrokerServices:
     def route(self, vhost: str, exchange: str, routing_key: str) -> tuple[Queue, ...]:
         """Return the queues to which an exchange routes a message that has no headers."""
         router = self.routers.router(vhost, exchange)
+        # The router calls `dict` for the headers, and so gets none.
         return () if router is None else router.route(routing_key, dict)
 
     def _routing_reasons(self, vhost: str, batch: PublishBatch) -> Mapping[str, str]:

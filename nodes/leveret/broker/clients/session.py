@@ -87,11 +87,14 @@ class Session:
         # With the user in the key, no client can pose as another user's.
         key = repr((self.user, self.vhost, client_id)).encode()
         self.failover_key = hashlib.sha256(key).digest()
-        self.queue_owner |= (int.from_bytes(self.failover_key[:4]) >> 1 | 1) << _NUMBER_BITS
+        client_bits = (int.from_bytes(self.failover_key[:4]) >> 1) | 1  # 31 bits, and never 0
+        self.queue_owner |= client_bits << _NUMBER_BITS
 
     def is_same_client(self, queue_owner: int) -> bool:
         """Return whether an exclusive queue's owner is a connection of this same client."""
-        return bool(self.failover_key) and not (queue_owner ^ self.queue_owner) >> _NUMBER_BITS
+        if not self.failover_key:
+            return False
+        return (queue_owner >> _NUMBER_BITS) == (self.queue_owner >> _NUMBER_BITS)
 
     def channel_event_headers(self, channel: int) -> dict[str, Value]:
         """Return the headers that identify a channel in events."""

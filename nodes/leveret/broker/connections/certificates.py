@@ -153,7 +153,8 @@ def name_to_verify(chain_pem: bytes, host: str) -> str | None:
         names = others.get_values_for_type(x509.DNSName)
         addresses = [str(one) for one in others.get_values_for_type(x509.IPAddress)]
     common_names = certificate.subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-    names = names or [str(one.value) for one in common_names if not addresses]
+    if not names and not addresses:
+        names = [str(one.value) for one in common_names]
     if host.lower() in [*addresses, *map(str.lower, names)]:
         return None
     # Any label matches a wildcard.

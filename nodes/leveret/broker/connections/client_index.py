@@ -36,7 +36,9 @@ class ConnectedClient(NamedTuple):
 
 def _key(attribute: Attribute, value: str) -> tuple[Attribute, str]:
     # The client library rabbit-hole encodes the spaces of a connection's name as +.
-    return attribute, value.replace("+", " ") if attribute == "name" else value
+    if attribute == "name":
+        value = value.replace("+", " ")
+    return attribute, value
 
 
 def _keys(client: ConnectedClient) -> list[tuple[Attribute, str]]:

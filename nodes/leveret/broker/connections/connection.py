@@ -194,8 +194,9 @@ class ConnectionActor(Actor[object], Generic[C]):
         self._channels_with_buffered_deliveries: dict[int, Channel] = {}
         self._blocked_reason: str | None = None
         self._sent_blocked_reason: str | None = None
-        self._is_closing = self._is_close_requested = False
+        self._is_closing = False
         """Whether the client has been notified that the connection is closing."""
+        self._is_close_requested = False
         self._hangs_up_after_send = False
         self._is_closed = False
         self._has_crashed = False
@@ -278,9 +279,8 @@ class ConnectionActor(Actor[object], Generic[C]):
         elif type(message) is Deliver:
             channel = self._channels.get(message.consumer.channel)
             if channel is not None and channel.delivery_handler.deliver(message):
-                self._channels_with_buffered_deliveries[channel.number] = self._channels_to_flush[
-                    channel.number
-                ] = channel
+                self._channels_with_buffered_deliveries[channel.number] = channel
+                self._channels_to_flush[channel.number] = channel
             if (
                 len(message.sequences) >= FLUSH_THRESHOLD_MESSAGES
                 or self._written_bytes >= FLUSH_THRESHOLD_BYTES
@@ -321,8 +321,9 @@ class ConnectionActor(Actor[object], Generic[C]):
                 self._blocked_reason = message.reason
                 self._update_blocked()
             case Shutdown():
-                for closed in self._channels.values() if message.shortens_grace else ():
-                    closed.delivery_handler.shorten_grace()
+                if message.shortens_grace:
+                    for closed in self._channels.values():
+                        closed.delivery_handler.shorten_grace()
                 self._fail(errors.connection_forced(message.reason))
             case LoginExpired():
                 self.on_login_expired()
@@ -498,7 +499,8 @@ class ConnectionActor(Actor[object], Generic[C]):
 
     def _flush_buffered_deliveries(self) -> None:
         while self._channels_with_buffered_deliveries:
-            self._channels_with_buffered_deliveries.popitem()[1].delivery_handler.flush_buffered()
+            _, channel = self._channels_with_buffered_deliveries.popitem()
+            channel.delivery_handler.flush_buffered()
 
     # Input from the client
 
@@ -579,9 +581,10 @@ class ConnectionActor(Actor[object], Generic[C]):
         self._forget_routes()
         queue_by_uid = self.services.catalog.model.queue_by_uid
         for channel in list(self._channels.values()):
-            for queue in filter(
-                None, (queue_by_uid(one.uid) for one in channel.consumers.values())
-            ):
+            for entry in channel.consumers.values():
+                queue = queue_by_uid(entry.uid)
+                if queue is None:
+                    continue
                 if self._is_running and self.permissions.is_revoked(queue.name, "read"):
                     text = f"the new secret gives no read access to queue '{queue.name}'"
                     self.on_channel_error(channel.number, errors.access_refused(text))
@@ -857,7 +860,8 @@ class ConnectionActor(Actor[object], Generic[C]):
         if not self._output.is_sending:
             return 0
         queued = (one.records for one in self.ref.peek() if isinstance(one, Deliver))
-        return max(self._written_bytes + sum(sum(map(len, one)) for one in queued), 1)
+        queued_bytes = sum(sum(map(len, records)) for records in queued)
+        return max(self._written_bytes + queued_bytes, 1)  # 0 would mean that no send waits.
 
     def _is_blocked_by_alarm(self) -> bool:
         """Return whether an alarm keeps this client's socket from being read."""
@@ -872,7 +876,8 @@ class ConnectionActor(Actor[object], Generic[C]):
         """
         blocks = self._is_blocked_by_alarm()
         self.flow.set_blocked(blocked=blocks)
-        if blocks != (self._sent_blocked_reason is not None):
+        was_told_blocked = self._sent_blocked_reason is not None
+        if blocks != was_told_blocked:
             self._notify_blocked(self._blocked_reason if blocks else None)
 
     def _notify_blocked(self, reason: str | None) -> None:

@@ -43,7 +43,8 @@ class ClientTimer:
 
     def tell(self, _check: None) -> None:
         """Count the time since the last check."""
-        self._left_s -= min(self._listening_time_s() - self._checked_s, self._interval_s + SLOT_S)
+        elapsed_s = self._listening_time_s() - self._checked_s
+        self._left_s -= min(elapsed_s, self._interval_s + SLOT_S)
         if self._left_s > SLOT_S / 100:
             self._schedule()
         else:

@@ -8,7 +8,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 import trio
@@ -42,6 +42,9 @@ from .sockets import DISCONNECT_ERRORS, ClientStream, TcpStream, TlsStream
 from .tls_errors import describe_handshake_error
 
 log = logging.getLogger(__name__)
+
+DRAIN_SHARE: Final = 0.4
+"""The part of a stopping node's time that it may spend draining, before it closes connections."""
 
 
 class ListenerConfig(msgspec.Struct, kw_only=True):
@@ -238,7 +241,8 @@ class Listener:
         """
         self._is_closing = True
         self._close_deadline_s = deadline_s
-        await drain_node(self._services, within_s=max(deadline_s - trio.current_time(), 0) * 0.4)
+        left_s = max(deadline_s - trio.current_time(), 0)
+        await drain_node(self._services, within_s=left_s * DRAIN_SHARE)
         clients = self.clients()
         for client in clients:
             client.close(reason)
@@ -296,7 +300,7 @@ class Listener:
                     return
                 ends = proxied
             login = await self._admit_socket(
-                client, PeerInfo(handler, *ends, tls is not None), pending, tls
+                client, PeerInfo(handler, *ends, is_tls=tls is not None), pending, tls
             )
             del pending  # An idle connection keeps as little as possible.
             if login is not None:

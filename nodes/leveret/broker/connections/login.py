@@ -319,9 +319,9 @@ def parse_credentials(mechanism: str, response: bytes) -> tuple[str, bytes]:
             return parts[1].decode("utf-8", "surrogateescape"), parts[2]
     elif mechanism == "AMQPLAIN":
         try:
-            table: Mapping[str, Value] = decode_table(
-                len(response).to_bytes(4, "big") + response, 0
-            )[0]
+            # The response is a table without its length.
+            encoded = len(response).to_bytes(4, "big") + response
+            table: Mapping[str, Value] = decode_table(encoded, 0)[0]
         except errors.AmqpError:
             table = {}
         match table:

@@ -187,18 +187,16 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
         while rest is not None:
             is_over = is_time_slice_used_up()
             part, rest, size_bytes = _split_off_first_slice(rest)
-            if (
-                is_over and size_bytes >= CONVERSION_SLICE_BYTES // 8
-            ) or self._delivery_pacer.must_wait(size_bytes):
+            is_large = size_bytes >= CONVERSION_SLICE_BYTES // 8
+            if (is_over and is_large) or self._delivery_pacer.must_wait(size_bytes):
                 for one in filter(None, (rest, part)):
                     self.ref.push_front(one)
                 raise EndSlice(partial(self._delivery_pacer.wait, size_bytes))
             channel = self._channels.get(ONLY_CHANNEL)
             with self._delivery_pacer.time_slice(size_bytes):
                 if channel is not None and channel.delivery_handler.deliver(part):
-                    self._channels_with_buffered_deliveries[ONLY_CHANNEL] = self._channels_to_flush[
-                        ONLY_CHANNEL
-                    ] = channel
+                    self._channels_with_buffered_deliveries[ONLY_CHANNEL] = channel
+                    self._channels_to_flush[ONLY_CHANNEL] = channel
                     self._buffered_bytes += size_bytes
                     if self._buffered_bytes >= CONVERSION_SLICE_BYTES:
                         self._flush_buffered_deliveries()
@@ -275,7 +273,10 @@ class OneChannelConnection(ConnectionActor[Channel], Generic[T]):
     def _add_to_backlog(self, event: object, *, is_first: bool = False) -> None:
         if self._backlog is None:
             self._backlog = deque()
-        (self._backlog.appendleft if is_first else self._backlog.append)(event)
+        if is_first:
+            self._backlog.appendleft(event)
+        else:
+            self._backlog.append(event)
         self.flow.charge_queued_input(self._backlog_bytes(event))
 
     def start_work(

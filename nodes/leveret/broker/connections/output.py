@@ -85,9 +85,10 @@ class ConnectionOutput:
             if barrier.is_closed:
                 record = self.required_record
                 published = self.published_records
-                for channel in ours if len(frames) != self.independent_count else ():
-                    if channel in published and published[channel] > record:
-                        record = published[channel]
+                if len(frames) != self.independent_count:
+                    for channel in ours:
+                        if channel in published and published[channel] > record:
+                            record = published[channel]
                 if record > barrier.written_count:  # noqa: PLR1730 - no call for what is rare
                     record = barrier.written_count
             if must_follow or record > barrier.durable_count:

@@ -25,6 +25,7 @@ V1_BYTES_MAX: Final = 107
 V2_SIGNATURE: Final = b"\r\n\r\n\x00\r\nQUIT\n"
 V2_LOCAL: Final = 0x20
 V2_PROXY: Final = 0x21
+_V2_HEADER: Final = struct.Struct("!12sBBH")
 _V2_ADDRESSES: Final = {0x11: struct.Struct("!4s4sHH"), 0x21: struct.Struct("!16s16sHH")}
 """The layout of the addresses, for TCP over IPv4 and over IPv6."""
 _MISSING: Final = "it sent no PROXY header, which proxy.trusted requires from this address"
@@ -99,7 +100,9 @@ async def _receive_line(client: trio.socket.SocketType) -> bytes:
             raise ValueError("its PROXY header is too long")
         if not (waiting := await client.recv(V1_BYTES_MAX - len(line), socket.MSG_PEEK)):
             raise EOFError
-        line += await _receive_exactly(client, waiting.find(b"\n") + 1 or len(waiting))
+        newline_at = waiting.find(b"\n")
+        count = len(waiting) if newline_at < 0 else newline_at + 1
+        line += await _receive_exactly(client, count)
     return line
 
 
@@ -107,19 +110,22 @@ def _parse_v1(line: bytes) -> Ends | None:
     match line.decode("ascii", "replace").removesuffix("\r\n").split(" "):
         case ["PROXY", "UNKNOWN", *_]:
             return None
-        case ["PROXY", "TCP4" | "TCP6", source, target, *ports] if len(ports) == 2 and all(
-            port.isdecimal() and int(port) < 65536 for port in ports
-        ):
+        case ["PROXY", "TCP4" | "TCP6", source, target, source_port, target_port]:
             client = _parse_ip(source)
             server = _parse_ip(target)
-            if client is not None and server is not None:
-                return (str(client), int(ports[0])), (str(server), int(ports[1]))
+            has_ports = _is_port(source_port) and _is_port(target_port)
+            if has_ports and client is not None and server is not None:
+                return (str(client), int(source_port)), (str(server), int(target_port))
     raise ValueError("its PROXY header is malformed")
 
 
+def _is_port(text: str) -> bool:
+    return text.isdecimal() and int(text) < 65536
+
+
 async def _receive_v2(client: trio.socket.SocketType, prefix: bytes) -> Ends | None:
-    fixed = prefix + await _receive_exactly(client, 16 - len(prefix))
-    signature, command, family, size = struct.unpack("!12sBBH", fixed)
+    fixed = prefix + await _receive_exactly(client, _V2_HEADER.size - len(prefix))
+    signature, command, family, size = _V2_HEADER.unpack(fixed)
     if signature != V2_SIGNATURE or command not in {V2_LOCAL, V2_PROXY}:
         raise ValueError("its PROXY header is malformed")
     rest = await _receive_exactly(client, size)

@@ -51,9 +51,8 @@ def describe_handshake_error(error: BaseException) -> str:
     verdict = getattr(cause, "verify_message", "")
     if "revoked" in verdict or "CRL" in verdict:
         return f"the client's certificate is not accepted: {verdict}; see amqp.tls_crl ({reason})"
-    text = _LOCAL_ERROR_EXPLANATIONS.get(reason) or _ALERT_EXPLANATIONS.get(
-        reason.partition("ALERT_")[2]
-    )
+    _, _, alert = reason.partition("ALERT_")
+    text = _LOCAL_ERROR_EXPLANATIONS.get(reason) or _ALERT_EXPLANATIONS.get(alert)
     if text is None:
         return f"TLS handshake failed: {cause.strerror}"
     return f"{text.format(verdict)} ({reason})"

@@ -44,10 +44,10 @@ class UnsentDeliveries:
         """Renew the leases that are in doubt. Return False if the output must never be sent."""
         for _ in range(SLOW_RENEWAL_ATTEMPTS):
             with trio.move_on_after(RENEWAL_TIMEOUT_S) as attempt:
-                while self.are_in_doubt() and all(
-                    [await self._renew(one) for one in list(self.leases)]
-                ):
-                    pass
+                while self.are_in_doubt():
+                    renewed = [await self._renew(one) for one in list(self.leases)]
+                    if not all(renewed):
+                        break
             if not (attempt.cancelled_caught and self._services.links.link_health.is_slow):
                 break
         if not self.are_in_doubt():

@@ -262,11 +262,8 @@ class PolicyResolver:
             if isinstance(entity, Exchange):
                 is_matched = _first_match_for_exchange([candidate], entity) is not None
                 return _first_match_for_exchange(ordered, entity) if is_matched else None
-            return (
-                None
-                if self._first_match_for_queue([candidate], entity) is None
-                else self._first_match_for_queue(ordered, entity)
-            )
+            is_matched = self._first_match_for_queue([candidate], entity) is not None
+            return self._first_match_for_queue(ordered, entity) if is_matched else None
 
         return find
 
@@ -281,18 +278,22 @@ class PolicyResolver:
             name = self.exchange_definition(exchange).get("alternate-exchange")
         if len(self._alternate_exchanges) >= CACHED_ALTERNATES_MAX:
             self._alternate_exchanges.clear()
-        self._alternate_exchanges[exchange] = answer = name if isinstance(name, str) else None
+        answer = name if isinstance(name, str) else None
+        self._alternate_exchanges[exchange] = answer
         return answer
 
     def _first_match_for_queue(self, rules: list[_CompiledPolicy], queue: Queue) -> Policy | None:
         kind = ""
         is_system = queue.uid in self.system_queues.kinds
         for rule in rules:
-            if not rule.for_system_queue(queue) if is_system else rule.has_only_bounds:
+            has_effect = (
+                bool(rule.for_system_queue(queue)) if is_system else not rule.has_only_bounds
+            )
+            if not has_effect:
                 continue
             if rule.kinds.isdisjoint(QUEUE_TYPES) or not rule.matches(queue.name):
                 continue
-            if rule.conflicts or not rule.kinds >= QUEUE_TYPES:
+            if rule.conflicts or not rule.kinds.issuperset(QUEUE_TYPES):
                 kind = kind or _queue_type(queue)
                 conflict = rule.conflict(queue, kind, is_system=is_system)
                 if kind not in rule.kinds or (conflict and conflict.keys):

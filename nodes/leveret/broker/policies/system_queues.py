@@ -79,9 +79,9 @@ def marked_kind(name: str, arguments: Mapping[str, object]) -> SystemKind | None
     """Return the kind that a declaration states. An unknown kind counts as none."""
     kind = arguments.get(SYSTEM_ARGUMENT)
     # The names of these kinds say which run or task queue they belong to.
-    if (kind == "history" and not records.is_history_queue(name)) or (
-        kind == "failed" and not name.startswith(FAILED_QUEUE_PREFIX)
-    ):
+    if kind == "history" and not records.is_history_queue(name):
+        return None
+    if kind == "failed" and not name.startswith(FAILED_QUEUE_PREFIX):
         return None
     return _KINDS.get(kind) if isinstance(kind, str) else None
 
@@ -108,7 +108,8 @@ class SystemQueues:
         """All queues but the histories of runs, by uid."""
         self.version = 0
         """Grows with each rebuild, and whenever a queue ceases to be a system queue."""
-        run_at_once(self.prepare_rebuild(model))()
+        rebuild = run_at_once(self.prepare_rebuild(model))
+        rebuild()
 
     def prepare_rebuild(self, model: CatalogModel) -> Steps[Callable[[], None]]:
         """Examine all queues of `model`, and return the function that updates the indexes."""

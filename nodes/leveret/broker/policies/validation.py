@@ -107,7 +107,7 @@ def _advice_on_keys(definition: Mapping[str, object], *, is_operator: bool) -> s
     unknown = unknown_settings(definition, is_operator=is_operator)
     if unknown[0] in POLICY_KEYS:
         return f'Set "{unknown[0]}" in an ordinary policy, not in an operator policy.'
-    if similar := get_close_matches(unknown[0][:100].lower(), POLICY_KEYS, 1):
+    if similar := get_close_matches(unknown[0][:100].lower(), POLICY_KEYS, n=1):
         return f'Did you mean "{similar[0]}"?'
     return f"The known settings are {', '.join(sorted(POLICY_KEYS))}."
 

@@ -111,7 +111,7 @@ class PublishBatch:
     may_confirm_early = True
     """Whether a fan-out may complete without the transient queues of a node that is silent."""
     is_withdrawn: Callable[[], bool] | None = None
-    """Asked just before the exchange's actor routes the batch. If so, no queue gets it."""
+    """Called just before the exchange's actor routes the batch. After True, no queue gets it."""
     is_queue_move = False
     """Whether the messages are being moved here from another queue.
 
@@ -148,6 +148,7 @@ class PublishBatch:
         """Set while the batch waits for that proof, and called if it waits for nothing else."""
         self.publisher_sequence = publisher_sequence
         """The publisher's ID and starting number for deduplication, or None."""
+        # Unlike `startswith`, a slice adds no call to each batch.
         self.is_forwarded = (
             publisher_sequence is not None and publisher_sequence.publisher[:5] == LINK_PREFIX
         )
@@ -263,7 +264,7 @@ class PublishBatch:
                 exchange=self.exchange,
                 routing_key=self.routing_key,
                 mandatory=self.mandatory,
-                first_confirm=self.first_confirm_tag and self.first_confirm_tag + position,
+                first_confirm=self.first_confirm_tag + position if self.first_confirm_tag else 0,
                 publisher_sequence=self.publisher_sequence,
             )
             batch.records.append(record)
@@ -388,7 +389,10 @@ class PublishBatch:
             self.accepted_count = min(self.accepted_count, accepted)
         self.pending_queue_count -= 1
         if self.pending_queue_count <= 0:
-            (self.hurry_verification or self.complete)()
+            if self.hurry_verification is None:
+                self.complete()
+            else:
+                self.hurry_verification()
 
 
 class BatchReturned:

@@ -194,7 +194,8 @@ class ConnectionOrder:
         if logs.unwatched_logs and not batch.is_awaited:
             logs.watch_logs()
         batch.order = self
-        batch.number = logs.last_number = logs.last_number + 1
+        logs.last_number += 1
+        batch.number = logs.last_number
         route = batch.exchange, batch.routing_key
         if not self.batches:
             if self.announcers:

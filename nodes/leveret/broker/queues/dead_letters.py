@@ -34,8 +34,12 @@ REJECTED: Final = "rejected"
 
 DEATH_HEADERS: Final = (
     "x-death",
-    *("x-first-death-reason", "x-first-death-queue", "x-first-death-exchange"),
-    *("x-last-death-reason", "x-last-death-queue", "x-last-death-exchange"),
+    "x-first-death-reason",
+    "x-first-death-queue",
+    "x-first-death-exchange",
+    "x-last-death-reason",
+    "x-last-death-queue",
+    "x-last-death-exchange",
 )
 """The headers that record a message's death history."""
 
@@ -245,7 +249,8 @@ def _due_message_number(source: int, sequence: int, arrival_ms: int) -> Publishe
     apart. The arrival time is included because a rolled-back queue reuses its sequence numbers.
     """
     block, position = divmod(sequence, _DUE_BLOCK_SIZE)
-    number = max(arrival_ms, 0) // 1000 * _DUE_BLOCK_SIZE + position
+    arrival_s = max(arrival_ms, 0) // 1000
+    number = arrival_s * _DUE_BLOCK_SIZE + position
     return PublisherSequence(f"delay {source} {block}", number)
 
 
@@ -310,7 +315,8 @@ def _add_death_history(
     for earlier in _earlier_deaths(editor):
         if (earlier.get("queue"), earlier.get("reason")) == (features.name, reason):
             count = earlier.get("count")
-            deaths[0] = {**earlier, "count": Long((count if isinstance(count, int) else 0) + 1)}
+            earlier_count = count if isinstance(count, int) else 0
+            deaths[0] = {**earlier, "count": Long(earlier_count + 1)}
         else:
             deaths.append(earlier)
     visited = []

@@ -139,9 +139,10 @@ class RecentDrops:
         state = log.queue_state(uid)
         if state is not None and uid not in self.totals_before:
             self.totals_before[uid] = state.totals()
-        if uid in self._system_queues or not (
-            drop := self._add(features.vhost, features.name, reason, count)
-        ):
+        if uid in self._system_queues:
+            return
+        drop = self._add(features.vhost, features.name, reason, count)
+        if drop is None:
             return
         drop.rule = _describe_rule(features, reason, fate)
         if state is None or (location := state.locate(first)) is None:
@@ -160,7 +161,8 @@ class RecentDrops:
         """Return a new example to fill in, or None if the latest one covers these messages."""
         subjects = self._by_reason.setdefault(reason, {})
         now_ms = self._now_ms()
-        drops = subjects[vhost, name] = subjects.pop((vhost, name), [])
+        drops = subjects.pop((vhost, name), [])
+        subjects[vhost, name] = drops  # The subject with the oldest drop stays first.
         if drops and 0 <= now_ms - drops[-1].at_ms < INTERVAL_MS:
             drops[-1].count += count
             return None
@@ -193,7 +195,6 @@ def _describe_rule(features: QueueFeatures, reason: Reason, fate: Fate) -> str:
     rule = " or ".join(rules) or _RULES.get(reason, reason)
     if fate == "ended":
         return rule
-    problem = {"cycle": "leads into a cycle", "refused": "leads to a full queue"}.get(
-        fate, "is missing or routes it to no queue"
-    )
+    problems = {"cycle": "leads into a cycle", "refused": "leads to a full queue"}
+    problem = problems.get(fate, "is missing or routes it to no queue")
     return f"{rule}, and the dead-letter exchange {features.dead_letter_exchange!r} {problem}"

@@ -271,7 +271,7 @@ class EnqueueBatcher:
             durability = early
             on_stored = self._on_transient_applied
             own = read_attributes(records, features, margin_ms) if has_attributes else None
-            admission = limit and (limit, self._read_kinds(records, batches[0]))
+            admission = (limit, self._read_kinds(records, batches[0])) if limit else None
             command = commands.enqueue_transient(self._uid, records, self._log.term, own, admission)
         elif features.bound and limit and self._context.format.can_enqueue_bounded:
             own = None if features.stream else read_attributes(records, features, margin_ms)
@@ -556,7 +556,7 @@ class EnqueueBatcher:
 
         # No client waits for this. If it is lost with this node, the messages are redelivered.
         has_limit = self.features.publish_limit is not None
-        on_removed = leader.track_removal(sequences) if leader and has_limit else lambda _: None
+        on_removed = leader.track_removal(sequences) if (leader and has_limit) else (lambda _: None)
         command = commands.settle(
             self._uid, to_ranges(sequences), "", removal_code if self.is_counting else 0
         )

@@ -253,8 +253,9 @@ def resolve_features(
         dead_letter_routing_key=text("x-dead-letter-routing-key"),
         # As in RabbitMQ, at-least-once needs reject-publish: a queue that drops messages can't
         # promise to keep any.
-        dead_letters_at_least_once=text("x-dead-letter-strategy") == "at-least-once"
-        and overflow == "reject-publish",
+        dead_letters_at_least_once=(
+            text("x-dead-letter-strategy") == "at-least-once" and overflow == "reject-publish"
+        ),
         max_priority=number("x-max-priority") or 0,
         subpriorities=_subpriorities(arguments, number("x-max-priority") or 0),
         single_active_consumer=arguments.get("x-single-active-consumer") is True,
@@ -266,9 +267,11 @@ def resolve_features(
             number("x-delayed-retry-max"),
         ),
         durability=Durability.parse(text("x-durability") or durability),
-        syncs_transient=syncs_transient
-        or text("x-durability") is not None
-        or arguments.get("x-queue-type") == "quorum",
+        syncs_transient=(
+            syncs_transient
+            or text("x-durability") is not None
+            or arguments.get("x-queue-type") == "quorum"
+        ),
         consumer_timeout_ms=number("x-consumer-timeout"),
         ignores_deadlines=ignores_deadlines,
         traits=traits,

@@ -77,15 +77,16 @@ class ForwardingGate:
                 yield batch, "confirm"
             elif must_hold:
                 yield batch, "hold"
-            elif (
-                self._is_next(batch, limit, kinds_of, passed)
-                if isinstance(batch, DeadLetterCopy)
-                else self._is_expected(batch, limit, kinds_of)
-            ):
-                self._undecided = batch if limit else None
-                yield batch, "submit"
             else:
-                yield batch, "refuse"
+                if isinstance(batch, DeadLetterCopy):
+                    may_pass = self._is_next(batch, limit, kinds_of, passed)
+                else:
+                    may_pass = self._is_expected(batch, limit, kinds_of)
+                if may_pass:
+                    self._undecided = batch if limit else None
+                    yield batch, "submit"
+                else:
+                    yield batch, "refuse"
 
     def on_reply(self, batches: list[PublishBatch], *, is_stored: bool) -> None:
         """Learn from the log's reply to a command."""
@@ -208,7 +209,8 @@ class ForwardingGate:
         if has_no_room and all(needs_room(state, kind, now_ms) for kind in kinds_of(batch)):
             self._watch_until_ms = now_ms + WATCH_MS
             return True
-        self._sent_bytes += sum(sizes[max(state.credit - self._sent_count, 0) :])
+        credit_left = max(state.credit - self._sent_count, 0)
+        self._sent_bytes += sum(sizes[credit_left:])
         self._sent_count += len(sizes)
         return False
 
@@ -232,7 +234,8 @@ def keep_order(kinds: Kinds, batches: list[PublishBatch], limit: LengthLimit) ->
     """Keep a command's small forwarded messages from passing a large one that doesn't fit."""
     ordered = list(kinds)
     senders = set[object]()
-    for at, (batch, record) in enumerate((one, each) for one in batches for each in one.records):
+    messages = ((batch, record) for batch in batches for record in batch.records)
+    for at, (batch, record) in enumerate(messages):
         if not batch.is_forwarded or kinds[at] == MessageKind.RETRY:
             continue
         if _never_fits(record, limit):
@@ -248,7 +251,8 @@ def _sender(batch: PublishBatch) -> object:
 
 
 def _never_fits(record: bytes, limit: LengthLimit) -> bool:
-    return limit[1] is not None and Record(record).body_size > limit[1]
+    _, bytes_max = limit
+    return bytes_max is not None and Record(record).body_size > bytes_max
 
 
 def _has_all(table: DeduplicationTable | None, batch: PublishBatch) -> bool:

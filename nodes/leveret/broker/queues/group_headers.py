@@ -78,7 +78,7 @@ def read_options(header: bytes) -> GroupOptions:
     rate = _positive_number(header, b"x-group-rate")
     return GroupOptions(
         limit=math.ceil(_positive_number(header, b"x-group-limit")),
-        rate=rate and max(rate, RATE_MIN),
+        rate=max(rate, RATE_MIN) if rate else 0.0,
         rate_threshold=math.ceil(_positive_number(header, b"x-group-rate-threshold")),
         weight=math.ceil(_positive_number(header, b"x-group-weight")) or 1,
         is_first=_positive_number(header, FIRST_HEADER.encode()) > 0,

@@ -129,7 +129,8 @@ class LeaderProxy:
             self._send_request(earlier)
 
     def _send_request(self, request: LeaderRequest) -> None:
-        self._actor_state.last_request_number = number = self._actor_state.last_request_number + 1
+        self._actor_state.last_request_number += 1
+        number = self._actor_state.last_request_number
         self._pending_requests[number] = request
         if not isinstance(request, _WITHOUT_CONSUMER):
             consumer = request.consumer
@@ -248,7 +249,8 @@ class LeaderProxy:
         These consumers get no new messages until their channels reattach them.
         """
         slow = sorted(self._pending_reattach_counts.keys() - self._reported_consumers)
-        if len(slow) > (count := STEP_WORK_MAX // REPORT_WORK):
+        count = STEP_WORK_MAX // REPORT_WORK
+        if len(slow) > count:
             tell(self._ref, ReattachTimeout())
         for number in slow[:count]:
             self._reported_consumers.add(number)
@@ -282,9 +284,8 @@ class LeaderProxy:
         self._attachments.pop(consumer_number, None)
         self._pending_reattach_counts.pop(consumer_number, None)
         self.read_ahead_buffers.pop(consumer_number, None)
-        earlier = self._pending_requests.pop(
-            self._request_by_consumer.pop(consumer_number, 0), None
-        )
+        request_id = self._request_by_consumer.pop(consumer_number, 0)
+        earlier = self._pending_requests.pop(request_id, None)
         if earlier is not None:
             earlier.fail(QueueGone())
 
@@ -408,6 +409,12 @@ class LeaderProxy:
         ):
             if consumer.no_ack and self._log.is_durable and not self._log.is_leader:
                 self._actor_state.record_auto_acked(leader_message.sequences)
+            required_record = 0
+            if self._barrier.is_closed:
+                required_record = self._required_record(consumer, leader_message.sequences)
+            needs_lease = (
+                self._lapses.is_watching and not consumer.no_ack and consumer.stream is None
+            )
             message = Deliver(
                 self._uid,
                 consumer,
@@ -415,12 +422,8 @@ class LeaderProxy:
                 leader_message.sequences,
                 leader_message.redelivered,
                 leader_message.records,
-                self._required_record(consumer, leader_message.sequences)
-                if self._barrier.is_closed
-                else 0,
-                self._lease
-                if self._lapses.is_watching and not consumer.no_ack and consumer.stream is None
-                else None,
+                required_record,
+                self._lease if needs_lease else None,
             )
             if type(leader_message) is protocol.StampedDeliver:
                 message.stamps = leader_message.stamps
@@ -484,7 +487,9 @@ class LeaderProxy:
         self._return_messages(consumer_number, self.read_ahead_buffers.get(consumer_number))
 
     def _return_messages(self, consumer_number: int, buffer: ReadAheadBuffer | None) -> None:
-        for message in () if buffer is None else buffer.take_all():
+        if buffer is None:
+            return
+        for message in buffer.take_all():
             self._send_to_leader(
                 protocol.Requeue(consumer_number, message.sequences, delivered=False)
             )
@@ -519,7 +524,8 @@ def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protoco
         case GetCounts(includes_waiting=True):
             yield protocol.CountWaiting(request_id)
         case GetCounts():
-            yield (protocol.GetCounts if request.is_use else protocol.PeekCounts)(request_id)
+            kind = protocol.GetCounts if request.is_use else protocol.PeekCounts
+            yield kind(request_id)
         case Attach() if request.consumer.stream is not None:
             consumer = request.consumer
             wanted = request.consumer.stream.filter

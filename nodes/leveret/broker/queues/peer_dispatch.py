@@ -87,9 +87,9 @@ class QueuePeerDispatcher:
             case Created(Queue() as queue):
                 self._replay_early_messages(queue.uid)
             case Restored():
-                for uid in [
-                    u for u in self._early_messages if u < self._catalog.model.next_queue_uid
-                ]:
+                next_uid = self._catalog.model.next_queue_uid
+                known = [uid for uid in self._early_messages if uid < next_uid]
+                for uid in known:
                     self._replay_early_messages(uid)
 
     def _replay_early_messages(self, uid: int) -> None:

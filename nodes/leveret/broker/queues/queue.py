@@ -229,12 +229,15 @@ class QueueActor(Actor[QueueMessage]):
         elif type(message) is CommandsApplied:
             effects = message.effects
             later = None
-            for at, effect in enumerate(effects if self._log.is_durable else ()):
-                if self._settled_in_batch >= STEP_MESSAGES_MAX:
-                    effects, later = effects[:at], effects[at:]
-                    break
-                for low, high in effect.ranges if type(effect) is machine.Settled else ():
-                    self._settled_in_batch += high - low + 1
+            if self._log.is_durable:
+                for at, effect in enumerate(effects):
+                    if self._settled_in_batch >= STEP_MESSAGES_MAX:
+                        later = effects[at:]
+                        effects = effects[:at]
+                        break
+                    if type(effect) is machine.Settled:
+                        for low, high in effect.ranges:
+                            self._settled_in_batch += high - low + 1
             if later:  # One log entry can hold many steps of a purge or an acknowledgement.
                 self.ref.push_front(CommandsApplied(later))
             if self._leader is not None:
@@ -489,8 +492,9 @@ class QueueActor(Actor[QueueMessage]):
         if self._log.is_durable:
             self._actor_state.had_consumer |= queue_leader.subscribed_count > 0
             self._has_announced_consumer = self._actor_state.had_consumer
-            for node in self._context.peers() if self._has_announced_consumer else ():
-                self._context.send_to_peer(node, self.uid, protocol.HadConsumer())
+            if self._has_announced_consumer:
+                for node in self._context.peers():
+                    self._context.send_to_peer(node, self.uid, protocol.HadConsumer())
 
     def handle_error(self, error: Exception) -> bool:
         """Stop a leader that can't read a message, and start a new one after the repair.
@@ -695,7 +699,8 @@ class QueueActor(Actor[QueueMessage]):
         return nodes
 
     def _start_recovery(self, nodes: list[int]) -> None:
-        self._actor_state.last_recovery_id = number = self._actor_state.last_recovery_id + 1
+        self._actor_state.last_recovery_id += 1
+        number = self._actor_state.last_recovery_id
         recovery = LeaderRecovery(
             self.uid, number, nodes, log=self._log, context=self._context, ref=self.ref
         )
@@ -735,7 +740,8 @@ class QueueActor(Actor[QueueMessage]):
                 yield
 
     def _make_leader(self) -> Leader:
-        return (QueueLeader if self._features.stream is None else StreamLeader)(
+        leader_class = QueueLeader if self._features.stream is None else StreamLeader
+        return leader_class(
             self.uid,
             self._features,
             log=self._log,

@@ -133,9 +133,10 @@ class LeaderRecovery:
         """Stop waiting for the nodes whose timeout has passed."""
         context = self._context
         self._waited_ms += TICK_MS
-        if self._waited_ms >= (
+        timeout_ms = (
             NODE_TIMEOUT_MS if context.format.has_recovery_reports else OLDER_NODE_TIMEOUT_MS
-        ):
+        )
+        if self._waited_ms >= timeout_ms:
             self.awaited_nodes.clear()
         elif self._waited_ms >= SILENT_NODE_TIMEOUT_MS:
             self.awaited_nodes &= {context.node, *context.peers()}
@@ -157,7 +158,7 @@ def sort_requests_for_new_leader(requests: Iterable[RequestFromNode]) -> Iterato
         node, message = request
         # Drop this node's earlier read requests. The node resends those that it still needs.
         if isinstance(message, protocol.KnownConsumers):
-            reads = [read for read in reads if read[0] != node]
+            reads = [(sender, read) for sender, read in reads if sender != node]
         elif isinstance(message, protocol.Detach | protocol.Attach):  # cancels an earlier `Get`
             consumer = message.consumer
             reads = [

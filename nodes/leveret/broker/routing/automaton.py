@@ -53,7 +53,7 @@ class _PatternBlock:
             bit <<= 1
             if word != "*":
                 bits = self.word_masks.get(word, 0)
-                self.word_masks[word] = bits | bit if is_present else bits & ~slot_mask
+                self.word_masks[word] = (bits | bit) if is_present else (bits & ~slot_mask)
                 if not self.word_masks[word]:
                     del self.word_masks[word]
             elif is_present:
@@ -88,15 +88,15 @@ class TopicAutomaton:
         """Add a binding whose pattern consists of `words`."""
         found = self._patterns.get(binding.routing_key)
         if found is None:
-            block = (
-                next((block for block in self._blocks if block.free_slots), None) or _PatternBlock()
-            )
+            with_room = (block for block in self._blocks if block.free_slots)
+            block = next(with_room, None) or _PatternBlock()
             self._blocks[block] = None
             slot = block.free_slots.pop()
             end = block.set_pattern(slot, words, is_present=True)
             found = self._patterns[binding.routing_key] = block, slot, end
             block.bindings_by_final_state[end] = {}
-        found[0].bindings_by_final_state[found[2]][binding] = None
+        block, _, end = found
+        block.bindings_by_final_state[end][binding] = None
 
     def remove(self, binding: Binding, words: Sequence[str]) -> None:
         """Remove a binding, if it is present."""

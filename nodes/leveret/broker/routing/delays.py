@@ -29,7 +29,7 @@ def parse_delay(value: object) -> int | None:
         value = Decimal(value)
     if isinstance(value, bool) or not isinstance(value, int | float | Decimal):
         raise ValueError("no_number")  # noqa: TRY004  # one error for what a client sends
-    if not value <= DURATION_MAX_MS:
+    if not value <= DURATION_MAX_MS:  # Unlike `>`, this refuses NaN too.
         raise ValueError(f"{{value_too_large,{value}}}")
     return math.ceil(value) if value > 0 else None
 

@@ -116,15 +116,16 @@ class HeadersMatcher:
         if rarest is not None:
             del rarest.all_bindings[binding]
         self._unconditional_bindings.pop(binding, None)
-        for name in _parse_conditions(self._decode(binding.arguments))[1]:
-            item = self._conditions[name]
+        _, conditions = _parse_conditions(self._decode(binding.arguments))
+        for name, value in conditions:
+            item = self._conditions[name, value]
             item.any_bindings.pop(binding, None)
             item.binding_count -= 1
             if not item.binding_count:
-                del self._conditions[name]
-            self._condition_counts[name[0]] -= 1
-            if not self._condition_counts[name[0]]:
-                del self._condition_counts[name[0]]
+                del self._conditions[name, value]
+            self._condition_counts[name] -= 1
+            if not self._condition_counts[name]:
+                del self._condition_counts[name]
 
     def match(self, routing_key: str, headers: Mapping[str, object]) -> Iterable[Binding]:
         found = self._unconditional_bindings.copy()
@@ -189,11 +190,13 @@ def _parse_conditions(arguments: Mapping[str, object]) -> tuple[bool, list[tuple
     """Return whether a binding requires all of its conditions to match, and the conditions."""
     kind = arguments.get("x-match", "all")
     with_x = kind in ("all-with-x", "any-with-x")
-    return kind not in ("any", "any-with-x"), [
+    needs_all = kind not in ("any", "any-with-x")
+    conditions = [
         (name, _normalize(value))
         for name, value in arguments.items()
         if name != "x-match" and (with_x or not name.startswith("x-"))
     ]
+    return needs_all, conditions
 
 
 def _normalize(value: object) -> object:
@@ -257,8 +260,17 @@ def erlang_term(value: object) -> str:
     return str(value)
 
 
-_ESCAPES = {'"': '\\"', "\\": "\\\\", "\n": "\\n", "\r": "\\r", "\t": "\\t", "\v": "\\v"}
-_ESCAPES |= {"\b": "\\b", "\f": "\\f", "\x1b": "\\e"}
+_ESCAPES = {
+    '"': '\\"',
+    "\\": "\\\\",
+    "\n": "\\n",
+    "\r": "\\r",
+    "\t": "\\t",
+    "\v": "\\v",
+    "\b": "\\b",
+    "\f": "\\f",
+    "\x1b": "\\e",
+}
 
 
 def _erlang_binary(data: bytes) -> str:

@@ -73,7 +73,8 @@ class ConsistentHashMatcher:
         for binding, (weight, seed) in self._bindings.items():
             # Draw an exponential waiting time with rate `weight`. Each binding is then the earliest
             # with a probability proportional to its weight.
-            time = -math.log((_splitmix64(hashed ^ seed) + 1) / (_UINT64_MASK + 2)) / weight
+            uniform = (_splitmix64(hashed ^ seed) + 1) / (_UINT64_MASK + 2)  # never 0
+            time = -math.log(uniform) / weight
             if best is None or time < best_time:
                 best = binding
                 best_time = time

@@ -100,7 +100,10 @@ class Router:
             self.recompile()
         for _ in range(min(len(self.pending_changes), count_max)):
             binding, is_present = self.pending_changes.popleft()
-            (self._matcher.add if is_present else self._matcher.remove)(binding)
+            if is_present:
+                self._matcher.add(binding)
+            else:
+                self._matcher.remove(binding)
 
     def route(
         self,
@@ -404,10 +407,9 @@ class RouterRegistry:
     def _leads_to(self, router: Router, stored_in: Collection[int]) -> bool:
         vhost = router.exchange.vhost
         names = [router.exchange.name]
-        for name in names:
-            if (
-                queue := self._model.queue(vhost, DELAY_QUEUE_PREFIX + name)
-            ) and queue.uid in stored_in:
+        for name in names:  # The list grows during the loop.
+            queue = self._model.queue(vhost, DELAY_QUEUE_PREFIX + name)
+            if queue is not None and queue.uid in stored_in:
                 return True
             for binding in self._model.bindings_from(vhost, name):
                 if binding.kind != "exchange":

@@ -101,9 +101,9 @@ def choice(allowed: Collection[str], problem: str) -> ArgumentCheck:
 
 
 def queue_version(value: object) -> str | None:
-    return non_negative(value) or (
-        None if value in {1, 2} else f"\"unsupported queue version '{value:d}'\""
-    )
+    if problem := non_negative(value):
+        return problem
+    return None if value in {1, 2} else f"\"unsupported queue version '{value:d}'\""
 
 
 def age(value: object) -> str | None:

@@ -97,12 +97,10 @@ def _vhost_of(page: TracePage) -> str:
     """
     try:
         head = page.data[:_PAGE_PREFIX_BYTES]
+        if page.is_compressed:
+            head = zlib.decompressobj().decompress(head, _PAGE_PREFIX_BYTES)
         unpacker = msgpack.Unpacker()
-        unpacker.feed(
-            zlib.decompressobj().decompress(head, _PAGE_PREFIX_BYTES)
-            if page.is_compressed
-            else head
-        )
+        unpacker.feed(head)
         unpacker.read_array_header()
         for _ in range(EventGroup._fields.index("vhost")):
             unpacker.skip()
@@ -163,7 +161,8 @@ class TraceArchive:
             self.vhost_by_page[key] = _vhost_of(self.pages[key])
         self._sizes_by_kind[key.is_by_policy] += size
         while self.size > self._size_max:
-            self._drop_page(is_by_policy=self._sizes_by_kind[True] > self._sizes_by_kind[False])
+            always_traced_bytes, by_policy_bytes = self._sizes_by_kind
+            self._drop_page(is_by_policy=by_policy_bytes > always_traced_bytes)
 
     def _drop_page(self, *, is_by_policy: bool) -> None:
         """Drop the oldest page of the virtual host that uses the most memory."""

@@ -42,6 +42,8 @@ HEADERS_READ_MAX: Final = 100
 SAMPLE_RANGE: Final = 1 << 32
 """The exclusive upper bound of the values that `sample_hash` returns."""
 
+_DEAD_LETTER_BIT: Final = 0x80
+"""In a stored message's second byte. Testing it is faster than creating a `Record`."""
 _TASK_HEADER_BYTES: Final = b"\x04taskS"
 _RESULT_HEADER_BYTES: Final = b"\x09told-taskS"
 _FAILED_STEP_TYPES: Final = (b"\x06failed", b"\x05tried")
@@ -74,7 +76,10 @@ def is_always_traced_message(
 ) -> bool:
     """Return whether a stored message is a dead letter, or belongs to a task or a workflow."""
     header_at, body_at = record_offsets(record)
-    return record[1] > 127 or any(map(bytes(record[header_at:body_at]).__contains__, markers))
+    if record[1] & _DEAD_LETTER_BIT:
+        return True
+    header = bytes(record[header_at:body_at])
+    return any(map(header.__contains__, markers))
 
 
 def full_fingerprint(record: RawBytes) -> bytes:
@@ -109,7 +114,7 @@ def short_fingerprint(record: RawBytes) -> bytes | None:
     header = bytes(record[header_at:body_at])
     at = header.find(_TASK_HEADER_BYTES)
     if at < 0:
-        return full_fingerprint(record) if record[1] > 127 else None
+        return full_fingerprint(record) if record[1] & _DEAD_LETTER_BIT else None
     at = header.find(_ID_HEADER_BYTES, at) + len(_ID_HEADER_BYTES)
     if not len(_ID_HEADER_BYTES) <= at < len(header):
         return full_fingerprint(record)
@@ -126,9 +131,8 @@ def sample_hash(record: RawBytes) -> int:
     if has_table:
         at += 4  # Skip the table's length, which changes if a queue adds a header.
     # CRC-32 is linear, so without the multiplication, sequential IDs would be sampled in patterns.
-    return (
-        crc32(_ADDED_HEADER_PATTERN.sub(b"", record[at : body_at + 64])) * 0x9E3779B1 % SAMPLE_RANGE
-    )
+    checksum = crc32(_ADDED_HEADER_PATTERN.sub(b"", record[at : body_at + 64]))
+    return (checksum * 0x9E3779B1) % SAMPLE_RANGE
 
 
 def _find_header_table(data: RawBytes, header_at: int) -> tuple[int, bool]:

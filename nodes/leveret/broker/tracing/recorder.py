@@ -415,7 +415,7 @@ class TraceRecorder:
         if self.spans is not None:
             messages = list(messages)
             self.spans.start_delivery_spans(
-                at_ms, uid, *traced_queue[:2], messages, is_held=is_held
+                at_ms, uid, traced_queue.vhost, traced_queue.queue, messages, is_held=is_held
             )
         fingerprints: tuple[list[bytes], list[bytes]] = ([], [])
         for sequence, record, is_redelivered in messages:
@@ -491,15 +491,16 @@ class TraceRecorder:
                 self._last_serial,
                 at_ms,
                 kind,
-                *traced_queue[:2],
+                traced_queue.vhost,
+                traced_queue.queue,
                 client.user,
                 client.connection,
                 details,
                 fingerprints,
             )
-            self._encoded_event_groups.setdefault(
-                (traced_queue.vhost, traced_queue.sample_threshold > 0), []
-            ).append(self._pack(group))
+            is_by_policy = traced_queue.sample_threshold > 0
+            groups = self._encoded_event_groups.setdefault((traced_queue.vhost, is_by_policy), [])
+            groups.append(self._pack(group))
 
 
 def _sample_threshold(definition: Mapping[str, object]) -> int:
@@ -519,6 +520,8 @@ def _traced_records(traced_queue: _TracedQueue, records: Iterable[Any]) -> list[
 def _sampled_records(traced_queue: _TracedQueue, records: list[Any]) -> list[Any]:
     """Return the messages that the policy traces."""
     threshold = traced_queue.sample_threshold
+    if not threshold:
+        return []
     if not 0 < threshold < SAMPLE_RANGE:
-        return records if threshold else []
+        return records
     return [record for record in records if sample_hash(record) < threshold]

@@ -2,13 +2,13 @@
 
 Nodes use the channel `trace`, which older versions ignore:
 
-    Inventory( pages, queues)        on each new link: the keys and sizes of the sender's pages,
-                                    and the queues that are known to have tasks or dead letters
-    TraceQueue( uid)                  one more of these queues
-    AppendEvents( key, last_ms, data)  groups to append to a page
-    PutPage( key, *page)            a whole page
+    Inventory      on each new link: the keys and sizes of the sender's pages, and the queues that
+                   are known to have tasks or dead letters
+    TraceQueue     one more of these queues
+    AppendEvents   groups to append to a page
+    PutPage        a whole page
 
-A node sends events only to a node that has said hello. Replication is best effort.
+A node sends events only to a node that has sent its `Inventory`. Replication is best effort.
 """
 
 from __future__ import annotations
@@ -136,9 +136,9 @@ class TraceReplicator:
             await self._has_pages_to_send.wait()
             self._has_pages_to_send = trio.Event()
             while self._pages_to_send:
-                node, key = entry = next(reversed(self._pages_to_send))
+                node, key = next(reversed(self._pages_to_send))
                 if node not in self._peer_page_sizes or self._send_page(node, key):
-                    self._pages_to_send.pop(entry, None)
+                    self._pages_to_send.pop((node, key), None)
                 await trio.sleep(CATCH_UP_INTERVAL_S)
 
     def _send_page(self, node: NodeId, key: TracePageKey) -> bool:
@@ -148,7 +148,8 @@ class TraceReplicator:
             if self._links.is_congested(node):
                 return False
             self._peer_page_sizes[node][key] = page.size
-            self._links.send(node, PEER_CHANNEL, PutPage(key, *page[:3], bytes(page.data)))
+            message = PutPage(key, page.last_ms, page.size, page.is_compressed, bytes(page.data))
+            self._links.send(node, PEER_CHANNEL, message)
         if len(self._peer_page_sizes.get(node, ())) > 2 * len(self._archive.pages):
             has = self._peer_page_sizes[node]
             self._peer_page_sizes[node] = {
@@ -183,12 +184,8 @@ class TraceReplicator:
             if local is None or remote is None:
                 return False, False, node < self._node, node
             is_same_host = bool(local.host) and local.host == remote.host
-            return (
-                is_same_host,
-                bool(local.zone) and local.zone == remote.zone,
-                node < self._node,
-                node,
-            )
+            is_same_zone = bool(local.zone) and local.zone == remote.zone
+            return is_same_host, is_same_zone, node < self._node, node
 
         replica_node = min(self._peer_page_sizes, key=rank, default=None)
         if replica_node != self._replica_node:
@@ -209,13 +206,16 @@ class TraceReplicator:
                 self._archive.append(key, last_ms, data)
             case PutPage(key, last_ms, size, is_compressed, data):
                 self._archive.put_page(key, TracePage(last_ms, size, is_compressed, data))
-                if key[0] == self._node and self._replica_node != node:
+                if key.node == self._node and self._replica_node != node:
                     # This node wrote the page before it restarted.
                     self._schedule_pages(self._replica_node, [key])
             case TraceQueue(uid):
                 self._on_traced_queue(uid)
             case Inventory(pages, queues):
-                self._peer_page_sizes[node] = {TracePageKey(*page[:3]): page[3] for page in pages}
+                self._peer_page_sizes[node] = {
+                    TracePageKey(writer, started_ms, is_by_policy): size
+                    for writer, started_ms, is_by_policy, size in pages
+                }
                 for uid in queues:
                     self._on_traced_queue(uid)
                 self._choose_replica_node()

@@ -56,7 +56,9 @@ class SpanCollector:
         self, at_ms: int, kind: EventKind, vhost: str, destination: str, records: Iterable[RawBytes]
     ) -> None:
         """Add a span without a duration for each sampled message."""
-        for record in () if is_history_queue(destination) else records:
+        if is_history_queue(destination):
+            return
+        for record in records:
             if found := _SAMPLED_TRACEPARENT.search(record, 0, record_offsets(record)[1]):
                 name = _SPAN_NAMES.get(kind, "remove")
                 self._finish(Span(found[1], found[2], name, vhost, destination, kind, at_ms, at_ms))
@@ -72,7 +74,9 @@ class SpanCollector:
         is_held: bool,
     ) -> None:
         """Start a span for each sampled delivery. It ends when the message is settled."""
-        for sequence, record, _ in () if is_history_queue(queue) else messages:
+        if is_history_queue(queue):
+            return
+        for sequence, record, _ in messages:
             if found := _SAMPLED_TRACEPARENT.search(record, 0, record_offsets(record)[1]):
                 span = Span(found[1], found[2], "deliver", vhost, queue, "delivered", at_ms, at_ms)
                 if not is_held:
@@ -86,7 +90,9 @@ class SpanCollector:
         self, at_ms: int, kind: EventKind, uid: int, sequences: Iterable[int]
     ) -> None:
         """End the delivery spans of messages that a consumer has settled."""
-        for sequence in sequences if self._open_spans else ():
+        if not self._open_spans:
+            return
+        for sequence in sequences:
             if span := self._open_spans.pop((uid, sequence), None):
                 name = "process" if kind == "processed" else span.name
                 self._finish(span._replace(name=name, outcome=kind, end_ms=at_ms))

@@ -168,7 +168,8 @@ async def _change_binding(
     if is_bind and model.has_binding(binding):
         await wait_applied_on_all(channel)
         return
-    command = (Bind if is_bind else Unbind)(
+    command_class = Bind if is_bind else Unbind
+    command = command_class(
         binding.vhost,
         binding.source,
         binding.kind,

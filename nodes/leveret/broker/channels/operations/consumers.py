@@ -123,9 +123,8 @@ async def consume(
             if argument in arguments:
                 raise invalid_argument_error(argument, queue, where=where)
     position_header = None
-    if isinstance(header_name := arguments.get(POSITION_ARGUMENT), str) and (
-        stream is None or not stream.reads_by_key
-    ):
+    header_name = arguments.get(POSITION_ARGUMENT)
+    if isinstance(header_name, str) and (stream is None or not stream.reads_by_key):
         position_header = await _position_header(channel, queue, header_name)
     consumer = LocalConsumer(
         number=channel.services.next_consumer_number(),

@@ -76,9 +76,9 @@ def check_queue_owner(
     exclusive: the `exclusive` flag of a queue.declare, which must match the existing queue. None
         for other methods.
     """
-    if (queue.exclusive and not owns_queue(channel, queue)) or (
-        exclusive is not None and exclusive != queue.exclusive
-    ):
+    has_other_owner = queue.exclusive and not owns_queue(channel, queue)
+    has_other_flag = exclusive is not None and exclusive != queue.exclusive
+    if has_other_owner or has_other_flag:
         raise locked_queue_error(queue)
 
 

@@ -141,15 +141,18 @@ async def _resume(
     channel: ChannelState, queue: Queue, fence: Fence, attach: Callable[[], Awaitable[None]]
 ) -> _Answer:
     renewal = commands.RenewOwner(queue.uid, fence.number).encode()
-    for _ in range(RESUME_ATTEMPTS_MAX if fence.queue_id == queue.uid else 0):
-        if not (await _Request(channel, queue, renewal).answer()).number:
+    attempts = RESUME_ATTEMPTS_MAX if fence.queue_id == queue.uid else 0
+    for _ in range(attempts):
+        answer = await _Request(channel, queue, renewal).answer()
+        if not answer.number:
             break
         try:
             await attach()
         except ExclusiveUseConflict:
             continue
         # A contender may have been attached in between.
-        if (answer := await _Request(channel, queue, renewal).answer()).number:
+        answer = await _Request(channel, queue, renewal).answer()
+        if answer.number:
             return answer
         break
     raise errors.resource_locked(f"{_describe(queue)} {HAS_ANOTHER_OWNER}")

@@ -241,7 +241,8 @@ async def request_from_leader(
             if not await channel.publish_handler.wait_stored(within_s):
                 raise trio.TooSlowError  # noqa: TRY301 - both waits end in the same error
             within_s = max(deadline_s - trio.current_time(), 0)
-        if (order := channel.services.logs.order).in_transit and order.has_unrouted:
+        order = channel.services.logs.order
+        if order.in_transit and order.has_unrouted:
             await require_task()  # Their exchanges get a turn first.
         ref = channel.services.directory.queue(queue.uid)
         if ref is None or channel.is_closed:
@@ -323,7 +324,7 @@ async def fetch_queue_counts(
     if not queue.shard:
         raise no_leader
     state = services.queue_state(queue.uid)
-    return QueueCounts(0 if state is None else state.live_count, 0, 0)
+    return QueueCounts(ready=0 if state is None else state.live_count, unacked=0, consumers=0)
 
 
 def no_majority_error() -> errors.AmqpError:

@@ -120,7 +120,8 @@ async def _resume(
     answer = await _ask(channel, queue, resume)
     if queue is not None:
         ends = zip(deliveries[count:], answer.statuses[count:], strict=True)
-        _count_acks(channel, queue.uid, [s for (s, _), status in ends if status is Status.HELD])
+        acked = [sequence for (sequence, _), status in ends if status is Status.HELD]
+        _count_acks(channel, queue.uid, acked)
 
     def finish() -> resumption.Resumed:
         held = list(answer.statuses[:count])

@@ -49,9 +49,11 @@ def guess_kind(name: str, arguments: Mapping[str, object]) -> SystemKind | None:
     if arguments.get("x-queue-type") == "stream":
         return _STREAM_KINDS.get(name)
     prefix, _, rest = name.removeprefix("celery.").partition(".")
+    if not (rest and name.startswith("celery.")):
+        return None
     keys = arguments.keys() - {"x-queue-type"}
     kind: SystemKind | None = None
-    match prefix if rest and name.startswith("celery.") else None:
+    match prefix:
         case "unique" | "limit" if arguments.get("x-dead-letter-exchange") == _LOCK_EXCHANGE:
             kind = "lock"
         case "limit" if keys == {"x-expires", "x-max-length"}:

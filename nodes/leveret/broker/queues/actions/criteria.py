@@ -84,11 +84,10 @@ class CriteriaMatcher:
             and (criteria.bytes_max is None or size <= criteria.bytes_max)
         ):
             return False
-        if self._has_time_criteria and not self._is_in_time_range(
-            arrived_ms, record[header_at:body_at]
-        ):
+        header = record[header_at:body_at]
+        if self._has_time_criteria and not self._is_in_time_range(arrived_ms, header):
             return False
-        if self._header and not self._has_header(bytes(record[header_at:body_at])):
+        if self._header and not self._has_header(bytes(header)):
             return False
         return not self._field_path or (
             size <= READ_BYTES_MAX and self._has_field(bytes(record[body_at:]))
@@ -143,7 +142,7 @@ def _split_criterion(criterion: str) -> tuple[str, str | None]:
     value = value.strip()
     if len(value) > 1 and value[0] == value[-1] and value[0] in "\"'":
         value = value[1:-1]
-    return name.strip(), value if has_value else None
+    return name.strip(), (value if has_value else None)
 
 
 def _child_values(value: object, name: str) -> list[object]:

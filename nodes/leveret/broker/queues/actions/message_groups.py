@@ -19,6 +19,9 @@ if TYPE_CHECKING:
     from leveret.broker.queues.leader.queue_leader import QueueLeader
 
 
+FOUND_NAMES_MAX = 5
+
+
 class NoGroups(Exception):
     """The queue doesn't use message groups."""
 
@@ -81,7 +84,8 @@ class FindGroups(LeaderAction[list[bytes]]):
             self.reply([self._name])
         else:
             names = chain(groups.by_name, leader.state.paused_groups or ())
-            self.reply(sorted(set(islice((one for one in names if one.endswith(suffix)), 5))))
+            matching = (name for name in names if name.endswith(suffix))
+            self.reply(sorted(set(islice(matching, FOUND_NAMES_MAX))))
 
 
 class SetGroupPaused(LeaderAction[bool]):

@@ -490,9 +490,12 @@ def _read_for_move(
 def _consecutive_groups(located: Iterable[_LocatedMessage]) -> list[list[_LocatedMessage]]:
     """Split messages into groups with consecutive publisher sequence numbers."""
     groups: list[list[_LocatedMessage]] = []
+    next_number = None
     for one in located:
-        if groups and groups[-1][-1][0] == one[0] - 1:
+        number, _, _ = one
+        if number == next_number:
             groups[-1].append(one)
         else:
             groups.append([one])
+        next_number = number + 1
     return groups

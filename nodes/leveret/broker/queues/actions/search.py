@@ -69,9 +69,8 @@ class SearchStep(LeaderAction[SearchStepResult]):
         state = leader.state
 
         def messages() -> _MessageIterator:
-            entry: EntryView
+            entry: EntryView = memoryview(b"")
             index = -1
-            entry = memoryview(b"")
             arrived_ms = None
             for sequence, (at, offset, size) in state.live_from(self._after + 1):
                 if at != index:
@@ -104,14 +103,13 @@ class SearchStep(LeaderAction[SearchStepResult]):
                 sequence - first, sequence, "ready", Record(record), self._body_bytes
             )
 
+        def arrived_ms(sequence: int) -> int | None:
+            if arrivals is None:
+                return None
+            return leader.dates.date_of(arrivals.latest_arrival_time_ms(sequence) - 1000)
+
         messages = (
-            (
-                sequence,
-                record,
-                None
-                if arrivals is None
-                else leader.dates.date_of(arrivals.latest_arrival_time_ms(sequence) - 1000),
-            )
+            (sequence, record, arrived_ms(sequence))
             for sequence, record in leader.records_from(self._after + 1, self._cursor)
         )
         self._search(state, messages, describe_match)

@@ -62,10 +62,8 @@ class MessageAnnotations:
             merged = {name: value for name, value in old.items() if name not in new} | new
             while len(joined := join_table(merged)) > ANNOTATIONS_BYTES_MAX:
                 del merged[next(iter(merged))]
-            notes[sequence] = (
-                _COUNT_OFFSET_STRUCT.pack(_COUNT_OFFSET_STRUCT.unpack_from(note)[0] + (offset or 0))
-                + joined
-            )
+            (old_offset,) = _COUNT_OFFSET_STRUCT.unpack_from(note)
+            notes[sequence] = _COUNT_OFFSET_STRUCT.pack(old_offset + (offset or 0)) + joined
         self.recent_notes |= notes
         if notes and self._context.format.has_annotations:
             self._log.submit(
@@ -106,7 +104,7 @@ class MessageAnnotations:
         if offset := _COUNT_OFFSET_STRUCT.unpack_from(note)[0] + returns:
             earlier = edited.get(DELIVERY_COUNT_OFFSET_HEADER)
             # The message was dead-lettered before, so add its earlier offset.
-            if isinstance(earlier, int) and 0 < earlier < 1 << 32:
+            if isinstance(earlier, int) and 0 < earlier < 2**32:
                 offset += earlier
             edited[DELIVERY_COUNT_OFFSET_HEADER] = Long(offset)
         header = edited.encode()

@@ -111,7 +111,9 @@ class Leader(ABC):
 
     def date_of(self, time_ms: int) -> int:
         """Return the date that is as far from now as `time_ms` is in the log's time. 0 stays 0."""
-        return time_ms and max(time_ms - self._log.now_ms() + self._context.now_ms(), 1)
+        if not time_ms:
+            return 0
+        return max(time_ms - self._log.now_ms() + self._context.now_ms(), 1)
 
     @property
     def clock_margin_ms(self) -> int:

@@ -56,8 +56,9 @@ class BatchReader:
         self.messages_read = 0
         """The number of messages read so far."""
         self.unpacked_bytes = 0
-        self._is_plain = kind & 0xF0 == _UNCOMPRESSED_BATCH
-        self._gzip = zlib.decompressobj(wbits=31) if kind & 0xF0 == _GZIP_BATCH else None
+        batch_type = kind & 0xF0
+        self._is_plain = batch_type == _UNCOMPRESSED_BATCH
+        self._gzip = zlib.decompressobj(wbits=31) if batch_type == _GZIP_BATCH else None
         self._limit_bytes = min(size, UNCOMPRESSED_BYTES_MAX)
         self._offset = BATCH_HEADER.size
         self._buffer = bytearray()
@@ -69,13 +70,13 @@ class BatchReader:
             UnreadableBatch: no further message can be read.
         """
         buffer = self._buffer
-        if len(buffer) >= ENTRY_SIZE_STRUCT.size and len(buffer) >= (
-            end := ENTRY_SIZE_STRUCT.size + ENTRY_SIZE_STRUCT.unpack_from(buffer)[0]
-        ):
-            message = bytes(memoryview(buffer)[ENTRY_SIZE_STRUCT.size : end])
-            del buffer[:end]
-            self.messages_read += 1
-            return message
+        if len(buffer) >= ENTRY_SIZE_STRUCT.size:
+            end = ENTRY_SIZE_STRUCT.size + ENTRY_SIZE_STRUCT.unpack_from(buffer)[0]
+            if len(buffer) >= end:
+                message = bytes(memoryview(buffer)[ENTRY_SIZE_STRUCT.size : end])
+                del buffer[:end]
+                self.messages_read += 1
+                return message
         more = self._unpack(entry[self._offset : self._offset + UNPACK_STEP_BYTES])
         self.unpacked_bytes += len(more)
         buffer += more
@@ -180,9 +181,9 @@ class ChunkUnpacker:
                 # Free the message now, because it may be large and the generator may pause here.
                 del message
                 yield sequence, Location(~sequence, 0, len(record))
-            cursor.entry_index = cursor.entry_index + 1
-            cursor.entry_offset = cursor.entry_offset + len(entry)
-            cursor.entry_first_sequence = cursor.entry_first_sequence + count
+            cursor.entry_index += 1
+            cursor.entry_offset += len(entry)
+            cursor.entry_first_sequence += count
             cursor.batch = None
 
     def _unpack_next(self, entry: memoryview, cursor: ChunkCursor, count: int) -> bytes | None:
@@ -200,7 +201,7 @@ class ChunkUnpacker:
                 if cursor.entry_first_sequence + batch.messages_read > cursor.sequence:
                     # Count the cost of converting the message, which happens next.
                     self.unpacked_bytes += len(message)
-                    cursor.sequence = cursor.sequence + 1
+                    cursor.sequence += 1
                     cursor.unpacking_since_s = None
                     return message
         except UnreadableBatch:

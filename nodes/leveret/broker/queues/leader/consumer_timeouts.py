@@ -101,4 +101,4 @@ class ConsumerTimeouts:
         timeout_ms = consumer.timeout_ms
         if timeout_ms is None:
             timeout_ms = self._queue_timeout_ms or consumer.default_timeout_ms
-        return timeout_ms and timeout_ms + ACK_TIMEOUT_GRACE_MS
+        return timeout_ms + ACK_TIMEOUT_GRACE_MS if timeout_ms else 0

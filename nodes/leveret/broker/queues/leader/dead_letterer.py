@@ -385,14 +385,13 @@ class DeadLetterer:
                     self._schedule_retry(sequence, reason, is_refused=False)
                     continue
                 with self._pacer.time_slice(size_bytes) if is_paced else nullcontext():
+                    annotated = self._annotations.merge_into(
+                        self._state, sequence, stored, is_dead_letter=True
+                    )
                     letter = DeadLetter(
                         self._state.uid,
                         sequence,
-                        bytes(
-                            self._annotations.merge_into(
-                                self._state, sequence, stored, is_dead_letter=True
-                            )
-                        ),
+                        bytes(annotated),
                         ref=cast("Ref[ConnectionMessage]", self._ref),
                         features=features,
                         reason=reason,
@@ -407,9 +406,11 @@ class DeadLetterer:
                     context.recorder.on_removed(
                         letter.source, "dead_lettered", letter.records, reason, name
                     )
-                if (exchange is not None and tell(exchange, letter)) or (
-                    exchange is None and context.park_dead_letter(features.vhost, letter)
-                ):
+                if exchange is None:
+                    is_sent = context.park_dead_letter(features.vhost, letter)
+                else:
+                    is_sent = tell(exchange, letter)
+                if is_sent:
                     self.in_flight += 1
                     continue
                 context.recorder.on_unroutable(features.vhost, letter)

@@ -104,16 +104,12 @@ class Deliverer:
                 None if is_awaited else removal_durability(messages.features, messages.state)
             )
             self._settler.drop(dropped, AUTO_ACKNOWLEDGED, durability)
-        for consumer in (
-            dispatcher.single_active.take_changes()
-            if messages.features.single_active_consumer
-            else ()
-        ):
-            notice = protocol.ActiveConsumerChanged(consumer.activation_stamp)
-            self._sender.send_reply(consumer.key[0], consumer.attachment, notice)
-        if (
-            messages.order.should_advance_watermark() or messages.order.awaited
-        ) and dispatcher.subscribed_count:
+        if messages.features.single_active_consumer:
+            for consumer in dispatcher.single_active.take_changes():
+                notice = protocol.ActiveConsumerChanged(consumer.activation_stamp)
+                self._sender.send_reply(consumer.key[0], consumer.attachment, notice)
+        needs_watermark = messages.order.should_advance_watermark() or messages.order.awaited
+        if needs_watermark and dispatcher.subscribed_count:
             self.advance_watermark()
 
     def _deliver_stamped(self, consumer: Consumer, deliveries: list[Delivery]) -> None:

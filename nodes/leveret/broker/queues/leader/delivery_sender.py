@@ -110,9 +110,8 @@ class DeliverySender:
 def read_records(log: EntryReader, deliveries: Iterable[Delivery]) -> list[bytes | memoryview]:
     """Return the messages of `deliveries` as they are stored, without copying them."""
     records: list[bytes | memoryview] = []
-    entry: EntryView
+    entry: EntryView = _NO_ENTRY
     last = -1
-    entry = _NO_ENTRY
     for _, (index, offset, size), _ in deliveries:
         if index != last:
             last = index

@@ -82,7 +82,8 @@ class Dispatcher:
             consumer.newest_delivered = max(ready.cursor, ready.taken_until) - 1
         if is_subscribed:
             # If a consumer replaces the queue's only one, it inherits the delivery position.
-            for left in () if self._subscribed else self._departed:
+            replaced = () if self._subscribed else self._departed
+            for left in replaced:
                 if left.key != consumer.key and left.newest_delivered > consumer.newest_delivered:
                     consumer.newest_delivered = left.newest_delivered
             self._subscribed[consumer] = None
@@ -184,7 +185,9 @@ class Dispatcher:
         """Return how many messages the consumers would take now, up to `enough` or `BURST_MAX`."""
         credit = 0
         enough = enough or BURST_MAX
-        for consumers in () if self.messages.state.is_paused else self._eligible_consumers():
+        if self.messages.state.is_paused:
+            return 0
+        for consumers in self._eligible_consumers():
             for one in filter(Consumer.available_credit, consumers):
                 if one is without:
                     continue
@@ -262,9 +265,9 @@ class Dispatcher:
                 wanted = messages.ready_count if is_countable else consumer_count
             for consumer in consumers:
                 # The first check is inlined, because many consumers may be busy.
-                if 0 < consumer.prefetch <= len(
-                    consumer.held_messages
-                ) - consumer.read_ahead_limit or not (room := consumer.available_credit()):
+                prefetch = consumer.prefetch
+                is_full = 0 < prefetch <= len(consumer.held_messages) - consumer.read_ahead_limit
+                if is_full or not (room := consumer.available_credit()):
                     busy += (consumer,)
                 elif can_send_to(consumer.key[0]):
                     credits_left[consumer] = room
@@ -313,7 +316,7 @@ class Dispatcher:
             # The batch is so small that nobody can exceed a limit before its last message.
             step = len(rotation)
             half_bytes = self._left_bytes // 2
-            count_max = half_bytes // MESSAGE_COST_BYTES or 1
+            count_max = (half_bytes // MESSAGE_COST_BYTES) or 1
             bytes_max = half_bytes
             for consumer in rotation:
                 if (count := step * credits_left[consumer]) < count_max:

@@ -23,6 +23,7 @@ CACHED_MESSAGES_MAX: Final = 4_096
 """The maximum number of messages whose filter values are cached.
 
 The cache helps because all consumers at the end of a stream test the same messages."""
+CACHED_VALUES_MAX: Final = 4
 CACHED_CHARACTERS_MAX: Final = 256
 """A message's filter values are cached only if their total length is at most this."""
 
@@ -43,9 +44,11 @@ class FilterValueCache:
 
     def matches(self, stream_filter: ReaderFilter, sequence: int, location: Location) -> bool:
         """Return whether a message passes a consumer's filter."""
-        if values := self._cache.get(sequence) or self.read(sequence, location):
-            return not stream_filter[0].isdisjoint(values)
-        return stream_filter[1]
+        wanted, matches_unfiltered = stream_filter
+        values = self._cache.get(sequence) or self.read(sequence, location)
+        if not values:
+            return matches_unfiltered
+        return not wanted.isdisjoint(values)
 
     def read(self, sequence: int, location: Location) -> tuple[str, ...]:
         """Return a message's filter values."""
@@ -64,7 +67,7 @@ class FilterValueCache:
             self._last_header = header
             self._last_values = _values_in(header)
         values = self._last_values
-        if len(values) <= 4 and sum(map(len, values)) <= CACHED_CHARACTERS_MAX:
+        if len(values) <= CACHED_VALUES_MAX and sum(map(len, values)) <= CACHED_CHARACTERS_MAX:
             self._cache[sequence] = values
             if len(self._cache) > CACHED_MESSAGES_MAX:
                 self._cache.popitem(last=False)

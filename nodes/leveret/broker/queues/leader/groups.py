@@ -152,9 +152,8 @@ class GroupScheduler:
         messages = self._messages
         group_by = self._group_by
         by_name = self.by_name
-        entry: EntryView
+        entry: EntryView = memoryview(b"")
         last = -1
-        entry = memoryview(b"")
         read_bytes = 0
         limit = self._settings.limit
         rate = self._settings.rate
@@ -211,6 +210,7 @@ class GroupScheduler:
         limit = self._settings.limit
         rate = self._settings.rate
         group.options = options
+        # 0 means no limit, so the minimum counts only if both are set.
         group.limit = min(limit, options.limit) or limit or options.limit
         rate = min(rate, options.rate) or rate or options.rate
         interval_ms = 1000 / rate if rate else 0.0
@@ -255,7 +255,7 @@ class GroupScheduler:
                 ungrouped is not None
                 and turns.is_ungrouped_due
                 and (ungrouped.line is turns.new or ungrouped.line is turns.old)
-                and ungrouped.heap[0] & SEQUENCE_MASK < sequence
+                and (ungrouped.heap[0] & SEQUENCE_MASK) < sequence
             ):
                 group = ungrouped
                 sequence = ungrouped.heap[0] & SEQUENCE_MASK
@@ -300,7 +300,7 @@ class GroupScheduler:
             if len(group.heap) == 1:
                 sequences.append(group.heap[0] & SEQUENCE_MASK)
                 continue
-            share = count // len(groups) or 1
+            share = (count // len(groups)) or 1
             if group is ungrouped:
                 share = max(share, count // 2)
             if group.limit:
@@ -323,7 +323,7 @@ class GroupScheduler:
         group = self._group_of.get(sequence)
         if group is None or group.line is None:
             return False
-        is_next = not group.name or group.heap[0] & SEQUENCE_MASK == sequence
+        is_next = not group.name or (group.heap[0] & SEQUENCE_MASK) == sequence
         return is_next and self._messages.is_ready(sequence)
 
     def match_in_turn(self, matches: Container[int], oldest: int) -> int:
@@ -384,19 +384,22 @@ class GroupScheduler:
     def _line_for(self, group: MessageGroup, sequence: int) -> OrderedDict[MessageGroup, None]:
         """Return the line for a group whose next message is `sequence`."""
         messages = self._messages
-        priority = messages.features.max_priority and self._priority_of(sequence)
+        priority = self._priority_of(sequence) if messages.features.max_priority else 0
         turns = self._turns_by_priority.get(priority)
         if turns is None:
             turns = self._turns_by_priority[priority] = _Turns()
             self._turns_by_priority = dict(sorted(self._turns_by_priority.items(), reverse=True))
         # Consumers with a selector have skipped the message while it had to wait.
-        for selection in messages.selections.values() if messages.selections else ():
-            selection.on_ready(sequence, -priority)
+        if messages.selections:
+            for selection in messages.selections.values():
+                selection.on_ready(sequence, -priority)
         return turns.new if group.is_new else turns.old
 
     def _priority_of(self, sequence: int) -> int:
         messages = self._messages
-        return messages.features.max_priority and messages.state.attribute("priority", sequence)
+        if not messages.features.max_priority:
+            return 0
+        return messages.state.attribute("priority", sequence)
 
     def awaits_removal(self, sequences: Iterable[int]) -> bool:
         """Return whether the removal of one of these messages may let its group continue."""
@@ -419,8 +422,9 @@ class GroupScheduler:
         """Count the delivery of a group's next message toward its turn, limit and rate."""
         group = self._group_of[sequence]
         self._occupy(group, sequence)
-        priority = self._messages.features.max_priority and self._priority_of(sequence)
-        if group.heap[0] & SEQUENCE_MASK != sequence:  # A selector has skipped ungrouped messages.
+        priority = self._priority_of(sequence) if self._messages.features.max_priority else 0
+        if (group.heap[0] & SEQUENCE_MASK) != sequence:
+            # A selector has skipped ungrouped messages.
             if priority in self._turns_by_priority:
                 self._turns_by_priority[priority].is_ungrouped_due = False
             return
@@ -510,8 +514,9 @@ class GroupScheduler:
 
     def on_pause_changed(self, name: bytes) -> None:
         """Stop or resume serving a group."""
-        for selection in () if name else self._messages.selections.values():
-            selection.restart()
+        if not name:
+            for selection in self._messages.selections.values():
+                selection.restart()
         if (group := self.by_name.get(name)) is not None:
             self._schedule(group)
 
@@ -571,7 +576,8 @@ class GroupScheduler:
         for _ in range(STEP_MESSAGES_MAX):
             if not self._timers or self._timers[0][0] > self._messages.now_ms:
                 break
-            if (group := self.by_name.get(heappop(self._timers)[1])) is not None:
+            _, name = heappop(self._timers)
+            if (group := self.by_name.get(name)) is not None:
                 group.has_timer = False
                 self._schedule(group)
 

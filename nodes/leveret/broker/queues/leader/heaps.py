@@ -40,7 +40,7 @@ def prune(heap: list[int], needed_max: int, is_needed: Callable[[int], bool]) ->
     while len(heap) > length_max and not is_needed(heap[0] & SEQUENCE_MASK):
         heappop(heap)
     for probe in range(_PROBES_PER_ENTRY * (len(heap) - length_max)):
-        at = (heap[-1] + probe) * _PROBE_STRIDE % len(heap)
+        at = ((heap[-1] + probe) * _PROBE_STRIDE) % len(heap)
         if not is_needed(heap[at] & SEQUENCE_MASK):
             # Lift the entry to the top, from where `heappop` can remove it.
             while at:

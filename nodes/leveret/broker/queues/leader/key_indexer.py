@@ -566,9 +566,8 @@ class KeyIndexer:
         # The removals go first, because no leader reads an indexed tombstone again.
         self._close_removals()
         kind = commands.IndexFilterValues if self._has_filter_values else commands.IndexKeys
-        command = kind(
-            self._state.uid, self.next_sequence, [pair for pair in self._added.items() if pair[1]]
-        ).encode()
+        added = [(key_hash, sequences) for key_hash, sequences in self._added.items() if sequences]
+        command = kind(self._state.uid, self.next_sequence, added).encode()
         self._pending.append(_PendingCommand(command, self._last_entry, self._added, []))
         self._added = {}
         self._batch_count = 0

@@ -157,7 +157,10 @@ class KeySearch:
                     is_newest = yield from self._is_newest(sequence, message.key, stop)
                     # Read it again, because it may have been removed during a pause.
                     message = indexer.read(sequence) if is_newest else None
-                yield message and Delivery(sequence, message.location, redelivered=False)
+                if message is None:
+                    yield None
+                else:
+                    yield Delivery(sequence, message.location, redelivered=False)
             elif message.location.entry != last_entry or not sequence % SKIPPED_PER_STEP_MAX:
                 last_entry = message.location.entry
                 yield None

@@ -68,7 +68,8 @@ class ArrivalOrder:
         skipped_count = 0
         for sequence, location in state.live_from(ready.cursor):
             if sequence in ready.taken_after_cursor:
-                if (skipped_count := skipped_count + 1) <= STEP_MESSAGES_MAX:
+                skipped_count += 1
+                if skipped_count <= STEP_MESSAGES_MAX:
                     continue
                 ready.advance_cursor(sequence + 1)
                 self.is_skipping = True
@@ -140,7 +141,7 @@ class ArrivalOrder:
         if ready.selections:
             upcoming += range(self.awaited, self.awaited + step)
         soon = set(islice(due_soon, step)) - ready.state.cleared
-        return sorted({*upcoming} & ready.uncleared | soon)
+        return sorted((set(upcoming) & ready.uncleared) | soon)
 
     def _upcoming(self, count: int) -> Iterable[int]:
         ready = self._ready
@@ -157,9 +158,8 @@ class ArrivalOrder:
     def should_advance_watermark(self, *, soon: bool = False) -> bool:
         """Return whether deliveries are about to reach the delivery watermark."""
         ready = self._ready
-        near = ready.state.delivery_watermark - self.watermark_scale * (
-            (WATERMARK_MARGIN + WATERMARK_STEP) // 2 if soon else WATERMARK_MARGIN
-        )
+        margin = (WATERMARK_MARGIN + WATERMARK_STEP) // 2 if soon else WATERMARK_MARGIN
+        near = ready.state.delivery_watermark - self.watermark_scale * margin
         return ready.cursor > near or ready.taken_until > near
 
     def next_watermark(self) -> tuple[int, list[int]]:
@@ -258,16 +258,17 @@ class GroupOrder(PriorityOrder):
         """Return a selector's next match. The groups whose next messages match take turns."""
         groups = self._groups
         oldest = selection.next_match(self._ready.state, groups.is_selectable, is_ranked=True)
-        return self._out_of_order_delivery(
-            oldest and groups.match_in_turn(selection.matches, oldest)
-        )
+        sequence = groups.match_in_turn(selection.matches, oldest) if oldest else oldest
+        return self._out_of_order_delivery(sequence)
 
     def take_fresh_batch(self, count_max: int, bytes_max: int) -> list[Delivery]:
         """Take the groups' next messages, as long as they were never delivered."""
         ready = self._ready
         groups = self._groups
         batch: list[Delivery] = []
-        for _ in range(0 if ready.urgent else count_max):
+        if ready.urgent:
+            return batch
+        for _ in range(count_max):
             sequence = groups.next_sequence()
             if not (sequence and self.may_deliver(sequence) and ready.take_if_fresh(sequence)):
                 break
@@ -275,7 +276,8 @@ class GroupOrder(PriorityOrder):
             assert location is not None, "the scheduler chooses live messages"
             groups.on_assigned(sequence)
             batch.append(new_delivery((sequence, location, False)))
-            if (bytes_max := bytes_max - location.size) <= 0:
+            bytes_max -= location.size
+            if bytes_max <= 0:
                 break
         if batch:
             ready.note_out_of_order(max(batch).sequence)

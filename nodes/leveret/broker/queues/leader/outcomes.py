@@ -113,7 +113,8 @@ class OutcomeHandler:
         return tuple(self.streaks.endless(self._messages.state, self._context.now_ms()))
 
     def _retry(self, withdrawn: Sequence[int], delay_ms: int, retry: RetryState) -> None:
-        delay_ms = delay_ms and delay_ms + self._context.clock_corrections.margin_ms
+        if delay_ms:
+            delay_ms += self._context.clock_corrections.margin_ms
         if retry.is_ordinary:
             for sequence in withdrawn:
                 self._start_ordinary_retry(sequence, delay_ms, retry)

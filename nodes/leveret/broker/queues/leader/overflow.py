@@ -76,8 +76,8 @@ class Overflow:
         late: list[int] = []
         if messages.features.max_priority:
             late = [one for one in messages.ready.among(arrived) if one not in retries]
-        count = count - len(late)
-        size = size - sum(map(size_of, late))
+        count -= len(late)
+        size -= sum(map(size_of, late))
         skipped = {*late, *retries}
         old = (one for one in messages.ready.in_order() if one not in skipped)
         heads = list(map(messages.ready.heap_entry, islice(old, 1)))
@@ -86,11 +86,11 @@ class Overflow:
             while heads and (count > 0 or size > 0):
                 sequence = heappop(heads) & SEQUENCE_MASK
                 yield sequence
-                count = count - 1
-                size = size - size_of(sequence)
+                count -= 1
+                size -= size_of(sequence)
                 if sequence not in skipped and (following := next(old, None)):
                     heappush(heads, messages.ready.heap_entry(following))
             if newcomer:
                 heappush(heads, messages.ready.heap_entry(newcomer))
-                count = count + 1
-                size = size + size_of(newcomer)
+                count += 1
+                size += size_of(newcomer)
