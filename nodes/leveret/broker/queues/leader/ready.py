@@ -140,7 +140,7 @@ class ReadyMessages:
     def heap_entry(self, sequence: int) -> int:
         """Return a number that sorts messages as `in_order` does. See `heaps`."""
         rank = -self.state.attribute("priority", sequence) if self.has_priorities else 0
-        return rank << RANK_SHIFT | sequence
+        return (rank << RANK_SHIFT) | sequence
 
     def in_order(self) -> Iterator[int]:
         """Yield all ready messages, by priority and then by arrival."""
@@ -210,7 +210,7 @@ class ReadyMessages:
             if self._returned.pop(sequence, None) is None:
                 return
             heap = self._returned_heap
-            if heap and heap[0] & SEQUENCE_MASK == sequence:
+            if heap and (heap[0] & SEQUENCE_MASK) == sequence:
                 heappop(heap)
             else:
                 self._taken_in_heap.add(sequence)
@@ -278,7 +278,7 @@ class ReadyMessages:
         if sequence in self._taken_in_heap:
             self._taken_in_heap.remove(sequence)
         else:
-            heappush(self._returned_heap, rank << RANK_SHIFT | sequence)
+            heappush(self._returned_heap, (rank << RANK_SHIFT) | sequence)
         if self.selections:
             for selection in self.selections.values():
                 selection.on_ready(sequence, rank)
@@ -337,13 +337,15 @@ class ReadyMessages:
         """Do the quick part of `on_settled` early, so that `count` is exact."""
         if self._taken_after_cursor:
             self._taken_after_cursor.difference_update(removed)
-        for sequence in self._returned.keys() & removed if self._returned else ():
-            del self._returned[sequence]
+        if self._returned:
+            for sequence in self._returned.keys() & removed:
+                del self._returned[sequence]
 
     def on_settled(self, removed: range) -> None:
         """Forget messages that the log has removed."""
-        for sequence in self._returned.keys() & removed if self._returned else ():
-            del self._returned[sequence]
+        if self._returned:
+            for sequence in self._returned.keys() & removed:
+                del self._returned[sequence]
         if not self._returned:
             self._returned.clear()  # Deleting keys doesn't shrink a dict.
         for sequences in (

@@ -77,7 +77,9 @@ class RetryStreaks:
 
     def endless(self, state: QueueState, now_ms: int) -> Iterator[RetryStreak]:
         """Yield the streaks that have gone on for too long without a success."""
-        for one in self._by_name.values() if state.live_count else ():
+        if not state.live_count:
+            return
+        for one in self._by_name.values():
             finishes_nothing = (
                 one.acknowledged >= self._finished_count(state)
                 and one.in_a_row >= RETRIES_MIN

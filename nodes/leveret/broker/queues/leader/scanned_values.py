@@ -55,7 +55,7 @@ class ScannedValues:
         if start <= max(segment.stop, oldest) and segment.stop <= sequence:
             segment.stop = sequence + 1
             for value_hash in hashes_of_values(values):
-                insort(segment.entries, value_hash << 32 | sequence - segment.start)
+                insort(segment.entries, (value_hash << 32) | (sequence - segment.start))
 
     def next_candidate(self, stream_filter: ReaderFilter, position: int) -> int:
         """Return where a reader can continue without missing a match, at most a segment further."""
@@ -66,7 +66,7 @@ class ScannedValues:
         entries = segment.entries
         for value_hash in hashes_of_filter(stream_filter):
             base = value_hash << 32
-            at = bisect_left(entries, base | position - segment.start)
+            at = bisect_left(entries, base | (position - segment.start))
             if at < len(entries):  # An entry of a higher hash is far beyond the segment.
                 found = min(found, segment.start + entries[at] - base)
         return found

@@ -218,7 +218,10 @@ class Settler:
         for sequence in sequences:
             if state.is_live(sequence) and sequence not in marks:
                 is_over_limit = limit is not None and state.requeue_counts.get(sequence, 0) > limit
-                (over_limit if is_over_limit else to_requeue).append(sequence)
+                if is_over_limit:
+                    over_limit.append(sequence)
+                else:
+                    to_requeue.append(sequence)
         if over_limit:
             self.dead_letter_or_drop(self._messages.withdraw_settling(over_limit), "delivery_limit")
         now_ms = self._log.now_ms()
@@ -327,7 +330,9 @@ class RemovalTrace:
         self._uid = state.uid
         self._recorder = recorder
         self._records: dict[int, memoryview] = {}
-        for sequence in () if state.uid in recorder.untraced_queues else sequences:
+        if state.uid in recorder.untraced_queues:
+            return
+        for sequence in sequences:
             if recorder.removal_reads_left <= 0:
                 break
             location = state.locate(sequence)

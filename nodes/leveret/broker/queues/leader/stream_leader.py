@@ -279,9 +279,8 @@ class StreamLeader(Leader):
                 served.append(reader)
                 left -= len(deliveries) + sum(one.location.size for one in deliveries) // 1024
                 if left <= 0:
-                    self._ref.tell(
-                        LeaderTimerFired()
-                    )  # continue after the other messages in the mailbox
+                    # Continue after the other messages in the mailbox.
+                    self._ref.tell(LeaderTimerFired())
                     break
         for reader in served:
             if active.pop(reader.key, None):

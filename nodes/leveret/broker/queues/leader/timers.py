@@ -78,7 +78,7 @@ class MessageTimers:
         self._delayed.add(sequence)
         if is_reserved:
             self._reserved[sequence] = None
-        heappush(self._delays, due_ms << RANK_SHIFT | sequence)
+        heappush(self._delays, (due_ms << RANK_SHIFT) | sequence)
 
     def cancel_delay(self, sequence: int) -> None:
         """Stop delaying a message."""
@@ -95,9 +95,9 @@ class MessageTimers:
         """
         for sequence, deadline_ms in deadlines:
             if sequence >= first_new:
-                self._new_expiries += (deadline_ms << RANK_SHIFT | sequence,)
+                self._new_expiries += ((deadline_ms << RANK_SHIFT) | sequence,)
             else:
-                heappush(self._expiries, deadline_ms << RANK_SHIFT | sequence)
+                heappush(self._expiries, (deadline_ms << RANK_SHIFT) | sequence)
 
     def start_new_timers(self, now_ms: int, *, is_behind: bool) -> None:
         """Let new messages expire from now on, unless some are still on their way to a consumer.
@@ -133,14 +133,14 @@ class MessageTimers:
             if heap is expiries:
                 # A provisional deadline may have been postponed or cleared since.
                 if (deadline_ms := self.state.attribute("deadline", sequence)) > now_ms:
-                    heappush(expiries, deadline_ms << RANK_SHIFT | sequence)
+                    heappush(expiries, (deadline_ms << RANK_SHIFT) | sequence)
                 elif deadline_ms:
                     yield sequence, True
             elif sequence not in self._delayed:
                 continue
             # An earlier leader's command may have postponed it since.
             elif (due_ms := self.state.attribute("due", sequence)) > now_ms:
-                heappush(delays, due_ms << RANK_SHIFT | sequence)
+                heappush(delays, (due_ms << RANK_SHIFT) | sequence)
             elif sequence in self.state.retries:
                 self._due_retries[sequence] = None
                 yield sequence, False
@@ -152,13 +152,13 @@ class MessageTimers:
     def next_delayed(self, count: int) -> list[int]:
         """Return the `count` delayed messages that will be due first."""
         # Otherwise each step of a cancellation would pass the timers of all earlier steps.
-        while self._delays and self._delays[0] & SEQUENCE_MASK not in self._delayed:
+        while self._delays and (self._delays[0] & SEQUENCE_MASK) not in self._delayed:
             heappop(self._delays)
         waiting = (
             sequence
             for entry in in_order(self._delays)
             if (sequence := entry & SEQUENCE_MASK) in self._delayed
-            and entry >> RANK_SHIFT == self.state.attribute("due", sequence)
+            and (entry >> RANK_SHIFT) == self.state.attribute("due", sequence)
         )
         first = islice(chain(self._due_retries, waiting), min(count, len(self._delayed)))
         return list(dict.fromkeys(first))
@@ -168,8 +168,9 @@ class MessageTimers:
         if self._delayed:
             self._delayed.difference_update(removed)
             for retries in self._due_retries, self._reserved:
-                for sequence in retries.keys() & removed if retries else ():
-                    del retries[sequence]
+                if retries:
+                    for sequence in retries.keys() & removed:
+                        del retries[sequence]
         if self._delays:
             prune(self._delays, len(self._delayed), self._delayed.__contains__)
         if self._expiries:
@@ -190,7 +191,7 @@ class MessageTimers:
     def due_soon(self, now_ms: int) -> Iterator[int]:
         """Yield the messages that are about to be due, in order. Some may have left."""
         for timer in in_order(self._delays):
-            if timer >> RANK_SHIFT > now_ms + DUE_SOON_MS:
+            if (timer >> RANK_SHIFT) > now_ms + DUE_SOON_MS:
                 return
             yield timer & SEQUENCE_MASK
 

@@ -615,7 +615,10 @@ class MessageTracker:
         if self._unready_sizes is not None:
             self._unready_sizes.add((sequence,))
         if (groups := self.groups) is not None:
-            (groups.on_taken if was_delivered else groups.on_withdrawn)(sequence)
+            if was_delivered:
+                groups.on_taken(sequence)
+            else:
+                groups.on_withdrawn(sequence)
 
     # Taking ready and delayed messages out of delivery
 

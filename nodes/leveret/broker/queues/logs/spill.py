@@ -107,7 +107,7 @@ class SpillStore:
     def read(self, file: _SpillFile, position: int) -> bytes | None:
         """Return an entry from a file; None if it is damaged or missing. May raise `OSError`."""
         number = file.number
-        (start, stop) = file.offsets[position : position + 2]
+        start, stop = file.offsets[position : position + 2]
         if (entry := self._cache.get(number, start)) is None:
             try:
                 with closing(self._disk.open_for_read(f"{FOLDER}/{number}")) as opened:
@@ -217,8 +217,8 @@ class SpilledEntries:
             layout = SparseLayout((offset, size, 0) for _, (_, offset, size) in messages)
             entries[index] = layout.encode(read(index))
             stop = messages[-1][0] + 1
-            size_bytes = size_bytes + layout.size
-            message_count = message_count + len(messages)
+            size_bytes += layout.size
+            message_count += len(messages)
             if size_bytes >= FILE_BYTES or message_count >= FILE_MESSAGES:
                 break
         if not entries:

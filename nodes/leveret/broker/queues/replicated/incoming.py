@@ -136,8 +136,8 @@ class IncomingMessages:
                 continue  # It will be ready.
             queue.exempt_count += 1
             queue.exempt_bytes += bodies[at]
-            presumed_count = presumed_count + 1
-            presumed_bytes = presumed_bytes + bodies[at]
+            presumed_count += 1
+            presumed_bytes += bodies[at]
         queue.presumed = Presumed(presumed_count, presumed_bytes, used_credit)
         return refused
 

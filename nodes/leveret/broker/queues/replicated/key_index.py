@@ -106,7 +106,7 @@ class KeyIndex:
             self._sweep_bucket = number = (self._sweep_bucket + 1) % BUCKET_COUNT
             bucket = self._buckets.pop(number, _NO_ENTRIES)
             self._sweep_credit -= len(bucket) or 1
-            if kept := [one for one in bucket if one & _SEQUENCE_MASK >= first_sequence]:
+            if kept := [one for one in bucket if (one & _SEQUENCE_MASK) >= first_sequence]:
                 self._buckets[number] = array("Q", kept)
         self._sweep_credit = 0
 

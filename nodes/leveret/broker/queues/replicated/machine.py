@@ -144,8 +144,10 @@ def _handle(
 
 
 def _renewed_owner(queue: QueueState, number: int) -> Owner | None:
-    """Return the queue's owner, if it has this number."""
-    return queue.owners.of_queue if queue.owners and queue.owners.of_queue.renew(number) else None
+    """Renew and return the queue's owner, if it has this number."""
+    if queue.owners and queue.owners.of_queue.renew(number):
+        return queue.owners.of_queue
+    return None
 
 
 def _count_for_purge(queue: QueueState, purge_id: str, count: int) -> None:
@@ -311,7 +313,7 @@ class ShardMachine:
                 reply = full_reply(taken)
         elif refused := incoming.admit(queue, ranges, command.limit, command.kinds, command.term):
             reply = ("refused", tuple(refused))
-            taken = taken - len(refused)
+            taken -= len(refused)
         queue.duplicate_count += taken - (queue.next_sequence - first)
         if queue.next_sequence > first:
             self._effects.append(Enqueued(queue.uid, first, queue.next_sequence - first))
@@ -384,11 +386,8 @@ class ShardMachine:
     def _settle_and_report(
         self, queue: QueueState, _: _Origin, command: commands.SettleAndReport
     ) -> object:
-        return "taken", tuple(
-            chain.from_iterable(
-                self._remove(queue, from_bounds(command.bounds), command.removal_code)
-            )
-        )
+        removed = self._remove(queue, from_bounds(command.bounds), command.removal_code)
+        return "taken", tuple(chain.from_iterable(removed))
 
     def _purge(self, queue: QueueState, _: _Origin, command: commands.Purge) -> object:
         removed = self._remove(queue, from_bounds(command.bounds), command.removal_code)
@@ -513,7 +512,10 @@ class ShardMachine:
     def _set_groups(self, queue: QueueState, _: _Origin, command: commands.SetGroups) -> object:
         paused = queue.paused_groups = queue.paused_groups or set()
         for name, is_paused in command.changes:
-            (paused.add if is_paused else paused.discard)(name)
+            if is_paused:
+                paused.add(name)
+            else:
+                paused.discard(name)
             self._effects.append(GroupPauseChanged(queue.uid, name))
         return OK
 
@@ -537,10 +539,8 @@ class ShardMachine:
     def _cancel(self, queue: QueueState, _: _Origin, command: commands.Cancel) -> object:
         if command.token != queue.fencing_token:
             return STALE
-        return "done", sum(
-            high - low + 1
-            for low, high in self._remove(queue, from_bounds(command.bounds), command.removal_code)
-        )
+        removed = self._remove(queue, from_bounds(command.bounds), command.removal_code)
+        return "done", sum(high - low + 1 for low, high in removed)
 
     def _move(self, queue: QueueState, origin: _Origin, command: commands.Move) -> object:
         if command.token != queue.fencing_token:
@@ -557,24 +557,20 @@ class ShardMachine:
         moved = move_messages(queue, target, from_bounds(command.bounds), columns, command.limit)
         if moved:
             self._effects.append(Enqueued(command.destination, first, target.next_sequence - first))
-        return "done", sum(
-            high - low + 1 for low, high in self._remove(queue, moved, command.removal_code)
-        )
+        removed = self._remove(queue, moved, command.removal_code)
+        return "done", sum(high - low + 1 for low, high in removed)
 
     # Owners
 
     def _claim(self, queue: QueueState, origin: _Origin, command: commands.Claim) -> object:
         if not command.name:
-            return (
-                STALE
-                if queue.owners and queue.owners.is_claimed(command.key)
-                else _owner_reply(Owner())
-            )
+            if queue.owners and queue.owners.is_claimed(command.key):
+                return STALE
+            return _owner_reply(Owner())
         queue.owners = queue.owners or Owners()
         owner = queue.owners.get_or_create(command.key)
-        if (
-            wait_ms := owner.claim(command.name, command.grace_ms, origin[2], queue.next_sequence)
-        ) is None:
+        wait_ms = owner.claim(command.name, command.grace_ms, origin[2], queue.next_sequence)
+        if wait_ms is None:
             return STALE
         return ("wait", wait_ms) if wait_ms else _owner_reply(owner)
 
@@ -852,8 +848,9 @@ class ShardMachine:
             if queue.stream and queue.stream.groups:
                 new.streams_with_groups.add(queue.uid)
             yield
-        for vhost, totals in reader.unpack() if has_deleted else ():
-            new.deleted[vhost] = Totals(*totals)
+        if has_deleted:
+            for vhost, totals in reader.unpack():
+                new.deleted[vhost] = Totals(*totals)
 
         def restore() -> None:
             self.deleted = new.deleted

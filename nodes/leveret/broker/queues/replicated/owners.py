@@ -54,7 +54,7 @@ class Owner(msgspec.Struct, gc=False):
             self.evict()
         if not self.name:
             self.name = name
-            self.number = self.number + 1
+            self.number += 1
             self.claimed_sequence = sequence
             self.claimed_ms = now_ms
             if claims_ms := self.replaced_claims_ms[-RECENT_TAKEOVERS_MAX:]:

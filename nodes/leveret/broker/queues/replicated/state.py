@@ -193,9 +193,8 @@ class MessageBlock:
         if alive == stop - start:
             self.removed_flags[start:stop] = b"\x01" * alive
             self.live_count -= alive
-            return [(self.first_sequence + start, self.first_sequence + stop - 1)], sum(
-                self.sizes[start:stop]
-            )
+            whole = (self.first_sequence + start, self.first_sequence + stop - 1)
+            return [whole], sum(self.sizes[start:stop])
         ranges: list[Range] = []
         size = 0
         position = start
@@ -873,7 +872,8 @@ class QueueState:
         """
         stream = self.stream
         entries = [] if stream is None else list(stream.chunks.log_entries(0, len(stream.chunks)))
-        for block in self._blocks[(bisect_right(self._block_first_sequences, sequence) or 1) - 1 :]:
+        position = (bisect_right(self._block_first_sequences, sequence) or 1) - 1
+        for block in self._blocks[position:]:
             column = block.entries
             if block.removed_flags is not None:
                 entries += _live_values(block, column)
@@ -967,9 +967,8 @@ class QueueState:
     def from_wire(cls, wire: Sequence[object]) -> Steps[QueueState]:
         """Rebuild the state from the result of `to_wire`."""
         padded = (*wire, None, None, None)  # The last three fields may be missing.
-        uid, next_sequence, watermark, blocks, publishers, extras, notes = padded[
-            :_FIRST_OPTIONAL_POSITION
-        ]
+        irregular = padded[:_FIRST_OPTIONAL_POSITION]
+        uid, next_sequence, watermark, blocks, publishers, extras, notes = irregular
         state = cls(cast("int", uid))
         for field, stored in zip(_OPTIONAL_FIELDS, wire[_FIRST_OPTIONAL_POSITION:], strict=False):
             if stored is not None:

@@ -43,7 +43,7 @@ def apply_append(
     crc = command.crc
     ids = command.ids
     stream = queue.get_or_create_stream_state()
-    (log_entry, offset) = position
+    log_entry, offset = position
     values_size = len(raw) - size
     if reference := command.reference:
         last = stream.publishing_ids.get(reference, -1)
@@ -57,12 +57,11 @@ def apply_append(
             start = skipped[-1][1]
             crc = zlib.crc32(raw[start:size])
             messages -= sum(count for _, _, count in skipped)
-            entries = entries - duplicate_count
-            offset = offset + start
-            size = size - start
-        store_reference(
-            stream.publishing_ids, reference, _PUBLISHING_ID.unpack_from(ids, len(ids) - 8)[0]
-        )
+            entries -= duplicate_count
+            offset += start
+            size -= start
+        (newest_id,) = _PUBLISHING_ID.unpack_from(ids, len(ids) - _PUBLISHING_ID.size)
+        store_reference(stream.publishing_ids, reference, newest_id)
     where = log_entry, offset, size, values_size
     name_size = len(reference.encode())
     queue.append_chunk(
