@@ -16,6 +16,7 @@ import trio
 from leveret import testing
 from leveret.amqp import HEARTBEAT
 from leveret.broker.clients.flow_control import FlowControl
+from leveret.broker.connections.liveness import LivenessMonitor
 from leveret.broker.queues import protocol
 from leveret.client import connect
 from leveret.extensions import liveness
@@ -194,6 +195,33 @@ async def test_a_silent_worker_gets_calls_while_it_is_the_only_one(open_farm):
 
         assert ("alone",) == farm.work_of("spot")
         assert ("shared", "shared") == farm.work_of("standby")
+
+
+async def test_a_silent_consumer_is_heard_before_the_next_check(open_farm, monkeypatch):
+    marks = []
+    monkeypatch.setattr(
+        "leveret.broker.channels.delivery_handler.MarkSilent",
+        lambda number, is_silent: marks.append(is_silent) or protocol.MarkSilent(number, is_silent),
+    )
+    monitors = set()
+
+    def skip_check(monitor):
+        monitors.add(monitor)
+
+    monkeypatch.setattr(LivenessMonitor, "check", skip_check)
+    async with (
+        open_farm() as farm,
+        connect(farm.cluster.urls[0]) as connection,
+        connection.channel() as channel,
+    ):
+        await channel.declare_queue("hay", durable=True)
+        async with channel.consume("hay", resumable=True):
+            await trio.sleep(2)
+            for monitor in monitors:
+                monitor._set_silent(is_silent=True)
+            await channel.declare_queue("hay", passive=True)
+
+            assert [True, False] == marks
 
 
 async def test_a_worker_is_not_silent_while_its_node_does_not_read(open_farm, monkeypatch):

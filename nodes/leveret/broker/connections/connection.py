@@ -260,6 +260,8 @@ class ConnectionActor(Actor[object], Generic[C]):
             self._flush_buffered_deliveries()
         # A class pattern costs several times as much as these tests.
         if type(message) is EventsReceived:
+            if self.liveness is not None and self.liveness.is_silent:
+                self.liveness.on_heard()
             if len(message.events) < PACED_EVENTS_MIN and not message.queued_bytes:
                 self.on_events(message.events)
             else:

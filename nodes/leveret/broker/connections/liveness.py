@@ -56,10 +56,7 @@ class LivenessMonitor:
         if flow.has_input_ended:
             return
         if flow.received_bytes != self._received_bytes:
-            self._received_bytes = flow.received_bytes
-            self._unread_checks = self._silent_checks = 0
-            self._detector.restore_backoff()
-            self._set_silent(is_silent=False)
+            self.on_heard()
             return
         self._unread_checks += 1
         if self._unread_checks <= CHECKS_PER_KEEP_ALIVE:
@@ -77,6 +74,13 @@ class LivenessMonitor:
         elif self._unread_checks % CHECKS_PER_KEEP_ALIVE == 1:
             self._detector.limit_backoff()
             self._connection.send_heartbeat()
+
+    def on_heard(self) -> None:
+        """Record that the client has sent something."""
+        self._received_bytes = self._connection.flow.received_bytes
+        self._unread_checks = self._silent_checks = 0
+        self._detector.restore_backoff()
+        self._set_silent(is_silent=False)
 
     def _is_node_behind(self) -> bool:
         """Return whether the client may have spoken, and this node hasn't got round to it."""
