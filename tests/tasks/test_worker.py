@@ -506,6 +506,32 @@ async def test_a_failure_after_the_return_is_reported_everywhere(
     assert (1, 0) == (ends.count("raised"), ends.count("succeeded"))
 
 
+@pytest.mark.parametrize("fault", ["result", "second callback"])
+async def test_a_call_never_gets_callbacks_and_errbacks(app, autojump_clock, fault):
+    notes = []
+
+    @app.task
+    async def write():
+        return "x" * 20_000
+
+    @app.task
+    async def note(word):
+        notes.append(word)
+
+    call = write.s().on_error(note.si("refund"))
+    call.link(note.si("ship"))
+    if fault == "second callback":
+        call.link(note.s())
+    async with (
+        broker(settings={"amqp.max_message_size_bytes": 10_000}) as farm,
+        worker(app, farm.url),
+    ):
+        result = await call.send()
+        await trio.sleep(10)
+
+        assert (states.FAILURE, ["ship"]) == (result.state, notes)
+
+
 async def test_a_task_that_waits_for_its_turn_can_be_revoked(app, leveret_worker, autojump_clock):
     @app.task(rate_limit="1/m")
     async def tick():
