@@ -11,7 +11,10 @@ from pathlib import Path
 
 import pytest
 
+from leveret.cli.tasks import supervisor
 from leveret.tasks.exceptions import WorkerLostError
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.worker.crash_journal import CrashJournal
 
 FARM = """
 import ctypes, os, signal, time
@@ -157,3 +160,22 @@ def test_a_task_does_not_run_again_if_its_caller_has_the_result(farm, name):
         while f"{result.id}] has already ended" not in Path("w.log").read_text():
             assert 1 == farm.notes()[name]
             time.sleep(0.1)
+
+
+@pytest.mark.parametrize(("signum", "suspects"), [(signal.SIGKILL, 0), (signal.SIGSEGV, 1)])
+def test_a_kill_during_a_stop_leaves_no_suspect(monkeypatch, signum, suspects):
+    reports = []
+    parent = supervisor._WorkerSupervisor()
+    parent._is_stopping = True
+    child = CrashJournal()
+    child._memory = parent._crash_journal._memory
+    child.task_started(Request("long", "1"), in_worker_process=True, is_acknowledged=False)
+    monkeypatch.setattr(os, "fork", lambda: 1)
+    monkeypatch.setattr(os, "waitpid", lambda *_: (1, signum))
+    monkeypatch.setattr(supervisor, "FORWARDED_SIGNALS", ())
+    monkeypatch.setattr(parent, "_publish_report", reports.append)
+
+    with pytest.raises(SystemExit):
+        parent.run()
+
+    assert [suspects] == [len(report.suspects) for report in reports]

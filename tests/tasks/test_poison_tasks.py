@@ -9,10 +9,17 @@ import trio
 from leveret.client import Properties, connect
 from leveret.tasks import states
 from leveret.tasks.exceptions import Reject, WorkerLostError
+from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker.crash_journal import CrashJournal, CrashReport
 from leveret.tasks.worker.decisions import UNFINISHED_RUNS_MAX
-from leveret.tasks.worker.poison_tasks import CrashCounts, _describe_suspects, publish_crash_report
+from leveret.tasks.worker.poison_tasks import (
+    CULPRIT_ISOLATION_S,
+    CrashCounts,
+    _describe_suspects,
+    publish_crash_report,
+)
+from leveret.tasks.worker.pools import ExecutionPools
 from leveret.testing.tasks import worker
 
 
@@ -90,10 +97,8 @@ def test_a_record_outlives_its_process():
     assert [] == parent.collect_report("signal 9").suspects
 
 
-@pytest.mark.parametrize("how", ["cold", "warm, then killed", "cancelled", "requeued"])
-async def test_a_call_that_is_given_back_often_is_no_suspect(
-    app, leveret_broker, autojump_clock, how
-):
+@pytest.mark.parametrize("how", ["cold", "warm, then killed", "cancelled"])
+async def test_a_call_that_is_stopped_often_is_no_suspect(app, leveret_broker, autojump_clock, how):
     runs = []
 
     @app.task
@@ -101,8 +106,7 @@ async def test_a_call_that_is_given_back_often_is_no_suspect(
         runs.append(how)
         if len(runs) > UNFINISHED_RUNS_MAX:
             return "done"
-        await trio.sleep(5 if how == "requeued" else 3600)
-        raise Reject(requeue=True)
+        return await trio.sleep(3600)
 
     app.conf.broker_url = leveret_broker.url
     async with app.open():
@@ -137,10 +141,7 @@ def crash(*names, is_early=False, reason="signal 11 (SIGSEGV)"):
         ([crash("ask", "open", is_early=True)], []),
         ([crash("ask", is_early=True, reason="signal 9 (SIGKILL)")], []),
         ([crash("open", is_early=True)], ["open"]),
-        ([crash("ask", "open"), crash("open")], ["open"]),
-        ([crash("ask", "open"), crash("ask", "open")], ["ask", "open"]),
-        ([crash("ask", "open"), crash("ask", "open"), crash("open", is_early=True)], ["open"]),
-        ([crash("open", is_early=True), crash("ask", "open"), crash("ask", "open")], ["open"]),
+        ([crash("ask", "open"), crash("ask", "open")], []),
     ],
 )
 def test_a_task_is_isolated_only_with_evidence(crashes, isolated):
@@ -151,6 +152,67 @@ def test_a_task_is_isolated_only_with_evidence(crashes, isolated):
         counts.apply_report(report)
 
     assert isolated == [name for name in ("ask", "open") if counts.is_isolated(name)]
+
+
+@pytest.mark.parametrize(("age_s", "is_isolated"), [(0, False), (10, True)])
+def test_only_a_new_culprit_clears_the_suspects(age_s, is_isolated):
+    counts = CrashCounts()
+    counts.suspect(["ask", "open"])
+
+    until = time.time() - age_s + CULPRIT_ISOLATION_S
+    counts.apply_report({"runs": [], "names": ["open"], "until": until})
+
+    assert is_isolated == counts.is_isolated("ask")
+
+
+@pytest.mark.parametrize(("is_culprit", "count"), [(True, 3), (False, 2)])
+async def test_an_isolated_task_gets_few_processes(
+    app, leveret_broker, autojump_clock, monkeypatch, is_culprit, count
+):
+    children = []
+
+    async def run(*_, in_child, **__):
+        children.append(in_child)
+        await may_end.wait()
+        return TaskResult(states.SUCCESS, None)
+
+    @app.task(name="ask")
+    async def ask():
+        pytest.fail("it belongs in a child")
+
+    may_end = trio.Event()
+    monkeypatch.setattr("os.cpu_count", lambda: 2)
+    monkeypatch.setattr(ExecutionPools, "run", run)
+    options = {"app_name": "farm", "concurrency": 3, "async_concurrency": 10}
+    async with worker(app, leveret_broker.url, **options) as running:
+        counts = running.registry.crash_counts
+        counts.suspect(["ask"])
+        if is_culprit:
+            counts.apply_report({"runs": [], "names": ["ask"], "until": time.time() + 3600})
+        for _ in range(6):
+            await ask.send()
+        await trio.sleep(5)
+        started = list(children)
+        may_end.set()
+
+    assert [True] * count == started
+
+
+async def test_a_loop_of_requeues_ends(app, leveret_broker, autojump_clock, monkeypatch):
+    async def run(*_, **__):
+        await trio.sleep(1)
+        return TaskResult(states.REJECTED, Reject(requeue=True))
+
+    @app.task
+    async def refuse():
+        pytest.fail("the pools are replaced, so that no process starts")
+
+    monkeypatch.setattr(ExecutionPools, "run", run)
+    async with worker(app, leveret_broker.url, app_name="farm"):
+        result = await refuse.send()
+        await trio.sleep(120)
+
+        assert isinstance(result.result, WorkerLostError)
 
 
 def test_a_crash_of_a_redelivered_call_counts_once():

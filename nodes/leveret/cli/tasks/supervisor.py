@@ -15,6 +15,7 @@ import signal
 import sys
 import threading
 import time
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -114,6 +115,7 @@ class _WorkerSupervisor:
         handlers = {one: signal.getsignal(one) for one in FORWARDED_SIGNALS}
         crash_report = CrashReport()
         quick_crashes = 0
+        crashes_by_task: Counter[str] = Counter()
         while True:
             signal.pthread_sigmask(signal.SIG_BLOCK, FORWARDED_SIGNALS)
             read_fd, self._signal_pipe = os.pipe()
@@ -141,7 +143,10 @@ class _WorkerSupervisor:
             ):
                 if self._crash_journal.stopped_cleanly:
                     sys.exit(code)
-                self._publish_report(self._crash_journal.collect_report(exit_reason))
+                last_report = self._crash_journal.collect_report(exit_reason)
+                if exit_reason == describe_exit(-signal.SIGKILL):  # the stop has taken too long
+                    last_report.suspects.clear()
+                self._publish_report(last_report)
                 sys.exit(0)
             if (
                 not self._crash_journal.is_ready
@@ -159,6 +164,12 @@ class _WorkerSupervisor:
                 self._crash_journal.is_ready and not self._crash_journal.stopped_cleanly
             )
             crash_report = self._crash_journal.collect_report(exit_reason if has_crashed else "")
+            if not is_quick:
+                crashes_by_task.clear()
+            crashes_by_task.update({name for _, name in crash_report.suspects})
+            crash_report.repeated_tasks = {
+                name for name, count in crashes_by_task.items() if count > 1
+            }
             self._is_restart_requested = False
 
     def _set_up_child(

@@ -41,6 +41,7 @@ class CrashReport:
     """The journal's content at the time a worker process died.
 
     suspects: the attempt key and name of each task that ran in the process.
+    repeated_tasks: the names of the tasks that ran in two of the latest crashes.
     acknowledged_tasks: the pickled requests whose messages were already acknowledged.
     acknowledged_runs: the attempt keys of those among them that ran in the process.
     unstored_results: a pickled (routing key, content header, body) for each direct reply.
@@ -49,6 +50,7 @@ class CrashReport:
 
     exit_reason: str = ""
     suspects: list[tuple[str, str]] = field(default_factory=list)
+    repeated_tasks: set[str] = field(default_factory=set)
     acknowledged_tasks: list[bytes] = field(default_factory=list)
     acknowledged_runs: set[str] = field(default_factory=set)
     unstored_results: list[bytes] = field(default_factory=list)

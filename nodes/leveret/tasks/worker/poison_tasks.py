@@ -6,7 +6,7 @@ that also announces revocations, and older workers ignore them. A worker reports
 - A worker process died. The process that replaces it reports which calls were running.
 - A redelivered task starts. This counts the run even if the whole container is killed, so that no
   replacement process can report the crash.
-- Such a run doesn't count after all, because its worker was told to stop, or has given it back.
+- Such a run doesn't count after all, because its worker has stopped it, or was told to stop.
 - A task crashed a process in which it ran alone. The task's function must be at fault, so all other
   calls of this function are isolated, too.
 """
@@ -42,8 +42,8 @@ log = logging.getLogger("leveret.tasks.worker")
 SUSPECTS_HEADER: Final = "suspects"
 """The header that holds a crash report, as JSON."""
 SUSPECT_ISOLATION_S: Final = 60.0
-"""How long the tasks that two unexplained crashes have interrupted are isolated. Otherwise further
-calls of the culprit could end each process before the isolated call has shown who is at fault."""
+"""How long a worker isolates the tasks of its own repeated crashes. Otherwise further calls of the
+culprit could end each process before the isolated call has shown who is at fault."""
 CULPRIT_ISOLATION_S: Final = 3600.0
 """How long all calls of a task run in their own process after one call has crashed its isolated
 process."""
@@ -137,10 +137,9 @@ class CrashCounts:
         """A worker reads the stream again after its channel has failed."""
         self._culprits: dict[str, float] = {}
         """For each task name, the time until which all its calls are isolated."""
-        self._suspects: dict[str, float] = {}
-        """The same for the tasks of repeated crashes, while no culprit explains those."""
-        self._interrupted: dict[str, float] = {}
-        """For each task name, the time until which a further crash makes it a suspect."""
+        self._suspects: frozenset[str] = frozenset()
+        """The tasks of this worker's own repeated crashes, while no culprit explains those."""
+        self._suspected_at = 0.0
 
     def apply_report(self, payload: Mapping[str, Any]) -> None:
         """Update the counts from a crash report.
@@ -166,11 +165,8 @@ class CrashCounts:
         for run in withdrawn:
             self._started_runs.pop(run, None)
             self._count(run, -1, until)
-        if names and until > time.time():
-            if runs:
-                self._on_crash(names, until)
-            else:
-                self._on_culprits(names, until)
+        if names and not runs and until > time.time():
+            self._on_culprits(names, until)
 
     def _count(self, run: str, change: int, now: float) -> None:
         count, reported_at = self._unfinished_runs.pop(run, (0, 0.0))
@@ -181,24 +177,22 @@ class CrashCounts:
         if len(self._unfinished_runs) > TRACKED_RUNS_MAX:
             self._unfinished_runs.popitem(last=False)
 
-    def _on_crash(self, names: Sequence[str], until: float) -> None:
-        now = time.time()
-        if any(self._culprits.get(name, 0) > now for name in names):
-            return
-        for name in names:
-            if self._interrupted.get(name, 0) > now:
-                if not self.is_isolated(name):
-                    _log_isolation(name, "was running in two crashes of a worker", until)
-                self._suspects[name] = until
-            self._interrupted[name] = until
+    def suspect(self, names: Iterable[str]) -> None:
+        """Isolate tasks for a while, because they ran in several crashes of this worker."""
+        self._suspects = frozenset(names)
+        self._suspected_at = time.time()
+        until = self._suspected_at + SUSPECT_ISOLATION_S
+        for name in sorted(self._suspects):
+            _log_isolation(name, "was running in two crashes of this worker", until)
 
     def _on_culprits(self, names: Sequence[str], until: float) -> None:
         for name in names:
             known_until = self._culprits.get(name, 0)
             if known_until < time.time():
                 _log_isolation(name, "has crashed its process", until)
-                self._suspects.clear()
-                self._interrupted.clear()
+                # An earlier culprit was already isolated, so it didn't cause the last crash.
+                if until - CULPRIT_ISOLATION_S >= self._suspected_at:
+                    self._suspects = frozenset()
             self._culprits[name] = max(until, known_until)
 
     def unfinished_runs(self, key: str) -> int:
@@ -208,9 +202,13 @@ class CrashCounts:
 
     def is_isolated(self, name: str) -> bool:
         """Return whether all calls of the task `name` must run isolated now."""
-        if name not in self._culprits and name not in self._suspects:
-            return False
-        return max(self._culprits.get(name, 0), self._suspects.get(name, 0)) > time.time()
+        if name in self._suspects and time.time() < self._suspected_at + SUSPECT_ISOLATION_S:
+            return True
+        return name in self._culprits and self.is_culprit(name)
+
+    def is_culprit(self, name: str) -> bool:
+        """Return whether the task `name` is known to have crashed a process recently."""
+        return self._culprits.get(name, 0) > time.time()
 
 
 def _log_isolation(name: str, reason: str, until: float) -> None:
@@ -244,12 +242,12 @@ class SuspectReporter:
         await self._transport.channel.publish(b"", REVOCATION_STREAM, properties=properties)
         return {}
 
-    async def end_rerun(self, request: Request, *, is_given_back: bool) -> None:
-        """Record the end of a run. It doesn't count if the worker or the task gives it back."""
+    async def end_rerun(self, request: Request, *, is_stopped: bool) -> None:
+        """Record the end of a run. It doesn't count if the worker has stopped it."""
         key = attempt_key(request)
         if key in self._counted_runs:
             self._counted_runs.remove(key)
-            if is_given_back:
+            if is_stopped:
                 await self._withdraw([key])
 
     async def withdraw_on_stop(self, stop: trio.Event) -> None:

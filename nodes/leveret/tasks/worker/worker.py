@@ -285,6 +285,7 @@ class Worker(WorkerState):
                     "the worker's process died (%s), so a new process replaces it",
                     self._crash_report.exit_reason,
                 )
+                self.registry.crash_counts.suspect(self._crash_report.repeated_tasks)
             await publish_crash_report(transport.channel, self._crash_report)
             permits.check_broker_supports_limits(
                 self.app.tasks.values(), transport.connection.capabilities

@@ -6,8 +6,9 @@
 import logging
 from contextlib import nullcontext
 
+import trio
+
 from leveret.task_protocol.work_reports import ISOLATED_TASK, WorkReport
-from leveret.tasks import states
 from leveret.tasks.exceptions import Reject, WorkerLostError
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.worker.attempt import task_label
@@ -30,7 +31,7 @@ async def isolate(suspects: SuspectReporter, proceed: Proceed, start: Start) -> 
         return await fail_abandoned_task(attempt.task, attempt.request, error)
     if attempt.facts.is_redelivered and attempt.facts.acks_late and attempt.facts.can_isolate:
         start.last_steps += (suspects.report_rerun,)  # a call that just waits isn't a suspect
-    is_given_back = True
+    is_stopped = True
     try:
         if start.action is not Action.ISOLATE:
             result = await proceed(start)
@@ -39,15 +40,15 @@ async def isolate(suspects: SuspectReporter, proceed: Proceed, start: Start) -> 
             # A process that died before it got the call says nothing about the task.
             if _has_lost_process(result) and attempt.claim.started_at is not None:
                 await suspects.report_culprit(attempt.request)
-        is_given_back = result.state == states.REJECTED and not _has_lost_process(result)
+        is_stopped = False
     finally:
         if start.last_steps:
-            await suspects.end_rerun(attempt.request, is_given_back=is_given_back)
+            await suspects.end_rerun(attempt.request, is_stopped=is_stopped)
     return result
 
 
 async def _run_isolated(proceed: Proceed, start: Start) -> TaskResult:
-    """Run a call in a process of its own. An interrupted call first waits for a place."""
+    """Run a call in a process of its own, as soon as there is a place for one."""
     attempt = start.attempt
     worker = start.worker
     runs = attempt.facts.unfinished_runs
@@ -61,9 +62,9 @@ async def _run_isolated(proceed: Proceed, start: Start) -> TaskResult:
         return await proceed(start)  # isolation changes nothing, so it explains no backlog
     report = WorkReport(ISOLATED_TASK, attempt.queue, attempt.task.name)
     with worker.limit_waits.measure(report, shortest_s=0):
-        if not runs:
+        places = _choose_places(start)
+        if places is None:
             return await proceed(start)
-        places = worker.pools.isolation_limiter(runs)
         # Suspects that wait must not keep other calls from the worker's free slots.
         with nullcontext() if places.available_tokens else worker.prefetch.room_for(1):
             await places.acquire()
@@ -71,6 +72,19 @@ async def _run_isolated(proceed: Proceed, start: Start) -> TaskResult:
             return await proceed(start)
         finally:
             places.release()
+
+
+def _choose_places(start: Start) -> trio.CapacityLimiter | None:
+    """Return what limits the processes of an isolated call, or None if the slots do."""
+    task = start.attempt.task
+    pools = start.worker.pools
+    if runs := start.attempt.facts.unfinished_runs:
+        return pools.isolation_limiter(runs)
+    if task._batching is not None:  # a batch's calls share one process
+        return None
+    if start.worker.registry.crash_counts.is_culprit(task.name):
+        return pools.culprit_limiter(task)
+    return pools.isolation_limiter(runs)
 
 
 def _has_lost_process(result: TaskResult) -> bool:

@@ -6,7 +6,7 @@ in one order, and what others need most comes last:
 1. The due time, the rate and the asyncio loop are mere waits. A unique key holds up only the calls
    with that key, and they hold nothing yet.
 2. A place for an isolated call comes before the permits, which other workers could use meanwhile.
-   Only a call that a crash has interrupted needs one, and it joins no batch.
+   A call that needs one joins no batch.
 3. A batch takes one slot for all its calls, and lends it to each. They wait for nothing else. A
    call that must run alone leaves its batch first.
 4. Permits come with a slot, but a call never keeps that while it waits for another permit.

@@ -95,8 +95,9 @@ class ExecutionPools:
         """Limits the number of threads. It is separate from the slots, so that threads abandoned at
         a hard time limit don't block other tasks."""
         self._isolated_limiter = trio.CapacityLimiter(min(concurrency, os.cpu_count() or 1))
-        """Limits interrupted calls, because each needs its own process and memory may be short."""
+        """Limits suspected calls, because each needs its own process and memory may be short."""
         self._exclusive_limiter = trio.CapacityLimiter(1)
+        self._culprit_limiter = trio.CapacityLimiter(concurrency)
         self._slot_waiter_count = 0
         self._queued_jobs: Sized = ()
         self.runs_in_worker_process = False
@@ -153,12 +154,16 @@ class ExecutionPools:
         return limits[0] if self.celery_pool == GEVENT else None, None
 
     def isolation_limiter(self, runs: int) -> trio.CapacityLimiter:
-        """Return the limiter for a call that runs isolated because a crash has interrupted it.
+        """Return the limiter for a call that runs isolated because it may have caused a crash.
 
         runs: how often it has started without finishing. If isolation didn't find the culprit,
             because all processes died together, such tasks run one at a time.
         """
         return self._isolated_limiter if runs < 2 else self._exclusive_limiter
+
+    def culprit_limiter(self, task: Task[..., Any, Any]) -> trio.CapacityLimiter | None:
+        """Return the limiter that keeps a task from getting a process for each async slot."""
+        return None if self.slot_limiter(task) is self._slots else self._culprit_limiter
 
     def slot_limiter(self, task: Task[..., Any, Any]) -> trio.CapacityLimiter:
         """Return the limiter to hold while a task runs."""
@@ -182,6 +187,7 @@ class ExecutionPools:
         """Change the number of slots by `delta`, and return the new number."""
         slots = int(self._slots.total_tokens) + delta
         self._slots.total_tokens = min(max(slots, 1), CONCURRENCY_MAX)
+        self._culprit_limiter.total_tokens = self._slots.total_tokens
         self._thread_limiter.total_tokens = THREADS_PER_SLOT * self._slots.total_tokens
         return int(self._slots.total_tokens)
 
