@@ -179,6 +179,25 @@ async def test_customers_take_turns_within_a_shared_limit(leveret_broker, autoju
         assert len(farm.begun) <= 15
 
 
+@pytest.mark.parametrize(("rate", "admitted_count"), [("1/s", 5), ("20/m", 1)])
+async def test_customers_take_turns_among_the_calls_that_a_worker_holds_for_a_rate(
+    leveret_broker, autojump_clock, rate, admitted_count
+):
+    farm = Farm(leveret_broker.url, fair_by="hare", cluster_rate_limit=rate)
+    app = farm.app()
+    customers = ["large", "larger"]
+
+    async with worker(farm.app(), farm.url, concurrency=4), app.open():
+        for _ in range(10):
+            for customer in customers:
+                await app.tasks["feed"].send(customer, 0)
+        await trio.sleep(0.5)
+        starts_before = len(farm.begun)
+        await (await app.tasks["feed"].send("small", 0))
+
+        assert len(farm.begun) - starts_before <= admitted_count + len(customers) + 1
+
+
 @pytest.mark.parametrize("name", ["apply", "plain"])
 async def test_a_replacement_goes_before_the_calls_that_wait(leveret_broker, autojump_clock, name):
     app = App("shop", broker=leveret_broker.url, backend="rpc://", set_as_current=False)

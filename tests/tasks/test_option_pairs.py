@@ -324,17 +324,9 @@ class Day(Trial):
         return min([SLOTS, *(limits[name] for name in self.pair if name in limits)])
 
 
-def marks_of(pair):
-    marks = [] if pair in ALWAYS_TRIED else [pytest.mark.soak]
-    if pair == ("cluster_rate_limit", "fair_by"):
-        reason = "calls that a worker holds for a shared rate start in the order of their arrival"
-        marks.append(pytest.mark.xfail(reason=reason, strict=True))
-    return marks
-
-
 def pairs_with_purpose():
     return [
-        pytest.param(pair, marks=marks_of(pair))
+        pytest.param(pair, marks=[] if pair in ALWAYS_TRIED else [pytest.mark.soak])
         for pair in pairs_marked("+")
         if WITH_PURPOSE.intersection(pair)
     ]

@@ -42,7 +42,12 @@ from leveret.client.capabilities import Capabilities
 from leveret.task_protocol import clock
 from leveret.task_protocol.work_reports import CLUSTER_RATE_LIMIT, WorkReport
 from leveret.tasks import states
-from leveret.tasks.calls.message_groups import check_group_options, check_task_limits, key_of
+from leveret.tasks.calls.message_groups import (
+    GROUP_HEADER,
+    check_group_options,
+    check_task_limits,
+    key_of,
+)
 from leveret.tasks.config.limits import limits_of
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.operations import OperationChannel
@@ -127,6 +132,8 @@ class Permit:
     """The permits and the worker slot that a limited task holds while it runs."""
 
     slots: trio.CapacityLimiter
+    group: str
+    """The group that takes turns with others in wait lists. It is "" without `fair_by`."""
     cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
     held: list[HeldPermit] = field(default_factory=list)
     has_slot: bool = False
@@ -140,7 +147,7 @@ class Permit:
 
     def advance(self) -> None:
         """Leave the list of the limit whose permit has come."""
-        self.wait_lists.popleft().remove(self)
+        self.wait_lists.popleft().remove(self, self.group)
         for wait_list in self.wait_lists:
             wait_list.resume(self)
 
@@ -205,8 +212,8 @@ class PermitPool:
     askers: set[Permit] = field(default_factory=set)
     """The admitted calls that need this permit next."""
     is_full: bool = False
-    turn: trio.Lock = field(default_factory=trio.Lock)
-    """For a slow rate, the call that may ask for its only permit holds this until it starts."""
+    turn: WaitList = field(default_factory=partial(WaitList, admitted_max=1))
+    """For a slow rate, this admits the call that may ask for its only permit, until it starts."""
     spent_at: float = -inf
     """When this worker last spent a permit of the rate."""
 
@@ -263,7 +270,9 @@ class ClusterLimiter:
             return await proceed(start)
         expires = attempt.request.expires
         remaining_s = inf if expires is None else (expires - clock.now()).total_seconds()
-        permit = Permit(self._worker.pools.slot_limiter(attempt.task))
+        # The broker's turns aren't enough, because it delivers each group at the limit's full rate.
+        group = str(attempt.request.headers.get(GROUP_HEADER, "")) if attempt.task.fair_by else ""
+        permit = Permit(self._worker.pools.slot_limiter(attempt.task), group)
         try:
             with trio.move_on_after(max(remaining_s, 0)) as expiry_scope:
                 await self._acquire(attempt, pools, permit)
@@ -331,12 +340,12 @@ class ClusterLimiter:
         task_list.add(permit, slot_count)
         permit.wait_lists.append(task_list)
         try:
-            await self._wait_for_slow_rates(pools, turns)
+            await self._wait_for_slow_rates(pools, permit, turns)
             for pool, _ in pools:
-                await pool.wait_list.admit(permit)
+                await pool.wait_list.admit(permit, permit.group)
             # Like a plain call that waits for a slot, this one makes no room for more deliveries.
             with self._worker.prefetch.room_for(-1) if task_list.is_full else nullcontext():
-                await task_list.admit(permit)
+                await task_list.admit(permit, permit.group)
             for pool, report in pools:
                 permit.release_slot()  # the calls that are ahead of it need slots
                 with _asking(pool, permit):
@@ -348,7 +357,7 @@ class ClusterLimiter:
                 permit.advance()
         finally:
             for wait_list in permit.wait_lists:
-                wait_list.remove(permit)
+                wait_list.remove(permit, permit.group)
 
     async def _next_token(
         self, pool: PermitPool, deliveries: Deliveries, report: WorkReport
@@ -365,7 +374,7 @@ class ClusterLimiter:
             pool.is_full = False
 
     async def _wait_for_slow_rates(
-        self, pools: list[tuple[PermitPool, WorkReport]], turns: AsyncExitStack
+        self, pools: list[tuple[PermitPool, WorkReport]], permit: Permit, turns: AsyncExitStack
     ) -> None:
         """Wait without a channel or a permit until a rate that this worker has used is due."""
         for pool, report in pools:
@@ -373,7 +382,8 @@ class ClusterLimiter:
                 return  # a call that waits for its own key would keep the turn from other keys
             if pool.is_slow_rate:
                 assert pool.period_s is not None
-                await turns.enter_async_context(pool.turn)
+                turns.callback(pool.turn.remove, permit, permit.group)
+                await pool.turn.admit(permit, permit.group)
                 with self._worker.limit_waits.measure(report):
                     await trio.sleep_until(pool.spent_at + pool.period_s - RATE_LEAD_S)
 

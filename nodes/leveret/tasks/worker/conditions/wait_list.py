@@ -1,7 +1,7 @@
 """The calls that wait in one worker for the same thing, of which only a few may prepare. No I/O.
 
 To prepare is to take permits, which costs the broker queues and channels. The other calls wait in
-memory, in order of arrival.
+memory. Their groups take turns, and the calls of one group keep their order.
 """
 
 from __future__ import annotations
@@ -20,11 +20,12 @@ OVERFLOW_DELAY_MAX_S: Final = 600.0
 class WaitList:
     """Admits the first calls that wait, and times the return of those that find no room."""
 
-    def __init__(self) -> None:
+    def __init__(self, admitted_max: int = SPARE_CALLS) -> None:
         self._arrived_at: OrderedDict[object, float] = OrderedDict()
         self._admitted: set[object] = set()
-        self._turns: OrderedDict[object, trio.Event] = OrderedDict()
-        self._admitted_max = SPARE_CALLS
+        self._turns: OrderedDict[str, OrderedDict[object, trio.Event]] = OrderedDict()
+        """The calls that wait for admission, by group. The first group is next."""
+        self._admitted_max = admitted_max
         self._last_return_at = 0.0
 
     def __len__(self) -> int:
@@ -35,10 +36,13 @@ class WaitList:
         self._arrived_at[call] = trio.current_time()
         self._admitted_max = start_count + SPARE_CALLS
 
-    def remove(self, call: object) -> None:
+    def remove(self, call: object, group: str) -> None:
         """Forget a call, if it is still on the list."""
         self._arrived_at.pop(call, None)
-        self._turns.pop(call, None)
+        if calls := self._turns.get(group):
+            calls.pop(call, None)
+            if not calls:
+                del self._turns[group]
         self.suspend(call)
 
     @property
@@ -46,11 +50,12 @@ class WaitList:
         """Whether `admit` would wait."""
         return bool(self._turns) or len(self._admitted) >= self._admitted_max
 
-    async def admit(self, call: object) -> None:
+    async def admit(self, call: object, group: str) -> None:
         """Wait until a call may prepare."""
         if self.is_full:
-            self._turns[call] = trio.Event()
-            await self._turns[call].wait()
+            turn = trio.Event()
+            self._turns.setdefault(group, OrderedDict())[call] = turn
+            await turn.wait()
         else:
             self._admitted.add(call)
 
@@ -58,7 +63,10 @@ class WaitList:
         """Give an admitted call's place to the next one."""
         self._admitted.discard(call)
         while self._turns and len(self._admitted) < self._admitted_max:
-            next_call, turn = self._turns.popitem(last=False)
+            group, calls = self._turns.popitem(last=False)
+            next_call, turn = calls.popitem(last=False)
+            if calls:
+                self._turns[group] = calls
             self._admitted.add(next_call)
             turn.set()
 
