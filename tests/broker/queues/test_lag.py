@@ -211,3 +211,13 @@ async def test_a_queue_that_drops_messages_pauses_no_publisher(
     took_s, _ = await compete(round_s=0.002, prefetch=1, length_max=1_000)
 
     assert took_s == pytest.approx(5_000 / CHUNK * 0.0024, rel=0.03)
+
+
+def test_an_alarm_keeps_the_average_size_of_earlier_deliveries() -> None:
+    flow = FlowControl()
+    flow.delivered_count = 10
+    flow.delivered_bytes = 5_000
+
+    flow.set_alarm(is_active=True)
+
+    assert (1, 500) == (flow.delivered_count, flow.delivered_bytes)
