@@ -9,7 +9,7 @@ Each of these subpackages uses only those that are listed after it:
 - `state` applies each command of the log to the state machine exactly once.
 - `raft` is the Raft engine, which wraps PySyncObj and adds safety checks.
 
-All of them share the modules `membership`, `entries`, `messages`, `formats` and `durability`.
+All of them share the modules `membership`, `entries`, `messages` and `durability`.
 `docs/internals/consensus.md` describes the design.
 """
 
