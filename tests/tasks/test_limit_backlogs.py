@@ -1,4 +1,4 @@
-"""A backlog uses its limits, costs the node little, and follows the workers' numbers."""
+"""A backlog uses its limits, costs the node little, and follows a changed limit."""
 
 from collections import Counter
 
@@ -6,11 +6,10 @@ import pytest
 import trio
 
 from leveret.tasks import Limit
-from leveret.tasks.protocol.message import Request
-from leveret.tasks.worker import admission, delays, regrouping
+from leveret.tasks.worker import admission, delays
 from leveret.tasks.worker.conditions import permits
 from leveret.testing.tasks import worker
-from tests.support.tasks.workers import Farm, all_of
+from tests.support.tasks.workers import Farm
 from tests.tasks.kills import Connections
 
 API = Limit("api", at_most=3)
@@ -150,97 +149,21 @@ async def test_a_backlog_that_overflows_the_worker_holds_up_no_other_customer(
         ({"at_most": 1}, {"at_most": 6}, 6),
         ({"limits": [Limit("api", at_most=1)]}, {"limits": [Limit("api", at_most=6)]}, 6),
         ({"at_most": 1, "limit_by": "hare"}, {"at_most": 4, "limit_by": "hare"}, 8),
-        ({"at_most": 1, "fair_by": "hare"}, {"at_most": 6, "fair_by": "hare"}, 6),
-        ({"cluster_rate_limit": "1/m"}, {"cluster_rate_limit": "30/m"}, 14),
-        ({"at_most": 1}, {"cluster_rate_limit": "30/m"}, 14),
-        ({"at_most": 1}, {"at_most": 1, "limit_by": lambda hare, _: hare % 2}, 2),
-        ({"at_most": 1}, {}, 16),
+        ({"cluster_rate_limit": "1/m"}, {"cluster_rate_limit": "60/m"}, 18),
         ({"at_most": 6}, {"at_most": 1}, 1),
     ],
 )
-async def test_the_workers_limit_decides_for_the_calls_of_an_old_caller(
-    leveret_broker, autojump_clock, postponed, old, new, count
+async def test_one_new_call_for_each_key_applies_a_changed_limit_to_the_backlog(
+    leveret_broker, autojump_clock, old, new, count
 ):
     farm = Farm(leveret_broker.url, **new)
-    caller = Farm(farm.url, **old).app()
-
-    async with caller.open():
-        await send_all(caller, [0] * 4 + [1] * 4, 30)
-        async with worker(farm.app(), farm.url, concurrency=20):
-            for number in range(8):
-                await caller.tasks["feed"].send(number % 2, 30)
-                await trio.sleep(1)
-            await trio.sleep(19)
-
-            assert count == len(farm.begun)
-    assert max(postponed.values(), default=0) <= 2
-
-
-async def test_a_raised_limit_is_used_beside_an_old_worker_and_an_old_caller(
-    leveret_broker, autojump_clock, monkeypatch
-):
-    farm = Farm(leveret_broker.url, at_most=8)
-    caller = Farm(farm.url, at_most=1).app()
-    old = farm.app()
-    needs_new_group = admission.needs_new_group
-    monkeypatch.setattr(
-        admission,
-        "needs_new_group",
-        lambda task, request: task.app is not old and needs_new_group(task, request),
-    )
-
-    async with (
-        caller.open(),
-        worker(old, farm.url, concurrency=8),
-        worker(farm.app(), farm.url, concurrency=8),
-    ):
-        for number in range(50):
-            await caller.tasks["feed"].send(number, 5)
-            await trio.sleep(0.2)
-        await trio.sleep(15)
-
-        assert len(farm.begun) >= 30
-        assert 8 == farm.most
-
-
-async def test_a_worker_opens_the_old_group_again_after_a_while(autojump_clock):
-    task = Farm("", at_most=6).app().tasks["feed"]
-    regrouper = regrouping.Regrouper()
-    request = Request("feed", "id", (1,), {})
-    request.headers.update({"x-message-group": "feed:null", "x-group-limit": 2})
-    groups = []
-
-    for pause_s in 0, 0, regrouping.OPEN_INTERVAL_S:
-        await trio.sleep(pause_s)
-        groups.append(regrouper.new_headers(task, request)["x-message-group"])
-
-    assert ["feed:null", "feed@12:null", "feed:null"] == groups
-
-
-async def test_a_call_with_the_workers_numbers_is_not_sent_again(
-    leveret_broker, autojump_clock, postponed
-):
-    farm = Farm(leveret_broker.url, cluster_rate_limit="7/m", limit_by="hare")
     app = farm.app()
+    old_caller = Farm(farm.url, **old).app()
+    async with old_caller.open():
+        await send_all(old_caller, [0, 1] * 8, 30)
 
-    async with worker(app, farm.url):
-        await all_of(app.tasks["feed"].send(hare, 0) for hare in (1, 1, None))
+    async with worker(app, farm.url, concurrency=20):
+        await send_all(app, [0, 1], 30)
+        await trio.sleep(25)
 
-    assert not postponed
-
-
-async def test_workers_with_different_limits_do_not_pass_calls_back_and_forth(
-    leveret_broker, autojump_clock, postponed
-):
-    farms = [
-        Farm(leveret_broker.url, **options)
-        for options in ({"at_most": 1}, {"at_most": 3}, {"cluster_rate_limit": "1/s"})
-    ]
-    old, raised, rated = (farm.app() for farm in farms)
-    url = leveret_broker.url
-
-    async with worker(old, url), worker(raised, url), worker(rated, url):
-        await all_of(old.tasks["feed"].send(number, 1) for number in range(12))
-
-    assert 12 == sum(len(farm.begun) for farm in farms)
-    assert max(postponed.values()) <= 5
+        assert count == len(farm.begun)

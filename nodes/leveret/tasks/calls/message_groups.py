@@ -23,8 +23,6 @@ if TYPE_CHECKING:
     from leveret.tasks.runtime.runnable import RunnableTask
 
 GROUP_HEADER: Final = "x-message-group"
-GROUP_LIMIT_HEADER: Final = "x-group-limit"
-GROUP_RATE_HEADER: Final = "x-group-rate"
 GROUP_FIRST_HEADER: Final = "x-group-first"
 DELIVERIES_PER_PERMIT: Final = 2
 """For each call that a limit lets start, the broker delivers one more, which can start at once."""
@@ -96,7 +94,7 @@ def group_headers(task: RunnableTask[..., Any, Any], request: Request) -> dict[s
 
 def retry_headers(request: Request) -> dict[str, Any]:
     """Return the headers that keep the retry of an ordered call before the calls that wait."""
-    if request.headers.get(GROUP_LIMIT_HEADER) != 1 or GROUP_HEADER not in request.headers:
+    if request.headers.get("x-group-limit") != 1 or GROUP_HEADER not in request.headers:
         return {}
     return ordered_headers(request.headers[GROUP_HEADER], is_retry=True)
 
@@ -112,7 +110,7 @@ def keep_order(replaced: Request, headers: dict[str, Any]) -> None:
 def ordered_headers(group: str, *, is_retry: bool = False) -> dict[str, Any]:
     """Return the headers that put a message into an ordered group, or none if `group` is ""."""
     first = {GROUP_FIRST_HEADER: True} if is_retry else {}
-    return {GROUP_HEADER: group, GROUP_LIMIT_HEADER: 1, **first} if group else {}
+    return {GROUP_HEADER: group, "x-group-limit": 1, **first} if group else {}
 
 
 def key_of(task: RunnableTask[..., Any, Any], key_option: object, request: Request) -> object:
@@ -131,25 +129,15 @@ def _limit_headers(
     The workers' permits still enforce the exact limits, because calls may also come from other
     queues or from callers that don't know the task.
     """
-    group = limit_group_name(task_name, key, is_hidden=is_hidden)
-    return {GROUP_HEADER: group, **delivery_limits(limit)}
-
-
-def limit_group_name(task_name: str, key: object, *, is_hidden: bool) -> str:
-    """Return the name of the group in which a caller puts a limited task's calls with this key."""
-    return f"{task_name}:{key_text(task_name, key, is_hidden=is_hidden)}"
-
-
-def delivery_limits(limit: ClusterLimit) -> dict[str, Any]:
-    """Return the headers that let the broker deliver a few more calls than a limit lets start."""
-    headers: dict[str, Any] = {}
+    text = key_text(task_name, key, is_hidden=is_hidden)
+    headers: dict[str, Any] = {GROUP_HEADER: f"{task_name}:{text}"}
     if limit.option == AT_MOST:
-        headers[GROUP_LIMIT_HEADER] = DELIVERIES_PER_PERMIT * limit.value
+        headers["x-group-limit"] = DELIVERIES_PER_PERMIT * limit.value
     elif rate := parse_rate(limit.value):
         # Below the threshold, revoked and expired calls pass without using up the rate. A fixed
         # limit would do that too, but it would also limit how many calls can run at once.
         threshold = DELIVERIES_PER_PERMIT * ceil(rate) + RATE_THRESHOLD_MARGIN
-        headers[GROUP_RATE_HEADER] = rate * DELIVERY_RATE_FACTOR
+        headers["x-group-rate"] = rate * DELIVERY_RATE_FACTOR
         headers["x-group-rate-threshold"] = threshold
     return headers
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from copy import copy
-from typing import Any
 
 from leveret.client import Message, lowlevel
 from leveret.task_protocol import clock
-from leveret.tasks.calls.message_groups import GROUP_LIMIT_HEADER, GROUP_RATE_HEADER, retry_headers
+from leveret.tasks.calls.message_groups import retry_headers
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol import message, serialization
@@ -27,7 +26,6 @@ from .delays import postpone
 from .duplicates import attempt_key
 from .held_messages import RequeueMessage
 from .ownership import TaskOwnership
-from .regrouping import Regrouper, needs_new_group
 from .worker_state import WorkerState
 
 
@@ -61,7 +59,6 @@ class Admission:
         self._transport = transport
         self._ownership = ownership
         self._cluster_limiter = cluster_limiter
-        self._regrouper = Regrouper()
         self._journal = journal
         self._is_acks_late_set = worker.app.conf.is_set("task_acks_late")
         self._can_isolate = worker.pools.has_processes
@@ -130,12 +127,6 @@ class Admission:
         facts.is_expired = request.expires is not None and request.expires <= clock.now()
         may_wait = request.eta is not None or self._cluster_limiter.waiting_count
         facts.delay_s = self._delay_s(attempt) if may_wait and facts.can_postpone else 0
-        facts.needs_new_group = (
-            (GROUP_LIMIT_HEADER in request.headers or GROUP_RATE_HEADER in request.headers)
-            and facts.can_postpone
-            and not facts.is_expired
-            and needs_new_group(attempt.task, request)
-        )
         action = decide_action(facts)
         if self._worker.is_giving_back and action not in {Action.LOOK_UP, Action.SKIP}:
             raise RequeueMessage
@@ -169,19 +160,13 @@ class Admission:
             request,
             delivery,
             facts.delay_s,
-            self._postponed_headers(attempt),
+            retry_headers(request) if request.retries or request._snoozes else None,
             name=self._ownership.call_name(request, delivery),
         ):
             return None
         else:
             facts.can_postpone = False
         return facts
-
-    def _postponed_headers(self, attempt: Attempt) -> dict[str, Any]:
-        request = attempt.request
-        if attempt.facts.needs_new_group:
-            return self._regrouper.new_headers(attempt.task, request)
-        return retry_headers(request) if request.retries or request._snoozes else {}
 
     def _delay_s(self, attempt: Attempt) -> float:
         """Return how long a task must wait: for its ETA, or because too many wait for permits."""

@@ -66,8 +66,6 @@ class DeliveryFacts(Struct, gc=False):
     is_expired: bool = False
     delay_s: float = 0.0
     """How long the task must still wait, or 0 if the broker can't keep it meanwhile."""
-    needs_new_group: bool = False
-    """Whether the message carries a stricter limit than the worker's code."""
     can_postpone: bool = True
     has_waited: bool = False
     has_finished: bool | None = None
@@ -87,7 +85,7 @@ def decide_action(facts: DeliveryFacts) -> Action:
         return Action.SKIP
     if facts.may_be_revoked and not (facts.is_revoked or facts.has_checked_revoked):
         return Action.CHECK_REVOKED
-    if (facts.delay_s >= POSTPONE_MIN_S or facts.needs_new_group) and not facts.is_revoked:
+    if facts.delay_s >= POSTPONE_MIN_S and not facts.is_revoked:
         return Action.POSTPONE
     if facts.needs_claim:
         return Action.CLAIM

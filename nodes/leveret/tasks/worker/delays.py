@@ -2,7 +2,7 @@
 
 This is needed for ETAs from Celery's callers, which set no broker delay, and when too many tasks
 wait for cluster-wide limits. The retry of an ordered call also returns several times during its
-countdown; see `limit_blocking_delay`. A call that changes its group returns without a delay.
+countdown; see `limit_blocking_delay`.
 """
 
 from __future__ import annotations
