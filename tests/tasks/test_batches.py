@@ -4,6 +4,7 @@ import logging
 from collections import Counter
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -17,6 +18,7 @@ from leveret.tasks.exceptions import (
     TimeLimitExceeded,
     WorkerLostError,
 )
+from leveret.tasks.worker.poison_tasks import SuspectReporter
 from leveret.tasks.worker.prefetch import AdaptivePrefetch
 from leveret.testing import cluster
 from leveret.testing.tasks import worker
@@ -482,6 +484,24 @@ async def test_the_calls_of_a_killed_worker_form_batches_again(url):
         async with worker(table.app(), url):
             await ends(results)
     assert [10] * 6 == table.sizes
+
+
+async def test_a_batch_that_keeps_killing_a_worker_without_processes_is_split(url, monkeypatch):
+    # A killed process can't say that it was only stopped, but a cancelled worker in this one can.
+    monkeypatch.setattr(SuspectReporter, "_withdraw", AsyncMock())
+    table = Table(url, seconds=3)
+    app = table.app()
+
+    async with app.open():
+        results = await send(app, range(10))
+        for _ in range(2):
+            async with mortal_worker(table.app(), url):
+                begun_count = len(table.batches)
+                while len(table.batches) == begun_count:
+                    await trio.sleep(0.5)
+        async with worker(table.app(), url):
+            await ends(results)
+    assert [10, 10] + [1] * 10 == table.sizes
 
 
 def test_a_prefetch_count_beyond_16_bits_stays_a_limit():

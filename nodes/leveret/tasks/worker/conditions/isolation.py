@@ -29,7 +29,9 @@ async def isolate(suspects: SuspectReporter, proceed: Proceed, start: Start) -> 
         runs = attempt.facts.unfinished_runs
         error = WorkerLostError(f"Worker exited prematurely in each of {runs} runs")
         return await fail_abandoned_task(attempt.task, attempt.request, error)
-    if attempt.facts.is_redelivered and attempt.facts.acks_late and attempt.facts.can_isolate:
+    # Even without processes, the count helps a batch: a call that it has crashed runs alone.
+    is_counted = attempt.facts.can_isolate or attempt.task._batching is not None
+    if attempt.facts.is_redelivered and attempt.facts.acks_late and is_counted:
         start.last_steps += (suspects.report_rerun,)  # a call that just waits isn't a suspect
     is_stopped = True
     try:
