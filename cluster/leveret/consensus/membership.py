@@ -159,6 +159,7 @@ def next_configuration(
     promotable = [
         node for node in sorted(current.learners) if node in desired.voters and is_caught_up(node)
     ]
+    # A learner whose incarnation has changed must catch up again, because its data is new.
     promotable = [node for node in promotable if learners[node] == current.learners[node]]
     demotable = [node for node in sorted(voters) if node in desired.learners]
     if any(is_connected(node) for node in learners if node in desired.voters):

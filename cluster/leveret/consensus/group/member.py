@@ -668,7 +668,7 @@ class RaftMember:
             index, self.log.term_at(index), self.log.term_at(index - 1)
         )
         steps = self._encode_snapshot(self.engine.configuration_at(index))
-        next(steps)
+        next(steps)  # the first step captures the state, before later entries are applied
         return snapshot_position, steps
 
     def _encode_snapshot(self, configuration: Configuration) -> Steps[bytes]:

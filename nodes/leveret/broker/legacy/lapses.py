@@ -20,7 +20,8 @@ def guess_lapses(catalog: Catalog, links: Peers, own: NodeId) -> None:
 
     def suspect() -> None:
         known = (formats.get(NodeId(node), 0) for node in (own, *links.known_nodes))
-        if max(catalog.model.format, min(known)) < Format.LEASES:
+        oldest_known = min(known)
+        if catalog.model.format < Format.LEASES and oldest_known < Format.LEASES:
             links.routing_leases.lapses.add()
 
     def on_tick() -> None:

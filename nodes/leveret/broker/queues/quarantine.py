@@ -85,7 +85,7 @@ class QuarantinedQueue(Actor[QueueMessage]):
         """Fail a request, or restart the queue if its leader changed or the timer fired."""
         match message:
             case PublishBatch():
-                # Otherwise it is one of this queue's own dead letters, returning after completion.
+                # A batch without pending queues is our own dead letter, which is complete.
                 if message.pending_queue_count > 0:
                     message.on_queue_done(accepted=0)
             case Cancel():

@@ -64,6 +64,7 @@ class KeySearch:
             name: frozenset(value if isinstance(value, list) else [value])
             for name, value in decode_table(query.headers, 0)[0].items()
         }
+        # All headers must match, so the first is enough for a quick check.
         self._search_terms = [
             (value if isinstance(value, str) else name).encode(errors="surrogateescape")
             for name, values in islice(self._headers.items(), 1)
