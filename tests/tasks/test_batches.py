@@ -497,7 +497,7 @@ async def test_a_batch_that_keeps_killing_a_worker_without_processes_is_split(ur
         for _ in range(2):
             async with mortal_worker(table.app(), url):
                 begun_count = len(table.batches)
-                while len(table.batches) == begun_count:
+                while len(table.batches) == begun_count:  # noqa: ASYNC110 - virtual time
                     await trio.sleep(0.5)
         async with worker(table.app(), url):
             await ends(results)
