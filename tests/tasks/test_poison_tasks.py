@@ -198,6 +198,49 @@ async def test_an_isolated_task_gets_few_processes(
     assert [True] * count == started
 
 
+@pytest.mark.parametrize(("culprit", "cleared_count"), [("open", 3), ("ask", 0), ("other", 0)])
+async def test_waiting_suspects_run_as_usual_once_their_crash_is_explained(
+    app, leveret_broker, autojump_clock, monkeypatch, culprit, cleared_count
+):
+    children = []
+
+    async def run(*_, in_child, **__):
+        children.append(in_child)
+        await may_end.wait()
+        return TaskResult(states.SUCCESS, None)
+
+    @app.task(name="ask")
+    async def ask():
+        pytest.fail("the pools are replaced, so that no process starts")
+
+    may_end = trio.Event()
+    monkeypatch.setattr("os.cpu_count", lambda: 2)
+    monkeypatch.setattr(ExecutionPools, "run", run)
+    app.conf.broker_url = leveret_broker.url
+    async with worker(app, leveret_broker.url) as first:
+        first.stop()  # it has made the queues
+    async with connect(leveret_broker.url) as connection, connection.channel() as channel:
+        async with app.open():
+            results = [await ask.send() for _ in range(5)]
+        for message in [await channel.get("celery") for _ in results]:
+            await message.nack()
+        report = crash("open")
+        report.suspects += [(f"{result.id}.0", "ask") for result in results]
+        await publish_crash_report(channel, report)
+    async with worker(app, leveret_broker.url, app_name="farm", concurrency=8) as running:
+        await trio.sleep(5)
+        before = list(children)
+        verdict = {"runs": [], "names": [culprit], "until": time.time() + CULPRIT_ISOLATION_S}
+        running.registry.crash_counts.apply_report(verdict)
+        await trio.sleep(5)
+        after = list(children)
+        may_end.set()
+
+    assert [True, True] == before
+    assert cleared_count == after.count(False)
+    assert 2 == after.count(True)
+
+
 async def test_a_loop_of_requeues_ends(app, leveret_broker, autojump_clock, monkeypatch):
     async def run(*_, **__):
         await trio.sleep(1)

@@ -140,6 +140,9 @@ class CrashCounts:
         self._suspects: frozenset[str] = frozenset()
         """The tasks of this worker's own repeated crashes, while no culprit explains those."""
         self._suspected_at = 0.0
+        self._possible_causes = LRUCache(TRACKED_RUNS_MAX)
+        """For each attempt key, the tasks that may have caused the crash which interrupted it."""
+        self._culprit_reported = trio.Event()
 
     def apply_report(self, payload: Mapping[str, Any]) -> None:
         """Update the counts from a crash report.
@@ -155,7 +158,10 @@ class CrashCounts:
         if fingerprint in self._applied_reports:
             return
         self._applied_reports[fingerprint] = None
+        # An earlier culprit was already isolated, so it didn't cause this crash.
+        causes = [name for name in names if not self.is_culprit(name)]
         for run in runs:
+            self._possible_causes[run] = causes
             if not names:
                 self._started_runs[run] = None
             elif run in self._started_runs:
@@ -194,6 +200,19 @@ class CrashCounts:
                 if until - CULPRIT_ISOLATION_S >= self._suspected_at:
                     self._suspects = frozenset()
             self._culprits[name] = max(until, known_until)
+        self._culprit_reported.set()
+        self._culprit_reported = trio.Event()
+
+    async def wait_until_cleared(self, key: str, name: str) -> None:
+        """Wait until another task than `name` explains the only crash of an attempt."""
+        while not self.is_cleared(key, name):
+            await self._culprit_reported.wait()
+
+    def is_cleared(self, key: str, name: str) -> bool:
+        """Return whether another task than `name` explains the only crash of an attempt."""
+        if self.unfinished_runs(key) != 1 or self.is_isolated(name):
+            return False
+        return any(map(self.is_culprit, self._possible_causes.get(key, ())))
 
     def unfinished_runs(self, key: str) -> int:
         """Return how often an attempt is known to have started without finishing."""

@@ -13,6 +13,7 @@ from leveret.tasks.exceptions import Reject, WorkerLostError
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.worker.attempt import task_label
 from leveret.tasks.worker.decisions import Action
+from leveret.tasks.worker.duplicates import attempt_key
 from leveret.tasks.worker.poison_tasks import SuspectReporter
 from leveret.tasks.worker.pools import fail_abandoned_task
 
@@ -50,7 +51,10 @@ async def isolate(suspects: SuspectReporter, proceed: Proceed, start: Start) -> 
 
 
 async def _run_isolated(proceed: Proceed, start: Start) -> TaskResult:
-    """Run a call in a process of its own, as soon as there is a place for one."""
+    """Run a call in a process of its own, as soon as there is a place for one.
+
+    If the call is cleared before that, it runs as usual.
+    """
     attempt = start.attempt
     worker = start.worker
     runs = attempt.facts.unfinished_runs
@@ -69,11 +73,41 @@ async def _run_isolated(proceed: Proceed, start: Start) -> TaskResult:
             return await proceed(start)
         # Suspects that wait must not keep other calls from the worker's free slots.
         with nullcontext() if places.available_tokens else worker.prefetch.room_for(1):
+            has_place = await _acquire_unless_cleared(places, start)
+        if has_place:
+            try:
+                return await proceed(start)
+            finally:
+                places.release()
+    log.info("task %s needs no isolation: the crash has another cause", task_label(attempt.request))
+    start.action = Action.RUN
+    return await proceed(start)
+
+
+async def _acquire_unless_cleared(places: trio.CapacityLimiter, start: Start) -> bool:
+    """Wait for a place. Return False if another task turns out to have caused the crash."""
+    counts = start.worker.registry.crash_counts
+    key = attempt_key(start.attempt.request)
+    name = start.attempt.task.name
+    if counts.is_cleared(key, name):
+        return False
+
+    async def cancel_when_cleared() -> None:
+        await counts.wait_until_cleared(key, name)
+        nursery.cancel_scope.cancel()
+
+    has_place = False
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(cancel_when_cleared)
             await places.acquire()
-        try:
-            return await proceed(start)
-        finally:
+            has_place = True
+            nursery.cancel_scope.cancel()
+    except BaseException:
+        if has_place:  # the call was cancelled while the nursery closed
             places.release()
+        raise
+    return has_place
 
 
 def _choose_places(start: Start) -> trio.CapacityLimiter | None:
