@@ -9,6 +9,7 @@ import trio
 from leveret.tasks.workflows import Cancelled, current_step
 from leveret.tasks.workflows.attempt import Attempt
 from leveret.tasks.workflows.writer import RunWriter
+from leveret.testing.tasks import worker as embedded_worker
 from leveret.transport import Format
 from tests.support.http_api import managed
 from tests.tasks.workflows.lives import Life, at_each_write
@@ -294,6 +295,29 @@ async def test_a_step_that_only_retries_shows_in_the_balance_and_as_a_problem(ap
     assert len(done) - 3 <= removed["retried"] <= len(done)
     assert '"order"' in problems
     assert "ConnectionError" in problems
+
+
+async def test_forced_stops_do_not_pause_a_run(app, done, monkeypatch):
+    async def step():
+        done.append("step")
+        if len(done) < 5:
+            await trio.sleep_forever()
+
+    @app.workflow
+    async def main(flow):
+        await flow.call(step)
+
+    monkeypatch.setattr("leveret.tasks.workflows.activation.WORKER_CRASHES_MAX", 3)
+    async with workers(app):
+        run = await main.send()
+        for _ in range(5):
+            with trio.CancelScope() as scope:
+                async with embedded_worker(app, app.conf.broker_url) as running:
+                    await trio.sleep(5)
+                    running.shut_down(is_cold=True)
+                    scope.cancel()
+        assert 5 == len(done)
+        await run
 
 
 async def test_rare_takeovers_neither_pause_a_run_nor_fill_the_log(app, done, monkeypatch, caplog):

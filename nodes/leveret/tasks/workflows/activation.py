@@ -72,6 +72,8 @@ FORCED_CLEANUP_MS: Final = 5_000
 """How long a run may clean up after a forced cancel or its time-out."""
 OWN_RECORD_TIMEOUT_S: Final = 5.0
 """How long a worker waits for a record that it can do without, by releasing the run."""
+FORCED_STOP_TIMEOUT_S: Final = 2.0
+"""How long a forced stop waits for the release of a run."""
 WAIT_MIN_S: Final = 0.001
 """The shortest wait for a run's next record, also if a deadline has already passed."""
 KEY_CHECK_DELAY_MIN_MS: Final = 500
@@ -169,6 +171,9 @@ class WorkflowActivation:
                 handled_wakeups = await self._continue_run() if is_loaded else []
             except ClientError as error:
                 reader.error = error
+            except trio.Cancelled:
+                await self._release_on_forced_stop()
+                raise
             finally:
                 self._worker.large_runs.discard(reader)
                 self._replay.close()
@@ -221,6 +226,18 @@ class WorkflowActivation:
                     await self._record_release()
                 await reader.markers.remove(is_run_open=is_open)
                 self._lock.release()
+
+    async def _release_on_forced_stop(self) -> None:
+        """Release a run whose steps a stop interrupts, so that this doesn't count as a crash.
+
+        A function may go on in its thread, but the task that would store its result is cancelled.
+        """
+        is_stopped_in_steps = self._worker.stop.is_set() and self.steps is not None
+        # Only a worker that follows a crash reports an end that is already stored.
+        if is_stopped_in_steps and self._end_with_step is None:
+            self.reader.has_unrecorded_work = True
+            with trio.move_on_after(FORCED_STOP_TIMEOUT_S, shield=True):
+                await self._release()
 
     async def _record_release(self) -> None:
         """Record where functions may have begun unrecorded.
