@@ -8,6 +8,7 @@ import trio
 from leveret.tasks import Limit
 from leveret.tasks.worker import admission, delays
 from leveret.tasks.worker.conditions import permits
+from leveret.tasks.worker.conditions.wait_list import SPARE_CALLS
 from leveret.testing.tasks import worker
 from tests.support.tasks.workers import Farm
 from tests.tasks.kills import Connections
@@ -81,6 +82,18 @@ async def test_a_worker_prepares_only_a_few_calls_of_many_customers(
         else:
             await (await app.tasks["other"].send())
             assert 3 == len(farm.begun)
+
+
+async def test_a_new_customer_waits_for_one_call_of_each_other(leveret_broker, autojump_clock):
+    farm = Farm(leveret_broker.url, **EACH, limits=[API])
+    app = farm.app()
+
+    async with worker(app, farm.url, concurrency=8):
+        await send_all(app, [*range(20)] * 5, 5)
+        await trio.sleep(1)
+        await (await app.tasks["feed"].send("new", 0))
+
+        assert len(farm.begun) <= 20 + 3 + 2 * (3 + SPARE_CALLS)
 
 
 async def test_a_customers_full_limit_holds_up_no_other(leveret_broker, autojump_clock):

@@ -133,7 +133,7 @@ class Permit:
 
     slots: trio.CapacityLimiter
     group: str
-    """The group that takes turns with others in wait lists. It is "" without `fair_by`."""
+    """The group that takes turns with others in wait lists. It is "" for a task without keys."""
     cleanup: AsyncExitStack = field(default_factory=AsyncExitStack)
     held: list[HeldPermit] = field(default_factory=list)
     has_slot: bool = False
@@ -271,7 +271,9 @@ class ClusterLimiter:
         expires = attempt.request.expires
         remaining_s = inf if expires is None else (expires - clock.now()).total_seconds()
         # The broker's turns aren't enough, because it delivers each group at the limit's full rate.
-        group = str(attempt.request.headers.get(GROUP_HEADER, "")) if attempt.task.fair_by else ""
+        first_pool, _ = pools[0]  # limits with keys come first
+        has_keys = attempt.task.fair_by or first_pool.key_option
+        group = str(attempt.request.headers.get(GROUP_HEADER, "")) if has_keys else ""
         permit = Permit(self._worker.pools.slot_limiter(attempt.task), group)
         try:
             with trio.move_on_after(max(remaining_s, 0)) as expiry_scope:
