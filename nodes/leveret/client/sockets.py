@@ -87,9 +87,13 @@ class TlsStream:
 
     def __init__(self, stream: trio.SSLStream[trio.SocketStream]) -> None:
         self._stream = stream
-        self.tcp_socket = stream.transport_stream.socket
         self._error: ssl.SSLError | None = None
         """An error that is raised once the data before it has been returned."""
+
+    @property
+    def tcp_socket(self) -> trio.socket.SocketType:
+        """The socket that carries the encrypted data."""
+        return self._stream.transport_stream.socket
 
     async def send_all(self, data: bytes) -> None:
         """Send all of `data`."""
