@@ -483,7 +483,7 @@ class _SimulatedAppendFile:
             return False
         if trio.current_time() < self._folder.faults.hangs_until_s:
             return False
-        (changes, _) = self._started_sync
+        changes, _ = self._started_sync
         self._started_sync = None
         self._folder.finish_sync(self._handle, self._name, self._file, changes)
         return True

@@ -215,7 +215,7 @@ def test_the_side_by_side_table_fits_into_eighty_columns() -> None:
 
 def test_a_busy_client_and_an_unknown_broker_are_remarked_on() -> None:
     assert [] == summary_caveats(summary())
-    (unknown, busy) = summary_caveats(summary(broker_cpu_us=None, client_busiest=0.97))
+    unknown, busy = summary_caveats(summary(broker_cpu_us=None, client_busiest=0.97))
     assert "are unknown" in unknown
     assert "97% of a core" in busy
     assert "--processes" in busy

@@ -16,7 +16,7 @@ from tests.client.fake_broker import FakeCluster
 
 async def tls_pair() -> tuple[TlsStream, trio.SSLStream]:
     authority = trustme.CA()
-    (near, far) = memory_stream_pair()
+    near, far = memory_stream_pair()
     trusting = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     serving = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.configure_trust(trusting)

@@ -283,8 +283,8 @@ async def test_another_worker_starts_a_held_task_in_time_if_the_node_fails_durin
 ) -> None:
     """The task is held twice, and waits between the two holds until the node's links fail."""
     async with scene(monkeypatch, node) as here:
-        (first, echo) = _app(here)
-        (second, _) = _app(here)
+        first, echo = _app(here)
+        second, _ = _app(here)
         caller = App("silent", broker=here.healthy_url, backend="rpc://", set_as_current=False)
         async with caller.open():
             result = await caller.call_async(echo.s(7))

@@ -82,7 +82,7 @@ def test_ready_messages_are_moved_in_their_order_as_they_are(
     publish(cluster.url(1), destination, [b"there"])
     publish(cluster.url(1), source, [b"held"])
     channel = connect(cluster.url(2)).channel()
-    (held, _, _) = channel.basic_get(source)
+    held, _, _ = channel.basic_get(source)
     publish(cluster.url(1), source, [b"%d" % n for n in range(6)], headers={"tenant": "a"})
     publish(cluster.url(1), source, [b"late"], headers={"x-delay": 3_600_000})
 

@@ -41,7 +41,7 @@ def rejected(channel: BlockingChannel, queue: str, exchange: str, count: int) ->
     channel.confirm_delivery()
     for number in range(count):
         channel.basic_publish("", queue, b"%d" % number)
-        (got, _, _) = channel.basic_get(queue)
+        got, _, _ = channel.basic_get(queue)
         channel.basic_reject(got.delivery_tag, requeue=False)
     deadline_s = time.monotonic() + WITHIN_S
     while channel.queue_declare(queue, passive=True).method.message_count:

@@ -30,7 +30,7 @@ def test_a_peek_shows_all_and_touches_nothing(
     publish(cluster.url(0), name, [b"\xff\x00"], content_type="application/octet-stream")
     publish(cluster.url(0), name, [b"late"], headers={"x-delay": 3_600_000})
     now_ms = time.time() * 1000
-    (got, _, body) = channel.basic_get(name)
+    got, _, body = channel.basic_get(name)
     assert (got.redelivered, body) == (False, b"one")
 
     for place in range(3):
@@ -55,7 +55,7 @@ def test_a_peek_shows_all_and_touches_nothing(
         assert delayed.due_at_ms is not None
         assert abs(delayed.due_at_ms - now_ms - 3_600_000) < 60_000
 
-    (again, _, body) = channel.basic_get(name)
+    again, _, body = channel.basic_get(name)
     assert (again.redelivered, body) == (False, b"two")
 
 

@@ -191,7 +191,7 @@ def test_applications_move_with_restarts_and_interruptions_and_lose_nothing(
     folder = ["--data-dir", str(tmp_path / "data")]
     processes.callback(leveret.kill)
     leveret.start()
-    (old, api) = processes.start_rabbitmq()
+    old, api = processes.start_rabbitmq()
     new = leveret.urls[0]
     applications = Applications(processes, processes.enter_context(ThreadPoolExecutor()))
     log = tmp_path / "move.log"

@@ -189,7 +189,7 @@ def test_one_entry_takes_messages_out_of_one_queue_and_puts_them_into_the_other(
     shard = shard_with(4, 1)
     shard.apply(3, 0, commands.settle(1, [(2, 2)]), 0)
     places = [shard.queues[1].locate(sequence) for sequence in (1, 3)]
-    (_, number, _) = cast(
+    _, number, _ = cast(
         "tuple[str, int, int]", shard.apply(4, 0, commands.Fence(1, None).encode(), 0)
     )
     shard.take_effects()

@@ -35,7 +35,7 @@ def contents(log) -> dict[int, bytes]:
 @pytest.mark.parametrize("seed", range(4))
 def test_memory_is_bounded_and_the_files_follow_the_live_messages(seed: int) -> None:
     rng = Random(seed)
-    (disk, logs) = make_logs(3)
+    disk, logs = make_logs(3)
     models = {log: {} for log in logs}
     most_bytes = 0
     for _ in range(500):

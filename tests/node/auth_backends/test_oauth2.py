@@ -298,7 +298,7 @@ class Browser:
 async def test_the_page_logs_in_renews_and_logs_out_on_any_node(with_tokens, provider):
     async with with_tokens(3, **{"oauth2.client_id": "page"}) as here:
         browser = Browser()
-        (one, two, three) = here.nodes.values()
+        one, two, three = here.nodes.values()
         start = await browser.call(one, "POST", "/api/login/oauth2", {"page_url": "http://mq/"})
         query = dict(parse_qsl(urlsplit(start.fields["url"]).query))
         assert "http://mq/js/oidc-oauth/login-callback.html" == query["redirect_uri"]
