@@ -274,3 +274,27 @@ def test_runs_are_counted_for_some_hours():
         return suspects.unfinished_runs("1.0")
 
     assert [0, 1, 2, 1] == [begins(now - ago * 3600) for ago in (24, 5, 4, -5)]
+
+
+async def test_a_worker_leaves_an_isolated_tasks_backlog_to_others(
+    app, leveret_broker, autojump_clock, monkeypatch
+):
+    async def run(*_, **__):
+        await trio.sleep(10)
+        return TaskResult(states.SUCCESS, None)
+
+    @app.task(name="ask", ignore_result=True)
+    async def ask():
+        pass
+
+    app.conf.broker_url = leveret_broker.url
+    monkeypatch.setattr(ExecutionPools, "run", run)
+    options = {"app_name": "farm", "concurrency": 2, "async_concurrency": 4}
+    async with worker(app, leveret_broker.url, **options) as running:
+        report = {"runs": [], "names": ["ask"], "until": time.time() + CULPRIT_ISOLATION_S}
+        running.registry.crash_counts.apply_report(report)
+        for _ in range(60):
+            await ask.send()
+        await trio.sleep(5)
+
+        assert running.registry.received_counts["ask"] <= 2 * (2 + 4)

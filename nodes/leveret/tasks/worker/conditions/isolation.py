@@ -71,8 +71,10 @@ async def _run_isolated(proceed: Proceed, start: Start) -> TaskResult:
         places = _choose_places(start)
         if places is None:
             return await proceed(start)
-        # Suspects that wait must not keep other calls from the worker's free slots.
-        with nullcontext() if places.available_tokens else worker.prefetch.room_for(1):
+        # Interrupted calls that wait must not keep others from the worker's free slots. They are
+        # few, while room for every call of a task would draw its whole backlog into this worker.
+        needs_room = runs > 0 and not places.available_tokens
+        with worker.prefetch.room_for(1) if needs_room else nullcontext():
             has_place = await _acquire_unless_cleared(places, start)
         if has_place:
             try:
