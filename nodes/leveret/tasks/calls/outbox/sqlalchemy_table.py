@@ -265,10 +265,16 @@ def _creates_no_second_connection(engine: Engine) -> bool:
         second = create(None)
     except Exception:  # noqa: BLE001 - it has tried to connect. The sender will report the error
         return False
-    if first is second:
+    if _unwrapped(first) is _unwrapped(second):
         return True
     with closing(first), closing(second):
         return engine.name == "sqlite" and not sqlite_files(first)["main"]
+
+
+def _unwrapped(connection: Any) -> object:
+    """Return the driver's connection, which a `creator` may wrap anew each time."""
+    with closing(connection.cursor()) as cursor:
+        return getattr(cursor, "connection", connection)
 
 
 def _has_open_transaction(pool: Any) -> bool:
