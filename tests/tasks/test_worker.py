@@ -506,8 +506,10 @@ async def test_a_failure_after_the_return_is_reported_everywhere(
     assert (1, 0) == (ends.count("raised"), ends.count("succeeded"))
 
 
-@pytest.mark.parametrize("fault", ["result", "second callback"])
-async def test_a_call_never_gets_callbacks_and_errbacks(app, autojump_clock, fault):
+@pytest.mark.parametrize(("fault", "expected"), [("result", "ship"), ("callbacks", "refund")])
+async def test_a_late_failure_calls_errbacks_unless_the_callbacks_were_sent(
+    app, autojump_clock, fault, expected
+):
     notes = []
 
     @app.task
@@ -519,9 +521,11 @@ async def test_a_call_never_gets_callbacks_and_errbacks(app, autojump_clock, fau
         notes.append(word)
 
     call = write.s().on_error(note.si("refund"))
-    call.link(note.si("ship"))
-    if fault == "second callback":
+    if fault == "result":
+        call.link(note.si("ship"))
+    else:  # both carry the result, so the broker refuses them
         call.link(note.s())
+        call.link(note.s().set(priority=1))
     async with (
         broker(settings={"amqp.max_message_size_bytes": 10_000}) as farm,
         worker(app, farm.url),
@@ -529,7 +533,7 @@ async def test_a_call_never_gets_callbacks_and_errbacks(app, autojump_clock, fau
         result = await call.send()
         await trio.sleep(10)
 
-        assert (states.FAILURE, ["ship"]) == (result.state, notes)
+        assert (states.FAILURE, [expected]) == (result.state, notes)
 
 
 async def test_a_task_that_waits_for_its_turn_can_be_revoked(app, leveret_worker, autojump_clock):

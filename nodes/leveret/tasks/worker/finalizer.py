@@ -339,8 +339,6 @@ class TaskFinalizer:
             await self._direct_replies.trace_result(request, task_result)
         if batch and (batch.messages or batch.queues):
             has_failed = task_result.state in states.PROPAGATE_STATES
-            if task_result.state == states.SUCCESS and _has_several_follow_ups(request, batch):
-                request.errbacks = None  # if one follow-up is refused, another may have gone out
             await self._send_follow_ups(request, batch, has_failed=has_failed)
         # If possible, the log and the monitors learn of a success before its caller.
         may_be_too_large = result.messages and len(result.messages[0].body) > CERTAIN_RESULT_BYTES
@@ -763,11 +761,6 @@ def _may_pass(error: Exception, result: TaskResult) -> bool:
         return result.is_failure  # otherwise nobody might learn of the failure
     is_transient = isinstance(error, ClientError | RequeueMessage)
     return is_transient and not isinstance(error, PreconditionFailed)
-
-
-def _has_several_follow_ups(request: Request, batch: OutgoingBatch) -> bool:
-    has_chord_part = request.chord is not None and not (request.chain or request.added_to_chord)
-    return has_chord_part or len(batch.messages) > 1
 
 
 def _log_lost_follow_ups(request: Request, error: Exception) -> None:
