@@ -502,6 +502,8 @@ class ConnectionCore:
                 frame_max = answer.frame_max or _UNLIMITED_FRAME_BYTES
                 self.wire.payload_max = max(frame_max - FRAME_OVERHEAD, 1)
                 self._send_handshake_reply(spec.ConnectionOpen(virtual_host=login.vhost))
+            case spec.ConnectionOpenOk() if self.state is State.CLOSED:
+                pass  # the program has closed the connection during the handshake
             case spec.ConnectionOpenOk():
                 self.logged_in.succeed(None)
                 self._start_recovery()
