@@ -1,4 +1,4 @@
-"""Faults of the shop's workers: one loses its machine, freezes, crashes or is told to stop.
+"""Faults of the shop's workers: one loses its machine, freezes, crashes or is stopped.
 
 Each fault begins just after its worker has begun a call, and ends when the worker has a new one.
 """

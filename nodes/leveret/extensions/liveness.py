@@ -51,7 +51,7 @@ _TCP_RTO_MAX_MS: Final = 44
 _SHORT_BACKOFF_MAX_MS: Final = 1_000
 _USUAL_BACKOFF_MAX_MS: Final = 120_000
 _OPTION_ERRORS: Final = (OSError, NotImplementedError)
-"""What a socket raises if it lacks an option, is closed, or exists only in memory."""
+"""The errors of a socket that lacks an option, is closed, or exists only in memory."""
 
 
 class TcpSocket(Protocol):
@@ -63,7 +63,7 @@ class TcpSocket(Protocol):
 
 
 class TcpState(NamedTuple):
-    """What the kernel knows about the other end of a connection."""
+    """The kernel's view of the other end of a connection."""
 
     since_data_s: float
     since_packet_s: float

@@ -20,7 +20,7 @@ WorkerState = Literal["online", "silent", "lost", "stopped"]
 
 
 class WorkerInfo(msgspec.Struct, frozen=True, kw_only=True):
-    """What a node knows about a worker's connection."""
+    """A node's record of a worker's connection."""
 
     name: str
     vhost: str
@@ -33,7 +33,7 @@ class WorkerInfo(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Liveness(Protocol):
-    """What a client's keep-alives have shown."""
+    """A client's state, judged by its keep-alives."""
 
     is_silent: bool
 
@@ -43,7 +43,7 @@ class Liveness(Protocol):
 
 
 class WorkerConnection(Protocol):
-    """What the roster reads from a connection, whose actor may be stuck in a send."""
+    """The roster's view of a connection, whose actor may be stuck in a send."""
 
     session: Session
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 
 class MonitoredConnection(Protocol):
-    """What a `LivenessMonitor` needs from a connection, whose actor may be stuck in a send."""
+    """A `LivenessMonitor`'s view of a connection, whose actor may be stuck in a send."""
 
     flow: FlowControl
 

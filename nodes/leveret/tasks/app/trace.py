@@ -92,7 +92,7 @@ def log_result(request: Request, task: Any, result: TaskResult) -> None:
         log_failure(request, "raised unexpected", value, result.traceback)
     else:
         if isinstance(value, Replaced) and request._hides_arguments:
-            value.hide_arguments()  # one from a child process has been built anew
+            value.hide_arguments()  # one from a child process is a new object
         _log_task_event(
             logger,
             LOG_FAILURE,

@@ -1,4 +1,4 @@
-"""What a task's attributes and the settings imply for its calls, worked out once for each task.
+"""The defaults of a task's calls, worked out once from its attributes and the settings.
 
 Programs change both at any time, and a settings module doesn't tell us. So each call compares the
 values with those from which the defaults were made.
@@ -37,7 +37,7 @@ _get_attributes: Final = attrgetter(*TASK_ATTRIBUTE_OPTIONS, "track_called")
 
 
 class CallDefaults:
-    """What applies to a task's calls unless they have options of their own.
+    """The options of a task's calls, unless they have their own.
 
     task: None if this process doesn't know it.
     attributes: the task's values, read only once, because a property may return another each time.

@@ -123,7 +123,7 @@ class OutboxRow(Destination):
     def __init__(self, app: object, *, is_draft: bool = False) -> None:
         self.batch = OutgoingBatch()
         self.skipped: set[bool | None] = set()
-        """What `applies_after_commit` returned for the skipped tasks."""
+        """The results of `applies_after_commit` for the skipped tasks."""
         self.passed_headers: set[str] = set()
         """The names of the headers that overridden methods have passed on."""
         self._app = app

@@ -34,7 +34,7 @@ class _Share:
     limit: int = 0
     """How many calls the running batches and the next one take."""
     count: int = 0
-    """What it adds to the prefetch count."""
+    """Its part of the prefetch count."""
 
 
 class BatchRoom:

@@ -270,7 +270,7 @@ class SuspectReporter:
                 await self._withdraw([key])
 
     async def withdraw_on_stop(self, stop: trio.Event) -> None:
-        """Withdraw the reports as soon as the worker is told to stop, because a kill may follow."""
+        """Withdraw the reports as soon as the worker begins to stop, because a kill may follow."""
         await stop.wait()
         self._is_stopping = True
         runs = list(self._counted_runs)

@@ -250,7 +250,7 @@ def _delay_text(delay_ms: object) -> str:
 
 def _event_text(group: EventGroup, fingerprint: ParsedFingerprint) -> str:
     queue = f'"{group.queue}"'
-    # What the details mean depends on the kind of event. Missing ones are empty.
+    # Each kind of event has its own details. Missing ones are empty.
     first, second, third, *_ = (*group.details, "", "", "")
     match group.kind:
         case "published":

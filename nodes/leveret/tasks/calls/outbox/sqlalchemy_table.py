@@ -272,7 +272,7 @@ def _creates_no_second_connection(engine: Engine) -> bool:
 
 
 def _unwrapped(connection: Any) -> object:
-    """Return the driver's connection, which a `creator` may wrap anew each time."""
+    """Return the driver's connection, because a `creator` may return a new wrapper each time."""
     with closing(connection.cursor()) as cursor:
         return getattr(cursor, "connection", connection)
 

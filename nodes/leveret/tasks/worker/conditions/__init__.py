@@ -1,1 +1,1 @@
-"""What a call waits for before it starts, one condition in each file. `order.py` lists them."""
+"""The conditions for a call's start, one in each file. `order.py` lists them."""

@@ -1,4 +1,4 @@
-"""What the start conditions of one call pass on to each other.
+"""The state that the start conditions of one call share.
 
 A condition is an async function of `proceed` and a `Start`. It waits, awaits `proceed(start)` while
 it holds what it has taken, and gives that back. It may also end the call with a result of its own.
@@ -32,7 +32,7 @@ class Start(Struct):
     threads: thread_pool.ThreadPool | None
     """The threads that take their slots from `slots`, if there are any."""
     last_steps: tuple[Callable[[Request], Awaitable[None]], ...] = ()
-    """What must happen once the call has its slot, before its function runs."""
+    """The steps that run once the call has its slot, before its function."""
     is_reported: bool = False
     """Whether a batch has reported the call's start."""
 

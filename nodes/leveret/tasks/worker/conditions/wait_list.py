@@ -1,4 +1,4 @@
-"""The calls that wait in one worker for the same thing, of which only a few may prepare. No I/O.
+"""The calls that wait in one worker for the same thing. Only a few may prepare. No I/O.
 
 To prepare is to take permits, which costs the broker queues and channels. The other calls wait in
 memory. Their groups take turns, and the calls of one group keep their order.
