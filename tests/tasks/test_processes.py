@@ -13,13 +13,12 @@ from leveret.tasks.worker.pools.solo import MainThreadRunner
 from tests.support.waiting import WITHIN_S
 
 FARM = """
-import contextlib, multiprocessing, os, signal, socket, time
+import contextlib, multiprocessing, os, socket, time
 from leveret.tasks import App
 
 app = App("farm", backend="rpc://", set_as_current=False)
 if multiprocessing.parent_process() is not None:
     time.sleep(3)
-    signal.signal(signal.SIGTERM, lambda *_: os._exit(1))
 
 @app.task(time_limit=2)
 def quick():

@@ -128,7 +128,6 @@ def run_spawned_child(
     Thread(target=_exit_with_parent, daemon=True).start()
     app = find_app(app_name)
     app.import_modules()
-    loop.install_signal_handlers()  # again, because a module may have installed its own
     app.runs_tasks = True  # a hook may connect
     lifespan = app._lifespan.take_child_hooks()
     loop.may_lack_hooks = bool(app._lifespan.startup_hooks)
@@ -175,12 +174,8 @@ class _TaskLoop:
         # The worker learns of our death when the pipe closes, so no other process may hold it.
         os.set_inheritable(fd, False)
         os.register_at_fork(after_in_child=self._leave_after_fork)
-        self.install_signal_handlers()
         self._task_count = 0
         sys.unraisablehook = partial(self._on_unraisable, sys.unraisablehook)
-
-    def install_signal_handlers(self) -> None:
-        """Handle the signals with which the worker interrupts a task."""
         for number in _STOP_SIGNALS:
             signal.signal(number, self._on_stop_signal)
         signal.signal(SOFT_LIMIT_SIGNAL, self._on_soft_limit)
