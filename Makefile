@@ -144,8 +144,9 @@ bench: ## measure Leveret beside RabbitMQ in about 27 minutes, and save the tabl
 	$(if $(ARGS),,.venv-system/bin/python tests/benchmarks/bench_ordinary.py --save)
 
 BENCHMARKS := .venv-system/bin/python -m tests.benchmarks
-figures: bench ## measure the manual's figures again, as root; DBOS is the folder of `pip install -t DIR dbos`
-	$(BENCHMARKS).overview --dbos "$(DBOS)" --save
+PEERS ?= $(DBOS)
+figures: bench ## measure the manual's figures again, as root; PEERS=DIR has the packages that docs/reference/figures.md names
+	$(BENCHMARKS).overview --peers "$(PEERS)" --save
 	$(BENCHMARKS).bench_workflows replay
 	$(BENCHMARKS).bench_streams --rabbitmq "$$(dirname "$$(command -v rabbitmq-server)")"
 	$(BENCHMARKS).bench_mqtt --messages 20000

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 from xml.etree import ElementTree as ET
+
+import pytest
 
 from tests.benchmarks import bench_ordinary, bench_workflows
 from tests.benchmarks.comparison import (
@@ -63,23 +66,48 @@ def test_the_page_gets_the_table_and_keeps_its_other_sections(tmp_path: Path) ->
     assert "| one node, window 1 | 1,999 | 2.00 (0.50 to 2.50) | 40 / 80 | 1,600 / 100 |" in once
 
 
-def test_the_chart_adds_the_weakest_load_of_a_group() -> None:
-    loads = {
-        name: {contender: [plan.Sample(100, (7,))] * 3 for contender in load.contenders}
-        for name, load in plan.LOADS.items()
-    }
-    loads["confirm"]["leveret-quorum"] = [plan.Sample(rate, (7,)) for rate in (90, 30, 40)]
-    data = {"loads": loads, "source": {"release": "1.0.0", "commit": "abc"}}
+def equal_figures() -> dict:
+    """Return the chart's data, with the same rate for all contenders."""
+    loads = {}
+    for name, load in plan.LOADS.items():
+        loads[name] = {contender: [plan.Sample(100, (7,))] * 3 for contender in load.contenders}
+    return {"loads": loads, "source": {"release": "1.0.0", "commit": "abc"}}
 
+
+def test_the_chart_includes_the_weakest_load_of_a_group_in_its_twelve_bars() -> None:
+    data = equal_figures()
+    data["loads"]["confirm"]["leveret-quorum"] = [plan.Sample(rate, (7,)) for rate in (90, 30, 40)]
+
+    assert 12 == write_readme.picture(data).count(">vs. ")
     assert "0.40" in ET.fromstring(write_readme.picture(data)).itertext()
     assert "each confirm, slow disk, 0.40 times RabbitMQ, quorum." in write_readme.alt_text(data)
     assert "| 40 (30 to 90) | 7 |  | 0.40 (0.30 to 0.90) |" in write_readme.table(data, "programs")
 
 
+@pytest.mark.parametrize("peer", ["dramatiq", "taskiq-synced"])
+def test_the_chart_shows_the_backlog_beside_the_fastest_peer(peer: str) -> None:
+    data = equal_figures()
+    data["loads"]["backlog"][peer] = [plan.Sample(125, (7,))] * 3
+    data["loads"]["loop"]["huey"] = [plan.Sample(1_000, (7,))] * 3
+
+    bars = write_readme.choose_bars(data, "Tasks and workflows")
+
+    assert 0.8 == bars[plan.Bar("backlog", "leveret", peer)]
+    assert (plan.Bar("loop", "leveret", "huey"), 0.1) == bars.popitem()
+
+
+def test_the_saved_figures_leave_out_no_contender() -> None:
+    saved = json.loads(plan.DATA.read_text())["loads"]
+
+    for name, load in plan.LOADS.items():
+        assert load.contenders == list(saved[name])
+
+
 def test_the_charts_loads_are_those_of_the_other_benchmarks() -> None:
     known = {*(load.name for load in LOADS), *bench_ordinary.PROGRAMS, *bench_workflows.LOADS}
+    shared = {"workflows", "messages", "programs"}
 
-    assert known >= {load.source for load in plan.LOADS.values() if "tasks" not in load.setup}
+    assert known >= {load.source for load in plan.LOADS.values() if load.setup in shared}
 
 
 def test_a_change_is_judged_only_if_its_rounds_agree() -> None:

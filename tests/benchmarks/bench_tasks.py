@@ -42,6 +42,7 @@ from tests.benchmarks.comparison import (
     in_turn,
     python_of,
 )
+from tests.benchmarks.overview.plan import Sample
 from tests.client.brokers import (
     Nodes,
     RabbitMq,
@@ -178,6 +179,10 @@ class Figures(NamedTuple):
     p50: float
     p99: float
 
+    def to_sample(self) -> Sample:
+        latency_ms = (self.p50, self.p99) if self.p50 else ()
+        return Sample(self.rate, (self.caller, self.worker, self.broker), latency_ms)
+
 
 def cpu_s(pid: int) -> float:
     """CPU time of a process and of its children, in seconds."""
@@ -198,12 +203,14 @@ def start_broker(kind: str, folder: Path, stack: ExitStack, tree: Path = ROOT) -
     """Start a broker, to be ended by the stack; None if it is not installed."""
     folder /= kind
     folder.mkdir()
-    if kind == "redis":
+    if kind in {"redis", "redis-synced"}:
         program = shutil.which("redis-server")
         if program is None or importlib.util.find_spec("redis") is None:
             return None
         port = str(free_port())
         options = ["--port", port, "--bind", "127.0.0.1", "--save", "", "--dir", str(folder)]
+        if kind == "redis-synced":
+            options += ["--appendonly", "yes", "--appendfsync", "always"]
         server = subprocess.Popen([program, *options], stdout=subprocess.DEVNULL)
         stack.callback(server.wait)
         stack.callback(server.terminate)
@@ -221,6 +228,48 @@ def start_broker(kind: str, folder: Path, stack: ExitStack, tree: Path = ROOT) -
     return Broker(target.url, target.members[0].pid)
 
 
+def environment_of(tree: Path, *folders: Path | str) -> dict[str, str]:
+    """Return the variables for a program that imports from these folders and from a checkout."""
+    inherited = os.environ.get("PYTHONPATH", "")
+    paths = [*folders, tree / "cluster", tree / "nodes", inherited]
+    return {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, paths))}
+
+
+@contextmanager
+def working(
+    command: list[str], environment: dict[str, str], log: Path
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Run a worker in the folder of its log."""
+    with (
+        log.open("ab") as file,
+        subprocess.Popen(
+            command, cwd=log.parent, env=environment, stdout=file, stderr=file
+        ) as worker,
+    ):
+        try:
+            yield worker
+        finally:
+            worker.terminate()
+
+
+@contextmanager
+def calling(
+    command: list[str], environment: dict[str, str], log: Path
+) -> Iterator[subprocess.Popen[str]]:
+    """Run a caller in the folder of its log, and wait until it is ready for `call`."""
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with (
+        log.open("ab") as file,
+        subprocess.Popen(command, cwd=log.parent, env=environment, stderr=file, **pipes) as caller,
+    ):
+        try:
+            if caller.stdout.readline() != "ready\n":
+                raise SystemExit(log.read_text()[-3000:])
+            yield caller
+        finally:
+            caller.terminate()
+
+
 @contextmanager
 def running(
     side: str,
@@ -235,42 +284,21 @@ def running(
     """A caller, the process of its worker, and seconds from the start to the first results."""
     name = f"{side}-{backend.partition(':')[0]}"
     environment = {
-        **os.environ,
+        **environment_of(tree, folder),
         "SIDE": side,
         "NAME": name,
         "BROKER": url,
         "BACKEND": backend,
         "CONFIRMS": str(has_confirms),
         "C_FORCE_ROOT": "1",
-        "PYTHONPATH": os.pathsep.join(
-            [
-                str(folder),
-                *(str(tree / n) for n in ("cluster", "nodes")),
-                *os.environ.get("PYTHONPATH", "").split(os.pathsep),
-            ]
-        ),
     }
+    log = folder / f"{side}.log"
     begun = time.perf_counter()
-    with (folder / f"{side}.log").open("ab") as log, ExitStack() as stack:
+    with ExitStack() as stack:
         for number in range(worker_count):
             command = [python_of(tree), "-m", *WORKERS[side], "-n", f"{name}@bench{number}"]
-            worker = subprocess.Popen(command, cwd=folder, env=environment, stdout=log, stderr=log)
-            stack.callback(worker.wait)
-            stack.callback(worker.terminate)
-        caller = subprocess.Popen(
-            [python_of(tree), "-c", CALLER],
-            cwd=folder,
-            env=environment,
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=log,
-            text=True,
-        )
-        stack.callback(caller.wait)
-        stack.callback(caller.terminate)
-        assert caller.stdout is not None
-        if caller.stdout.readline() != "ready\n":
-            raise SystemExit((folder / f"{side}.log").read_text()[-3000:])
+            worker = stack.enter_context(working(command, environment, log))
+        caller = stack.enter_context(calling([python_of(tree), "-c", CALLER], environment, log))
         yield caller, worker.pid, time.perf_counter() - begun
 
 
@@ -284,13 +312,16 @@ def call(caller: subprocess.Popen[str], what: str, count: int) -> tuple[float, l
 
 
 def measure(
-    caller: subprocess.Popen[str], worker: int, broker: int, what: str, count: int
+    caller: subprocess.Popen[str], worker: int | None, broker: int, what: str, count: int
 ) -> Figures:
-    """One run of `count` tasks."""
-    pids = [caller.pid, worker, broker]
-    before = [cpu_s(pid) for pid in pids]
+    """One run of `count` tasks. Without a worker, the caller only sends them."""
+
+    def cpu_times_s() -> list[float]:
+        return [cpu_s(pid) if pid else 0 for pid in (caller.pid, worker, broker)]
+
+    before = cpu_times_s()
     wall_s, times = call(caller, what, count)
-    used = [(cpu_s(pid) - old) / count * 1e6 for pid, old in zip(pids, before, strict=True)]
+    used = [(new - old) / count * 1e6 for new, old in zip(cpu_times_s(), before, strict=True)]
     at = [times[int(len(times) * part)] * 1000 if times else 0.0 for part in (0.5, 0.99)]
     return Figures(count / wall_s, *used, *at)
 

@@ -8,6 +8,8 @@ There is one node and one worker. For DBOS, the script starts its own PostgreSQL
 settings, so both sync each step to the same disk. Without DBOS or PostgreSQL, it measures only
 Leveret. The two take turns, and each figure is the median of the rounds. A step is a plain function
 that returns its argument. CPU time is that of all processes together.
+
+DBOS runs a workflow in its caller's process. "DBOS with a queue" has a worker, as Leveret has.
 """
 
 from __future__ import annotations
@@ -15,6 +17,7 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
+import signal
 import statistics
 import subprocess
 import sys
@@ -42,10 +45,11 @@ from tests.benchmarks.comparison import (
     ratio_with_spread,
     table_head,
     table_line,
+    version_in,
 )
 from tests.support import nodes
 
-LOADS = ((1, 1000, 1), (20, 100, 1), (100, 10, 1), (200, 1, 1), (1, 1, 200))
+LOADS = ((1, 1000, 1), (20, 100, 1), (100, 10, 1), (200, 1, 1), (50, 1, 4), (1, 1, 200))
 """Runs that are started together, the steps of each, and how often that is repeated."""
 DAY = 86_400
 PATHS = (
@@ -79,9 +83,8 @@ async def sleeper(flow, number):
     return await flow.wait_for("approved", timeout=90 * DAY)
 
 
-DBOS_PROGRAM = """
+DBOS_APP = """
 import sys
-from importlib.metadata import version
 from dbos import DBOS
 
 DBOS(config={"name": "bench", "system_database_url": sys.argv[1], "log_level": "ERROR"})
@@ -90,20 +93,39 @@ DBOS(config={"name": "bench", "system_database_url": sys.argv[1], "log_level": "
 def echo(value):
     return value
 
-@DBOS.workflow()
+@DBOS.workflow(name="count")
 def count(steps):
     for number in range(steps):
         echo(number)
     return steps
 
 DBOS.launch()
-print(version("dbos"), flush=True)
+"""
+DBOS_CALLER = """
 for line in sys.stdin:
     runs, steps = map(int, line.split())
     handles = [DBOS.start_workflow(count, steps) for _ in range(runs)]
     assert [steps] * runs == [handle.get_result() for handle in handles]
     print("done", flush=True)
 DBOS.destroy()
+"""
+# By default, the worker and the client each poll once a second, which would be all that we measure.
+DBOS_WORKER = """
+DBOS.register_queue("bench", polling_interval_sec=0.01)
+print("ready", flush=True)
+sys.stdin.read()
+"""
+DBOS_CLIENT = """
+import sys
+from dbos import DBOSClient
+
+client = DBOSClient(system_database_url=sys.argv[1])
+options = {"queue_name": "bench", "workflow_name": "count"}
+for line in sys.stdin:
+    runs, steps = map(int, line.split())
+    handles = [client.enqueue(options, steps) for _ in range(runs)]
+    assert [steps] * runs == [handle.get_result(polling_interval_sec=0.005) for handle in handles]
+    print("done", flush=True)
 """
 
 LEVERET_PROGRAM = """
@@ -134,6 +156,12 @@ class Engine(NamedTuple):
     caller: subprocess.Popen
     pids: list[int]
     versions: tuple[str, ...] = ()
+    polling_pid: int | None = None
+    """A worker that is stopped between its rounds, so that it takes no CPU time from others."""
+
+    def signal_polling_worker(self, number: signal.Signals) -> None:
+        if self.polling_pid:
+            os.kill(self.polling_pid, number)
 
     def run(self, runs: int, steps: int) -> None:
         print(runs, steps, file=self.caller.stdin, flush=True)
@@ -142,6 +170,7 @@ class Engine(NamedTuple):
     def measure(self, runs: int, steps: int, repeats: int) -> tuple[float, float]:
         """Return the steps per second, and the CPU ms for each."""
         pids = [self.caller.pid, *self.pids]
+        self.signal_polling_worker(signal.SIGCONT)
         before_s = sum(map(cpu_s, pids))
         began = time.perf_counter()
         for _ in range(repeats):
@@ -149,6 +178,7 @@ class Engine(NamedTuple):
         took_s = time.perf_counter() - began
         time.sleep(0.3)  # for the work that follows a result
         used_s = sum(map(cpu_s, pids)) - before_s
+        self.signal_polling_worker(signal.SIGSTOP)
         total = runs * steps * repeats
         return total / took_s, 1000 * used_s / total
 
@@ -179,15 +209,17 @@ def leveret(folder: Path, *settings: str) -> Iterator[tuple[nodes.LeveretProcess
         node.kill()
 
 
-def start_dbos(stack: ExitStack, folder: Path, packages: str) -> Engine | None:
+def start_dbos(
+    stack: ExitStack, folder: Path, packages: str, *, has_queue: bool = False
+) -> Engine | None:
     environment = {**os.environ, "PYTHONPATH": packages}
     found = [shutil.which("initdb"), *sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"))]
     initdb = next(filter(None, found), None)
-    probe = [sys.executable, "-c", "import dbos"]
-    if not initdb or subprocess.run(probe, env=environment, capture_output=True).returncode:  # noqa: PLW1510
+    dbos_version = version_in(packages, "dbos")
+    if not initdb or not dbos_version:
         print("DBOS or PostgreSQL is not installed, so only Leveret is measured.")
         return None
-    data = folder / "postgres"
+    data = folder / ("postgres-queue" if has_queue else "postgres")
     port = nodes.free_port()
     user = None
     data.mkdir()
@@ -203,16 +235,24 @@ def start_dbos(stack: ExitStack, folder: Path, packages: str) -> Engine | None:
     while subprocess.run([programs / "pg_isready", "-qh127.0.0.1", f"-p{port}"]).returncode:  # noqa: PLW1510
         assert postgres.poll() is None, "PostgreSQL did not start"
         time.sleep(0.1)
-    program = folder / "dbos_program.py"
-    program.write_text(DBOS_PROGRAM)
-    command = [sys.executable, program, f"postgresql://bench@127.0.0.1:{port}/bench"]
-    dbos = stack.enter_context(process(command, env=environment, **PIPES))
-    versions = (
-        f"DBOS {dbos.stdout.readline().strip()}",
-        f"PostgreSQL {(data / 'PG_VERSION').read_text().strip()}",
-    )
-    engine = Engine(dbos, [postgres.pid], versions)
-    engine.run(20, 10)  # opens its connections
+    url = f"postgresql://bench@127.0.0.1:{port}/bench"
+
+    def start(name: str, source: str) -> subprocess.Popen:
+        program = folder / f"{name}.py"  # DBOS reads the source of its workflows
+        program.write_text(source)
+        command = [sys.executable, program, url]
+        return stack.enter_context(process(command, env=environment, **PIPES))
+
+    versions = (f"DBOS {dbos_version}", f"PostgreSQL {(data / 'PG_VERSION').read_text().strip()}")
+    if has_queue:
+        worker = start("dbos_worker", DBOS_APP + DBOS_WORKER)
+        stack.callback(worker.send_signal, signal.SIGCONT)
+        assert worker.stdout.readline() == "ready\n"
+        client = start("dbos_client", DBOS_CLIENT)
+        engine = Engine(client, [worker.pid, postgres.pid], versions, polling_pid=worker.pid)
+    else:
+        engine = Engine(start("dbos_caller", DBOS_APP + DBOS_CALLER), [postgres.pid], versions)
+    engine.measure(20, 10, 1)  # opens its connections
     return engine
 
 
@@ -233,6 +273,9 @@ def compare(folder: Path, options: argparse.Namespace) -> None:
         contenders = {"Leveret": start_leveret(stack, folder)}
         if dbos := start_dbos(stack, folder, options.dbos):
             contenders["DBOS"] = dbos
+            contenders["DBOS with a queue"] = start_dbos(
+                stack, folder, options.dbos, has_queue=True
+            )
             print(*dbos.versions, sep=", ")
         loads = [one for one in LOADS if one[1] <= options.steps]
         found = {(runs, steps): {name: [] for name in contenders} for runs, steps, _ in loads}

@@ -6,7 +6,7 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Sequence
-from importlib.metadata import version
+from importlib.metadata import distributions, version
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple, TypeVar
@@ -206,6 +206,12 @@ def summary_of(rows: Sequence[Row]) -> str:
 def python_of(tree: Path) -> str:
     """Return the Python that runs the Leveret of a checkout."""
     return sys.executable if tree == ROOT else str(tree / ".venv/bin/python")
+
+
+def version_in(folder: str, package: str) -> str | None:
+    """Return the version of a package that a program finds with this folder in its PYTHONPATH."""
+    found = distributions(name=package, path=[folder, *sys.path])
+    return next((distribution.version for distribution in found), None)
 
 
 def in_turn(names: Iterable[T], round_number: int) -> list[T]:

@@ -1,4 +1,4 @@
-"""Writes the README's chart and its table from the data of `python -m tests.benchmarks.overview`.
+"""Writes the README's chart and its tables from the data of `python -m tests.benchmarks.overview`.
 
 python -m tests.support.write_readme
 """
@@ -21,10 +21,21 @@ from tests.benchmarks.comparison import (
     table_head,
     table_line,
 )
-from tests.benchmarks.overview.plan import BARS, DATA, GROUPS, LOADS, OURS, PEERS, Bar, Sample
+from tests.benchmarks.overview.plan import (
+    BARS,
+    DATA,
+    FASTEST,
+    GROUPS,
+    LOADS,
+    OURS,
+    PEERS,
+    Bar,
+    Sample,
+)
 
 README = ROOT / "README.md"
 FIGURES = ROOT / "docs/reference/figures.md"
+TASKS_GUIDE = ROOT / "docs/guides/tasks.md"
 PICTURE = FIGURES.parent / "images/summary.svg"
 WIDTH = 440
 """So narrow that a phone can show its text."""
@@ -37,27 +48,41 @@ NOTE_COLOR = "#59636e"
 Data = dict[str, Any]
 
 
+def samples_of(data: Data, load: str, contender: str) -> list[Sample]:
+    return [Sample(*values) for values in data["loads"][load][contender]]
+
+
 def rates_of(data: Data, load: str, contender: str) -> list[float]:
-    return [Sample(*values).rate for values in data["loads"][load][contender]]
+    return [sample.rate for sample in samples_of(data, load, contender)]
 
 
 def choose_bars(data: Data, group: str) -> dict[Bar, float]:
-    """Return a group's fixed bars and its weakest comparison, with their ratios, the best first."""
+    """Return a group's bars with their ratios, the best first.
+
+    The last is the group's weakest comparison. If that isn't in `BARS`, it takes the place of the
+    weakest that is, so that the chart keeps its size.
+    """
     ratios = {
         Bar(name, ours, peer): median(rates_of(data, name, ours))
         / median(rates_of(data, name, peer))
         for name, load in LOADS.items()
         for ours, peers in load.peers.items()
         for peer in peers
-        if peer in GROUPS[group]
+        if peer in GROUPS[group] and peer in data["loads"][name]
     }
     ranked = sorted(ratios, key=ratios.get, reverse=True)
-    return {bar: ratios[bar] for bar in ranked if bar in {*BARS, ranked[-1]}}
+    # The fastest peer of a load has the lowest ratio, so it comes last.
+    fastest = {bar._replace(peer=FASTEST): bar for bar in ranked}
+    planned = {fastest.get(bar, bar) for bar in BARS}
+    shown = [bar for bar in ranked if bar in planned]
+    return {bar: ratios[bar] for bar in [*shown[:-1], ranked[-1]]}
 
 
 def label_of(bar: Bar) -> str:
     title = LOADS[bar.load].title
-    if bar.ours in {"leveret", "leveret-quorum"}:
+    if bar._replace(peer=FASTEST) in BARS:
+        return f"{title}, beside the fastest job queue"
+    if bar.ours in {"leveret", "leveret-async", "leveret-quorum"}:
         return title
     return f"{title}: {OURS[bar.ours]}".replace("`", "")
 
@@ -103,29 +128,45 @@ def alt_text(data: Data) -> str:
 
 
 def table(data: Data, *setups: str) -> str:
-    """Return a line for each contender in these setups' loads, and a column for each peer."""
+    """Return a line for each contender in these setups' loads.
+
+    Where Leveret runs each load in one way, the ratios are in the peers' lines. Otherwise, they are
+    in Leveret's lines, with a column for each peer.
+    """
     loads = {name: load for name, load in LOADS.items() if load.setup in setups}
-    peers = [peer for peer in PEERS if any(peer in load.contenders for load in loads.values())]
+    has_one_way = all(len(load.peers) == 1 for load in loads.values())
     rows = []
     for name, load in loads.items():
         title = load.title
-        for contender in load.contenders:
-            rates, cpu_us, latency_ms = zip(*data["loads"][name][contender], strict=True)
-            row = {
-                "Load": title,
-                "Product": (OURS | PEERS)[contender],
-                "Per second": rate_with_spread(rates),
-                "CPU µs": _medians(cpu_us, digits=0),
-                "Latency ms: p50 / p99": _medians(latency_ms, digits=1),
-            }
-            for peer in load.peers.get(contender, ()):
-                row[f"÷ {PEERS[peer]}"] = ratio_with_spread(rates, rates_of(data, name, peer))
-            rows.append(row)
+        row_of = {}
+        for contender in data["loads"][name]:
+            samples = samples_of(data, name, contender)
+            row_of[contender] = _row(title, contender, samples)
             title = ""
-    columns = dict.fromkeys([*rows[0], *(f"÷ {PEERS[peer]}" for peer in peers)])
+        for ours, peers in load.peers.items():
+            for peer in filter(row_of.get, peers):
+                ratio = ratio_with_spread(rates_of(data, name, ours), rates_of(data, name, peer))
+                if has_one_way:
+                    row_of[peer]["Leveret ÷ this"] = ratio
+                else:
+                    row_of[ours][f"÷ {PEERS[peer]}"] = ratio
+        rows += row_of.values()
+    columns = dict.fromkeys([*rows[0], "Leveret ÷ this", *(f"÷ {peer}" for peer in PEERS.values())])
     head = [column for column in columns if any(row.get(column) for row in rows)]
     lines = (table_line(*(row.get(column, "") for column in head)) for row in rows)
     return "\n".join([table_head(*head), *lines])
+
+
+def _row(title: str, contender: str, samples: list[Sample]) -> dict[str, str]:
+    rates, cpu_us, latency_ms, worker_mb = zip(*samples, strict=True)
+    return {
+        "Load": title,
+        "Product": (OURS | PEERS)[contender],
+        "Per second": rate_with_spread(rates),
+        "CPU µs": _medians(cpu_us, digits=0),
+        "Latency ms: p50 / p99": _medians(latency_ms, digits=1),
+        "Worker MB": f"{median(worker_mb):.0f}" if any(worker_mb) else "",
+    }
 
 
 def _medians(rounds: tuple[list[float], ...], *, digits: int) -> str:
@@ -141,8 +182,16 @@ def describe_run(data: Data) -> str:
     ).format(
         **data["source"],
         **data["sync_ms"],
-        versions=", ".join(data["versions"]),
+        versions=", ".join(sorted(data["versions"], key=str.lower)),
         rounds=" or ".join(map(str, sorted(counts))),
+    )
+
+
+def describe_group(data: Data) -> str:
+    ratio = median(rates_of(data, "group", "leveret")) / median(rates_of(data, "loop", "leveret"))
+    return (
+        f"In [our benchmark](../reference/figures.md#job-queues), a group sent {ratio:.0f} times "
+        "as many calls a second as a loop."
     )
 
 
@@ -166,10 +215,12 @@ def files() -> dict[Path, str]:
         FIGURES: fill(
             FIGURES,
             run=describe_run(data),
+            jobs=table(data, "job queues"),
             tasks=table(data, "tasks", "tasks, slow disk"),
             workflows=table(data, "workflows"),
             messages=table(data, "messages", "programs"),
         ),
+        TASKS_GUIDE: fill(TASKS_GUIDE, group=describe_group(data)),
         PICTURE: picture(data),
     }
 

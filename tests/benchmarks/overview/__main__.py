@@ -1,12 +1,13 @@
 """Measures the loads of the README's chart beside the other products.
 
-    pip install -t DIR dbos
-    python -m tests.benchmarks.overview --dbos DIR --save [--load short-runs]
+    pip install -t DIR dbos dramatiq huey taskiq taskiq-redis hiredis uvloop
+    python -m tests.benchmarks.overview --peers DIR --save [--load short-runs]
 
 It needs RabbitMQ, nats-server, redis-server, PostgreSQL and a C compiler. Its slow disks need root
-and libfuse3-dev. If a load fails, the others are saved, and --load adds it later.
+and libfuse3-dev. If a load fails, the others are saved, and --load adds it later. A job queue that
+isn't in DIR is left out.
 
-With --baseline TREE, the chart's loads also run on the nodes, workers and callers of another
+With --baseline TREE, the loads also run on the nodes, workers and callers of another
 checkout, which needs its own .venv. To look closer at one result, without the other products:
 
     python -m tests.benchmarks.overview --baseline ../old --pair tasks/threads --rounds 40
@@ -16,6 +17,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import platform
 import signal
 import subprocess
@@ -29,9 +31,10 @@ from pathlib import Path
 from typing import Any
 
 from tests.benchmarks.bench_brokers import SAVED_ROUNDS_MIN
-from tests.benchmarks.comparison import ROOT, describe_machine, in_turn, python_of
+from tests.benchmarks.comparison import ROOT, describe_machine, in_turn, python_of, version_in
+from tests.benchmarks.job_queues import PRODUCTS
 from tests.benchmarks.overview.baseline import describe_change
-from tests.benchmarks.overview.plan import BARS, DATA, LOADS, Sample
+from tests.benchmarks.overview.plan import BARS, DATA, LOADS, MAIN_CONTENDERS, Sample
 from tests.benchmarks.overview.setups import Contender, Measure, Setup
 from tests.benchmarks.slow_disk import measure_sync_ms
 from tests.support import write_readme
@@ -69,15 +72,25 @@ def open_data(options: argparse.Namespace) -> dict[str, Any]:
     return {"source": source, "versions": [], "sync_ms": {"fast": measure_sync_ms()}, "loads": {}}
 
 
+def is_installed(name: str, folder: str) -> bool:
+    packages = PRODUCTS[name].packages if name in PRODUCTS else ()
+    return all(version_in(folder, package) for package in packages)
+
+
 def choose_contenders(options: argparse.Namespace) -> dict[str, list[Contender]]:
     """Return each chosen load's contenders. A baseline runs right beside its counterpart."""
     pairs = options.pair or [f"{bar.load}/{bar.ours}" for bar in BARS]
     chosen: dict[str, list[Contender]] = {}
     for load in dict.fromkeys(options.load or LOADS):
         for name in LOADS[load].contenders:
-            is_paired = options.baseline and f"{load}/{name}" in pairs
-            if is_paired or not options.pair:
-                chosen.setdefault(load, []).append(Contender(name))
+            is_main = name in MAIN_CONTENDERS and not options.pair
+            is_paired = options.baseline and (is_main or f"{load}/{name}" in pairs)
+            if options.pair and not is_paired:
+                continue
+            if not is_installed(name, options.peers):
+                print(f"{load}/{name} is left out. --help says how to install it.")
+                continue
+            chosen.setdefault(load, []).append(Contender(name))
             if is_paired:
                 chosen[load].append(Contender(name, options.baseline))
     return chosen
@@ -99,9 +112,10 @@ def measure_load(
             samples[contender].append(sample)
             label = f"{load}/{contender.name}" + " (old)" * bool(contender.baseline)
             cpu = " / ".join(f"{part:,.0f}" for part in sample.cpu_us)
-            print(
-                f"{time.strftime('%X')} {label}: {sample.rate:,.0f} a second, {cpu} µs", flush=True
-            )
+            line = f"{time.strftime('%X')} {label}: {sample.rate:,.0f} a second, {cpu} µs"
+            if sample.worker_mb:
+                line += f", {sample.worker_mb:.0f} MB"
+            print(line, flush=True)
 
     for _ in range(options.rounds):
         run_round(list(measures))
@@ -117,12 +131,14 @@ def save_load(
     """Save the rounds in which all contenders took part."""
     count = min(map(len, samples.values()))
     data["loads"][load] = {
-        name: samples[Contender(name)][:count] for name in LOADS[load].contenders
+        contender.name: rounds[:count]
+        for contender, rounds in samples.items()
+        if not contender.baseline
     }
     data["versions"] = sorted({*data["versions"], *setup.versions})
     data["sync_ms"].update(setup.sync_ms)
     rounded = json.loads(json.dumps(data), parse_float=lambda text: round(float(text), 2))
-    DATA.write_text(json.dumps(rounded).replace("]]], ", "]]],\n").replace("}, ", "},\n") + "\n")
+    DATA.write_text(json.dumps(rounded).replace(']], "', ']],\n"').replace("}, ", "},\n") + "\n")
 
 
 @contextmanager
@@ -144,7 +160,14 @@ def parse_options() -> argparse.Namespace:
     )
     pairs = [f"{name}/{ours}" for name, load in LOADS.items() for ours in load.peers]
     add = parser.add_argument
-    add("--dbos", default="", metavar="DIR", help="the folder into which DBOS is installed")
+    add(
+        "--peers",
+        "--dbos",
+        default="",
+        type=os.path.abspath,
+        metavar="DIR",
+        help="the folder into which DBOS and the job queues are installed",
+    )
     add("--load", action="append", choices=LOADS, help="run only this load")
     add("--rounds", type=int, default=SAVED_ROUNDS_MIN)
     add("--save", action="store_true", help="store the figures in the docs")
@@ -174,7 +197,7 @@ def main() -> None:
         print(f"{time.strftime('%X')} starting: {name}", flush=True)
         with continuing_after_failure(), ExitStack() as stack:
             signal.alarm(START_TIMEOUT_S)
-            setup = Setup(stack, name, options.dbos)
+            setup = Setup(stack, name, options.peers)
             started = setup.start(list(contenders))
             for load in loads:
                 with continuing_after_failure():

@@ -40,9 +40,12 @@ def describe_change(new_rounds: Sequence[Sample], old_rounds: Sequence[Sample]) 
     pairs = list(zip(new_rounds, old_rounds, strict=True))
     rate = estimate([new.rate / old.rate for new, old in pairs])
     cpu = estimate([sum(new.cpu_us) / sum(old.cpu_us) for new, old in pairs])
+    changes = f"rate {rate}, CPU {cpu}"
+    if old_rounds[0].worker_mb:
+        changes += f", memory {estimate([new.worker_mb / old.worker_mb for new, old in pairs])}"
     verdict = "unclear"
     if rate.low >= LOWEST_RATIO:
         verdict = "passes"
     elif rate.high < LOWEST_RATIO:
         verdict = "SLOWER"
-    return f"{len(pairs):3} rounds, rate {rate}, CPU {cpu}: {verdict}"
+    return f"{len(pairs):3} rounds, {changes}: {verdict}"

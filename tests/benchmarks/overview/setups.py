@@ -16,10 +16,17 @@ from typing import Any, NamedTuple
 
 from chaos.process_cluster import ProcessCluster
 from leveret.client.blocking import connect
-from tests.benchmarks import bench_brokers, bench_tasks, bench_workflows, comparison, jetstream
+from tests.benchmarks import (
+    bench_brokers,
+    bench_tasks,
+    bench_workflows,
+    comparison,
+    jetstream,
+    job_queues,
+)
 from tests.benchmarks.bench_ordinary import ARGUMENTS
 from tests.benchmarks.bench_tasks import AS_CELERY, CELERY, RPC
-from tests.benchmarks.comparison import LEVERET, NATS, RABBITMQ, ROOT, python_of
+from tests.benchmarks.comparison import LEVERET, NATS, RABBITMQ, ROOT, python_of, version_in
 from tests.benchmarks.ordinary_programs import measure_program
 from tests.benchmarks.overview.plan import MESSAGE_SECONDS, PROGRAM_SECONDS, Sample
 from tests.benchmarks.slow_disk import measure_sync_ms, slow_disk
@@ -55,10 +62,10 @@ class Contender(NamedTuple):
 class Setup:
     """Running contenders, which end with the stack."""
 
-    def __init__(self, stack: ExitStack, name: str, dbos_folder: str) -> None:
+    def __init__(self, stack: ExitStack, name: str, packages: str) -> None:
         self._stack = stack
         self._name = name
-        self._dbos_folder = dbos_folder
+        self._packages = packages
         self._worker_pids: list[int] = []
         self.versions: set[str] = set()
         self.sync_ms: dict[str, float] = {}
@@ -66,7 +73,8 @@ class Setup:
     def start(self, contenders: Sequence[Contender]) -> dict[Contender, Measure]:
         if self._name in {"messages", "programs"}:
             return self._start_clusters(contenders)
-        start = self._start_workflows if self._name == "workflows" else self._start_tasks
+        starts = {"workflows": self._start_workflows, "job queues": self._start_job_queue}
+        start = starts.get(self._name, self._start_tasks)
         measures = {contender: start(contender) for contender in contenders}
         for pid in self._worker_pids:  # each takes seconds to stop, so let them stop together
             self._stack.callback(os.kill, pid, signal.SIGTERM)
@@ -82,7 +90,7 @@ class Setup:
         return disk
 
     def _start_broker(self, kind: str, tree: Path) -> bench_tasks.Broker:
-        folder = self._new_folder() if self._name == "tasks" else self._new_slow_disk()
+        folder = self._new_slow_disk() if "slow disk" in self._name else self._new_folder()
         broker = bench_tasks.start_broker(kind, folder, self._stack, tree)
         if broker is None:
             raise RuntimeError(f"{kind} is not installed")
@@ -119,18 +127,35 @@ class Setup:
         self.versions.add(f"Celery {version('celery')}")
 
         def measure(source: tuple[str, int]) -> Sample:
-            found = bench_tasks.measure(caller, worker, broker.pid, *source)
-            latency_ms = (found.p50, found.p99) if found.p50 else ()
-            return Sample(found.rate, (found.caller, found.worker, found.broker), latency_ms)
+            return bench_tasks.measure(caller, worker, broker.pid, *source).to_sample()
 
         return measure
 
+    def _start_job_queue(self, contender: Contender) -> Measure:
+        product = job_queues.PRODUCTS[contender.name]
+        tree = contender.baseline or ROOT
+        queue = job_queues.JobQueue(
+            self._stack,
+            product,
+            broker=self._start_broker(product.broker, tree),
+            folder=self._new_folder(),
+            tree=tree,
+            packages=self._packages if product.packages else "",
+        )
+        if product.packages:
+            for package in (*product.packages, *job_queues.ACCELERATORS):
+                if found := version_in(self._packages, package):
+                    self.versions.add(f"{package} {found}")
+        return lambda source: queue.measure(*source)
+
     def _start_workflows(self, contender: Contender) -> Measure:
         folder = self._new_folder()
-        if contender.name == "dbos":
-            engine = bench_workflows.start_dbos(self._stack, folder, self._dbos_folder)
+        if contender.name in {"dbos", "dbos-queue"}:
+            engine = bench_workflows.start_dbos(
+                self._stack, folder, self._packages, has_queue=contender.name == "dbos-queue"
+            )
             if engine is None:
-                raise RuntimeError("install PostgreSQL and DBOS, and pass --dbos")
+                raise RuntimeError("install PostgreSQL and DBOS, and pass --peers")
         else:
             engine = bench_workflows.start_leveret(self._stack, folder, contender.baseline or ROOT)
         self.versions.update(engine.versions)
