@@ -1,5 +1,6 @@
 """A call does little work, but still follows every change of its task and of the settings."""
 
+import asyncio
 from functools import partial
 from itertools import cycle
 from types import SimpleNamespace
@@ -12,6 +13,8 @@ from tests.support.calls import calls_of
 
 PYTHON_CALLS_MAX = 143
 """A twentieth above the count."""
+ASYNCIO_CALLS_MAX = 245
+"""The same for `send`, with the calls of the loop."""
 
 
 @pytest.fixture
@@ -32,6 +35,20 @@ def test_a_plain_delay_makes_few_python_calls_until_its_confirm(app, leveret_blo
         counts = [calls_of(partial(add.delay, 2, 2), counts_c=False) for _ in range(10)]
 
     assert min(counts) <= PYTHON_CALLS_MAX
+
+
+def test_a_send_under_asyncio_makes_few_python_calls_until_its_confirm(
+    app, leveret_blocking_broker
+):
+    pytest.importorskip("leveret.amqp._fields", reason="it isn't compiled here")
+    app.conf.broker_url = leveret_blocking_broker.url
+    add = app.task(name="add")(lambda x, y: x + y)
+
+    with app, asyncio.Runner(debug=False) as runner:
+        run = runner.get_loop().run_until_complete
+        counts = [calls_of(partial(run, add.send(2, 2)), counts_c=False) for _ in range(10)]
+
+    assert min(counts) <= ASYNCIO_CALLS_MAX
 
 
 def test_a_call_follows_changes_of_the_task_and_the_settings(app, sent):

@@ -9,14 +9,17 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Generator
 from concurrent.futures import Future
-from contextlib import suppress
 from contextvars import copy_context
+from math import inf
 from typing import Final, TypeVar
 
 import trio
 from outcome import Error, Outcome
 
+from leveret.client import Misuse
 from leveret.client.loops import current_loop
+
+from .shared_loop import running_loop
 
 T = TypeVar("T")
 STEPS_PER_CHECKPOINT: Final = 100
@@ -61,23 +64,37 @@ async def await_future(future: Future[T]) -> T:
     return future.result()
 
 
-async def _await_future_on_asyncio(future: Future[T]) -> T:
+async def _await_future_on_asyncio(future: Future[T], timeout_s: float = inf) -> T:
     if not future.done():
-        loop = current_loop()
+        if (loop := running_loop()) is None:
+            raise Misuse(
+                "this await works only inside asyncio.run() or trio.run(). If your program uses "
+                "neither, call delay() and get() instead"
+            )
         thread_id = threading.get_ident()
-        spot = loop.parking_spot()
+        woken = loop.create_future()
+
+        def wake() -> None:
+            if not woken.done():
+                woken.set_result(None)
 
         def on_done(_: Future[T]) -> None:
             if threading.get_ident() == thread_id:
-                spot.wake()
-            else:
-                with suppress(RuntimeError):  # the loop has ended
-                    loop.call_soon_threadsafe(spot.wake)
+                wake()
+                return
+            try:
+                loop.call_soon_threadsafe(wake)
+            except RuntimeError:
+                return  # the loop has ended
 
-        woken = spot.wait()
         future.add_done_callback(on_done)
-        await woken
-    return future.result()
+        timer = None if timeout_s == inf else loop.call_later(timeout_s, wake)
+        try:
+            await woken
+        finally:
+            if timer is not None:
+                timer.cancel()
+    return future.result(0)
 
 
 async def await_future_with_timeout(future: Future[T], timeout_s: float) -> T:
@@ -86,8 +103,9 @@ async def await_future_with_timeout(future: Future[T], timeout_s: float) -> T:
     Raises:
         TimeoutError: the future was not done.
     """
-    loop = current_loop()
-    with loop.cancel_scope(loop.now() + timeout_s):
+    if not trio.lowlevel.in_trio_task():
+        return await _await_future_on_asyncio(future, timeout_s)
+    with trio.move_on_at(trio.current_time() + timeout_s):
         return await await_future(future)
     raise TimeoutError
 

@@ -12,7 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from concurrent.futures import Future, InvalidStateError, ThreadPoolExecutor
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
 from functools import cache, partial
 from math import inf
@@ -451,13 +451,18 @@ class BlockingTransport(Transport):
         self, deadline: Deadline, batch: OutgoingBatch
     ) -> list[BaseException | None]:
         sent = self._publish(self._ensure_channel(), batch)
-        try:
-            for _, confirm in sent:
-                with suppress(ClientError):
-                    await await_future_with_timeout(confirm, deadline.wait_s)
-            return [confirm.exception(0) for _, confirm in sent]
-        finally:
-            _cancel_unconfirmed(sent)
+        errors: list[BaseException | None] = []
+        for _, confirm in sent:
+            try:
+                await await_future_with_timeout(confirm, deadline.wait_s)
+            except ClientError as error:
+                errors.append(error)
+            except BaseException:
+                _cancel_unconfirmed(sent)
+                raise
+            else:
+                errors.append(None)
+        return errors
 
     def _to_operational_error(self, error: ClientError | TimeoutError) -> OperationalError:
         connection = self._connection
