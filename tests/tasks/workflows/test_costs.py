@@ -119,6 +119,28 @@ async def test_runs_that_are_woken_in_quick_succession_begin_together(
     assert max(waits) <= wakeup_consumer.BATCH_WAIT_MAX_S + 0.006
 
 
+async def test_a_batch_begins_one_gap_after_its_last_wake_up(
+    app, short, leveret_worker, monkeypatch, autojump_clock
+):
+    run = WorkflowActivation.run
+
+    async def slowly(activation):
+        await trio.sleep(0.005)
+        return await run(activation)
+
+    monkeypatch.setattr(WorkflowActivation, "run", slowly)
+    async with leveret_worker(app):
+        await (await short.send())
+        await trio.sleep(1)
+        for _ in range(4):
+            await trio.sleep(0.002)
+            last = await short.send()
+        sent_s = trio.current_time()
+        ended_s = await last
+
+    assert ended_s - sent_s == pytest.approx(wakeup_consumer.BATCH_GAP_S + 0.005)
+
+
 async def test_one_disk_sync_stores_a_new_run_with_its_queue(
     app, short, leveret_broker, autojump_clock
 ):

@@ -151,6 +151,8 @@ class WakeupConsumer:
         self._activations: dict[str, WorkflowActivation] = {}
         self._next_batch: list[str] = []
         """The woken runs that will be started in the next batch."""
+        self._gap_end_s = 0.0
+        """When the next batch stops waiting for another wake-up."""
         self._current_batch: set[str] = set()
         """The runs of the most recently started batch that the next batch waits for."""
         self._batch_scope = trio.CancelScope()
@@ -219,6 +221,7 @@ class WakeupConsumer:
         else:
             self._wakeups[run] = [wakeup]
             self._next_batch.append(run)
+            self._gap_end_s = trio.current_time() + BATCH_GAP_S
             if not self._is_batching:
                 self._is_batching = True
                 self._nursery.start_soon(self._start_runs_in_batches)
@@ -238,10 +241,10 @@ class WakeupConsumer:
             with trio.move_on_after(BATCH_WAIT_MAX_S):
                 with trio.CancelScope() as self._batch_scope:
                     await trio.sleep_forever()
-                count = 1
-                while count < len(self._next_batch) < BACKLOG_WAKEUPS_MIN:
-                    count = len(self._next_batch)
-                    await trio.sleep(BATCH_GAP_S)
+                while 1 < len(self._next_batch) < BACKLOG_WAKEUPS_MIN:
+                    if trio.current_time() >= self._gap_end_s:
+                        break
+                    await trio.sleep_until(self._gap_end_s)
         self._is_batching = False
 
     async def _process_wakeups(self, run: str, wakeups: list[DeliveredRecord]) -> None:
