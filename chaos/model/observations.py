@@ -89,11 +89,23 @@ def require(condition: object, problem: str) -> None:
         raise Violation(problem)
 
 
+_POLICY_WINS: Final[dict[object, tuple[str, ...]]] = {
+    "quorum": ("overflow", "delayed-retry-type"),
+    "stream": ("max-age", "max-length-bytes"),
+}
+"""By the queue's type."""
+
+
 def merge_settings(arguments: Settings, policy: Settings) -> Settings:
-    """Return a queue's effective settings: the smaller of two numbers, otherwise the argument."""
+    """Return a queue's effective settings: the smaller of two numbers, otherwise the argument.
+
+    As in RabbitMQ, a few settings of a policy win in any case.
+    """
     smaller = {
         name: min(value, policy[name])
         for name, value in arguments.items()
         if name in policy and type(value) in {int, float}
     }
-    return {**policy, **arguments, **smaller}
+    overriding = _POLICY_WINS.get(arguments.get("queue-type"), ())
+    overrides = {name: policy[name] for name in overriding if name in policy}
+    return {**policy, **arguments, **smaller, **overrides}

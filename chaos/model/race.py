@@ -13,7 +13,14 @@ from dataclasses import dataclass, field
 from itertools import combinations, pairwise
 from typing import Any, Final
 
-from chaos.model.observations import CLOCK_TOLERANCE_MS, Delivery, Message, Settings, require
+from chaos.model.observations import (
+    CLOCK_TOLERANCE_MS,
+    Delivery,
+    Message,
+    Settings,
+    merge_settings,
+    require,
+)
 from chaos.model.queue import GROUP_HEADER
 from chaos.model.steps import RETRY_DELAY_MS
 
@@ -109,12 +116,17 @@ class RaceModel:
         own = 0 if life.publisher.startswith("dead-letter") else life.message.group_limit
         return float(min(self.arguments.get("group-limit", math.inf), own or math.inf))
 
+    def _overflows(self) -> set[str]:
+        """Return each overflow mode that the queue has had."""
+        settings = (merge_settings(self.arguments, policy) for policy in ({}, *self.policies))
+        return {one.get("overflow", "drop-head") for one in settings}
+
     def _reasons(self, life: Life) -> Iterator[str]:
         """Yield the reasons for which the message may have become a dead letter."""
         if self._ttl_ms(life) < math.inf:
             yield "expired"
         if self._values("max-length") or self._values("max-length-bytes"):
-            may_drop = self.arguments.get("overflow", "drop-head") == "drop-head"
+            may_drop = "drop-head" in self._overflows()
             if may_drop or life.is_accepted is not True or life.publisher.startswith("dead-letter"):
                 yield "maxlen"
         if any(one.answer == "reject" for one in life.attempts):
@@ -227,7 +239,7 @@ class RaceModel:
         # It may have left without any client seeing it.
         arguments = self.arguments
         is_kept = arguments.get("dead-letter-strategy") == "at-least-once"
-        is_kept &= arguments.get("overflow") == "reject-publish"
+        is_kept &= self._overflows() == {"reject-publish"}
         if "dead-letter-exchange" not in arguments or (
             "missing" in self.target_states and not is_kept
         ):

@@ -165,6 +165,11 @@ FAULTS_OF_THE_PAST = {
         {"max-length-bytes": 100, "overflow": "reject-publish-dlx", **DEAD_LETTERS},
         Publish((Message(1), Message(2, size=200), Message(3), Message(4))),
     ),
+    "a policy changes a quorum queue's overflow": script(
+        {"queue-type": "quorum", "max-length": 1, "overflow": "reject-publish", **DEAD_LETTERS},
+        SetPolicy({"overflow": "drop-head"}),
+        burst(2),
+    ),
     "delayed messages of a burst need no room": script(
         {"max-length": 2, "overflow": "reject-publish"}, burst(5, delay_ms=770)
     ),
