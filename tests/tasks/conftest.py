@@ -1,5 +1,8 @@
+from datetime import timedelta
+
 import pytest
 
+from leveret.task_protocol import clock
 from leveret.tasks import App
 from leveret.tasks.app import base
 from leveret.transport import Format
@@ -11,6 +14,13 @@ from tests.support.tasks.projects import Project
 def _no_tasks_of_other_tests(monkeypatch):
     """Have an app not take the tasks that the apps of other tests have defined."""
     monkeypatch.setattr(base, "_task_definitions", {})
+
+
+@pytest.fixture
+def _virtual_time(monkeypatch, autojump_clock):
+    zero = clock.now()
+    now = autojump_clock.current_time
+    monkeypatch.setattr(clock, "now", lambda: zero + timedelta(seconds=now()))
 
 
 @pytest.fixture

@@ -77,7 +77,7 @@ async def ends(results):
 
 
 @pytest.fixture
-def url(leveret_broker, autojump_clock):
+def url(leveret_broker, _virtual_time):
     return leveret_broker.url
 
 
@@ -436,6 +436,50 @@ async def test_other_calls_do_not_keep_the_room_of_a_batch(url, call_count):
             held = Counter(attempt.task.name for attempt in running.registry)
             running.shut_down()
     assert {"insert": call_count % 30, "long": 2} == held
+
+
+def add_export(app, **options):
+    @app.task(name="export", ignore_result=True, shared=False, **options)
+    async def export(customer):
+        await trio.sleep(1)
+
+    return export
+
+
+@pytest.mark.parametrize("options", [{}, {"fair_by": "customer"}], ids=["plain", "fair_by"])
+async def test_batches_are_full_between_the_calls_of_a_slow_task(url, options):
+    table = Table(url, ignore_result=True)
+    app = table.app()
+    export = add_export(app, **options)
+
+    async with app.open():
+        for number in range(20):
+            await send(app, [number])
+            await export.send("large")
+        await trio.sleep(10)
+        async with worker(app, url, concurrency=1) as running:
+            await trio.sleep(5.5)
+            assert 1 == sum(attempt.task.name == "export" for attempt in running.registry)
+            await trio.sleep(20)
+    assert [10, 10] == table.sizes
+
+
+@pytest.mark.parametrize(
+    ("batch_size", "queued_s", "passed_max"), [(30, 0, 3), (5, 100, 7), (30, 100, 22)]
+)
+async def test_a_call_lets_only_a_part_of_a_backlog_go_first(url, batch_size, queued_s, passed_max):
+    table = Table(url, batch_size=batch_size)
+    app = table.app()
+    export = add_export(app)
+
+    async with app.open():
+        results = await send(app, [1])
+        for _ in range(passed_max + 3):
+            await export.send("large")
+        await trio.sleep(queued_s)
+        async with worker(app, url, concurrency=1) as running:
+            await ends(results)
+            assert running.registry.received_counts["export"] <= passed_max
 
 
 async def test_a_failed_batch_stays_split_while_other_calls_arrive(url):

@@ -338,6 +338,7 @@ async def wait_until(condition):
             await trio.sleep(0.5)
 
 
+@pytest.mark.usefixtures("_virtual_time")
 @pytest.mark.parametrize("pair", pairs_with_purpose(), ids="+".join)
 async def test_a_pair_serves_its_purpose_through_a_deployment_and_a_restart_of_the_node(
     leveret_broker, autojump_clock, pair

@@ -48,6 +48,7 @@ class BatchRoom:
         self._series: Counter[str] = Counter()
         """How many calls of each task have arrived since the last call without a batch."""
         self._may_have_surplus = trio.Event()
+        self._released_count = 0
         self.is_in_use = False
         """Whether other calls can get into the room, so that `on_other_call` must be called."""
 
@@ -77,6 +78,11 @@ class BatchRoom:
         self._end_series()
         self._may_have_surplus.set()
 
+    def count_other_calls(self, name: str) -> int:
+        """Return how many calls of other tasks the worker has received and kept so far."""
+        counts = self._attempts.received_counts
+        return counts.total() - counts[name] - self._released_count
+
     def _end_series(self) -> None:
         while self._series:
             name, _ = self._series.popitem()
@@ -98,8 +104,10 @@ class BatchRoom:
             if self._find_surplus():
                 self._end_series()
                 await self._prefetch.update()  # first, or the broker would deliver them again
+                surplus = self._find_surplus()
+                self._released_count += len(surplus)
                 for resource in _RETURNABLE:
-                    mailbox.send(Stalled(self._find_surplus(), resource))
+                    mailbox.send(Stalled(surplus, resource))
             await trio.sleep(PREFETCH_WORK_S)
             if not (self._series or self._may_have_surplus.is_set()):
                 self.is_in_use = any(share.count for share in self._shares.values())

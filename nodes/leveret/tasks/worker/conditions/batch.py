@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from leveret.client import ClientError
 from leveret.task_protocol import clock
-from leveret.task_protocol.ids import new_id
+from leveret.task_protocol.ids import new_id, timestamp_of
 from leveret.tasks import states
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.execution.runner import TaskKilled, TaskResult
@@ -41,6 +41,8 @@ BACKLOG_SHARE_MIN: Final = 0.05
 """If a step brings less of a batch than this, the backlog belongs to other tasks."""
 BACKLOG_CALLS_ENOUGH: Final = 100
 """A step that brings this many calls always counts, however large the batch is."""
+OTHER_CALLS_IN_A_ROW_MAX: Final = 20
+"""After this many calls of other tasks in a row, a batch expects no more of its own."""
 
 
 class Batch:
@@ -61,6 +63,9 @@ class _Call:
         self.kind = tenants.from_headers(start.attempt.request.headers), *start.choose_pool()
         """Only calls of the same tenant, time limits and pool share a batch."""
         self.arrived_at = trio.current_time()
+        self.received_at = clock.now().timestamp()
+        """The same moment by the wall clock, which IDs use."""
+        self.others_before = start.worker.batch_room.count_other_calls(start.attempt.task.name)
         self.batch: Batch | None = None
         self.may_go_on = trio.Event()
 
@@ -79,7 +84,6 @@ class Batcher:
         self._filling: dict[str, trio.CancelScope] = {}
         self._stalled: set[str] = set()
         """The tasks whose next batch has waited long for a slot."""
-        self._running_count = 0
         self._is_closed = False
 
     def close(self) -> None:
@@ -137,42 +141,42 @@ class Batcher:
         waiting = self._waiting[task.name]
         room = self._worker.batch_room
         room.change_limit(task.name, size)
-        has_refilled = False
         while waiting:
             due_at = next(iter(waiting)).arrived_at + wait_s
             if len(waiting) < size and not self._is_closed and trio.current_time() < due_at:
                 with trio.move_on_at(due_at) as self._filling[task.name]:
                     await trio.sleep_forever()
                 continue
-            await self._fill_from_backlog(task.name, size)
+            others_before = room.count_other_calls(task.name)
+            has_backlog = await self._fill_from_backlog(task.name, size)
             slots = self._worker.pools.slot_limiter(task)
-            follows_batch = self._running_count > 0 and not slots.available_tokens
+            is_busy = not slots.available_tokens
             batch = Batch(self._nursery)
             await self._wait_for_slot(task, size, batch)
-            if len(waiting) < size and follows_batch and not has_refilled:
-                # While batches held the slots, other calls may have blocked the way for these.
+            others_count = room.count_other_calls(task.name)
+            is_busy |= others_count > others_before  # A slot is free for a moment between calls.
+            if has_backlog and is_busy and _expects_more(waiting, size, wait_s, others_count):
+                # Its other calls are behind those of other tasks, which leave only through a slot.
                 slots.release_on_behalf_of(batch)
-                has_refilled = True
                 continue
-            has_refilled = False
             calls = _take(waiting, size, batch)
             room.change_limit(task.name, len(calls))
-            self._running_count += 1
             self._nursery.start_soon(self._run_batch, task, calls, batch)
         room.change_limit(task.name, -size)
         del self._waiting[task.name]
 
-    async def _fill_from_backlog(self, name: str, size: int) -> None:
-        """Let a batch that is due go on filling, while its calls pour in from a backlog."""
+    async def _fill_from_backlog(self, name: str, size: int) -> bool:
+        """Let a due batch fill while its calls pour in. Return whether a backlog holds it up."""
         waiting = self._waiting[name]
         while 0 < len(waiting) < size and not self._is_closed:
             count_before = len(waiting)
             with trio.move_on_after(BACKLOG_STEP_S) as self._filling[name]:
                 if not await self._has_backlog(next(reversed(waiting)).start.attempt.queue):
-                    return
+                    return False
                 await trio.sleep_forever()
             if len(waiting) - count_before < min(size * BACKLOG_SHARE_MIN, BACKLOG_CALLS_ENOUGH):
-                return
+                return True
+        return False
 
     async def _has_backlog(self, queue: str) -> bool:
         with suppress(ClientError), lookup_channel(self._transport) as channel:
@@ -206,7 +210,6 @@ class Batcher:
                     call.may_go_on.set()
                 await batch.is_empty.wait()
         finally:
-            self._running_count -= 1
             self._worker.batch_room.change_limit(task.name, -len(calls))
             batch.threads.close()
             self._worker.pools.slot_limiter(task).release_on_behalf_of(batch)
@@ -271,6 +274,25 @@ class Batcher:
             len(calls),
             failure,
         )
+
+
+def _expects_more(waiting: dict[_Call, None], size: int, wait_s: float, others_count: int) -> bool:
+    """Return whether a due batch would still grow if other calls went first.
+
+    The calls that were sent before it was due need about as long to get through the queue as its
+    newest call did. So a batch whose calls arrive at once starts on time.
+    """
+    if not 0 < len(waiting) < size:
+        return False
+    oldest = next(iter(waiting))
+    newest = next(reversed(waiting))
+    sent_at = timestamp_of(newest.start.attempt.request.id)
+    queued_s = float("inf") if sent_at is None else newest.received_at - sent_at
+    return (
+        clock.now().timestamp() < oldest.received_at + wait_s + queued_s
+        and others_count - oldest.others_before <= size
+        and others_count - newest.others_before <= OTHER_CALLS_IN_A_ROW_MAX
+    )
 
 
 async def _run_last_steps(calls: list[_Call]) -> None:
