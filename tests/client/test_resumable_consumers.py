@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from leveret.broker.queues.leader.outcomes import OutcomeHandler
 from leveret.client import Consumer, Holder, Misuse, OwnershipLost, blocking, connect, outcomes
 from leveret.client.core import sessions
 from leveret.extensions.resumption import GRACE_S
@@ -191,6 +192,29 @@ async def test_a_redelivery_joins_the_message_that_is_still_held(autojump_clock,
 
         assert (0, 0) == await count_left(scene)
         assert None is await scene.other.get("jobs")
+
+
+async def test_a_retry_stays_held_when_the_former_leader_returns(autojump_clock, monkeypatch):
+    network = Partitions(monkeypatch)
+    handle = OutcomeHandler.handle
+
+    def cut_off_and_handle(handler, *arguments):
+        monkeypatch.setattr(OutcomeHandler, "handle", handle)
+        network.cut(handler._context.node, [CLIENTS, 1, 2, 3])
+        handle(handler, *arguments)
+
+    monkeypatch.setattr(OutcomeHandler, "handle", cut_off_and_handle)
+    async with holding(nodes=cluster(3)) as scene:
+        await scene.rival.cancel()
+        network.watch(scene.group)
+        assert await outcomes.retry(scene.channel, scene.message, 0.1, outcomes.Attempt(1))
+        retried = await anext(scene.deliveries)
+        network.heal()
+        await trio.sleep(5)
+
+        assert 1 == outcomes.attempt_count(retried)
+        assert [True] == await scene.channel.check_held([retried])
+        assert await retried.ack()
 
 
 @pytest.mark.parametrize("ending", ["ack", "confirmed ack", "publish", "ack as failed", "fail"])

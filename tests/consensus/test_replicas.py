@@ -8,7 +8,14 @@ import pytest
 import trio
 
 from chaos.simulation.mutations import mutated
-from leveret.consensus import Durability, FormatVersions, GroupConfig, MachineFailed, ReplicasConfig
+from leveret.consensus import (
+    Durability,
+    FormatVersions,
+    GroupConfig,
+    LeaderOnly,
+    MachineFailed,
+    ReplicasConfig,
+)
 from leveret.consensus.entries import decode_entry
 from leveret.storage import NewerFormat
 from leveret.transport import NodeId
@@ -84,6 +91,30 @@ async def test_a_leader_that_is_cut_off_and_returns_keeps_its_submissions(
         await until(lambda: work.is_done() and len(it[others[0]].book.lines) == 10)
 
         assert work.sent == work.done == it[others[0]].book.lines
+
+
+@pytest.mark.parametrize("is_transfer", [False, True])
+async def test_leader_only_commands_reach_only_a_chosen_successor(
+    autojump_clock: trio.testing.MockClock, is_transfer: bool
+) -> None:
+    async with world() as it:
+        leader = await it.leader()
+        others = [node for node in ALL if node != leader.node]
+        if is_transfer:
+            assert leader.group.transfer_leadership(others[0])
+        else:
+            it.net.isolate(leader.node)
+        replies: list[object] = []
+        for number in range(2):  # The first two get into a batch, and the others wait for it.
+            leader.group.submit(b"leader only", LeaderOnly(replies.append))
+            leader.group.submit(b"%d" % number, replies.append)
+            await trio.testing.wait_all_tasks_blocked()
+        successor = await it.leader(*others)
+        it.net.connect(*ALL)
+        await until(lambda: len(replies) == 4)
+
+        kept = [b"leader only"] if is_transfer else []
+        assert [*kept, b"0", *kept, b"1"] == successor.book.lines
 
 
 async def test_lost_forwards_are_sent_again(autojump_clock: trio.testing.MockClock) -> None:

@@ -35,7 +35,7 @@ from leveret.consensus.replicas.replicas import Replicas
 from leveret.consensus.snapshots.backup import FetchResult, GroupBackup, GroupBackupFailed
 from leveret.consensus.snapshots.force_new_cluster import force_single_member
 from leveret.consensus.state.applier import PoisonCommand, StateMachine
-from leveret.consensus.state.sessions import UnknownReply
+from leveret.consensus.state.sessions import LeaderOnly, UnknownReply
 from leveret.transport.formats import NEWEST_FORMAT as NEWEST_FORMAT
 from leveret.transport.formats import FormatVersions
 
@@ -61,6 +61,7 @@ __all__ = [
     "GroupClock",
     "GroupConfig",
     "GroupStatus",
+    "LeaderOnly",
     "LogDates",
     "MachineFailed",
     "Members",

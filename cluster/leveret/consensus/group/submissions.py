@@ -74,6 +74,8 @@ class SubmissionPipeline:
         """Reset after the leader, the term or the leader's readiness has changed."""
         self.proposals.clear()
         self.entries_in_flight = 0
+        if not engine.has_recent_transfer:  # The chosen successor waits for this node's commands.
+            self.outbox.cancel_leader_only()
         self.outbox.rewind()
         self.non_members.clear()
         if engine.is_ready:

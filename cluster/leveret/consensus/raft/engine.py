@@ -465,6 +465,11 @@ class RaftEngine:
         self._needs_advance = True
         return True
 
+    @property
+    def has_recent_transfer(self) -> bool:
+        """Whether this member has begun a leadership transfer whose deadline hasn't passed."""
+        return self._now_s() < self._transfer_deadline_s
+
     def step_down(self) -> None:
         """Stop leading, if this member leads."""
         if self._core.is_leader:

@@ -5,7 +5,7 @@ each batch until the batch is applied. The replicated `SessionTable` holds each 
 number, so duplicate and out-of-order batches are dropped when they are applied. The leader makes
 the same check earlier, to keep most of them out of the log.
 
-So after a leader change, a node simply resends its pending batches.
+So after a leader change, a node simply resends its pending batches. The exception is `LeaderOnly`.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from leveret.consensus.entries import (
     Command,
     batch_from_tuple,
     encode_commands,
+    split_commands,
 )
 from leveret.consensus.errors import BadSnapshot
 from leveret.transport import Format, NodeId
@@ -76,6 +77,27 @@ class UnknownReply(enum.Enum):
     """
 
     REPLY = "unknown"
+
+
+class LeaderOnly:
+    """Wraps the callback of a command that must not outlive this node's leadership.
+
+    If the node is deposed before its log has replicated the command, the command is cancelled,
+    and the reply is None. Otherwise it could undo what the next leader has done in the meantime.
+    """
+
+    __slots__ = ("_on_done",)
+
+    def __init__(self, on_done: ReplyCallback) -> None:
+        self._on_done = on_done
+
+    def __call__(self, reply: object) -> None:
+        """Pass on the reply."""
+        self._on_done(reply)
+
+
+def _unless_leader_only(command: Command, on_done: ReplyCallback) -> Command:
+    return b"" if isinstance(on_done, LeaderOnly) else command
 
 
 _COUNT_FIELD = struct.Struct("<H")
@@ -226,7 +248,8 @@ class CommandOutbox:
         self._node = node
         self.boot = boot
         self._required_format = 1
-        self._unbatched_commands: deque[tuple[Command, ReplyCallback, bool]] = deque()
+        self._unbatched_commands: deque[tuple[Command, ReplyCallback, bool, int]] = deque()
+        """Each keeps its first size, so that `next_batch` stays right if one is cancelled."""
         self._unbatched_bytes = 0
         self.unbatched_count = 0
         self._newest_sequence = self._newest_count = self._newest_bytes = 0
@@ -278,7 +301,7 @@ class CommandOutbox:
             self._newest_count = self._newest_bytes = 0
         self._newest_count += 1
         self._newest_bytes += size
-        self._unbatched_commands.append((command, on_done, apply_before_commit))
+        self._unbatched_commands.append((command, on_done, apply_before_commit, size))
         self.unbatched_count += 1
         self._unbatched_bytes += size
         self.has_full_batch = self._unbatched_bytes >= FULL_BATCH_BYTES
@@ -336,6 +359,22 @@ class CommandOutbox:
         self._sent_sequence = max(sequence - 1, self._last_sequence - len(self._pending_batches))
         self._sent_sequence = min(self._sent_sequence, self._last_sequence)
 
+    def cancel_leader_only(self) -> None:
+        """Replace the `LeaderOnly` commands with empty ones.
+
+        A batch keeps its number. So if the log has the original, the new version is a duplicate.
+        """
+        self._unbatched_commands = deque(
+            (_unless_leader_only(command, on_done), on_done, is_speculative, size)
+            for command, on_done, is_speculative, size in self._unbatched_commands
+        )
+        for pending in self._pending_batches:
+            if any(isinstance(on_done, LeaderOnly) for on_done in pending.callbacks):
+                joined = pending.batch._replace(body=bytes(pending.batch.body))
+                commands = [bytes(command) for command, _ in split_commands(joined)]
+                body = encode_commands(map(_unless_leader_only, commands, pending.callbacks))
+                pending.batch = joined._replace(body=body)
+
     def take_batches_to_send(self, now_s: float) -> list[Batch]:
         """Return the batches to send to the leader now, and mark them as sent.
 
@@ -392,8 +431,7 @@ class CommandOutbox:
         apply_before_commit = True
         while self._unbatched_commands and count < BATCH_COMMANDS_MAX:
             count += 1
-            command, callback, is_speculative = self._unbatched_commands[0]
-            next_size = len(command) + COMMAND_HEADER_SIZE
+            command, callback, is_speculative, next_size = self._unbatched_commands[0]
             if commands and size + next_size > BATCH_BYTES_MAX:
                 break
             self._unbatched_commands.popleft()

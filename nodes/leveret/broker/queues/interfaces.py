@@ -91,7 +91,8 @@ class QueueLog(Protocol):
     ) -> None:
         """Submit `command`, and call `done` with the state machine's reply.
 
-        Commands are applied exactly once, in the order of submission.
+        Commands are applied exactly once, in the order of submission. One that changes a due time
+        needs a `LeaderOnly` callback, or it could end a delivery that a later leader has made.
         """
 
     def barrier(self, done: Callable[[], None]) -> None:

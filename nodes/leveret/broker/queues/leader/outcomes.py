@@ -24,6 +24,7 @@ from leveret.broker.queues.replicated.deduplication import RANGES_PER_PUBLISHER_
 from leveret.broker.queues.replicated.message_attributes import read_attributes
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import RetryState
+from leveret.consensus import LeaderOnly
 from leveret.storage import DamagedEntry
 
 from .consumer import Consumer
@@ -125,7 +126,7 @@ class OutcomeHandler:
             delay_ms,
             retry.in_format_9(),
         ).encode()
-        on_applied = partial(self._on_retry_applied, withdrawn, retry)
+        on_applied = LeaderOnly(partial(self._on_retry_applied, withdrawn, retry))
         self.pending_count += 1
         if retry.is_reserved:
             self.reserving_count += len(withdrawn)
@@ -164,7 +165,7 @@ class OutcomeHandler:
         command = commands.OrdinaryRetry(
             messages.state.uid, sequence, delay_ms, ttl_ms, retry.attempts, retry.headers
         ).encode()
-        self._log.submit(command, on_applied, messages.features.durability)
+        self._log.submit(command, LeaderOnly(on_applied), messages.features.durability)
 
     def _read_ttl_ms(self, sequence: int) -> int | None:
         """Return the TTL that a message would get if it arrived now."""

@@ -34,6 +34,7 @@ from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED
 from leveret.broker.queues.replicated.labels import LabelMaker
 from leveret.broker.queues.replicated.ranges import split_for_peer_message, to_ranges
 from leveret.broker.queues.replicated.state import QueueState, RetryState
+from leveret.consensus import LeaderOnly
 
 from .auto_delete import GRACE_PERIOD_MS, AutoDeleter
 from .backlog import ALWAYS_LASTING_COUNT, LASTING_COUNT_MIN, Backlog
@@ -489,7 +490,7 @@ class QueueLeader(Leader):
             command = commands.Retry(
                 self.uid, commands.to_bounds(ranges), 0, RetryState(0).in_format_9()
             ).encode()
-            self._log.submit(command, lambda _: None, self._features.durability)
+            self._log.submit(command, LeaderOnly(lambda _: None), self._features.durability)
             self.schedule_flush()
 
     def _expire(self, now_ms: int) -> None:
@@ -645,9 +646,10 @@ class QueueLeader(Leader):
                 if is_blocking:
                     self._requeues_before_successor += 1
                 self._waiting.submitted_requeues += 1
+                on_applied = partial(self._on_requeue_applied, taken, is_blocking=is_blocking)
                 self._log.submit(
                     commands.count_requeue(self.uid, to_ranges(taken), retry, self.clock_margin_ms),
-                    partial(self._on_requeue_applied, taken, is_blocking=is_blocking),
+                    on_applied if retry is None else LeaderOnly(on_applied),
                 )
         else:
             self.messages.requeue(consumer, sequences, delivered=delivered)
