@@ -17,7 +17,7 @@ import inspect
 import logging
 import tempfile
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import chdir, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from random import Random
@@ -175,13 +175,11 @@ class SimulatedCluster:
         network_conditions: NetworkConditions,
         snapshot_entries: int,
         transport_config: TransportConfig,
-        folder: Path,
         load: Load,
         time: VirtualTime,
     ) -> None:
         self.time = time
         self._load = load
-        self._folder = folder
         self.seed = seed
         self.nursery = nursery
         self.trace = trace
@@ -496,6 +494,7 @@ class SimulatedCluster:
             open_disk=lambda _: host.disk,
             wall_clock_ms=lambda: self.wall_clock_ms(host),
             cpu_time_s=lambda: host.process.cpu_time_s if host.process else 0.0,
+            process_id=lambda: host.node_id,
             secure_random_bytes=secrets.randbytes,
             in_thread=_run_without_thread,
             tune_gc=lambda: None,
@@ -511,7 +510,7 @@ class SimulatedCluster:
             node=NodeSection(
                 id=host.node_id,
                 name=host.name,
-                data_dir=self._folder / host.name,
+                data_dir=Path(host.name),
                 cluster=tuple(
                     StaticMember(other.node_id, Address(other.address, PEER_PORT))
                     for other in self.hosts.values()
@@ -610,7 +609,7 @@ def run_simulated_cluster(
     crashes = list[str]()
     time = VirtualTime()
 
-    async def start(folder: Path) -> T:
+    async def start() -> T:
         install_pausable_run_queue()
         async with trio.open_nursery() as nursery:
             world = SimulatedCluster(
@@ -621,7 +620,6 @@ def run_simulated_cluster(
                 network_conditions=network_conditions or NetworkConditions(),
                 snapshot_entries=snapshot_entries,
                 transport_config=transport_config,
-                folder=folder,
                 load=load,
                 time=time,
             )
@@ -638,15 +636,16 @@ def run_simulated_cluster(
         return result
 
     # The temporary folder is needed because a joining node saves the cluster's token in a real
-    # file.
+    # file. Nodes send each other their paths, so these must not contain its random name.
     with (
         tempfile.TemporaryDirectory(prefix="leveret-sim-") as folder,
+        chdir(folder),
         _deterministic(seed),
         with_constants(REDUCED_CONSTANTS | load.constants),
         _capture_logs(print_trace, crashes),
         instrumented(),
     ):
-        result = trio.run(start, Path(folder), clock=time.clock)
+        result = trio.run(start, clock=time.clock)
     return result, trace
 
 

@@ -36,6 +36,15 @@ def test_a_seed_gives_the_same_trace_in_any_process_and_with_any_hash_seed() -> 
     assert traces != {""}
 
 
+def test_a_seed_gives_the_same_trace_when_nodes_send_their_status() -> None:
+    plans = map(generate_plan, range(100))
+    seed = next(plan.seed for plan in plans if [fault.kind for fault in plan.faults] == ["replace"])
+
+    _, text = chaos("sim", "--seed", str(seed))
+
+    assert [run_job(SeedJob(seed)).trace_hash[:12]] == re.findall(r"trace (\w+)", text)
+
+
 @pytest.mark.parametrize("kind", ODD_KINDS[1:])
 def test_one_degraded_node_does_not_slow_down_the_others(kind: str) -> None:
     assert run_job(SeedJob(1, (kind,))).problems == ()

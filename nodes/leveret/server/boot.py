@@ -690,6 +690,7 @@ def _build_context(
         catalog=stack.catalog,
         services=services,
         access=services.access,
+        process_id=stack.environment.process_id(),
         random_bytes=stack.environment.secure_random_bytes,
         in_thread=stack.environment.in_thread,
         directory=services.directory,

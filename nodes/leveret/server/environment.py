@@ -6,6 +6,7 @@ The simulator and `leveret.testing` run the real node code with a different `Env
 from __future__ import annotations
 
 import gc
+import os
 import secrets
 import time
 from collections.abc import Iterator
@@ -77,6 +78,7 @@ class Environment:
     open_disk: opens the configured data folder; raises StorageError or OSError on failure.
     wall_clock_ms: milliseconds since 1970; may jump.
     cpu_time_s: returns the CPU time that the node has used; None if it shares its process.
+    process_id: returns the ID of the node's process.
     secure_random_bytes: returns the given number of unpredictable bytes.
     in_thread: runs slow work outside the event loop.
     raise_descriptor_limit: tries to allow enough open files for the given number of connections,
@@ -106,6 +108,7 @@ class Environment:
     tune_gc: Callable[[], None]
     manage_heap: Callable[[Peers, Callable[[], Awaitable[int]]], Awaitable[None]] | None = None
     cpu_time_s: Callable[[], float] | None = None
+    process_id: Callable[[], int] = os.getpid
     raise_descriptor_limit: Callable[[int], int] = lambda connections: connections
     client_sockets: SocketFactory = trio.socket
     peer_sockets: SocketFactory = trio.socket

@@ -94,6 +94,7 @@ class NodeContext:
 
     config: NodeConfig
     identity: Identity
+    process_id: int
     started_s: float
     """The node's start time, on trio's clock."""
     nursery: trio.Nursery

@@ -6,7 +6,6 @@ The health checks of the HTTP API return 200 with `{"status": "ok"}`, or 503 wit
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Iterator, Sequence
 from datetime import datetime
 from typing import Final, Literal
@@ -84,7 +83,7 @@ async def brief_status(context: NodeContext) -> NodeStatus:
         version=version(),
         rabbitmq_version=context.config.amqp.server_version,
         is_compiled=codec.IS_COMPILED,
-        pid=os.getpid(),
+        pid=context.process_id,
         phase=context.phase,
         incarnation=me.incarnation,
         boot=me.boot,
