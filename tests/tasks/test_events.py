@@ -4,6 +4,7 @@ import io
 import json
 import threading
 import time
+from contextvars import copy_context
 
 import pytest
 import trio
@@ -51,6 +52,27 @@ async def test_custom_task_events_do_not_harm_the_worker(app, leveret_worker, au
         await trio.sleep(1)
         assert "told" == await (await tell.send())
     assert "EVENT" in [state for state, _ in result.history]
+
+
+async def test_a_custom_event_is_sent_after_its_task_has_ended(
+    app, leveret_worker, autojump_clock, monkeypatch
+):
+    contexts = []
+    sent = []
+
+    @app.task(bind=True)
+    async def tell(self):
+        contexts.append(copy_context())
+
+    async with leveret_worker(app) as worker:
+        result = await tell.send()
+        await result
+        monkeypatch.setattr(worker.events, "add_event", lambda *event: sent.append(event))
+        contexts[0].run(tell.send_event, "task-fed", hares=3)
+        contexts[0].run(tell.update_state, state="LATE")
+        await trio.sleep(1)
+
+    assert [("task-fed", result.id, {"hares": 3})] == sent
 
 
 def test_a_camera_takes_the_state_at_intervals():
