@@ -14,11 +14,14 @@ import trio
 from leveret.client import Channel
 
 PREFETCH_WORK_S: Final = 0.05
-PREFETCH_EXTRA_MAX: Final = 1_000
+PREFETCH_EXTRA_MAX: Final = 250
+"""A worker needs about `PREFETCH_WORK_S` for this many calls, even if their tasks are empty."""
 PREFETCH_COUNT_MAX: Final = 65_535
 """AMQP's prefetch count has 16 bits."""
-UPDATE_DELAY_S: Final = 0.25
+CHECK_DELAY_S: Final = 0.025
 """The delay between a task's end and the next check of the prefetch count."""
+UPDATE_INTERVAL_S: Final = 0.25
+"""The least time between two changes that follow the run times, because each is a request."""
 _SMOOTHING_FACTOR: Final = 0.1
 """The weight of the latest run time in the moving average."""
 
@@ -56,7 +59,7 @@ class AdaptivePrefetch:
         self._resized = trio.Event()
 
     async def start(self, channel: Channel, on_update: Callable[[int], None] | None) -> None:
-        """Set the first count. `on_update` gets the number of short tasks within each count."""
+        """Set the first count. `on_update` gets the number of short tasks at each check."""
         self._channel = channel
         self._on_update = on_update
         await self.update()
@@ -66,9 +69,12 @@ class AdaptivePrefetch:
         while True:
             await self._task_ran.wait()
             self._task_ran = trio.Event()
-            await trio.sleep(UPDATE_DELAY_S)
-            if not 0.8 * self.granted_count <= self.count <= 1.25 * self.granted_count:
+            await trio.sleep(CHECK_DELAY_S)
+            if 0.8 * self.granted_count <= self.count <= 1.25 * self.granted_count:
+                self._report_short_tasks()
+            else:
                 await self.update()
+                await trio.sleep(UPDATE_INTERVAL_S - CHECK_DELAY_S)
 
     async def follow_size(self) -> None:
         """Adjust the count to the concurrency and the held messages, until cancelled."""
@@ -80,9 +86,12 @@ class AdaptivePrefetch:
     async def update(self) -> None:
         """Tell the broker the count."""
         self.granted_count = self.count
+        self._report_short_tasks()
+        await self._channel.set_prefetch(self.granted_count)
+
+    def _report_short_tasks(self) -> None:
         if self._on_update is not None:
             self._on_update(min(self.short_task_count, self.granted_count))
-        await self._channel.set_prefetch(self.granted_count)
 
     def resize(self, concurrency: int) -> None:
         """Change the number of slots."""
