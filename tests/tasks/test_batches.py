@@ -438,10 +438,10 @@ async def test_other_calls_do_not_keep_the_room_of_a_batch(url, call_count):
     assert {"insert": call_count % 30, "long": 2} == held
 
 
-def add_export(app, **options):
+def add_export(app, seconds=1, **options):
     @app.task(name="export", ignore_result=True, shared=False, **options)
     async def export(customer):
-        await trio.sleep(1)
+        await trio.sleep(seconds)
 
     return export
 
@@ -480,6 +480,27 @@ async def test_a_call_lets_only_a_part_of_a_backlog_go_first(url, batch_size, qu
         async with worker(app, url, concurrency=1) as running:
             await ends(results)
             assert running.registry.received_counts["export"] <= passed_max
+
+
+@pytest.mark.parametrize(
+    ("options", "concurrency", "call_options"),
+    [({"ordered_by": "customer"}, 8, {"task_id": "row-1"}), ({}, 1, {"countdown": 30})],
+    ids=["free_slots", "countdown"],
+)
+async def test_a_backlog_does_not_hold_up_a_call_that_has_not_waited(
+    url, options, concurrency, call_options
+):
+    table = Table(url)
+    app = table.app()
+    export = add_export(app, seconds=0.2, **options)
+
+    async with app.open(), worker(app, url, concurrency=concurrency) as running:
+        results = await send(app, [1], **call_options)
+        await trio.sleep(call_options.get("countdown", 0) + 0.1)
+        for _ in range(25):
+            await export.send("large")
+        await ends(results)
+        assert running.registry.received_counts["export"] <= 9
 
 
 async def test_a_failed_batch_stays_split_while_other_calls_arrive(url):

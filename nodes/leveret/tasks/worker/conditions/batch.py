@@ -150,11 +150,12 @@ class Batcher:
             others_before = room.count_other_calls(task.name)
             has_backlog = await self._fill_from_backlog(task.name, size)
             slots = self._worker.pools.slot_limiter(task)
-            is_busy = not slots.available_tokens
+            free_count = slots.available_tokens
             batch = Batch(self._nursery)
             await self._wait_for_slot(task, size, batch)
             others_count = room.count_other_calls(task.name)
-            is_busy |= others_count > others_before  # A slot is free for a moment between calls.
+            # A slot is free for a moment between calls, so count those that new calls would take.
+            is_busy = free_count <= max(others_count - others_before, 0)
             if has_backlog and is_busy and _expects_more(waiting, size, wait_s, others_count):
                 # Its other calls are behind those of other tasks, which leave only through a slot.
                 slots.release_on_behalf_of(batch)
@@ -286,8 +287,9 @@ def _expects_more(waiting: dict[_Call, None], size: int, wait_s: float, others_c
         return False
     oldest = next(iter(waiting))
     newest = next(reversed(waiting))
-    sent_at = timestamp_of(newest.start.attempt.request.id)
-    queued_s = float("inf") if sent_at is None else newest.received_at - sent_at
+    request = newest.start.attempt.request
+    queued_at = request.eta.timestamp() if request.eta else timestamp_of(request.id)
+    queued_s = float("inf") if queued_at is None else newest.received_at - queued_at
     return (
         clock.now().timestamp() < oldest.received_at + wait_s + queued_s
         and others_count - oldest.others_before <= size
