@@ -91,8 +91,8 @@ class QueueLog(Protocol):
     ) -> None:
         """Submit `command`, and call `done` with the state machine's reply.
 
-        Commands are applied exactly once, in the order of submission. One that changes a due time
-        needs a `LeaderOnly` callback, or it could end a delivery that a later leader has made.
+        Commands are applied exactly once, in the order of submission. One that changes a delivery
+        ID needs a `LeaderOnly` callback, or it could end a delivery that a later leader has made.
         """
 
     def barrier(self, done: Callable[[], None]) -> None:

@@ -647,9 +647,11 @@ class QueueLeader(Leader):
                     self._requeues_before_successor += 1
                 self._waiting.submitted_requeues += 1
                 on_applied = partial(self._on_requeue_applied, taken, is_blocking=is_blocking)
+                # Nobody repeats a cancelled requeue, and only a retry's ID depends on its due time.
+                changes_ids = retry is not None and not self._state.retries.keys().isdisjoint(taken)
                 self._log.submit(
                     commands.count_requeue(self.uid, to_ranges(taken), retry, self.clock_margin_ms),
-                    on_applied if retry is None else LeaderOnly(on_applied),
+                    LeaderOnly(on_applied) if changes_ids else on_applied,
                 )
         else:
             self.messages.requeue(consumer, sequences, delivered=delivered)
