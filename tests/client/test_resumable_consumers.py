@@ -8,7 +8,10 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from leveret.broker.queues.actions.action import NotLeader
+from leveret.broker.queues.actions.operator_actions import ExemptMessages
 from leveret.broker.queues.leader.outcomes import OutcomeHandler
+from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.client import Consumer, Holder, Misuse, OwnershipLost, blocking, connect, outcomes
 from leveret.client.core import sessions
 from leveret.extensions.resumption import GRACE_S
@@ -24,7 +27,7 @@ ARGUMENTS = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "dead"}
 
 
 @asynccontextmanager
-async def holding(count=1, *, nodes=None, query=""):
+async def holding(count=1, *, nodes=None, query="", arguments=ARGUMENTS):
     """Yield a consumer that holds `count` messages, and a rival that gets all redeliveries."""
     async with nodes or broker() as group:
         await trio.sleep(5)  # until the nodes have agreed on their format
@@ -36,7 +39,7 @@ async def holding(count=1, *, nodes=None, query=""):
             second.channel() as other,
         ):
             await other.declare_queue("dead")
-            await other.declare_queue("jobs", arguments=ARGUMENTS)
+            await other.declare_queue("jobs", arguments=arguments)
             await other.publish_all(("", "jobs", None, b"%d" % n, True) for n in range(count))
             async with channel.consume("jobs", prefetch=count, resumable=True) as deliveries:
                 messages = [await anext(deliveries) for _ in range(count)]
@@ -215,6 +218,52 @@ async def test_a_retry_stays_held_when_the_former_leader_returns(autojump_clock,
         assert 1 == outcomes.attempt_count(retried)
         assert [True] == await scene.channel.check_held([retried])
         assert await retried.ack()
+
+
+@pytest.mark.parametrize("was_retried", [False, True])
+async def test_an_election_cancels_the_pause_of_a_nack_only_for_a_retry(
+    autojump_clock, monkeypatch, was_retried
+):
+    requeue = QueueLeader.requeue
+
+    def requeue_and_step_down(leader, *arguments, **options):
+        monkeypatch.setattr(QueueLeader, "requeue", requeue)
+        requeue(leader, *arguments, **options)
+        leader._log._group.step_down()
+
+    arguments = {"x-delayed-retry-type": "all", "x-delayed-retry-min": 60_000}
+    async with holding(nodes=cluster(3), arguments=arguments) as scene:
+        await scene.rival.cancel()
+        message = scene.message
+        if was_retried:  # A late pause would change its delivery's ID.
+            assert await outcomes.retry(scene.channel, message, 0, outcomes.Attempt(1))
+            message = await anext(scene.deliveries)
+        monkeypatch.setattr(QueueLeader, "requeue", requeue_and_step_down)
+        await message.nack()
+        await trio.sleep(5)
+
+        assert int(was_retried) == scene.deliveries.buffered
+
+
+async def test_a_deposed_leader_exempts_no_message(autojump_clock, monkeypatch):
+    requeue = QueueLeader.requeue
+    failures = []
+
+    def exempt_and_step_down(leader, consumer, sequences, **options):
+        monkeypatch.setattr(QueueLeader, "requeue", requeue)
+        leader.messages.requeue(consumer, sequences)
+        action = ExemptMessages(sequences)
+        action.fail = failures.append
+        action.execute(leader)
+        leader._log._group.step_down()
+
+    async with holding(nodes=cluster(3)) as scene:
+        monkeypatch.setattr(QueueLeader, "requeue", exempt_and_step_down)
+        await scene.message.nack()
+        await trio.sleep(5)
+
+        assert [NotLeader] == [type(failure) for failure in failures]
+        assert 1 == scene.rival.buffered
 
 
 @pytest.mark.parametrize("ending", ["ack", "confirmed ack", "publish", "ack as failed", "fail"])

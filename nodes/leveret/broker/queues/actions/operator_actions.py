@@ -15,6 +15,7 @@ from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.balance import DROP_REASONS, Reason, encode_removal
 from leveret.broker.queues.replicated.ranges import to_ranges
 from leveret.broker.queues.replicated.state import RetryState
+from leveret.consensus import LeaderOnly
 from leveret.storage import DamagedEntry
 
 from .action import LeaderAction, NotLeader
@@ -128,7 +129,10 @@ class ExemptMessages(LeaderAction[None]):
         delayed = list(filter(messages.is_delayed, chosen))
         messages.withdraw(delayed)
 
-        def on_applied(_: object) -> None:
+        def on_applied(reply: object) -> None:
+            if reply is None:
+                self.fail(NotLeader())
+                return
             messages.restore_to_ready(delayed, delivered=False)
             messages.on_exempted(chosen)
             leader.schedule_flush()
@@ -136,7 +140,7 @@ class ExemptMessages(LeaderAction[None]):
 
         bounds = commands.to_bounds(to_ranges(chosen))
         command = commands.Retry(leader.uid, bounds, 0, RetryState(0).in_format_9())
-        leader.submit(command.encode(), on_applied)
+        leader.submit(command.encode(), LeaderOnly(on_applied))
 
 
 class DeliverFirst(LeaderAction[None]):
