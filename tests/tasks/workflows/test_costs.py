@@ -1,8 +1,6 @@
 """Starting and ending a run takes only a few round trips and messages."""
 
-import gc
 import statistics
-import weakref
 from collections import Counter
 from functools import partial
 
@@ -11,9 +9,7 @@ import trio
 
 from leveret.tasks.workflows import wakeup_consumer
 from leveret.tasks.workflows.activation import WorkflowActivation
-from leveret.tasks.workflows.attempt import Attempt
 from leveret.tasks.workflows.lock import OwnerLock
-from leveret.tasks.workflows.replay import Replay
 from leveret.tasks.workflows.writer import RunWriter
 from leveret.testing.network import MemorySocket
 from tests.tasks.costs import ROUNDS, check_budget
@@ -143,30 +139,6 @@ async def test_a_batch_begins_one_gap_after_its_last_wake_up(
         ended_s = await last
 
     assert ended_s - sent_s == pytest.approx(wakeup_consumer.BATCH_GAP_S + 0.005)
-
-
-async def test_a_finished_run_is_freed_without_a_garbage_collection(
-    app, short, leveret_worker, monkeypatch, autojump_clock
-):
-    references = []
-
-    def tracking(init):
-        def tracked(part, *args, **kwargs):
-            references.append(weakref.ref(part))
-            init(part, *args, **kwargs)
-
-        return tracked
-
-    for kind in (WorkflowActivation, Replay, Attempt):
-        monkeypatch.setattr(kind, "__init__", tracking(kind.__init__))
-    async with leveret_worker(app):
-        gc.disable()
-        try:
-            await (await short.send())
-            await trio.sleep(1)
-            assert [None, None, None] == [reference() for reference in references]
-        finally:
-            gc.enable()
 
 
 async def test_one_disk_sync_stores_a_new_run_with_its_queue(

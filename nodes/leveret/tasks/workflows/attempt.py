@@ -85,15 +85,21 @@ class Attempt:
         remaining_s = (step.options.deadline_ms(step.opened_ms) - messages.now_ms()) / 1000
         self._deadline = trio.current_time() + remaining_s
         self._scope = trio.CancelScope(deadline=self._deadline)
-        self._workflow, self._run_id = records.split_history_queue_name(writer.run)
-        self._key = key
-        self._number = step.failed_attempts + 1
-        self._on_progress = on_progress
+        workflow, run_id = records.split_history_queue_name(writer.run)
+        self._context = StepContext(
+            workflow,
+            run_id,
+            key,
+            step.failed_attempts + 1,
+            lambda: self._should_stop,
+            partial(self._call_on_trio, self._expect_heartbeat),
+            lambda info: self._call_on_trio(partial(on_progress, info)),
+        )
 
     def running_work(self) -> RunningWork | None:
         """Describe the attempt, unless it still waits for a thread."""
-        queue = records.wakeup_queue_name(self._workflow)
-        report = WorkReport(HANGING_STEP, queue, self._step.name, self._run_id)
+        queue = records.wakeup_queue_name(self._context.workflow)
+        report = WorkReport(HANGING_STEP, queue, self._step.name, self._context.run_id)
         return RunningWork(self, report, self._heartbeat_count) if self._has_begun else None
 
     def cancel(self) -> None:
@@ -190,7 +196,7 @@ class Attempt:
         """
         self._begin()
         options = self._step.options
-        context = self._new_context()
+        context = self._context
         call = self._call
         if options.timeout_s is not None or options.heartbeat_timeout_s is not None:
             self._call_on_trio(self._start_timeouts)
@@ -216,18 +222,6 @@ class Attempt:
             signals.task_postrun.send(task, **fields, retval=results[0], state=state)
             running_function.reset(step_token)
             current_call.reset(call_token)
-
-    def _new_context(self) -> StepContext:
-        """Return the step's context. Keeping it here would make a cycle that holds the run."""
-        return StepContext(
-            self._workflow,
-            self._run_id,
-            self._key,
-            self._number,
-            lambda: self._should_stop,
-            partial(self._call_on_trio, self._expect_heartbeat),
-            lambda info: self._call_on_trio(partial(self._on_progress, info)),
-        )
 
     def _begin(self) -> None:
         """Raise Cancelled if the function must not begin, after it has waited for its turn."""

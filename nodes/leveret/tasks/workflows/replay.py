@@ -95,7 +95,7 @@ class Replay:
         events = self.history.events
         assert start_record is not None
         self.now_ms = start_record.at_ms
-        self._key_version = histories.KeyVersion(self.history)
+        self._key_version = histories.KeyVersion(self.history, self._store_version)
         self._last_used_position = max(
             (_used_position(event) for event in events if event.epoch), default=-1
         )
@@ -193,7 +193,7 @@ class Replay:
 
     def uses_own_keys(self) -> bool:
         """Return whether branches that start here get keys of their own."""
-        return self._key_version.applies_at(self.scheduler.record_number, self._store_version)
+        return self._key_version.applies_at(self.scheduler.record_number)
 
     @property
     def may_set_aside(self) -> bool:

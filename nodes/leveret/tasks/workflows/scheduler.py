@@ -165,8 +165,6 @@ class BranchScheduler:
         self.changed_steps: OrderedDict[Step, None] = OrderedDict()
         """The steps that were opened, changed or closed. The step executor removes each one when it
         handles it."""
-        self.has_started = False
-        """Whether the workflow's function was called."""
         self.result: Outcome[Any] | None = None
         """The result of the whole run."""
         self.pause_error: Exception | None = None
@@ -195,9 +193,13 @@ class BranchScheduler:
 
     # Methods that apply history records
 
+    @property
+    def has_started(self) -> bool:
+        """Whether the workflow's function was called."""
+        return self._root is not None
+
     def start_root(self, main: Coroutine[Any, Any, Any]) -> None:
         """Run the workflow's function up to its first steps."""
-        self.has_started = True
         self._root = Branch("", main, self._on_root_done)
         self.start_branch(self._root)
         self._run_ready()
@@ -260,10 +262,6 @@ class BranchScheduler:
         for branch in reversed(self.live_branches):
             with suppress(Exception):  # raised if a `finally` block awaits a step
                 branch.coroutine.close()
-        if self._root is not None and not self.live_branches:
-            # Break the cycles, so that a finished run is freed without a garbage collection.
-            self._root = None
-            del self.follows_rule
 
     # Methods that the workflow's code calls through `Flow` and `Nursery`
 

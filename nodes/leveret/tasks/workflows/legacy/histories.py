@@ -38,14 +38,15 @@ def all_know_rules(history: History) -> bool:
 class KeyVersion:
     """Finds the position from which a run's branches have keys of their own."""
 
-    def __init__(self, history: History) -> None:
+    def __init__(self, history: History, store_version: Callable[[str], Record]) -> None:
         self._history = history
+        self._store_version = store_version
         self._record = history.versions.get(OWN_KEYS_VERSION)
 
-    def applies_at(self, position: int, store_version: Callable[[str], Record]) -> bool:
+    def applies_at(self, position: int) -> bool:
         """Return False if an older worker may have used one key for the branches from here."""
         history = self._history
         may_be_used = history.has_old_records and position <= history.delivered_position
         if self._record is None and not may_be_used:
-            self._record = store_version(OWN_KEYS_VERSION)
+            self._record = self._store_version(OWN_KEYS_VERSION)
         return self._record is not None and self._record.after <= position
