@@ -2,13 +2,11 @@
 
 import gc
 import weakref
-from itertools import groupby
 
 import pytest
 import trio
 
-from leveret.tasks.worker import Worker, prefetch
-from leveret.tasks.worker.garbage import GarbageCollectorTuner
+from leveret.tasks.worker import prefetch
 
 
 @pytest.fixture
@@ -62,35 +60,10 @@ async def test_the_prefetch_count_rises_early_and_then_changes_seldom(autojump_c
     for _ in range(100):
         credit.record_runtime(0.000_01)
     await trio.sleep(0.03)
-    assert [2, 252] == channel.counts
+    assert [2, 1_002] == channel.counts
 
     credit.record_runtime(10.0)
     await trio.sleep(0.2)
-    assert [2, 252] == channel.counts
+    assert [2, 1_002] == channel.counts
     await trio.sleep(0.1)
-    assert [2, 252, 2] == channel.counts
-
-
-async def test_the_collector_waits_longer_only_while_many_async_tasks_run(
-    app, leveret_worker, autojump_clock, monkeypatch
-):
-    call_counts = []
-    monkeypatch.setattr(GarbageCollectorTuner, "adapt_to", lambda _, n: call_counts.append(n))
-
-    @app.task(ignore_result=True)
-    async def wait(seconds):
-        await trio.sleep(seconds)
-
-    monkeypatch.setattr(prefetch.AdaptivePrefetch, "short_task_count", 0)
-    initialize = Worker._initialize
-
-    def initialize_with_own_loop(worker):
-        worker.has_own_loop = True
-        return initialize(worker)
-
-    monkeypatch.setattr(Worker, "_initialize", initialize_with_own_loop)
-    async with leveret_worker(app, async_concurrency=50):
-        for seconds in (10, 20, 20, 20):
-            await wait.send(seconds)
-        await trio.sleep(30)
-        assert [0, 3, 0] == [count for count, _ in groupby(call_counts)]
+    assert [2, 1_002, 2] == channel.counts

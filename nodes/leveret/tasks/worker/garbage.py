@@ -1,8 +1,8 @@
-"""Makes Python's garbage collector run less often while a worker holds many calls.
+"""Makes Python's garbage collector run less often while a worker handles very short tasks.
 
-They are prefetched calls of very short tasks, or async tasks that run at once. By default, the
-collector scans their objects again and again, which takes a fifth of the worker's time. Slower
-tasks may leave much more garbage behind, so a worker that runs few of them keeps the default.
+Such a worker holds up to 1,000 prefetched messages. By default, the collector scans their objects
+again and again, which takes a fifth of the worker's time. Slower tasks may leave much more garbage
+behind, so they keep the default.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ class GarbageCollectorTuner:
     def __init__(self) -> None:
         self._original = self._current = gc.get_threshold()[0]
 
-    def adapt_to(self, call_count: int) -> None:
-        """Choose the threshold for this many calls. Zero restores the original."""
+    def adapt_to(self, prefetched_count: int) -> None:
+        """Choose the threshold for this many prefetched messages. Zero restores the original."""
         if self._original and gc.get_threshold()[0] == self._current:
-            self._current = max(self._original, ALLOCATIONS_PER_MESSAGE * call_count)
+            self._current = max(self._original, ALLOCATIONS_PER_MESSAGE * prefetched_count)
             gc.set_threshold(self._current)

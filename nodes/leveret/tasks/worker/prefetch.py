@@ -14,8 +14,8 @@ import trio
 from leveret.client import Channel
 
 PREFETCH_WORK_S: Final = 0.05
-PREFETCH_EXTRA_MAX: Final = 250
-"""A worker needs about `PREFETCH_WORK_S` for this many calls, even if their tasks are empty."""
+PREFETCH_EXTRA_MAX: Final = 1_000
+"""A lower limit would save memory, but slow down a worker whose broker is far away."""
 PREFETCH_COUNT_MAX: Final = 65_535
 """AMQP's prefetch count has 16 bits."""
 CHECK_DELAY_S: Final = 0.025
@@ -59,7 +59,7 @@ class AdaptivePrefetch:
         self._resized = trio.Event()
 
     async def start(self, channel: Channel, on_update: Callable[[int], None] | None) -> None:
-        """Set the first count. `on_update` gets the number of short tasks at each check."""
+        """Set the first count. `on_update` gets the number of short tasks within each count."""
         self._channel = channel
         self._on_update = on_update
         await self.update()
@@ -70,9 +70,7 @@ class AdaptivePrefetch:
             await self._task_ran.wait()
             self._task_ran = trio.Event()
             await trio.sleep(CHECK_DELAY_S)
-            if 0.8 * self.granted_count <= self.count <= 1.25 * self.granted_count:
-                self._report_short_tasks()
-            else:
+            if not 0.8 * self.granted_count <= self.count <= 1.25 * self.granted_count:
                 await self.update()
                 await trio.sleep(UPDATE_INTERVAL_S - CHECK_DELAY_S)
 
@@ -86,12 +84,9 @@ class AdaptivePrefetch:
     async def update(self) -> None:
         """Tell the broker the count."""
         self.granted_count = self.count
-        self._report_short_tasks()
-        await self._channel.set_prefetch(self.granted_count)
-
-    def _report_short_tasks(self) -> None:
         if self._on_update is not None:
             self._on_update(min(self.short_task_count, self.granted_count))
+        await self._channel.set_prefetch(self.granted_count)
 
     def resize(self, concurrency: int) -> None:
         """Change the number of slots."""

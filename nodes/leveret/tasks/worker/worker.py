@@ -538,7 +538,7 @@ class Worker(WorkerState):
                 "the list of revoked tasks did not load in time. The worker starts without it, so "
                 "it might run a revoked task"
             )
-        await self.prefetch.start(channel, self._tune_collector if self.has_own_loop else None)
+        await self.prefetch.start(channel, self._collector.adapt_to if self.has_own_loop else None)
         async with trio.open_nursery() as consuming:
 
             async def consume(queue: Queue, task_status: trio.TaskStatus[None]) -> None:
@@ -608,9 +608,6 @@ class Worker(WorkerState):
             await self._stop_requested.wait()
             self._start_consuming = None
             consuming.cancel_scope.cancel()
-
-    def _tune_collector(self, short_task_count: int) -> None:
-        self._collector.adapt_to(short_task_count + self.pools.used_async_slots)
 
     def _open_consumer(self, channel: Channel, queue: Queue) -> Deliveries:
         arguments: dict[str, Any] = {
