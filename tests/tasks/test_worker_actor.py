@@ -8,6 +8,7 @@ import trio
 from leveret.client import connect
 from leveret.tasks import signals
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.worker import crash_journal
 from leveret.tasks.worker.actor import WorkerActor
 from leveret.tasks.worker.claim import Resource, StartClaim
 from leveret.tasks.worker.crash_journal import CrashJournal
@@ -150,6 +151,19 @@ async def test_waiting_tasks_leave_the_worker_when_its_connection_breaks(app, au
         await trio.sleep(10)
 
         assert (1, 0) == (len(running.registry.active), len(running.registry.reserved))
+
+
+def test_a_task_starts_although_another_thread_takes_the_journals_last_slot(monkeypatch):
+    journal = CrashJournal()
+
+    def take_all_slots(_request):
+        journal._free_offsets.clear()
+        return "key"
+
+    monkeypatch.setattr(crash_journal, "attempt_key", take_all_slots)
+    journal.task_started(Request("charge", "1"), in_worker_process=True, is_acknowledged=False)
+
+    assert {} == journal._offset_by_request
 
 
 def test_the_thread_of_a_terminated_task_neither_replies_nor_writes_to_the_journal():

@@ -132,6 +132,13 @@ class CrashJournal:
         head = bytes([state]) + len(value).to_bytes(_SLOT_HEADER_BYTES - 1)
         self._memory[offset : offset + _SLOT_HEADER_BYTES + len(value)] = head + value
 
+    def _take_slot(self) -> int:
+        """Return a free slot's offset, or 0. Another thread may have just taken the last one."""
+        try:
+            return self._free_offsets.pop()
+        except IndexError:
+            return 0
+
     def task_started(
         self, request: Request, *, in_worker_process: bool, is_acknowledged: bool
     ) -> None:
@@ -147,15 +154,13 @@ class CrashJournal:
         )
         if is_acknowledged:
             value += _pickle_request(request, SLOT_BYTES - _SLOT_HEADER_BYTES - len(value))
-        if len(value) <= SLOT_BYTES - _SLOT_HEADER_BYTES:
-            offset = self._offset_by_request[id(request)] = self._free_offsets.pop()
+        if len(value) <= SLOT_BYTES - _SLOT_HEADER_BYTES and (offset := self._take_slot()):
+            self._offset_by_request[id(request)] = offset
             self._write_slot(offset, value)
 
     def task_replied(self, request: Request, result: OutgoingMessage) -> None:
         """Record a result that is sent to the caller before it is stored."""
-        offset = self._offset_by_request.get(id(request)) or (
-            self._free_offsets.pop() if self._free_offsets else 0
-        )
+        offset = self._offset_by_request.get(id(request)) or self._take_slot()
         if offset:
             self._offset_by_request[id(request)] = offset
             stored = result.routing_key, result.properties.encode(0), result.body
