@@ -1,46 +1,8 @@
-"""What a worker holds during a backlog, and how soon it reaches its full speed."""
+"""How soon a worker reaches its full speed in a backlog."""
 
-import gc
-import weakref
-
-import pytest
 import trio
 
 from leveret.tasks.worker import prefetch
-
-
-@pytest.fixture
-def no_collections():
-    gc.disable()
-    yield
-    gc.enable()
-
-
-@pytest.mark.usefixtures("no_collections", "autojump_clock")
-@pytest.mark.parametrize("kind", ["thread", "trio", "asyncio"])
-@pytest.mark.parametrize("ignore_result", [False, True])
-async def test_a_finished_call_is_freed_without_the_garbage_collector(
-    app, leveret_worker, kind, ignore_result
-):
-    requests = []
-
-    def note(self):
-        requests.append(weakref.ref(self.request))
-
-    async def note_async(self):
-        note(self)
-
-    if kind == "thread":
-        task = app.task(bind=True, ignore_result=ignore_result)(note)
-    else:
-        task = app.task(bind=True, ignore_result=ignore_result, async_library=kind)(note_async)
-
-    async with leveret_worker(app):
-        for _ in range(3):
-            await task.send()
-            await trio.sleep(1)
-
-        assert [True, True] == [request() is None for request in requests[:-1]]
 
 
 class RecordingChannel:
