@@ -503,6 +503,27 @@ async def test_a_backlog_does_not_hold_up_a_call_that_has_not_waited(
         assert running.registry.received_counts["export"] <= 9
 
 
+@pytest.mark.parametrize(
+    "call_options", [{}, {"task_id": "row-1", "expires": 4}], ids=["recent", "expires"]
+)
+async def test_an_urgent_call_does_not_wait_while_a_backlog_fills_its_batch(url, call_options):
+    table = Table(url, batch_size=30)
+    app = table.app()
+    app.conf.task_queue_max_priority = 9
+    export = add_export(app)
+
+    async with app.open():
+        for number in range(15):
+            await send(app, [number])
+            await export.send("large")
+        await trio.sleep(30)
+        async with worker(app, url, concurrency=1) as running:
+            await trio.sleep(1.5)
+            results = await send(app, [100], priority=9, **call_options)
+            await results[0]
+            assert running.registry.received_counts["export"] <= 8
+
+
 async def test_a_failed_batch_stays_split_while_other_calls_arrive(url):
     table = Table(url, seconds=1)
     app = table.app()

@@ -63,8 +63,7 @@ class _Call:
         self.kind = tenants.from_headers(start.attempt.request.headers), *start.choose_pool()
         """Only calls of the same tenant, time limits and pool share a batch."""
         self.arrived_at = trio.current_time()
-        self.received_at = clock.now().timestamp()
-        """The same moment by the wall clock, which IDs use."""
+        self.extra_wait_s = _extra_wait_s(start.attempt)
         self.others_before = start.worker.batch_room.count_other_calls(start.attempt.task.name)
         self.batch: Batch | None = None
         self.may_go_on = trio.Event()
@@ -277,21 +276,28 @@ class Batcher:
         )
 
 
-def _expects_more(waiting: dict[_Call, None], size: int, wait_s: float, others_count: int) -> bool:
-    """Return whether a due batch would still grow if other calls went first.
+def _extra_wait_s(attempt: Attempt) -> float:
+    """Return how long a call may wait for others from a backlog, after `batch_wait`.
 
-    The calls that were sent before it was due need about as long to get through the queue as its
-    newest call did. So a batch whose calls arrive at once starts on time.
+    Those that were sent soon after it need about as long to get through the queue as it did.
+    So a call that arrives at once starts on time.
     """
+    request = attempt.request
+    if request.expires is not None:
+        return 0
+    queued_at = request.eta.timestamp() if request.eta else timestamp_of(request.id)
+    return float("inf") if queued_at is None else clock.now().timestamp() - queued_at
+
+
+def _expects_more(waiting: dict[_Call, None], size: int, wait_s: float, others_count: int) -> bool:
+    """Return whether a due batch would still grow if other calls went first, and may wait."""
     if not 0 < len(waiting) < size:
         return False
     oldest = next(iter(waiting))
     newest = next(reversed(waiting))
-    request = newest.start.attempt.request
-    queued_at = request.eta.timestamp() if request.eta else timestamp_of(request.id)
-    queued_s = float("inf") if queued_at is None else newest.received_at - queued_at
+    deadline = wait_s + min(call.arrived_at + call.extra_wait_s for call in waiting)
     return (
-        clock.now().timestamp() < oldest.received_at + wait_s + queued_s
+        trio.current_time() < deadline
         and others_count - oldest.others_before <= size
         and others_count - newest.others_before <= OTHER_CALLS_IN_A_ROW_MAX
     )
