@@ -81,7 +81,7 @@ def choose_bars(data: Data, group: str) -> dict[Bar, float]:
 def label_of(bar: Bar) -> str:
     title = LOADS[bar.load].title
     if bar._replace(peer=FASTEST) in BARS:
-        return f"{title}, beside the fastest job queue"
+        return f"{title}, beside the fastest peer"
     if bar.ours in {"leveret", "leveret-async", "leveret-quorum"}:
         return title
     return f"{title}: {OURS[bar.ours]}".replace("`", "")
