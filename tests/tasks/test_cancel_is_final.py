@@ -7,6 +7,7 @@ from datetime import timedelta
 import pytest
 import trio
 
+from leveret.amqp import Properties
 from leveret.broker.queues.leader.sessions import SessionKeeper
 from leveret.client import connect
 from leveret.management.operations.workflows.history import load_history
@@ -261,6 +262,25 @@ async def test_a_node_revokes_all_tasks_of_a_run_after_its_caller_has_left(
         await trio.sleep(100)
 
     assert 4 == len(set(revoked))
+
+
+async def test_a_node_survives_the_cancel_of_a_run_with_a_malformed_record(
+    app, autojump_clock, caplog
+):
+    @app.workflow(name="newsletter")
+    async def newsletter(flow):
+        pass
+
+    headers = {"place": "caf\udce9", "step": "task", "reason": "cancellable", "epoch": "0.0"}
+    malformed = Properties(type="sent", headers=headers)
+    async with managed() as here, connect(here.cluster.url) as c, c.channel() as channel:
+        app.conf.broker_url = here.cluster.url
+        async with app.open():
+            run = await newsletter.send()
+            await channel.publish(b"", f"workflow.newsletter/{run.id}", properties=malformed)
+            await run.cancel_async()
+
+    assert "could not revoke the tasks of the cancelled run" in caplog.text
 
 
 async def test_a_worker_revokes_the_tasks_of_a_run_in_batches(app, autojump_clock, monkeypatch):

@@ -58,6 +58,17 @@ async def _revoke_with_children(context: NodeContext, root: Queue, is_done: trio
     children = deque[_Child]()
     seen = {root.uid}
 
+    async def collect_steps(run: Queue, history: History, ids: list[str]) -> None:
+        async for step, key in paced(_cancelled_steps(history)):
+            if step.step == "task":
+                ids.append(key)
+                continue
+            name = records.history_queue_name(step.name, step.child or key)
+            child = context.catalog.model.queue(run.vhost, name)
+            if child is not None and child.uid not in seen and is_run(context, child):
+                seen.add(child.uid)
+                children.append(_Child(child, key, history, run.name))
+
     async def cancel(child: _Child) -> None:
         with _left_to_worker(child.run):
             history = await load_history(context, child.run)
@@ -71,15 +82,8 @@ async def _revoke_with_children(context: NodeContext, root: Queue, is_done: trio
     while cancelled or children:
         ids: list[str] = []
         for run, history in cancelled:
-            async for step, key in paced(_cancelled_steps(history)):
-                if step.step == "task":
-                    ids.append(key)
-                    continue
-                name = records.history_queue_name(step.name, step.child or key)
-                child = context.catalog.model.queue(run.vhost, name)
-                if child is not None and child.uid not in seen and is_run(context, child):
-                    seen.add(child.uid)
-                    children.append(_Child(child, key, history, run.name))
+            with _left_to_worker(run):
+                await collect_steps(run, history, ids)
         for start in range(0, len(ids), KEYS_MAX):
             with _left_to_worker(root):
                 await serve_revocations(context, root.vhost, Revoke(ids[start : start + KEYS_MAX]))
