@@ -76,3 +76,10 @@ async def test_a_worker_without_events_is_alive_and_is_forgotten_after_its_stop(
             ]
 
         assert [] == await listed(here)
+
+
+async def test_a_resumable_consumer_of_a_transient_queue_is_no_worker(autojump_clock) -> None:
+    async with managed() as here, connect(here.cluster.url) as c, c.channel() as channel:
+        await channel.declare_queue("cache", durable=False)
+        async with channel.consume("cache", resumable=True):
+            assert [] == await listed(here)

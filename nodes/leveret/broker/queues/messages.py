@@ -134,6 +134,7 @@ class LocalConsumer:
     __slots__ = (
         "account",
         "activation_stamp",
+        "asked_for_written",
         "channel",
         "connection",
         "default_timeout_ms",
@@ -186,6 +187,8 @@ class LocalConsumer:
         self.is_silent = False
         """Whether its client has stopped sending keep-alives."""
         self.durability = Durability.SYNCED
+        self.asked_for_written = False
+        """Whether it chose that durability. All consumers of a transient queue have it."""
         self.no_ack = no_ack
         self.exclusive = exclusive
         self.prefetch = prefetch
@@ -223,7 +226,7 @@ class LocalConsumer:
     @property
     def is_worker(self) -> bool:
         """Whether it is a task worker's. They don't say so, but only they combine these options."""
-        return self.session is not None and self.durability is Durability.WRITTEN
+        return self.session is not None and self.asked_for_written
 
     def unacked_sequences(self) -> list[int]:
         """Return the sequence numbers of this consumer's unacknowledged messages."""

@@ -144,6 +144,7 @@ async def consume(
         wanted = Durability.parse(arguments.get("x-durability"))
         consumer.durability = wanted if queue.shard > 0 else Durability.WRITTEN
         if wanted is Durability.WRITTEN:
+            consumer.asked_for_written = True
             position_header = None  # see `_position_header`
     consumer.selector = selector
     consumer.get_unacked_sequences = WeakMethod(channel.delivery_handler.sequences_held_by)
