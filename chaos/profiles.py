@@ -51,10 +51,13 @@ SMALL_STORAGE: Final = {
 }
 DISK_FAULTS: Final = tuple(kind for kind in FAULT_KINDS if "fuse" in FAULT_KINDS[kind].requires)
 """The faults that need a FUSE file system under every node, which slows down all syncs."""
-NON_DISK_FAULTS: Final = tuple(kind for kind in FAULT_KINDS if kind not in DISK_FAULTS)
+DEFAULT_FAULTS: Final = tuple(
+    kind for kind in FAULT_KINDS if kind not in DISK_FAULTS and kind not in WORKER_FAULTS
+)
+"""A change of these, or of their order, makes every seed draw other faults."""
 PROFILES: Final = {
     "default": Profile(
-        60.0, 60.0, NON_DISK_FAULTS, LENIENT_LIMITS, opening=("kill-leader", "stop", "partition")
+        60.0, 60.0, DEFAULT_FAULTS, LENIENT_LIMITS, opening=("kill-leader", "stop", "partition")
     ),
     # The test suite uses this profile. It needs neither root, nor extra tools, nor an idle machine.
     "short": Profile(
@@ -85,8 +88,8 @@ PROFILES: Final = {
     ),
     "gray": Profile(60.0, 60.0, ("hanging-disk", "broken-link"), STRICT_LIMITS),
     "timing": Profile(600.0, 30.0, ("lag", "clock", "slow-link", "long-stop"), LENIENT_LIMITS),
-    "nightly": Profile(900.0, 190.0, NON_DISK_FAULTS, STRICT_LIMITS),
-    "hour": Profile(3600.0, 190.0, NON_DISK_FAULTS, STRICT_LIMITS),
+    "nightly": Profile(900.0, 190.0, DEFAULT_FAULTS, STRICT_LIMITS),
+    "hour": Profile(3600.0, 190.0, DEFAULT_FAULTS, STRICT_LIMITS),
     # This profile imitates a week in production: faults are rare, and resource usage must not grow.
     "soak": Profile(
         2700.0,

@@ -105,3 +105,8 @@ def test_the_profile_all_begins_with_every_kind_of_fault_on_default_nodes() -> N
     steps = generate_steps(1, nodes=3, kinds=profile.kinds, is_exhaustive=profile.is_exhaustive)
     first = {step.faults[0].kind for step in islice(steps, len(FAULT_PARAMETERS))}
     assert (first, profile.settings, profile.limits.wait_s) == (set(FAULT_PARAMETERS), {}, 5)
+
+
+def test_only_two_profiles_have_faults_of_workers() -> None:
+    names = {name for name, profile in PROFILES.items() if "frozen-worker" in profile.kinds}
+    assert {"all", "workers"} == names
