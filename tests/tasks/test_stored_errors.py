@@ -114,6 +114,19 @@ def test_the_named_fields_of_libraries_errors_arrive_without_credentials():
     assert "hunter2" not in json.dumps([exception_to_dict(error) for error in errors])
 
 
+def test_a_response_of_httplib2_arrives_as_its_headers_without_cookies():
+    response = library_object("httplib2", "Response", dict)
+    response.update({"status": "429", "set-cookie": "hunter2"})
+    error = library_object("googleapiclient.errors", "HttpError", Exception, resp=response)
+    type(error).__str__ = lambda _: "slow down"
+    error.args = response, "body"
+
+    arrived = received(error)
+
+    assert "429" == arrived.args[0]["status"] == arrived.resp["status"]
+    assert "hunter2" not in json.dumps(exception_to_dict(error))
+
+
 @pytest.mark.parametrize("in_child", [False, True])
 @pytest.mark.parametrize(
     ("error", "read"),

@@ -28,6 +28,7 @@ from . import validation_errors
 from .library_errors import (
     StoredFields,
     error_attributes,
+    httplib2_headers,
     look_alike_methods,
     named_fields,
     request_fields,
@@ -274,6 +275,8 @@ def _pack_object(value: Any, depth: int, budget: _Budget) -> object:
         fields = {name: _pack(item, depth, budget) for name, item in public.items()}
         return ["object", _name_of(kind), fields | dict.fromkeys(hidden)]
     budget.has_left_out = True
+    if public_data.is_httplib2_response(value):
+        return _pack_object(httplib2_headers(value, budget.text), depth, budget)
     if response := response_fields(value, budget.text):
         status_code, headers, body, url = response
         return ["response", status_code, headers, budget.cut(body), url]

@@ -69,8 +69,6 @@ def error_attributes(error: BaseException, text: str) -> tuple[dict[str, Any], l
             public |= {name: peek(error, name) for name in names if name in hidden}
     if "grpc" in packages:
         public |= _grpc_attributes(error, hidden)
-    if "googleapiclient" in packages and "resp" in public:
-        public["resp"] = _headers(public["resp"]) or public["resp"]
     if "_request" in hidden:
         request = peek(error, "_request")
         if request_fields(request, text):
@@ -199,6 +197,11 @@ def response_fields(value: object, text: str) -> tuple[int, dict[str, Any], str,
     headers = _headers(peek(value, "headers"))
     url = peek(value, "url") or peek(peek(value, "_request"), "url")
     return status_code, headers, _body(value, headers), _url(url, text)
+
+
+def httplib2_headers(response: Any, text: str) -> dict[str, Any]:
+    """Return the items of httplib2's response, without the secrets that the error's text hides."""
+    return dict(response) if dict.__repr__(response) in text else _headers(response)
 
 
 def request_fields(value: object, text: str) -> tuple[str, str] | None:

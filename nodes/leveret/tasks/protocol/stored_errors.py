@@ -27,6 +27,7 @@ from .error_state import (
     has_only_public_data,
     has_state,
 )
+from .library_errors import httplib2_headers
 
 TASK_STATE_KEY: Final = "exc_task_state"
 """Like `STATE_KEY`, for a task. Celery and callers before 1.3.0 ignore it."""
@@ -40,16 +41,18 @@ def stored_args(error: BaseException) -> list[Any]:
     arguments = []
     for argument in error.args:
         try:
-            arguments.append(_stored_argument(argument))
+            arguments.append(_stored_argument(error, argument))
         except (TypeError, ValueError, RecursionError):
             arguments.append(public_data.argument_text(error, argument))
     return arguments
 
 
-def _stored_argument(argument: object) -> object:
+def _stored_argument(error: BaseException, argument: object) -> object:
+    if public_data.is_httplib2_response(argument):
+        argument = httplib2_headers(argument, safe_text(error))
     kinds = {type(part) for part in public_data.non_public_parts(argument)}
     body = serialization.encode(argument, "json").body
-    if issubclass(type(argument), tuple | dict) and not public_data.collection_class(argument):
+    if issubclass(type(argument), tuple) and not public_data.collection_class(argument):
         raise TypeError("JSON would show the items that its `repr` hides")
     if any(issubclass(kind, tuple) or public_data.is_data_class(kind) for kind in kinds):
         argument = public_data.public_copy(argument)  # its JSON has the hidden fields, too

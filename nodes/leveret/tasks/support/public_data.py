@@ -62,6 +62,12 @@ def is_lazy_text(value: object) -> bool:
     return kind.__name__ == "__proxy__" and kind.__module__ == "django.utils.functional"
 
 
+def is_httplib2_response(value: object) -> bool:
+    """Return whether this is httplib2's dictionary of all headers, which includes cookies."""
+    kind = type(value)
+    return kind.__module__ == "httplib2" and issubclass(kind, dict)
+
+
 def collection_class(value: object) -> Any:
     """Return the built-in class whose methods read a plain collection, or None for other values."""
     kind = type(value)
@@ -71,7 +77,7 @@ def collection_class(value: object) -> Any:
             return None
         has_standard_repr = getattr(kind.__repr__, "__module__", None) in {None, "collections"}
         return tuple if has_standard_repr else None
-    if kind.__module__ == "httplib2":  # its response is a dictionary of all headers, with cookies
+    if is_httplib2_response(value):
         return None
     return next((base for base in (dict, list, set, frozenset) if issubclass(kind, base)), None)
 
