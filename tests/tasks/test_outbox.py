@@ -1,9 +1,11 @@
 """Calls that are made if, and only if, their transaction is committed."""
 
 import json
+import sqlite3
 import threading
 import time
-from contextlib import nullcontext
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, nullcontext
 from contextvars import ContextVar
 from unittest.mock import Mock, patch
 
@@ -21,6 +23,7 @@ from leveret.client.core.channel import ChannelCore
 from leveret.tasks import Task, signals
 from leveret.tasks.calls.outbox import rows, sender, starts
 from leveret.tasks.calls.outbox.relay import OutboxRelay
+from leveret.tasks.endpoint import deadlines
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from leveret.tasks.endpoint.results import Results
 from leveret.tasks.exceptions import DuplicateTaskError, ImproperlyConfigured, OperationalError
@@ -270,7 +273,6 @@ def test_a_database_that_was_never_used_cannot_fail_or_hold_up_a_search(app, mon
     finds = {
         "silent": lambda _: is_over.wait(),
         "broken": Mock(side_effect=OSError("refused")),
-        "stale": lambda _: True,
     }
     senders = {name: sender.OutboxSender(app, name) for name in finds}
     start = starts.PendingStart(app, "run")
@@ -278,7 +280,6 @@ def test_a_database_that_was_never_used_cannot_fail_or_hold_up_a_search(app, mon
     app.link.run_operation = lambda _: False
     try:
         start.wait()
-        del finds["stale"]
         for name in "broken", "silent":
             app.conf.task_publish_timeout = 0.01
             senders[name].is_used = True
@@ -286,6 +287,37 @@ def test_a_database_that_was_never_used_cannot_fail_or_hold_up_a_search(app, mon
                 start.wait()
     finally:
         is_over.set()
+
+
+def test_a_start_that_a_search_has_found_outlasts_the_limits_of_searches(app, monkeypatch):
+    monkeypatch.setattr(starts, "UNUSED_WAIT_S", 10)
+    app.conf.task_publish_timeout = 10
+    clock = Mock(monotonic=lambda: 5 * clock.sleep.call_count)
+    monkeypatch.setattr(starts, "time", clock)
+    monkeypatch.setattr(deadlines, "time", clock)
+    unused = sender.OutboxSender(app, "held by another process")
+    start = starts.PendingStart(app, "run")
+    start._searches = lambda: [(unused, lambda _: True)]
+    app.link.run_operation = Mock(side_effect=[False] * 5 + [True])
+    start.wait()
+    assert 6 == app.link.run_operation.call_count
+
+
+async def test_an_async_wait_for_a_start_needs_no_thread_pool(app):
+    start = starts.PendingStart(app, "run")
+    start._searches = lambda: [(sender.OutboxSender(app, "shop"), lambda _: False)]
+    app.link.run_operation = Mock(return_value=True)
+    # That is how every pool answers once the main thread has ended.
+    with patch.object(ThreadPoolExecutor, "submit", side_effect=RuntimeError):
+        await start.wait_async()
+    assert 1 == app.link.run_operation.call_count
+
+
+def test_a_creators_only_connection_is_recognized_in_another_thread(app):
+    with closing(sqlite3.connect(":memory:")) as connection, ThreadPoolExecutor(1) as other_thread:
+        engine = create_engine("sqlite://", poolclass=StaticPool, creator=lambda: connection)
+        outbox = Outbox(app, MetaData(), engine=engine)
+        assert [] == other_thread.submit(outbox._searches, app).result()
 
 
 def test_a_failed_search_is_no_error_if_the_run_has_arrived_meanwhile(app):

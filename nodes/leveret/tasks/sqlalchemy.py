@@ -364,7 +364,8 @@ class Outbox:
         if app is not self.app:
             return []
         if self.engine is None:
-            return [(OutboxSender(app, "unknown"), lambda _: True)]  # it may have the row
+            # It may have the row. A new sender is unused, so that the wait stays short.
+            return [(OutboxSender(app, "unknown"), lambda _: True)]
         own = self._database(self.engine, self.engine.get_execution_options())
         with self._lock:
             databases = dict.fromkeys([own, *self._databases.values()])
@@ -377,7 +378,8 @@ class Outbox:
     def _search(self, database: Database, marker: str) -> bool:
         if database.is_pooled_in_memory and database is not self._private:
             # The callers may hold the only connection that has the rows.
-            return database in self._with_calls or database.sender.database in self._unfinished
+            is_busy = database in self._with_calls or database.sender.database in self._unfinished
+            return is_busy and database.sender.is_used
         if is_pending := database.hurry_row(marker):
             self._send_from(database)
         return is_pending

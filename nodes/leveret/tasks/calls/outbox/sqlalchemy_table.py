@@ -265,7 +265,8 @@ def _creates_no_second_connection(engine: Engine) -> bool:
         second = create(None)
     except Exception:  # noqa: BLE001 - it has tried to connect. The sender will report the error
         return False
-    if _unwrapped(first) is _unwrapped(second):
+    # A connection that this thread didn't open may refuse to be unwrapped.
+    if first is second or _unwrapped(first) is _unwrapped(second):
         return True
     with closing(first), closing(second):
         return engine.name == "sqlite" and not sqlite_files(first)["main"]

@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from .sender import OutboxSender
 
 T = TypeVar("T")
+START_WAIT_S: Final = 30.0
 UNUSED_WAIT_S: Final = 1.5
 """How long to wait for a database that this process hasn't used. The shortest deadline is 2 s."""
 FIRST_PAUSE_S: Final = 0.01
@@ -51,9 +52,12 @@ def _find(sender: OutboxSender, find: Callable[[str], bool], run: str, deadline:
     if not sender.search_slots.acquire(timeout=deadline.remaining_s):
         raise TimeoutError
     try:
-        return find(start_marker(run))
+        is_pending = find(start_marker(run))
     finally:
         sender.search_slots.release()
+    if is_pending:  # another process may hold the row for longer than an unused database gets
+        sender.is_used = True
+    return is_pending
 
 
 def _in_thread(function: Callable[[], T]) -> Future[Outcome[T]]:
@@ -79,7 +83,7 @@ class PendingStart:
         self._run = run
 
     def wait(self, deadline: Deadline = NO_DEADLINE, limit_s: float | None = None) -> None:
-        """Block while the start is in an outbox. The default limit is `task_publish_timeout`."""
+        """Block while the start is in an outbox. The default limit is `START_WAIT_S`."""
         pauses = self._pauses(limit_s)
         while self._searches():
             if self._app._transports.for_thread().run_operation(self._has_arrived):
@@ -93,7 +97,7 @@ class PendingStart:
     async def wait_async(self, limit_s: float | None = None) -> None:
         """Like `wait`, for trio and asyncio."""
         next_pause = partial(next, self._pauses(limit_s), 0)
-        check = self._app._transports.for_loop().run_check_async
+        check = self._app._transports.for_loop().run_operation_async
         while self._searches() and not await check(self._has_arrived):
             searched = await await_future(_in_thread(next_pause))
             pause_s = searched.unwrap()
@@ -113,7 +117,7 @@ class PendingStart:
 
     def _pauses(self, limit_s: float | None) -> Iterator[float]:
         """Search at each step, and yield how long to pause, until no outbox has the start."""
-        limit_s = self._app.conf.task_publish_timeout if limit_s is None else limit_s
+        limit_s = START_WAIT_S if limit_s is None else limit_s
         began_s = time.monotonic()
         for_unused = Deadline(UNUSED_WAIT_S)
         while True:
