@@ -442,7 +442,7 @@ class _LazyChord(chord):
         if app.conf.task_always_eager:
             return self._materialize().apply_async(args, kwargs, route_name, **options)
         own_options: Any = super(chord, self).__getitem__("options")
-        return app._sender.call_lazy_chord(
+        return app.call_coming(
             self._lazy_header, task_kwargs["body"], args, kwargs, {**own_options, **options}
         )
 

@@ -115,7 +115,7 @@ class AsyncResult(ResultBase, Generic[T]):
 
     @property
     def _meta(self) -> TaskMeta:
-        return finishing_task_meta(self.id) or self.app._results.look_up(self.id, is_poll=True)
+        return finishing_task_meta(self.id) or self.app.look_up(self.id, is_poll=True)
 
     def _get_task_meta(self) -> dict[str, Any]:
         """Return the task's state and result as a dictionary.
@@ -142,7 +142,7 @@ class AsyncResult(ResultBase, Generic[T]):
     @property
     def history(self) -> list[tuple[str, datetime]]:
         """The states that the task has gone through, each with its time."""
-        return (finishing_task_meta(self.id) or self.app._results.look_up(self.id)).history.copy()
+        return (finishing_task_meta(self.id) or self.app.look_up(self.id)).history.copy()
 
     def ready(self) -> bool:
         """Return whether the task has finished."""
@@ -246,14 +246,14 @@ class AsyncResult(ResultBase, Generic[T]):
             look_up_s = math.inf if timeout is None else timeout
             # `on_message` and Django's tables need the caller's own thread.
             if on_message is not None or look_up_s <= OWN_CONSUMER_S or self.app._results.tables:
-                self.app._results.watch_in_thread(self.id, look_up_s, Deadline(timeout))
+                self.app.look_up(self.id, look_up_s, deadline=Deadline(timeout))
             elif not self.app._results.is_pushed(self.id):
-                self.app._results.watch_in_thread(self.id, OWN_CONSUMER_S, Deadline(timeout))
+                self.app.look_up(self.id, OWN_CONSUMER_S, deadline=Deadline(timeout))
                 if not future.done():
                     stop_watching = self.app._results.watch(self.id, blocks=True)
             if (
                 self.app._results.cache.was_evicted(self.id)
-                and self.app._results.reply_to() != RESULT_STREAM
+                and self.app.reply_to() != RESULT_STREAM
             ):
                 raise discarded_error(self.id)
             while on_interval is not None and not future.done() and time.monotonic() < deadline:
@@ -363,7 +363,7 @@ class AsyncResult(ResultBase, Generic[T]):
 
     def forget(self) -> None:
         """Delete this result and its parents, from the broker and from the process's memory."""
-        self.app._results.forget(self.id)
+        self.app.forget_result(self.id)
         if self.parent is not None:
             self.parent.forget()
 

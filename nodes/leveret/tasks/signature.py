@@ -316,7 +316,7 @@ class Signature(dict[str, Any]):
         self.options.update({name: value for name, value in options.items() if value is not None})
         if _id is not None:
             self.options.setdefault("task_id", _id)
-        return self.app._sender.freeze(self)
+        return self.app.frozen(self)
 
     # Calling
 

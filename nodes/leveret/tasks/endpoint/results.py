@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import Future
 from functools import partial
-from typing import Any, cast
+from typing import Any, Protocol, cast
 from uuid import UUID
 
 from leveret.client.blocking.waits import run_within
@@ -49,10 +49,23 @@ from .watch_fallback import WatchFallback
 log = logging.getLogger("leveret.tasks.endpoint")
 
 
+class ResultsApp(AppSettings, Protocol):
+    """The app's methods that lead back to `Results`, unless a program has replaced them."""
+
+    def reply_to(self) -> str | None:
+        """See `Results.reply_to`."""
+
+    def take_reply(self, reply: BaseMessage, cache: ResultCache | None = None) -> None:
+        """See `Results.take_reply`."""
+
+    def look_up(self, task_id: str, *, is_poll: bool = False) -> TaskMeta:
+        """See `Results.look_up`."""
+
+
 class Results:
     """Reads, stores and deletes the results of an app. It is thread-safe."""
 
-    def __init__(self, app: AppSettings, transports: Transports) -> None:
+    def __init__(self, app: ResultsApp, transports: Transports) -> None:
         self.cache = ResultCache()
         self.withheld: Callable[[], OutgoingBatch | None] = lambda: None
         """Returns the batch that takes the broker's place, while a call is built for an outbox."""
@@ -87,12 +100,13 @@ class Results:
 
     def reply_to_within(self, deadline: Deadline) -> str | None:
         """Like `reply_to`, but raise `BrokerTimeout` at the deadline."""
-        return self.reply_to() if self._transports.result_queue() else deadline.run(self.reply_to)
+        reply_to = self._app.reply_to
+        return reply_to() if self._transports.result_queue() else deadline.run(reply_to)
 
     async def prepare_reply_to(self) -> None:
         """Start receiving results, so that `reply_to` won't block the caller's event loop."""
         if self.are_enabled and self._transports.result_queue() is None:
-            await run_in_thread(self.reply_to)
+            await run_in_thread(self._app.reply_to)
 
     def destination(self, reply_to: str | None) -> str | None:
         """Return the queue for the result of a task whose message names `reply_to`.
@@ -103,7 +117,7 @@ class Results:
             reply_to != RESULT_STREAM
             and is_shared_with_celery(self._app.conf.result_backend)
             and (reply_to is None or is_celery_address(reply_to))
-            and self.reply_to() == RESULT_STREAM
+            and self._app.reply_to() == RESULT_STREAM
         ):
             return RESULT_STREAM
         return reply_to
@@ -118,7 +132,9 @@ class Results:
             if (queue := transport.result_queues.get(os.getpid())) is None:
                 has_stream = transport.supports_result_stream
                 queue = choose_result_queue(self._app.conf, supports_result_stream=has_stream)
-                transport.consume_results(queue, self.take_reply, partial(self._on_lost, transport))
+                transport.consume_results(
+                    queue, self._app.take_reply, partial(self._on_lost, transport)
+                )
                 transport.result_queues[os.getpid()] = queue
             return queue.queue.name
 
@@ -128,7 +144,9 @@ class Results:
             return
         has_stream = transport.inner.connection.capabilities.is_leveret
         queue = choose_result_queue(self._app.conf, supports_result_stream=has_stream)
-        await transport.consume_results(queue, self.take_reply, partial(self._on_lost, transport))
+        await transport.consume_results(
+            queue, self._app.take_reply, partial(self._on_lost, transport)
+        )
         transport.result_queues[os.getpid()] = queue
         if OperationChannel(transport.inner.channel).has_stream_index:
             transport.start_operation(start_index)
@@ -191,7 +209,7 @@ class Results:
             return cast("TaskMeta", row)  # not cached: the row may be edited or deleted
         if self.has_stale_end(task_id):
             self.refresh_end(task_id)
-        elif self._may_be_stored(task_id) and self.reply_to() == RESULT_STREAM:
+        elif self._may_be_stored(task_id) and self._app.reply_to() == RESULT_STREAM:
             _pin = self.cache.pin(task_id)  # otherwise a large result isn't cached
             stored = self._transports.blocking.poll(task_id) if is_poll else self._read_all(task_id)
             meta = self._take_stored(task_id, stored)
@@ -224,7 +242,7 @@ class Results:
     def _take_stored(self, task_id: str, stored: StoredMessages) -> TaskMeta:
         if not stored.is_partial:
             for reply in stored.states_of(task_id):
-                self.take_reply(reply)
+                self._app.take_reply(reply)
             return self.cache.meta(task_id)
         meta = self._decode_states(task_id, stored)
         meta.is_history_partial = True
@@ -238,12 +256,12 @@ class Results:
         read = partial(read_after, delay_s=delay_s, key=task_id)
         for reply in self._transports.blocking.run_on_idle_channel(read).states_of(task_id):
             if reply.offset not in offsets:
-                self.take_reply(reply)
+                self._app.take_reply(reply)
 
     def _decode_states(self, task_id: str, stored: StoredMessages) -> TaskMeta:
         cache = ResultCache()
         for reply in stored.states_of(task_id):
-            self.take_reply(reply, cache)
+            self._app.take_reply(reply, cache)
         return cache.meta(task_id)
 
     def has_stale_end(self, task_id: str) -> bool:
@@ -293,12 +311,12 @@ class Results:
                 if reply is None:
                     break
                 if reply.properties.correlation_id == task_id:
-                    self.take_reply(reply)
+                    self._app.take_reply(reply)
                     has_ended = self.cache.has_final_state(task_id)
 
     def watch(self, task_id: str, *, blocks: bool = False) -> Callable[[], None]:
         """Read a task's states into the cache, until the returned function is called."""
-        make_listener = partial(AwaitedTask, self.cache, self.take_reply)
+        make_listener = partial(AwaitedTask, self.cache, self._app.take_reply)
         _, stop_watching = self._join_watcher(task_id, make_listener, start=0, blocks=blocks)
         return stop_watching
 
@@ -341,10 +359,12 @@ class Results:
 
         def prepare(task_ids: list[str]) -> bool:
             self._load_rows(task_ids)
-            return has_only_stream or self.reply_to() == RESULT_STREAM
+            return has_only_stream or self._app.reply_to() == RESULT_STREAM
 
         async def read() -> None:
-            may_watch = has_only_stream or (not self.tables and self.reply_to() == RESULT_STREAM)
+            may_watch = has_only_stream or (
+                not self.tables and self._app.reply_to() == RESULT_STREAM
+            )
             if may_watch and transport.has_watches:
                 await transport.run_watch(watcher)
             else:
@@ -389,7 +409,7 @@ class Results:
         """
         id_ = id_text(id_)
         conf = self._app.conf
-        if (reply_to := self.reply_to()) is None:
+        if (reply_to := self._app.reply_to()) is None:
             raise ImproperlyConfigured(
                 "this app does not store results: create the app with backend='rpc://'"
             )
@@ -398,7 +418,7 @@ class Results:
         may_hide = reply_to == RESULT_STREAM and state not in {*states.READY_STATES, SAVED}
         if withheld := self.withheld():
             withheld.messages.append(state_message(meta, reply_to, id_, conf.result_serializer))
-        elif not (may_hide and self.look_up(id_, is_poll=True).is_ready):
+        elif not (may_hide and self._app.look_up(id_, is_poll=True).is_ready):
             outgoing = state_message(meta, reply_to, id_, conf.result_serializer)
             self.cache_own(meta, reply_to, (outgoing.properties.headers or {})[TIMESTAMP_HEADER])
             self._transports.for_thread().send(OutgoingBatch([outgoing]))
@@ -419,7 +439,7 @@ class Results:
             OperationalError: the broker is unreachable.
         """
         task_id = id_text(task_id)
-        if self.reply_to() == RESULT_STREAM:
+        if self._app.reply_to() == RESULT_STREAM:
             may_be_late = self.cache.has_final_state(task_id) and result_store_wait_s(task_id) > 0
             delete = partial(delete_result, task_id=task_id, may_be_late=may_be_late)
             self._transports.for_loop().run_deletion(delete)

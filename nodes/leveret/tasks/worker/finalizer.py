@@ -235,7 +235,7 @@ class TaskFinalizer:
             and not (attempt and attempt.claim.result)
             and is_plain_success(request, result)
             and (
-                self._app._results.destination(request.reply_to) is None
+                self._app.result_destination(request.reply_to) is None
                 or task.is_ignored(self._app.conf, request, result.state)
             )
         ):
@@ -707,7 +707,7 @@ class TaskFinalizer:
         ends_attempt: this state ends the attempt, so a redelivery of the attempt is skipped.
         is_explicit: the task set it with `update_state`, so it is stored despite `ignore_result`.
         """
-        destination = self._app._results.destination(request.reply_to)
+        destination = self._app.result_destination(request.reply_to)
         if destination is None or (
             not is_explicit
             and (task or _PLACEHOLDER_TASK).is_ignored(self._app.conf, request, state)

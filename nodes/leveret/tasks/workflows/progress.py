@@ -35,7 +35,7 @@ def reports(app: App, key: str, state: str, info: object = None) -> list[Outgoin
     Raises:
         TypeError, ValueError: `info` can't be serialized.
     """
-    if app._results.reply_to() != RESULT_STREAM:
+    if app.reply_to() != RESULT_STREAM:
         return []
     meta = TaskMeta(key, state, info)
     serializer = app.conf.result_serializer

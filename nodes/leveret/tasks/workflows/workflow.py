@@ -345,7 +345,7 @@ class Workflow(WorkflowDefinition, Generic[P, T]):
         self.check(args, kwargs)
         run = self.run(id_)
         start_id = new_id()
-        reply_to = self.app._results.reply_to()
+        reply_to = self.app.reply_to()
         start = self.start_message(
             start_id, run.id, (args, kwargs), reply_to, tenant=tenants.for_call({})
         )
@@ -608,7 +608,7 @@ class Run(Generic[T]):
                 )
 
     def _prepare_reply(self, record: Record) -> AsyncResult[Any]:
-        record.reply_to = self._app._results.reply_to()
+        record.reply_to = self._app.reply_to()
         if record.reply_to is None:
             raise ImproperlyConfigured(
                 "this app cannot receive answers from workflows, because it has no result "

@@ -184,7 +184,7 @@ class RunWriter:
             outgoing = [
                 OutgoingMessage("", REVOCATION_STREAM, properties, key.encode(), _REVOCATIONS)
             ]
-            if self.app._results.reply_to() == RESULT_STREAM:  # so that a running task can find out
+            if self.app.reply_to() == RESULT_STREAM:  # so that a running task can find out
                 serializer = self.app.conf.result_serializer
                 outgoing.append(
                     state_message(TaskMeta(key, ABORTED), RESULT_STREAM, key, serializer)

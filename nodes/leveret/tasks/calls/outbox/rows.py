@@ -206,7 +206,7 @@ def serialize_call(
 def _build(
     app: App, call: Signature, row: OutboxRow, **options: object
 ) -> tuple[OutgoingBatch, UniqueKey | None]:
-    batch, key = app._sender.build_row(call, row, options)
+    batch, key = app.build_unsent(call, row, **options)
     if key is None:  # a dropped copy would never free the key that it has taken
         count = len(batch.messages)
         if app.conf.task_send_sent_event:

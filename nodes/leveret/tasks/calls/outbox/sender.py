@@ -71,7 +71,7 @@ class OutboxSender:
         self._app = app
         self.database = database
         self.is_used = False
-        """Whether this process has stored a call in the database, or has claimed one there."""
+        """Whether this process has stored a call in the database, or has found one there."""
         self.search_slots = threading.Semaphore(SEARCHES_MAX)
         self._sqlite_lock = threading.Lock()
         self._awaited: tuple[Row, float] | None = None
@@ -237,7 +237,7 @@ def _send_messages(app: App, stored: _Stored) -> list[OutgoingMessage]:
     batch, key = decode_batch(stored[MESSAGES_KEY])
     batch.is_announced = True
     if any(one.properties.reply_to == RESULT_STREAM for one in batch.messages):
-        reply_to = app._results.reply_to()
+        reply_to = app.reply_to()
         if reply_to and reply_to != RESULT_STREAM:
             batch.messages = [with_reply_to(one, reply_to) for one in batch.messages]
     refresh_delays(batch.messages)
@@ -252,7 +252,7 @@ def _send_messages(app: App, stored: _Stored) -> list[OutgoingMessage]:
         send_unique(app, batch, replace(key, raise_on_duplicate=True), app.AsyncResult(key.task_id))
     except DuplicateTaskError as error:
         if app.has_results:  # the caller already holds a result for this ID
-            app._results.store(key.task_id, exception_to_dict(error), states.REVOKED)
+            app.keep_result(key.task_id, exception_to_dict(error), states.REVOKED)
         return []
     with suppress(OperationalError):  # The call may have been revoked while it was in the outbox.
         app._transports.for_thread().run_operation(lambda channel: release(channel, [key.task_id]))
