@@ -446,9 +446,13 @@ def add_export(app, seconds=1, **options):
     return export
 
 
-@pytest.mark.parametrize("options", [{}, {"fair_by": "customer"}], ids=["plain", "fair_by"])
-async def test_batches_are_full_between_the_calls_of_a_slow_task(url, options):
-    table = Table(url, ignore_result=True)
+@pytest.mark.parametrize(
+    ("options", "expires"),
+    [({}, None), ({"fair_by": "customer"}, 3600)],
+    ids=["plain", "fair_by"],
+)
+async def test_batches_are_full_between_the_calls_of_a_slow_task(url, options, expires):
+    table = Table(url, ignore_result=True, expires=expires)
     app = table.app()
     export = add_export(app, **options)
 

@@ -43,6 +43,9 @@ BACKLOG_CALLS_ENOUGH: Final = 100
 """A step that brings this many calls always counts, however large the batch is."""
 OTHER_CALLS_IN_A_ROW_MAX: Final = 20
 """After this many calls of other tasks in a row, a batch expects no more of its own."""
+EXPIRY_SHARE_MAX: Final = 0.1
+"""A call lets others go first for this share of the time until it expires. It needs the rest to
+wait for a slot."""
 
 
 class Batch:
@@ -283,10 +286,12 @@ def _extra_wait_s(attempt: Attempt) -> float:
     So a call that arrives at once starts on time.
     """
     request = attempt.request
-    if request.expires is not None:
-        return 0
+    now = clock.now().timestamp()
     queued_at = request.eta.timestamp() if request.eta else timestamp_of(request.id)
-    return float("inf") if queued_at is None else clock.now().timestamp() - queued_at
+    queued_s = float("inf") if queued_at is None else now - queued_at
+    if request.expires is None:
+        return queued_s
+    return min(queued_s, (request.expires.timestamp() - now) * EXPIRY_SHARE_MAX)
 
 
 def _expects_more(waiting: dict[_Call, None], size: int, wait_s: float, others_count: int) -> bool:
