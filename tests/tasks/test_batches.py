@@ -10,6 +10,7 @@ import pytest
 import trio
 from outcome import acapture
 
+from leveret.client import Channel
 from leveret.client.typed_values import ValidationError
 from leveret.tasks import App, chord
 from leveret.tasks.exceptions import (
@@ -526,6 +527,27 @@ async def test_an_urgent_call_does_not_wait_while_a_backlog_fills_its_batch(url,
             results = await send(app, [100], priority=9, **call_options)
             await results[0]
             assert running.registry.received_counts["export"] <= 8
+
+
+async def test_a_light_load_seldom_changes_the_prefetch_count(url, monkeypatch):
+    table = Table(url, batch_size=100, batch_wait=10, ignore_result=True)
+    app = table.app()
+    export = add_export(app, seconds=0)
+    counts = []
+    set_prefetch = Channel.set_prefetch
+
+    async def recording(channel, count, **options):
+        counts.append(count)
+        await set_prefetch(channel, count, **options)
+
+    async with app.open(), worker(app, url, concurrency=4):
+        monkeypatch.setattr(Channel, "set_prefetch", recording)
+        for number in range(40):
+            await send(app, [number])
+            await export.send("small")
+            await trio.sleep(0.05)
+    assert [40] == table.sizes
+    assert len(counts) <= 20
 
 
 async def test_a_failed_batch_stays_split_while_other_calls_arrive(url):

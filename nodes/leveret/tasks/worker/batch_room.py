@@ -46,7 +46,7 @@ class BatchRoom:
         self._shares: dict[str, _Share] = {}
         """By the task's name."""
         self._series: Counter[str] = Counter()
-        """How many calls of each task have arrived since the last call without a batch."""
+        """How many calls of each task have arrived since other calls last filled the slots."""
         self._may_have_surplus = trio.Event()
         self._released_count = 0
         self.is_in_use = False
@@ -75,7 +75,9 @@ class BatchRoom:
 
     def on_other_call(self) -> None:
         """Note the arrival of a call that needs no batch."""
-        self._end_series()
+        batched_count = sum(len(share.calls) for share in self._shares.values())
+        if self._attempts.id_count - batched_count >= self._prefetch.slot_count:
+            self._end_series()  # More such calls may be waiting, and would take the room.
         self._may_have_surplus.set()
 
     def count_other_calls(self, name: str) -> int:
@@ -92,7 +94,9 @@ class BatchRoom:
         share = self._shares[name]
         in_advance = self._series[name] if self._series[name] >= SERIES_MIN else 0
         count = min(len(share.calls) + in_advance, share.limit)
-        if count != share.count:
+        # Each change is a request, so the room grows only when it is used up.
+        is_used_up = len(share.calls) >= share.count
+        if count < share.count or (is_used_up and count > share.count):
             self._prefetch.change_batch_room(count - share.count)
             share.count = count
 
