@@ -17,7 +17,7 @@ from leveret.tasks.protocol.message import Request
 from leveret.tasks.worker.crash_journal import CrashJournal
 
 FARM = """
-import ctypes, gc, os, signal, time
+import ctypes, os, signal, time
 from leveret.tasks import App
 
 app = App("farm", broker={url!r}, backend="rpc://", set_as_current=False)
@@ -59,12 +59,6 @@ def calls():
 @app.task
 def process():
     return os.getppid()
-
-
-@app.task
-def is_collected():
-    scanned = set(map(id, gc.get_objects()))
-    return [id(App) in scanned, id(app) in scanned]
 
 
 @app.task
@@ -134,8 +128,6 @@ def test_a_task_that_kills_its_process_fails_and_all_others_are_done(farm):
         assert [called.get(timeout=60)] == [child.id for child in called.children]
         assert started.pid == farm.process.delay().get(timeout=60)
         assert started.pid == int(Path("w.pid").read_text())
-        # The collector skips what the worker shares with its parent, but not the project.
-        assert [False, True] == farm.is_collected.delay().get(timeout=60)
         assert "dies has crashed its process, so it is isolated" in Path("w.log").read_text()
         Path("w.log").rename("w.log.1")
         with pytest.raises(WorkerLostError, match="SIGSEGV"):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import logging
 import os
 import signal
@@ -270,16 +269,12 @@ def worker(
         trio.run(run_with_reload, [one for one in sys.orig_argv if one != "--reload"], Path.cwd())
         return
     is_detached = has_output(log_path)
-    is_project_imported = _is_project_imported(app_name)
-    if not is_project_imported:  # its objects must stay collectable
-        # A full collection writes to every object, which would copy all of the parent's pages.
-        gc.freeze()
     child = fork_supervised()
     if is_detached:  # the file may have been rotated since the parent opened it
         send_output_to(log_path)
     print_stacks_on_crash()
     # Patching a project that is already imported would break its TLS connections.
-    if pool == GEVENT and not is_project_imported:
+    if pool == GEVENT and not _is_project_imported(app_name):
         greenlets.patch_all()
     app, own_options = _load_app_and_user_options(app_name, broker)
     # Child processes import the app again, so pass the broker through the environment.
