@@ -529,6 +529,22 @@ async def test_an_urgent_call_does_not_wait_while_a_backlog_fills_its_batch(url,
             assert running.registry.received_counts["export"] <= 8
 
 
+async def test_calls_do_not_expire_while_more_pour_in(url):
+    table = Table(url, batch_size=100, batch_wait=0.5, expires=2, ignore_result=True)
+    app = table.app()
+    export = add_export(app, seconds=0.1, fair_by="customer")
+
+    async with app.open():
+        for _ in range(130):
+            await export.send("large")
+        async with worker(app, url, concurrency=4):
+            for number in range(90):
+                await send(app, [number])
+                await trio.sleep(0.03)
+            await trio.sleep(5)
+    assert 90 == sum(table.sizes)
+
+
 async def test_a_light_load_seldom_changes_the_prefetch_count(url, monkeypatch):
     table = Table(url, batch_size=100, batch_wait=10, ignore_result=True)
     app = table.app()

@@ -44,7 +44,7 @@ BACKLOG_CALLS_ENOUGH: Final = 100
 OTHER_CALLS_IN_A_ROW_MAX: Final = 20
 """After this many calls of other tasks in a row, a batch expects no more of its own."""
 EXPIRY_SHARE_MAX: Final = 0.1
-"""A call lets others go first for this share of the time until it expires. It needs the rest to
+"""A call waits for a backlog for this share of the time until it expires. It needs the rest to
 wait for a slot."""
 
 
@@ -66,7 +66,9 @@ class _Call:
         self.kind = tenants.from_headers(start.attempt.request.headers), *start.choose_pool()
         """Only calls of the same tenant, time limits and pool share a batch."""
         self.arrived_at = trio.current_time()
-        self.extra_wait_s = _extra_wait_s(start.attempt)
+        self.spare_s = _spare_s(start.attempt.request)
+        self.extra_wait_s = min(_queued_s(start.attempt.request), self.spare_s)
+        """How long it lets other calls go first, after `batch_wait`."""
         self.others_before = start.worker.batch_room.count_other_calls(start.attempt.task.name)
         self.batch: Batch | None = None
         self.may_go_on = trio.Event()
@@ -150,7 +152,7 @@ class Batcher:
                     await trio.sleep_forever()
                 continue
             others_before = room.count_other_calls(task.name)
-            has_backlog = await self._fill_from_backlog(task.name, size)
+            has_backlog = await self._fill_from_backlog(task.name, size, wait_s)
             slots = self._worker.pools.slot_limiter(task)
             free_count = slots.available_tokens
             batch = Batch(self._nursery)
@@ -168,12 +170,16 @@ class Batcher:
         room.change_limit(task.name, -size)
         del self._waiting[task.name]
 
-    async def _fill_from_backlog(self, name: str, size: int) -> bool:
+    async def _fill_from_backlog(self, name: str, size: int, wait_s: float) -> bool:
         """Let a due batch fill while its calls pour in. Return whether a backlog holds it up."""
         waiting = self._waiting[name]
         while 0 < len(waiting) < size and not self._is_closed:
+            deadline = wait_s + min(call.arrived_at + call.spare_s for call in waiting)
+            step_s = min(BACKLOG_STEP_S, deadline - trio.current_time())
+            if step_s <= 0:
+                return False
             count_before = len(waiting)
-            with trio.move_on_after(BACKLOG_STEP_S) as self._filling[name]:
+            with trio.move_on_after(step_s) as self._filling[name]:
                 if not await self._has_backlog(next(reversed(waiting)).start.attempt.queue):
                     return False
                 await trio.sleep_forever()
@@ -279,19 +285,21 @@ class Batcher:
         )
 
 
-def _extra_wait_s(attempt: Attempt) -> float:
-    """Return how long a call may wait for others from a backlog, after `batch_wait`.
+def _queued_s(request: Request) -> float:
+    """Return how long a call has waited in the queue, or infinity if that is unknown.
 
     Those that were sent soon after it need about as long to get through the queue as it did.
     So a call that arrives at once starts on time.
     """
-    request = attempt.request
-    now = clock.now().timestamp()
     queued_at = request.eta.timestamp() if request.eta else timestamp_of(request.id)
-    queued_s = float("inf") if queued_at is None else now - queued_at
+    return float("inf") if queued_at is None else clock.now().timestamp() - queued_at
+
+
+def _spare_s(request: Request) -> float:
+    """Return how long a call's expiry lets it wait for a backlog, after `batch_wait`."""
     if request.expires is None:
-        return queued_s
-    return min(queued_s, (request.expires.timestamp() - now) * EXPIRY_SHARE_MAX)
+        return float("inf")
+    return (request.expires.timestamp() - clock.now().timestamp()) * EXPIRY_SHARE_MAX
 
 
 def _expects_more(waiting: dict[_Call, None], size: int, wait_s: float, others_count: int) -> bool:
