@@ -72,7 +72,9 @@ async def test_a_custom_event_is_sent_after_its_task_has_ended(
         contexts[0].run(tell.update_state, state="LATE")
         await trio.sleep(1)
 
-    assert [("task-fed", result.id, {"hares": 3})] == sent
+    assert [("task-fed", result.id, {"hares": 3})] == [
+        (kind, request.id, fields) for kind, request, fields in sent
+    ]
 
 
 def test_a_camera_takes_the_state_at_intervals():

@@ -11,7 +11,7 @@ import os
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
-from contextvars import Context, ContextVar, copy_context
+from contextvars import ContextVar, copy_context
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import sniffio
@@ -19,7 +19,6 @@ import trio
 from outcome import Error, Outcome, Value, acapture, capture
 
 from leveret.client.blocking.interruptible import interruptible_lock
-from leveret.tasks.support.garbage import keep_until_next_collection
 
 if TYPE_CHECKING:
     import asyncio
@@ -121,7 +120,7 @@ class _Job:
 
     def __init__(self, function: Callable[[], Awaitable[object]]) -> None:
         self.function = function
-        self.context: Context | None = copy_context()
+        self.context = copy_context()
         self.done = trio.Event()
         self.is_cancelled = False
         self.task: asyncio.Task[None] | None = None
@@ -185,8 +184,7 @@ class _Dispatcher:
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         job = self._running.pop(task)
-        keep_until_next_collection(job, job.context)
-        job.task = job.context = None  # the context refers to the job, which makes a cycle
+        job.task = None
         job.outcome = job.outcome or Error(sys.modules["asyncio"].CancelledError())
         if not self._finished:
             self._loop.call_soon(self._send_finished)

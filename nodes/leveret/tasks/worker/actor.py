@@ -17,7 +17,6 @@ from leveret.actors import Actor
 from leveret.client import Message, lowlevel
 from leveret.tasks import states
 from leveret.tasks.execution.runner import TaskResult
-from leveret.tasks.support.garbage import keep_until_next_collection
 
 from . import control, revocation_stream
 from .admission import Admission, InvalidMessage, UnknownTask
@@ -192,7 +191,6 @@ class WorkerActor(Actor[WorkerMessage]):
             is_retried_in_place=ending.is_retried_in_place,
         )
         self._attempts.remove(attempt)
-        keep_until_next_collection(attempt)
         attempt.on_end_stored()
         if result is not None and (
             attempt.facts.is_revoked or request.id in self._attempts.revoked

@@ -89,7 +89,7 @@ class EventSender:
     def add_task_event(self, kind: str, request: Request, **fields: object) -> None:
         """Queue a task event, if events are enabled for the task."""
         if self.task_events_enabled and request.task not in self.muted_tasks:
-            self.add_event(f"task-{kind}", request.id, fields)
+            self.add_event(f"task-{kind}", request, fields)
 
     def task_received(self, request: Request) -> None:
         """Queue a `task-received` event."""
@@ -133,10 +133,10 @@ class EventSender:
             case states.REJECTED:
                 self.add_task_event("rejected", request, requeue=result.value.requeue)
 
-    def add_event(self, type_: str, task_id: str, fields: Mapping[str, object]) -> None:
+    def add_event(self, type_: str, request: Request, fields: Mapping[str, object]) -> None:
         """Queue an event of any type, even if task events are off."""
         if len(self._pending_events) < PENDING_EVENTS_MAX:
-            self._pending_events.append(self._make_event(type_, {"uuid": task_id, **fields}))
+            self._pending_events.append(self._make_event(type_, {"uuid": request.id, **fields}))
             self._has_pending.set()
             if len(self._pending_events) >= BATCH_EVENTS_MAX:
                 self._batch_full.set()

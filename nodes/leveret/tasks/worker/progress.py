@@ -19,7 +19,7 @@ from leveret.tasks.execution.runner import exception_to_dict
 from leveret.tasks.protocol.message import CustomEvent
 
 from .attempt import Attempt
-from .events import REASON_TERMINATED, EventSender
+from .events import REASON_TERMINATED
 from .finalizer import TaskFinalizer
 from .mailbox import TakenOver
 from .worker_state import WorkerState
@@ -60,7 +60,7 @@ class ProgressReporter:
         request = self._attempt.request
         self._attempt.claim.record_progress()
         if isinstance(meta, CustomEvent):
-            _report_event(self._worker.events, self._trio_token, request.id, state, meta)
+            self._call_in_loop(self._worker.events.add_event, meta.type, request, meta.fields)
             return
         if self._is_closed:  # the task was abandoned, and its result must stay the last state
             return
@@ -81,12 +81,12 @@ class ProgressReporter:
             return
         request.direct_reply_to = None  # a direct reply could overtake this state
         self._unsent.extend(messages)
-        _call_in_loop(self._trio_token, self._send_soon)
+        self._call_in_loop(self._send_soon)
         if state != states.STARTED and self._worker.events.task_events_enabled:
             add_event = partial(
                 self._worker.events.add_task_event, state=state, meta=_summarize(meta)
             )
-            _call_in_loop(self._trio_token, add_event, "progress", request)
+            self._call_in_loop(add_event, "progress", request)
 
     def report_revoked(self, *, is_terminated: bool) -> None:
         """Store REVOKED as the last state, while the function still runs.
@@ -104,6 +104,10 @@ class ProgressReporter:
         self._is_closed = True
         if self._sent is None:
             self._attempt.on_end_stored()
+
+    def _call_in_loop(self, function: Callable[..., object], *args: object) -> None:
+        with suppress(trio.RunFinishedError):  # the task was abandoned
+            self._trio_token.run_sync_soon(function, *args)
 
     def _send_soon(self) -> None:
         if self._unsent and self._sent is None and not self._is_closed:
@@ -130,31 +134,9 @@ class ProgressReporter:
         """
         if self._unsent:
             self._send_soon()
-        if close:
-            self._is_closed = True
-            # With a cycle through this object, only the garbage collector would free the call and
-            # its arguments. Code that the task has left running can still send events.
-            request = self._attempt.request
-            request.report_state = partial(
-                _report_event, self._worker.events, self._trio_token, request.id
-            )
+        self._is_closed |= close
         if self._sent is not None:
             await self._sent.wait()
-
-
-def _report_event(
-    events: EventSender, trio_token: trio.lowlevel.TrioToken, task_id: str, _state: str, meta: Any
-) -> None:
-    """Send a custom event soon, and drop any other report."""
-    if isinstance(meta, CustomEvent):
-        _call_in_loop(trio_token, events.add_event, meta.type, task_id, meta.fields)
-
-
-def _call_in_loop(
-    trio_token: trio.lowlevel.TrioToken, function: Callable[..., object], *args: object
-) -> None:
-    with suppress(trio.RunFinishedError):  # the task was abandoned
-        trio_token.run_sync_soon(function, *args)
 
 
 def _summarize(meta: object) -> dict[str, Any]:
