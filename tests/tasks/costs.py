@@ -9,6 +9,7 @@ from leveret.broker.connections.connection import ConnectionActor
 from leveret.client.core.wire import Wire
 from leveret.consensus.state.applier import EntryApplier
 from leveret.storage import Journal
+from leveret.tasks.worker.prefetch import AdaptivePrefetch
 
 ROUNDS = 5
 COUNTED = {
@@ -37,8 +38,10 @@ async def check_budget(job, budget, *, together=1):
         await trio.sleep(0.01)
 
     await trio.sleep(5)  # until the node has agreed on its format
-    await run_round()
     with pytest.MonkeyPatch.context() as patches:
+        # The prefetch count follows real run times, so its requests would depend on the machine.
+        patches.setattr(AdaptivePrefetch, "record_runtime", lambda *_: None)
+        await run_round()
         for label, (owner, name) in COUNTED.items():
             patches.setattr(owner, name, counting(getattr(owner, name), label))
         for _ in range(ROUNDS):
