@@ -31,7 +31,8 @@ MANY = Load(500, publishers=25, consumers=5, properties=TRACED)
         (1, BATCHES, 0.1, 0.1, 0.5, 21),
         (1, HEADERS, 0.1, 0.1, 0.5, 24),
         (1, MANY, 0.12, 1.6, 1.9, 181),
-        (3, MANY, 0.5, 2.5, 3.35, 359),
+        # With 500 messages, chance moves the counts by more than a twentieth.
+        (3, MANY._replace(messages=2_000), 0.5, 2.5, 3.45, 366),
     ],
     ids=[
         "three-alone",
