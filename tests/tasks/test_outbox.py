@@ -269,6 +269,8 @@ def test_a_queue_stores_a_late_row_however_many_have_passed_it():
 
 def test_a_database_that_was_never_used_cannot_fail_or_hold_up_a_search(app, monkeypatch):
     monkeypatch.setattr(starts, "UNUSED_WAIT_S", 0.01)
+    # Or a deadline could pass before its search has begun.
+    monkeypatch.setattr(deadlines, "time", Mock(monotonic=lambda: 0))
     is_over = threading.Event()
     finds = {
         "silent": lambda _: is_over.wait(),

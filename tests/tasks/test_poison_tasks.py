@@ -21,6 +21,8 @@ from leveret.tasks.worker.poison_tasks import (
 )
 from leveret.tasks.worker.pools import ExecutionPools
 from leveret.testing.tasks import worker
+from tests.support.waiting import WITHIN_S
+from tests.tasks.clocks import at_real_speed
 
 
 async def test_a_task_that_never_ends_fails_in_the_end(app, leveret_broker, autojump_clock):
@@ -255,7 +257,13 @@ async def test_a_loop_of_requeues_ends(app, leveret_broker, autojump_clock, monk
         result = await refuse.send()
         await trio.sleep(120)
 
-        assert isinstance(result.result, WorkerLostError)
+        # The hooks of the failure run in a thread.
+        with (
+            at_real_speed(autojump_clock),
+            trio.fail_after(WITHIN_S),
+            pytest.raises(WorkerLostError),
+        ):
+            await result
 
 
 def test_a_crash_of_a_redelivered_call_counts_once():

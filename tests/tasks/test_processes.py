@@ -10,7 +10,7 @@ import trio
 from leveret.tasks import signals
 from leveret.tasks.exceptions import SoftTimeLimitExceeded, TaskRevokedError, WorkerLostError
 from leveret.tasks.worker.pools.solo import MainThreadRunner
-from tests.support.waiting import WITHIN_S
+from tests.support.waiting import wait_until
 
 FARM = """
 import contextlib, multiprocessing, os, socket, time
@@ -182,7 +182,7 @@ def test_the_solo_pool_interrupts_spared_code_after_its_delay():
 
     def hang():
         started.set()
-        threading.Event().wait(WITHIN_S)
+        wait_until(lambda: False)  # One long wait would miss a signal that comes just before it.
 
     async def main():
         async with trio.open_nursery() as nursery:

@@ -21,6 +21,8 @@ from leveret.tasks.routing import Queue
 from leveret.tasks.worker.control import COMMANDS
 from leveret.testing import broker
 from leveret.testing.tasks import worker
+from tests.support.waiting import WITHIN_S
+from tests.tasks.clocks import at_real_speed
 
 
 async def test_sync_and_async_tasks_return_their_results(app, leveret_worker, autojump_clock):
@@ -462,6 +464,7 @@ async def test_a_failure_after_the_return_is_reported_everywhere(
     app, autojump_clock, caplog, fault, is_async
 ):
     errors = []
+    has_failed = trio.Event()
 
     def write(_):
         return ["x" * (20_000 if fault in {"result", "callback"} else 1)]
@@ -472,6 +475,7 @@ async def test_a_failure_after_the_return_is_reported_everywhere(
     @app.task
     async def note(request, error, traceback):
         errors.append(request.id)
+        has_failed.set()
 
     @app.task
     async def length(text):
@@ -495,7 +499,9 @@ async def test_a_failure_after_the_return_is_reported_everywhere(
         connection.channel() as channel,
     ):
         await channel.declare_queue("stream", arguments={"x-queue-type": "stream"})
-        result = await call.send()
+        with at_real_speed(autojump_clock), trio.fail_after(WITHIN_S):
+            result = await call.send()
+            await has_failed.wait()
         await trio.sleep(10)
         assert states.FAILURE == result.state
         kept = await channel.get("celery.failed-calls.celery")
