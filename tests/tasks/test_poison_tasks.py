@@ -156,6 +156,20 @@ def test_a_task_is_isolated_only_with_evidence(crashes, isolated):
     assert isolated == [name for name in ("ask", "open") if counts.is_isolated(name)]
 
 
+def test_an_only_suspect_is_isolated_for_a_minute_unless_it_crashes_again(monkeypatch, caplog):
+    counts = CrashCounts()
+    began = time.time()
+    report = _describe_suspects(crash("ask", is_early=True))
+    counts.apply_report(json.loads(report.headers["suspects"]))
+    with monkeypatch.context() as later:
+        later.setattr(time, "time", lambda: began + CULPRIT_ISOLATION_S / 2)
+        assert not counts.is_isolated("ask")
+
+    counts.apply_report({"runs": [], "names": ["ask"], "until": began + CULPRIT_ISOLATION_S})
+
+    assert 2 == caplog.text.count("so it is isolated")
+
+
 @pytest.mark.parametrize(("age_s", "is_isolated"), [(0, False), (10, True)])
 def test_only_a_new_culprit_clears_the_suspects(age_s, is_isolated):
     counts = CrashCounts()

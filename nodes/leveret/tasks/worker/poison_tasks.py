@@ -112,7 +112,8 @@ def _describe_suspects(report: CrashReport) -> Properties:
     # A call that was acknowledged early doesn't run again, so it can't show its fault in isolation.
     is_only_suspect = len(runs) == 1 and runs[0] in report.acknowledged_runs
     if is_only_suspect and report.exit_reason != describe_exit(-signal.SIGKILL):
-        return _crash_report_properties(names=names, duration_s=CULPRIT_ISOLATION_S)
+        # It may be innocent, because the journal lacks other code, such as the steps of workflows.
+        return _crash_report_properties(names=names, duration_s=SUSPECT_ISOLATION_S)
     return _crash_report_properties(runs, names, SUSPECT_ISOLATION_S)
 
 
@@ -194,11 +195,11 @@ class CrashCounts:
     def _on_culprits(self, names: Sequence[str], until: float) -> None:
         for name in names:
             known_until = self._culprits.get(name, 0)
-            if known_until < time.time():
+            if known_until < time.time() + SUSPECT_ISOLATION_S:  # so far at most a suspect
                 _log_isolation(name, "has crashed its process", until)
-                # An earlier culprit was already isolated, so it didn't cause the last crash.
-                if until - CULPRIT_ISOLATION_S >= self._suspected_at:
-                    self._suspects = frozenset()
+            # An earlier culprit was already isolated, so it didn't cause the last crash.
+            if known_until < time.time() and until - CULPRIT_ISOLATION_S >= self._suspected_at:
+                self._suspects = frozenset()
             self._culprits[name] = max(until, known_until)
         self._culprit_reported.set()
         self._culprit_reported = trio.Event()
