@@ -71,6 +71,16 @@ def polls(self, path):
         time.sleep(1.2)  # longer than other terminated tasks may take
         note_hook(self)
 
+@app.task(bind=True, pool="processes")
+def hangs_in_clean_up(self, path):
+    try:
+        while not self.is_terminated():
+            open(path, "a").close()
+            time.sleep(0.01)
+    finally:
+        time.sleep(60)
+        note_hook(self)
+
 def hang(task, *_):
     open(task.request.args[0], "a").close()
     time.sleep(600)
@@ -173,6 +183,29 @@ async def test_limits_hold_for_the_task_and_not_for_its_process(
             running.registry.revoke([terminated.id], terminate=True)
             while multiprocessing.active_children():  # noqa: ASYNC110 - its time limit kills it
                 await trio.sleep(0.01)
+
+
+async def test_a_forced_stop_kills_a_terminated_task_that_has_asked_for_time(
+    leveret_worker, tmp_path, monkeypatch
+):
+    (tmp_path / "stopped_farm.py").write_text(FARM.replace("time.sleep(3)", "pass"))
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setattr("leveret.tasks.worker.attempt.FINISH_TIMEOUT_S", 600)
+    import stopped_farm  # noqa: PLC0415 - made here
+
+    notes = tmp_path / "notes"
+    with trio.CancelScope() as scope:
+        async with leveret_worker(
+            stopped_farm.app, app_name="stopped_farm", concurrency=1
+        ) as running:
+            terminated = await stopped_farm.hangs_in_clean_up.send(str(notes))
+            while not notes.exists():  # noqa: ASYNC110 - another process makes it
+                await trio.sleep(0.01)
+            running.registry.revoke([terminated.id], terminate=True)
+            scope.cancel()
+
+    assert "" == notes.read_text()
+    assert [] == multiprocessing.active_children()
 
 
 def test_the_solo_pool_interrupts_spared_code_after_its_delay():

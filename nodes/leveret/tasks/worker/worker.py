@@ -274,6 +274,8 @@ class Worker(WorkerState):
             cleanup.callback(mailbox.close)
             cleanup.callback(actor.release_unstarted)
             background.start_soon(actor.run)
+            if self._processes is not None:
+                background.start_soon(self._processes.end_extra_time_on_cancel)
             background.start_soon(_report_interruptions, transport.connection, mailbox)
             lowlevel.suspend_on_timeout(task_channel, partial(mailbox.send, DeliveriesLost()))
             direct_replies = DirectReplySender(transport, self, background, self._journal)

@@ -24,6 +24,7 @@ import trio
 
 from leveret.tasks import signals
 from leveret.tasks.app import App
+from leveret.tasks.endpoint.deadlines import NO_DEADLINE, Deadline
 from leveret.tasks.exceptions import TimeLimitExceeded, WorkerLostError
 from leveret.tasks.execution.runner import TaskResult
 from leveret.tasks.protocol.message import Request
@@ -56,7 +57,7 @@ EXIT_POLL_INTERVAL_S: Final = 0.01
 TERMINATE_TIMEOUT_S: Final = 1.0
 """How long a terminated task may clean up before its process is killed."""
 KILL_POLL_INTERVAL_S: Final = 0.1
-"""How often to check whether a second terminate, with SIGKILL, has ended a task's extra time."""
+"""How often to check whether a SIGKILL or a forced stop has ended a task's extra time."""
 
 
 def describe_exit(code: int | None) -> str:
@@ -80,6 +81,8 @@ class _ChildProcess:
         self.pipe = pipe
         self.task_count = 0
         self.memory_kib = 0
+        self.stop_deadline = NO_DEADLINE
+        """When a forced stop ends the extra time of a terminated task."""
 
     async def receive_reply(self, request: Request | None = None) -> Any:
         """Handle the child's log records, states and commits, and return its next other message.
@@ -154,7 +157,7 @@ class _ChildProcess:
             kind, _ = await self.receive_reply()
             if kind == FINISHING_MESSAGE:
                 scope.deadline = float("inf")
-                while left_s := time_left_s(request.task_context):
+                while left_s := min(time_left_s(request.task_context), self.stop_deadline.wait_s):
                     with trio.move_on_after(min(left_s, KILL_POLL_INTERVAL_S)):
                         await self.receive_reply()
                         return
@@ -318,6 +321,14 @@ class ProcessPool:
                 )
                 await trio.to_thread.run_sync(start_with_stop_signals_blocked, process)
             return _ChildProcess(process, ChildPipe(os.dup(own_end.fileno()), is_blocking=False))
+
+    async def end_extra_time_on_cancel(self) -> None:
+        """Run until the worker is cancelled, which the wait for a terminated task can't notice."""
+        try:
+            await trio.sleep_forever()
+        finally:
+            for child in self._children:
+                child.stop_deadline = Deadline(TERMINATE_TIMEOUT_S)
 
     async def retire_all(self) -> None:
         """Let the idle children exit, and wait for them, however long their handlers take."""
