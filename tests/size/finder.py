@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import argparse
 import logging
+import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from random import Random
+from types import SimpleNamespace
 from typing import TypeVar
 from unittest.mock import patch
 from urllib.parse import quote
@@ -24,6 +26,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from chaos.simulation.constants import with_constants
 from leveret.client import connect
 from leveret.storage import reclaim
+from leveret.testing import environment
 from tests.size.kinds import KINDS, Kind, Site
 from tests.size.meters import (
     SLICE_LINES,
@@ -41,6 +44,7 @@ LEADER = 2
 FOLLOWER = 3
 TURN_LINES_MIN = 3 * SLICE_LINES
 """A function may always run this long in a turn, which is one slice on each node."""
+MINUTE_NS = 60 * 10**9
 WAVES = 6
 WAVE_S = 30 * 86_400
 SEGMENT_BYTES = 64 << 10
@@ -54,9 +58,14 @@ BOUNDED_BY_A_SETTING = ("storage.cache:", "broker.tracing.archive:")
 
 
 def _run(main: Callable[[], Awaitable[T]], clock: MockClock) -> T:
+    # Some periodic jobs follow the wall clock, and must hit the same measurements in each run.
+    minute_ns = (time.time_ns() // MINUTE_NS + 1) * MINUTE_NS
     logging.disable(logging.WARNING)
     try:
-        with patch.multiple(trio_run, _ALLOW_DETERMINISTIC_SCHEDULING=True, _r=Random(0)):
+        with (
+            patch.multiple(trio_run, _ALLOW_DETERMINISTIC_SCHEDULING=True, _r=Random(0)),
+            patch.object(environment, "time", SimpleNamespace(time_ns=lambda: minute_ns)),
+        ):
             return trio.run(main, clock=clock)
     finally:
         logging.disable(logging.NOTSET)
