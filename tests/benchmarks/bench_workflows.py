@@ -73,6 +73,11 @@ async def count(flow, steps, *, waits=False):
     for number in range(steps):
         await flow.call(echo, number)
     if waits:
+
+        @flow.query
+        def finished_steps():
+            return steps
+
         await flow.wait_for("end")
     return steps
 
@@ -309,7 +314,7 @@ def replay(folder: Path, options: argparse.Namespace) -> None:
         before_s = cpu_s(worker)
         for _ in range(options.rounds):
             began = time.perf_counter()
-            assert run.status() == "RUNNING"
+            assert run.query("finished_steps") == options.steps
             times.append(time.perf_counter() - began)
             time.sleep(0.5)
         used_s = (cpu_s(worker) - before_s) / options.rounds
