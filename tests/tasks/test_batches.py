@@ -19,6 +19,7 @@ from leveret.tasks.exceptions import (
     TimeLimitExceeded,
     WorkerLostError,
 )
+from leveret.tasks.worker.conditions.batch import Batcher
 from leveret.tasks.worker.poison_tasks import SuspectReporter
 from leveret.tasks.worker.prefetch import AdaptivePrefetch
 from leveret.testing import cluster
@@ -410,6 +411,7 @@ async def test_slow_batches_of_a_backlog_are_full(url, worker_count):
 
     async with app.open(), AsyncExitStack() as stack:
         await send(app, range(100))
+        await trio.sleep(1)
         for number in range(worker_count):
             await stack.enter_async_context(
                 worker(table.app(), url, hostname=f"w{number}", concurrency=2 // worker_count)
@@ -489,7 +491,7 @@ async def test_a_call_lets_only_a_part_of_a_backlog_go_first(url, batch_size, qu
 
 @pytest.mark.parametrize(
     ("options", "concurrency", "call_options"),
-    [({"ordered_by": "customer"}, 8, {"task_id": "row-1"}), ({}, 1, {"countdown": 30})],
+    [({"ordered_by": "customer"}, 2, {"task_id": "row-1"}), ({}, 1, {"countdown": 30})],
     ids=["free_slots", "countdown"],
 )
 async def test_a_backlog_does_not_hold_up_a_call_that_has_not_waited(
@@ -564,6 +566,17 @@ async def test_a_light_load_seldom_changes_the_prefetch_count(url, monkeypatch):
             await trio.sleep(0.05)
     assert [40] == table.sizes
     assert len(counts) <= 20
+
+
+async def test_a_light_load_does_not_ask_for_a_backlog(url, monkeypatch):
+    table = Table(url)
+    app = table.app()
+    has_backlog = AsyncMock(return_value=False)
+    monkeypatch.setattr(Batcher, "_has_backlog", has_backlog)
+
+    async with app.open(), worker(app, url):
+        assert [2, 4] == await ends(await send(app, [1, 2]))
+    has_backlog.assert_not_called()
 
 
 async def test_a_failed_batch_stays_split_while_other_calls_arrive(url):

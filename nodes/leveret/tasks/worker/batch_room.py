@@ -51,6 +51,8 @@ class BatchRoom:
         self._released_count = 0
         self.is_in_use = False
         """Whether other calls can get into the room, so that `on_other_call` must be called."""
+        self.other_calls_fill_slots = False
+        """Whether the latest such call has left no slot for further deliveries."""
 
     def add(self, attempt: Attempt) -> None:
         """Make room for a call that has begun to wait for its batch."""
@@ -76,7 +78,9 @@ class BatchRoom:
     def on_other_call(self) -> None:
         """Note the arrival of a call that needs no batch."""
         batched_count = sum(len(share.calls) for share in self._shares.values())
-        if self._attempts.id_count - batched_count >= self._prefetch.slot_count:
+        other_count = self._attempts.id_count - batched_count
+        self.other_calls_fill_slots = other_count >= self._prefetch.slot_count
+        if self.other_calls_fill_slots:
             self._end_series()  # More such calls may be waiting, and would take the room.
         self._may_have_surplus.set()
 

@@ -79,7 +79,8 @@ class AdaptivePrefetch:
         while True:
             await self._resized.wait()
             self._resized = trio.Event()
-            await self.update()
+            if self.count != self.granted_count:
+                await self.update()
 
     async def update(self) -> None:
         """Tell the broker the count."""

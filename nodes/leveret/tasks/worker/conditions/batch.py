@@ -37,6 +37,8 @@ log = logging.getLogger("leveret.tasks.worker")
 
 BACKLOG_STEP_S: Final = 0.25
 """A batch that is due waits in such steps for the calls that are still in the queue."""
+BACKLOG_STEP_MIN_S: Final = 0.05
+"""A call that has waited less than this in the queue has met no backlog."""
 BACKLOG_SHARE_MIN: Final = 0.05
 """If a step brings less of a batch than this, the backlog belongs to other tasks."""
 BACKLOG_CALLS_ENOUGH: Final = 100
@@ -65,10 +67,11 @@ class _Call:
         self.start = start
         self.kind = tenants.from_headers(start.attempt.request.headers), *start.choose_pool()
         """Only calls of the same tenant, time limits and pool share a batch."""
-        self.arrived_at = trio.current_time()
-        self.spare_s = _spare_s(start.attempt.request)
-        self.extra_wait_s = min(_queued_s(start.attempt.request), self.spare_s)
-        """How long it lets other calls go first, after `batch_wait`."""
+        assert start.attempt.task._batching is not None
+        self.due_at = trio.current_time() + start.attempt.task._batching[1]
+        """When `batch_wait` ends, or when the batch before its own starts, if that is later."""
+        self.extra_wait_s = min(_queued_s(start.attempt.request), _spare_s(start.attempt.request))
+        """How long it may wait for a backlog after that."""
         self.others_before = start.worker.batch_room.count_other_calls(start.attempt.task.name)
         self.batch: Batch | None = None
         self.may_go_on = trio.Event()
@@ -141,42 +144,39 @@ class Batcher:
     async def _start_batches(self, task: Task[..., Any, Any]) -> None:
         """Start batches while calls of the task are waiting. One fills until it gets a slot."""
         assert task._batching is not None
-        size, wait_s = task._batching
+        size, _ = task._batching
         waiting = self._waiting[task.name]
         room = self._worker.batch_room
         room.change_limit(task.name, size)
         while waiting:
-            due_at = next(iter(waiting)).arrived_at + wait_s
+            due_at = next(iter(waiting)).due_at
             if len(waiting) < size and not self._is_closed and trio.current_time() < due_at:
                 with trio.move_on_at(due_at) as self._filling[task.name]:
                     await trio.sleep_forever()
                 continue
-            others_before = room.count_other_calls(task.name)
-            has_backlog = await self._fill_from_backlog(task.name, size, wait_s)
-            slots = self._worker.pools.slot_limiter(task)
-            free_count = slots.available_tokens
+            has_backlog = await self._fill_from_backlog(task.name, size)
             batch = Batch(self._nursery)
             await self._wait_for_slot(task, size, batch)
+            is_blocked = has_backlog and room.other_calls_fill_slots
             others_count = room.count_other_calls(task.name)
-            # A slot is free for a moment between calls, so count those that new calls would take.
-            is_busy = free_count <= max(others_count - others_before, 0)
-            if has_backlog and is_busy and _expects_more(waiting, size, wait_s, others_count):
+            if is_blocked and _expects_more(waiting, size, others_count):
                 # Its other calls are behind those of other tasks, which leave only through a slot.
-                slots.release_on_behalf_of(batch)
+                self._worker.pools.slot_limiter(task).release_on_behalf_of(batch)
                 continue
             calls = _take(waiting, size, batch)
+            for call in waiting:  # The room for the rest of their batch opens only now.
+                call.due_at = max(call.due_at, trio.current_time())
             room.change_limit(task.name, len(calls))
             self._nursery.start_soon(self._run_batch, task, calls, batch)
         room.change_limit(task.name, -size)
         del self._waiting[task.name]
 
-    async def _fill_from_backlog(self, name: str, size: int, wait_s: float) -> bool:
+    async def _fill_from_backlog(self, name: str, size: int) -> bool:
         """Let a due batch fill while its calls pour in. Return whether a backlog holds it up."""
         waiting = self._waiting[name]
         while 0 < len(waiting) < size and not self._is_closed:
-            deadline = wait_s + min(call.arrived_at + call.spare_s for call in waiting)
-            step_s = min(BACKLOG_STEP_S, deadline - trio.current_time())
-            if step_s <= 0:
+            step_s = min(BACKLOG_STEP_S, _time_left_s(waiting))
+            if step_s < BACKLOG_STEP_MIN_S:
                 return False
             count_before = len(waiting)
             with trio.move_on_after(step_s) as self._filling[name]:
@@ -302,15 +302,19 @@ def _spare_s(request: Request) -> float:
     return (request.expires.timestamp() - clock.now().timestamp()) * EXPIRY_SHARE_MAX
 
 
-def _expects_more(waiting: dict[_Call, None], size: int, wait_s: float, others_count: int) -> bool:
+def _time_left_s(waiting: dict[_Call, None]) -> float:
+    """Return how much longer the most urgent call of a batch may wait for a backlog."""
+    return min(call.due_at + call.extra_wait_s for call in waiting) - trio.current_time()
+
+
+def _expects_more(waiting: dict[_Call, None], size: int, others_count: int) -> bool:
     """Return whether a due batch would still grow if other calls went first, and may wait."""
     if not 0 < len(waiting) < size:
         return False
     oldest = next(iter(waiting))
     newest = next(reversed(waiting))
-    deadline = wait_s + min(call.arrived_at + call.extra_wait_s for call in waiting)
     return (
-        trio.current_time() < deadline
+        _time_left_s(waiting) > 0
         and others_count - oldest.others_before <= size
         and others_count - newest.others_before <= OTHER_CALLS_IN_A_ROW_MAX
     )
