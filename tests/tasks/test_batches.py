@@ -79,7 +79,9 @@ async def ends(results):
 
 
 @pytest.fixture
-def url(leveret_broker, _virtual_time):
+def url(leveret_broker, _virtual_time, monkeypatch):
+    # Run times come from the real clock, so the prefetch count would depend on the machine.
+    monkeypatch.setattr(AdaptivePrefetch, "record_runtime", lambda *_: None)
     return leveret_broker.url
 
 
