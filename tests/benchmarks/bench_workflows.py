@@ -310,16 +310,11 @@ def replay(folder: Path, options: argparse.Namespace) -> None:
         run = count.delay(options.steps, waits=True)
         while fill(run._history_queue)[1] or fill(run._history_queue)[0] < options.steps:
             time.sleep(0.5)
-        times = []
         before_s = cpu_s(worker)
-        for _ in range(options.rounds):
-            began = time.perf_counter()
-            assert run.query("finished_steps") == options.steps
-            times.append(time.perf_counter() - began)
-            time.sleep(0.5)
-        used_s = (cpu_s(worker) - before_s) / options.rounds
-        print(f"read and replay {options.steps:,} steps: {statistics.median(times):.2f} s")
-        print(f"CPU time of the worker: {used_s:.2f} s")
+        began = time.perf_counter()
+        assert run.query("finished_steps") == options.steps
+        print(f"read and replay {options.steps:,} steps: {time.perf_counter() - began:.2f} s")
+        print(f"CPU time of the worker: {cpu_s(worker) - before_s:.2f} s")
 
 
 def fill(queue: str) -> tuple[int, int]:
