@@ -549,6 +549,23 @@ async def test_calls_do_not_expire_while_more_pour_in(url):
     assert 90 == sum(table.sizes)
 
 
+async def test_calls_do_not_expire_while_the_batches_of_other_tenants_start(url):
+    table = Table(url, batch_size=100, expires=3, ignore_result=True)
+    app = table.app()
+    export = add_export(app, ordered_by="customer")
+
+    async with app.open():
+        for number in range(12):
+            await send(
+                app, [number], task_id=f"row-{number}", headers={"_schema_name": f"{number}"}
+            )
+        for _ in range(10):
+            await export.send("large")
+        async with worker(app, url, concurrency=2):
+            await trio.sleep(4)
+    assert 12 == sum(table.sizes)
+
+
 async def test_a_light_load_seldom_changes_the_prefetch_count(url, monkeypatch):
     table = Table(url, batch_size=100, batch_wait=10, ignore_result=True)
     app = table.app()

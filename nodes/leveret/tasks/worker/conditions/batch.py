@@ -69,7 +69,7 @@ class _Call:
         """Only calls of the same tenant, time limits and pool share a batch."""
         assert start.attempt.task._batching is not None
         self.due_at = trio.current_time() + start.attempt.task._batching[1]
-        """When `batch_wait` ends, or when the batch before its own starts, if that is later."""
+        """When `batch_wait` ends, or when a full batch before its own starts, if that is later."""
         self.extra_wait_s = min(_queued_s(start.attempt.request), _spare_s(start.attempt.request))
         """How long it may wait for a backlog after that."""
         self.others_before = start.worker.batch_room.count_other_calls(start.attempt.task.name)
@@ -164,8 +164,9 @@ class Batcher:
                 self._worker.pools.slot_limiter(task).release_on_behalf_of(batch)
                 continue
             calls = _take(waiting, size, batch)
-            for call in waiting:  # The room for the rest of their batch opens only now.
-                call.due_at = max(call.due_at, trio.current_time())
+            if len(calls) == size:  # The room for the rest of the next batch opens only now.
+                for call in waiting:
+                    call.due_at = max(call.due_at, trio.current_time())
             room.change_limit(task.name, len(calls))
             self._nursery.start_soon(self._run_batch, task, calls, batch)
         room.change_limit(task.name, -size)
