@@ -493,8 +493,12 @@ async def test_a_call_lets_only_a_part_of_a_backlog_go_first(url, batch_size, qu
 
 @pytest.mark.parametrize(
     ("options", "concurrency", "call_options"),
-    [({"ordered_by": "customer"}, 2, {"task_id": "row-1"}), ({}, 1, {"countdown": 30})],
-    ids=["free_slots", "countdown"],
+    [
+        ({"ordered_by": "customer"}, 2, {"task_id": "row-1"}),
+        ({"rate_limit": "1/s"}, 4, {"task_id": "row-1"}),
+        ({}, 1, {"countdown": 30}),
+    ],
+    ids=["free_slots", "rate_limit", "countdown"],
 )
 async def test_a_backlog_does_not_hold_up_a_call_that_has_not_waited(
     url, options, concurrency, call_options

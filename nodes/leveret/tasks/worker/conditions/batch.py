@@ -154,14 +154,19 @@ class Batcher:
                 with trio.move_on_at(due_at) as self._filling[task.name]:
                     await trio.sleep_forever()
                 continue
+            others_before = room.count_other_calls(task.name)
             has_backlog = await self._fill_from_backlog(task.name, size)
+            slots = self._worker.pools.slot_limiter(task)
+            free_count = slots.available_tokens
             batch = Batch(self._nursery)
             await self._wait_for_slot(task, size, batch)
-            is_blocked = has_backlog and room.other_calls_fill_slots
             others_count = room.count_other_calls(task.name)
+            # A slot is free for a moment between calls, so count those that new calls would take.
+            is_busy = free_count <= max(others_count - others_before, 0)
+            is_blocked = has_backlog and is_busy and room.other_calls_fill_slots
             if is_blocked and _expects_more(waiting, size, others_count):
                 # Its other calls are behind those of other tasks, which leave only through a slot.
-                self._worker.pools.slot_limiter(task).release_on_behalf_of(batch)
+                slots.release_on_behalf_of(batch)
                 continue
             calls = _take(waiting, size, batch)
             if len(calls) == size:  # The room for the rest of the next batch opens only now.
