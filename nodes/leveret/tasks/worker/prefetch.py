@@ -19,7 +19,7 @@ PREFETCH_EXTRA_MAX: Final = 1_000
 PREFETCH_COUNT_MAX: Final = 65_535
 """AMQP's prefetch count has 16 bits."""
 CHECK_DELAY_S: Final = 0.025
-"""The delay between a task's end and the next check of the prefetch count."""
+"""The delay before an outdated count is changed, so that more run times go into the new one."""
 UPDATE_INTERVAL_S: Final = 0.25
 """The least time between two changes that follow the run times, because each is a request."""
 _SMOOTHING_FACTOR: Final = 0.1
@@ -55,7 +55,7 @@ class AdaptivePrefetch:
         self.granted_count = 0
         """The count that the broker was last told."""
         self._mean_runtime_s = PREFETCH_WORK_S * self.slot_count
-        self._task_ran = trio.Event()
+        self._outdated = trio.Event()
         self._resized = trio.Event()
 
     async def start(self, channel: Channel, on_update: Callable[[int], None] | None) -> None:
@@ -67,10 +67,10 @@ class AdaptivePrefetch:
     async def follow_runtimes(self) -> None:
         """Adjust the count to the speed of recent tasks, until cancelled."""
         while True:
-            await self._task_ran.wait()
-            self._task_ran = trio.Event()
+            await self._outdated.wait()
+            self._outdated = trio.Event()
             await trio.sleep(CHECK_DELAY_S)
-            if not 0.8 * self.granted_count <= self.count <= 1.25 * self.granted_count:
+            if self._is_count_outdated():
                 await self.update()
                 await trio.sleep(UPDATE_INTERVAL_S - CHECK_DELAY_S)
 
@@ -117,7 +117,11 @@ class AdaptivePrefetch:
             # tasks.
             self._mean_runtime_s = max(self._mean_runtime_s, runtime_s / 2)
         self._mean_runtime_s += (runtime_s - self._mean_runtime_s) * _SMOOTHING_FACTOR
-        self._task_ran.set()
+        if self._is_count_outdated():  # otherwise, each call of a light load would start a timer
+            self._outdated.set()
+
+    def _is_count_outdated(self) -> bool:
+        return not 0.8 * self.granted_count <= self.count <= 1.25 * self.granted_count
 
     async def lower_for_stall(self, gap_s: float) -> None:
         """Lower the count at once, because a slot becomes free only every `gap_s`."""
