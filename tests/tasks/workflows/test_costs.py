@@ -175,6 +175,7 @@ async def test_a_run_of_one_step_stays_within_its_budget(
 
 
 @pytest.mark.usefixtures("_virtual_time")
+@pytest.mark.unwatched("the set-up shifts the timers, so fewer of their commands share an entry")
 async def test_the_expiry_of_a_run_stays_within_its_budget(app, short, leveret_worker):
     app.conf.result_expires = 30
     async with leveret_worker(app):
