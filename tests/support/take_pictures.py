@@ -27,7 +27,7 @@ from tests.support.browser import CHROMIUM, DRIVER, Visitor, open_browser
 
 FOLDER = Path(__file__).parents[2] / "docs/guides/images"
 SIZE = {"width": 1180, "height": 900, "deviceScaleFactor": 1, "mobile": False}
-BYTES_MAX = 150_000
+BYTES_MAX = 160_000
 """Each picture is in the repository again whenever it is taken."""
 WORK_S = 60
 """As much as a chart shows at least."""
