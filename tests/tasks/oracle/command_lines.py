@@ -120,6 +120,10 @@ COMPARISON = Comparison(
             "-l" not in found.case["options"]
             and found.aspect in {"logs", "printed to", "logging signals"}
         ),
+        "`print`, if `setup_logging` gets a handler too late to run": lambda found: (
+            found.aspect == "printed to"
+            and ["celeryd_after_setup", "connect", "setup_logging"] in found.case["actions"]
+        ),
         "Output that isn't logged, with `-f`": lambda found: (
             "-f" in found.case["options"]
             and (found.aspect, found.celery) == ("printed to", ["terminal.log"])

@@ -35,4 +35,12 @@ def _observe(library, steps):
     return {how: (meta["status"], repr(meta["result"])) for how, meta in metas.items()}
 
 
-COMPARISON = Comparison(_generate, _observe)
+def _keeps_an_earlier_end(found):
+    *earlier, last = found.case
+    state, _ = found.leveret
+    return last == "REVOKED" and state in {"FAILURE", "REVOKED"} and state in earlier
+
+
+COMPARISON = Comparison(
+    _generate, _observe, {"A final state, such as FAILURE or REVOKED": _keeps_an_earlier_end}
+)
