@@ -1,6 +1,7 @@
 """A call does little work, but still follows every change of its task and of the settings."""
 
 import asyncio
+import sys
 from functools import partial
 from itertools import cycle
 from types import SimpleNamespace
@@ -13,8 +14,8 @@ from leveret.tasks import Task
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from tests.support.calls import calls_of
 
-PYTHON_CALLS_MAX = 143
-"""A twentieth above the count."""
+PYTHON_CALLS_MAX = 143 if sys.version_info < (3, 14) else 151
+"""A twentieth above the count. From 3.14 on, the client's locks are written in Python."""
 ASYNCIO_CALLS_MAX = 245
 """The same for `send`, with the calls of the loop."""
 
