@@ -280,8 +280,10 @@ def test_a_late_confirm_raises(note, disk, option):
 
 
 FULL = Queue("full", queue_arguments={"x-max-length": 0, "x-overflow": "reject-publish"})
+# Older versions of py-amqp let a nack through, for a single call too.
+RETRIES_NACKS = amqp.exceptions.MessageNacked in amqp.Connection.recoverable_connection_errors
 REFUSALS = {
-    "nack": ({"queue": FULL}, OperationalError),
+    "nack": ({"queue": FULL}, OperationalError if RETRIES_NACKS else amqp.exceptions.MessageNacked),
     "return": ({"queue": Queue("missing"), "declare": [], "mandatory": True}, amqp.ChannelError),
     "access": (
         {"exchange": "amq.rabbitmq.trace", "routing_key": "key", "declare": []},
