@@ -570,6 +570,24 @@ async def test_calls_do_not_expire_while_the_batches_of_other_tenants_start(url)
     assert 12 == sum(table.sizes)
 
 
+@pytest.mark.parametrize("options", [{"ordered_by": "customer"}, {}], ids=["free_slots", "busy"])
+async def test_the_batches_of_many_tenants_wait_for_a_backlog_together(url, options):
+    table = Table(url, batch_size=100)
+    app = table.app()
+    export = add_export(app, seconds=0.1, **options)
+
+    async with app.open():
+        results = []
+        for number in range(30):
+            tenant = {"_schema_name": f"{number}"}
+            results += await send(app, [number], task_id=f"row-{number}", headers=tenant)
+        for _ in range(200):
+            await export.send("large")
+        async with worker(app, url, concurrency=2) as running:
+            await ends(results)
+            assert running.registry.received_counts["export"] <= 50
+
+
 async def test_a_light_load_seldom_changes_the_prefetch_count(url, monkeypatch):
     table = Table(url, batch_size=100, batch_wait=10, ignore_result=True)
     app = table.app()

@@ -168,6 +168,8 @@ class Batcher:
                 # Its other calls are behind those of other tasks, which leave only through a slot.
                 slots.release_on_behalf_of(batch)
                 continue
+            if has_backlog and len(waiting) < size:
+                _end_extra_waits(waiting)
             calls = _take(waiting, size, batch)
             if len(calls) == size:  # The room for the rest of the next batch opens only now.
                 for call in waiting:
@@ -324,6 +326,13 @@ def _expects_more(waiting: dict[_Call, None], size: int, others_count: int) -> b
         and others_count - oldest.others_before <= size
         and others_count - newest.others_before <= OTHER_CALLS_IN_A_ROW_MAX
     )
+
+
+def _end_extra_waits(waiting: dict[_Call, None]) -> None:
+    """Give up on a backlog for all due calls, or each tenant's batch would wait for it in turn."""
+    for call in waiting:
+        if call.due_at <= trio.current_time():
+            call.extra_wait_s = 0.0
 
 
 async def _run_last_steps(calls: list[_Call]) -> None:
