@@ -134,8 +134,11 @@ class LoopTransport(Transport):
     # Results
 
     def start_poll(self, task_ids: Sequence[str], take: Callable[[StoredMessages], T]) -> Future[T]:
+        # The operation's channel is closed right afterwards, which ends the consumer.
+        read = partial(poll_stored, keys=task_ids, checked={}, cancels=False)
+
         async def poll() -> T:
-            return take(await self._run(partial(poll_stored, keys=task_ids, checked={})))
+            return take(await self._run(read))
 
         return self.background.submit(poll)
 

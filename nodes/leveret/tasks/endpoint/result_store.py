@@ -148,10 +148,10 @@ async def read_recent(
 
 
 async def poll_stored(
-    channel: OperationChannel, keys: Sequence[str], *, checked: dict[str, int]
+    channel: OperationChannel, keys: Sequence[str], *, checked: dict[str, int], cancels: bool = True
 ) -> StoredMessages:
     """Read the states of one task, or only the newest if there are many, and none is an end."""
-    stored = await read_recent(channel, keys)
+    stored = await read_recent(channel, keys, cancels=cancels)
     if stored.is_partial and await add_skipped_ends(channel, stored, checked):
         stored.is_partial = False
     return stored
