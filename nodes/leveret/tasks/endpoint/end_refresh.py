@@ -10,9 +10,8 @@ from __future__ import annotations
 import builtins
 import os
 import time
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Iterable
 from concurrent.futures import Future
-from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Final
 
@@ -22,11 +21,14 @@ from . import deadlines
 from .async_bridge import await_future_with_timeout
 
 _NO_ANSWER: Final = builtins.TimeoutError, OperationalError
-_current_call: Final[ContextVar[_Call | None]] = ContextVar("leveret_results_call", default=None)
+_current_call: Final[ContextVar[JointRead | None]] = ContextVar("leveret_joint_read", default=None)
 
 
-class _Call:
-    """A call that reads several results."""
+class JointRead:
+    """A call that reads several results, as a block. Inside another one, it is a part of that.
+
+    It reads the cached ends of its tasks again at most once, in two requests.
+    """
 
     def __init__(self, list_ids: Callable[[], Iterable[str]]) -> None:
         self.list_ids: Callable[[], Iterable[str]] | None = list_ids
@@ -35,20 +37,14 @@ class _Call:
         self.wait_left_s = deadlines.REQUESTS_MIN_S
         """The time that the first request has left for the second."""
 
+    def __enter__(self) -> None:
+        outer = _current_call.get()
+        if outer is None or outer.list_ids is None:
+            _current_call.set(self)
 
-@contextmanager
-def refreshing_together(list_ids: Callable[[], Iterable[str]]) -> Generator[None]:
-    """Let the block read the cached ends of these tasks again at most once, in two requests."""
-    if (outer := _current_call.get()) is not None and outer.list_ids is not None:
-        yield
-        return
-    call = _Call(list_ids)
-    _current_call.set(call)
-    try:
-        yield
-    finally:
-        call.list_ids = None
-        call.asked_ids = set()
+    def __exit__(self, *_: object) -> None:
+        self.list_ids = None
+        self.asked_ids = set()
 
 
 class EndRefresher:

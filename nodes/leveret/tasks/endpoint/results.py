@@ -231,9 +231,9 @@ class Results:
     def _may_be_stored(self, task_id: str) -> bool:
         """Return whether the broker may have a state that the cache needs."""
         return (
-            self.are_enabled
-            and not self.is_pushed(task_id)
+            not self.is_pushed(task_id)
             and not self.cache.has_final_state(task_id)
+            and self.are_enabled
         )
 
     def _read_all(self, task_id: str) -> StoredMessages:

@@ -7,7 +7,7 @@ from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
-from leveret.tasks.endpoint.end_refresh import refreshing_together
+from leveret.tasks.endpoint.end_refresh import JointRead
 from leveret.tasks.exceptions import TimeoutError  # noqa: A004 - Celery's name
 from leveret.tasks.support.unused_keywords import check_unused
 from leveret.tasks.utils.graph import DependencyGraph
@@ -58,7 +58,7 @@ class ResultBase:
 
     def _one_refresh(self) -> AbstractContextManager[None]:
         """Return a block in which the known failures of this result share one short wait."""
-        return refreshing_together(self._ids_with_parents)
+        return JointRead(self._ids_with_parents)
 
     def revoke(
         self,
