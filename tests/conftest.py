@@ -68,12 +68,11 @@ def pytest_collection_finish() -> None:
     gc.set_threshold(10_000)
 
 
-@pytest.fixture(autouse=True)
+@pytest.fixture(autouse="CI" in os.environ)
 def seeded_scheduling(monkeypatch: pytest.MonkeyPatch) -> None:
-    """In CI, trio runs a test's tasks in the same order each time."""
-    if "CI" in os.environ:
-        monkeypatch.setattr(trio_run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
-        trio_run._r.seed(0)
+    """Let trio run a test's tasks in the same order each time. In CI, all tests use this."""
+    monkeypatch.setattr(trio_run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
+    trio_run._r.seed(0)
 
 
 @pytest.fixture(autouse=True)

@@ -20,6 +20,7 @@ def documented_counts(node_count):
     return counts
 
 
+@pytest.mark.usefixtures("seeded_scheduling")
 @pytest.mark.parametrize("node_count", [1, 3])
 @pytest.mark.parametrize("protocol", PROGRAMS)
 async def test_requests_wait_for_the_documented_number_of_syncs(
