@@ -15,7 +15,7 @@ from hypothesis.internal.conjecture import providers
 from trio._core import _run as trio_run
 from trio.testing import MockClock
 
-from tests.support import changes, measuring, sampling, scheduling
+from tests.support import changes, measuring, sampling, scheduling, task_order
 from tests.support.nodes import LeveretProcess
 
 # Of the scenarios in these folders, a seeded part also runs in an operated cluster.
@@ -54,6 +54,7 @@ def pytest_configure(config: pytest.Config) -> None:
     for plugin in (changes, measuring, sampling, scheduling):
         config.pluginmanager.register(plugin)
     LeveretProcess.may_fork = True
+    task_order.separate_threads()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
