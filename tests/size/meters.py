@@ -37,6 +37,7 @@ SMALL_LIMITS = {
     "MESSAGES_PER_TURN_MAX": 16,
     "BATCH_MESSAGES_MAX": 16,
     "WAKING_ACTORS_MAX": 4,
+    "cleaner.BATCH_MESSAGES": 10,
     # The sizes of what nodes store or send in one piece
     "MESSAGES_PER_BLOCK": 256,
     "WATERMARK_STEP": 100,
@@ -53,6 +54,7 @@ SMALL_CACHES = dict.fromkeys(
     (
         "_PREFIX_CACHE_MAX",
         "_RECENTLY_CANCELLED_MAX",
+        "applier.BATCHES_IN_FLIGHT_MAX",
         "AUDIT_SECTION_ENTRIES_MAX",
         "BATCH_MESSAGES_MAX",
         "CACHED_MESSAGES_MAX",
