@@ -119,6 +119,15 @@ def test_readers_begin_where_they_like_and_retention_leaves_the_rest(
         assert lab.reads(start) == model.reads(start, lab.clock_ms), start
 
 
+def test_an_idle_stream_expires_one_message_after_the_other() -> None:
+    lab = Lab(Retention(max_age_ms=1_000))
+    for span_ms in 1_025, 1_475:
+        lab.publish([1])
+        lab.pass_time(span_ms)
+
+    assert 0 == lab.lead.state.live_count
+
+
 class Crowd(Lab):
     """One with many readers, which counts what each turn hands out."""
 

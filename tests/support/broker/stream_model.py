@@ -64,7 +64,11 @@ class Lab(Alone):
 
     def after(self, delay_s: float, ref: object, message: object) -> TimerHandle:
         self.alarm_ms = self.clock_ms + round(delay_s * 1000)
-        return cast("TimerHandle", None)
+        return self
+
+    def cancel(self) -> None:
+        """Cancel the timer, whose handle is the lab itself."""
+        self.alarm_ms = None
 
     # What happens
 
