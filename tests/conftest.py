@@ -15,7 +15,8 @@ from hypothesis.internal.conjecture import providers
 from trio._core import _run as trio_run
 from trio.testing import MockClock
 
-from tests.support import changes, measuring, sampling, scheduling, task_order
+from leveret.tasks.calls import memory_broker
+from tests.support import changes, measuring, sampling, scheduling
 from tests.support.nodes import LeveretProcess
 
 # Of the scenarios in these folders, a seeded part also runs in an operated cluster.
@@ -54,7 +55,6 @@ def pytest_configure(config: pytest.Config) -> None:
     for plugin in (changes, measuring, sampling, scheduling):
         config.pluginmanager.register(plugin)
     LeveretProcess.may_fork = True
-    task_order.separate_threads()
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
@@ -74,6 +74,17 @@ def seeded_scheduling(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let trio run a test's tasks in the same order each time. In CI, all tests use this."""
     monkeypatch.setattr(trio_run, "_ALLOW_DETERMINISTIC_SCHEDULING", True)
     trio_run._r.seed(0)
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _stop_memory_broker() -> Iterator[None]:
+    """Stop the broker of `memory://`, which would run in its thread until the process exits.
+
+    It would change the seeded order of later tests' tasks, and their measurements of memory.
+    """
+    yield
+    memory_broker._exit_stack.close()
+    memory_broker._urls.clear()
 
 
 @pytest.fixture(autouse=True)

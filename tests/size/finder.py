@@ -61,10 +61,9 @@ def _run(main: Callable[[], Awaitable[T]], clock: MockClock) -> T:
     # Some periodic jobs follow the wall clock, and must hit the same measurements in each run.
     minute_ns = (time.time_ns() // MINUTE_NS + 1) * MINUTE_NS
     logging.disable(logging.WARNING)
-    trio_run._r.seed(0)
     try:
         with (
-            patch.object(trio_run, "_ALLOW_DETERMINISTIC_SCHEDULING", new=True),
+            patch.multiple(trio_run, _ALLOW_DETERMINISTIC_SCHEDULING=True, _r=Random(0)),
             patch.object(environment, "time", SimpleNamespace(time_ns=lambda: minute_ns)),
         ):
             return trio.run(main, clock=clock)
