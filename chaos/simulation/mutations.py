@@ -1046,7 +1046,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
             "True",
         ),
         kinds=("kill",),
-        needs="release_installs",
+        needs="has_release_without_placement",
     ),
     "rests-on-a-silent-node": Mutation(
         "groups rest although the node that beats for their leaders has fallen silent",
