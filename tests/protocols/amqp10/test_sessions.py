@@ -10,6 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from leveret.broker.channels.operations import requests
 from leveret.client import Properties, connect
 from leveret.protocols.amqp10 import performatives as said
 from leveret.protocols.amqp10.codec import EMPTY_FRAME, encode_frame
@@ -651,6 +652,20 @@ async def test_nonsense_closes_the_connection_with_a_reason(
     await client.say(Close())
     assert await client.hear() is None
     await join(one)
+
+
+async def test_an_attach_that_outlasts_its_connection_logs_no_error(
+    client: Client, one: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.ERROR)
+    monkeypatch.setattr(requests, "sync_catalog", lambda _: trio.sleep(0.2))
+    await client.say(Attach("from q", 0, True, source=Source(QUEUE)))
+    await trio.sleep(0.1)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(one.stop, 1)
+        assert "amqp:internal-error" == await closed(client)
+    assert [] == caplog.messages
 
 
 @pytest.mark.parametrize(

@@ -126,6 +126,8 @@ async def consume(
     header_name = arguments.get(POSITION_ARGUMENT)
     if isinstance(header_name, str) and (stream is None or not stream.reads_by_key):
         position_header = await _position_header(channel, queue, header_name)
+    if channel.is_closed:  # Protocols without channels don't cancel this when they start to close.
+        raise no_queue_error(channel, name)
     consumer = LocalConsumer(
         number=channel.services.next_consumer_number(),
         connection=connection.ref,
