@@ -657,8 +657,11 @@ async def test_nonsense_closes_the_connection_with_a_reason(
 async def test_an_attach_that_outlasts_its_connection_logs_no_error(
     client: Client, one: Cluster, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
+    async def sync_slowly(_: object) -> None:
+        await trio.sleep(0.2)
+
     caplog.set_level(logging.ERROR)
-    monkeypatch.setattr(requests, "sync_catalog", lambda _: trio.sleep(0.2))
+    monkeypatch.setattr(requests, "sync_catalog", sync_slowly)
     await client.say(Attach("from q", 0, True, source=Source(QUEUE)))
     await trio.sleep(0.1)
 
