@@ -15,6 +15,7 @@ from tests.cluster.conftest import Cluster
 from tests.support import nodes
 from tests.support.cluster.backlogs import drain, publish_some
 from tests.support.nodes import LeveretProcess, answers_amqp
+from tests.support.waiting import wait_until
 
 PublisherMaker = Callable[..., Publisher]
 ConsumerMaker = Callable[..., Consumer]
@@ -115,14 +116,22 @@ def test_a_lost_disk_and_a_member_that_lags_make_no_majority(fragile: Cluster) -
     assert set(confirmed) <= set(drain(fragile, 1, "orders", 20))
 
 
+def flow_until_snapshots(cluster: Cluster) -> None:
+    """Pass messages through a queue, and wait until the first two members have new snapshots."""
+    folders = [folder_of(cluster[place]) / "snapshots" for place in (0, 1)]
+    earlier = {path for folder in folders for path in folder.glob("*.state")}
+    publish_some(cluster, 0, "flow", 400)
+    drain(cluster, 1, "flow", 400)
+    wait_until(lambda: all({*folder.glob("*.state")} - earlier for folder in folders))
+
+
 def test_a_member_that_was_away_for_long_gets_what_the_others_have_trimmed(
     fragile: Cluster,
 ) -> None:
     kept = publish_some(fragile, 0, "kept", 30)
     fragile[2].kill()
-    for _ in range(3):
-        publish_some(fragile, 0, "flow", 400)
-        drain(fragile, 1, "flow", 400)
+    for _ in range(3):  # A log is kept back to the snapshot before the last one.
+        flow_until_snapshots(fragile)
     kept += publish_some(fragile, 1, "kept", 30)
     fragile.heal()
     kept += publish_some(fragile, 2, "kept", 10)
@@ -130,4 +139,6 @@ def test_a_member_that_was_away_for_long_gets_what_the_others_have_trimmed(
     fragile[0].kill()
 
     assert kept == drain(fragile, 2, "kept", 70)
+    # This queue is in the group whose log was trimmed. A confirm now needs the returned member.
+    assert publish_some(fragile, 2, "flow", 1) == drain(fragile, 2, "flow", 1)
     assert "as a snapshot, because this node was away for too long" in fragile[2].log_text()
