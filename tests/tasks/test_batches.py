@@ -19,6 +19,7 @@ from leveret.tasks.exceptions import (
     TimeLimitExceeded,
     WorkerLostError,
 )
+from leveret.tasks.worker.batch_room import BatchRoom
 from leveret.tasks.worker.conditions.batch import Batcher
 from leveret.tasks.worker.poison_tasks import SuspectReporter
 from leveret.tasks.worker.prefetch import AdaptivePrefetch
@@ -83,6 +84,12 @@ def url(leveret_broker, _virtual_time, monkeypatch):
     # Run times come from the real clock, so the prefetch count would depend on the machine.
     monkeypatch.setattr(AdaptivePrefetch, "record_runtime", lambda *_: None)
     return leveret_broker.url
+
+
+@pytest.fixture
+def strict_room(monkeypatch):
+    """Start workers as if they had already seen a call with a group or a priority."""
+    monkeypatch.setattr(BatchRoom, "is_strict", True)
 
 
 @pytest.mark.parametrize("is_async", [True, False])
@@ -424,6 +431,7 @@ async def test_slow_batches_of_a_backlog_are_full(url, worker_count):
 
 
 @pytest.mark.parametrize("call_count", [1, 35])
+@pytest.mark.usefixtures("strict_room")
 async def test_other_calls_do_not_keep_the_room_of_a_batch(url, call_count):
     table = Table(url, batch_size=30, batch_wait=60)
     app = table.app()
@@ -451,11 +459,66 @@ def add_export(app, seconds=1, **options):
     return export
 
 
+def record_prefetch_counts(monkeypatch):
+    counts = []
+    set_prefetch = Channel.set_prefetch
+
+    async def recording(channel, count, **options):
+        counts.append(count)
+        await set_prefetch(channel, count, **options)
+
+    monkeypatch.setattr(Channel, "set_prefetch", recording)
+    return counts
+
+
+async def test_plain_calls_in_a_backlog_neither_hold_up_items_nor_cost_requests(url, monkeypatch):
+    table = Table(url, batch_size=100, ignore_result=True)
+    app = table.app()
+    export = add_export(app)
+    counts = record_prefetch_counts(monkeypatch)
+
+    async with app.open():
+        for number in range(20):
+            await send(app, [number] * 3)
+            await export.send("large")
+        async with worker(app, url, concurrency=2) as running:
+            await trio.sleep(0.5)
+            assert 60 == running.registry.received_counts["insert"]
+            assert len(counts) <= 2
+
+
+@pytest.mark.parametrize(
+    ("options", "call_options"),
+    [({}, {"priority": 9}), ({"fair_by": "customer"}, {})],
+    ids=["priority", "fair_by"],
+)
+async def test_a_call_overtakes_a_backlog_while_a_batch_fills(url, options, call_options):
+    table = Table(url, batch_size=30, batch_wait=60)
+    app = table.app()
+    app.conf.task_queue_max_priority = 9
+    begun = []
+
+    @app.task(name="export", shared=False, **options)
+    async def export(customer):
+        begun.append(customer)
+        await trio.sleep(1)
+
+    async with app.open(), worker(app, url, concurrency=1) as running:
+        await send(app, [1])
+        for _ in range(40):
+            await export.send("large")
+        await trio.sleep(0.5)
+        await (await app.call_async(export.s("urgent"), **call_options))
+        running.shut_down()
+    assert begun.index("urgent") <= 3
+
+
 @pytest.mark.parametrize(
     ("options", "expires"),
     [({}, None), ({"fair_by": "customer"}, 3600)],
     ids=["plain", "fair_by"],
 )
+@pytest.mark.usefixtures("strict_room")
 async def test_batches_are_full_between_the_calls_of_a_slow_task(url, options, expires):
     table = Table(url, ignore_result=True, expires=expires)
     app = table.app()
@@ -476,6 +539,7 @@ async def test_batches_are_full_between_the_calls_of_a_slow_task(url, options, e
 @pytest.mark.parametrize(
     ("batch_size", "queued_s", "passed_max"), [(30, 0, 3), (5, 100, 7), (30, 100, 22)]
 )
+@pytest.mark.usefixtures("strict_room")
 async def test_a_call_lets_only_a_part_of_a_backlog_go_first(url, batch_size, queued_s, passed_max):
     table = Table(url, batch_size=batch_size)
     app = table.app()
@@ -500,6 +564,7 @@ async def test_a_call_lets_only_a_part_of_a_backlog_go_first(url, batch_size, qu
     ],
     ids=["free_slots", "rate_limit", "countdown"],
 )
+@pytest.mark.usefixtures("strict_room")
 async def test_a_backlog_does_not_hold_up_a_call_that_has_not_waited(
     url, options, concurrency, call_options
 ):
@@ -519,6 +584,7 @@ async def test_a_backlog_does_not_hold_up_a_call_that_has_not_waited(
 @pytest.mark.parametrize(
     "call_options", [{}, {"task_id": "row-1", "expires": 4}], ids=["recent", "expires"]
 )
+@pytest.mark.usefixtures("strict_room")
 async def test_an_urgent_call_does_not_wait_while_a_backlog_fills_its_batch(url, call_options):
     table = Table(url, batch_size=30)
     app = table.app()
@@ -571,6 +637,7 @@ async def test_calls_do_not_expire_while_the_batches_of_other_tenants_start(url)
 
 
 @pytest.mark.parametrize("options", [{"ordered_by": "customer"}, {}], ids=["free_slots", "busy"])
+@pytest.mark.usefixtures("strict_room")
 async def test_the_batches_of_many_tenants_wait_for_a_backlog_together(url, options):
     table = Table(url, batch_size=100)
     app = table.app()
@@ -591,16 +658,10 @@ async def test_the_batches_of_many_tenants_wait_for_a_backlog_together(url, opti
 async def test_a_light_load_seldom_changes_the_prefetch_count(url, monkeypatch):
     table = Table(url, batch_size=100, batch_wait=10, ignore_result=True)
     app = table.app()
-    export = add_export(app, seconds=0)
-    counts = []
-    set_prefetch = Channel.set_prefetch
-
-    async def recording(channel, count, **options):
-        counts.append(count)
-        await set_prefetch(channel, count, **options)
+    export = add_export(app, seconds=0, fair_by="customer")
 
     async with app.open(), worker(app, url, concurrency=4):
-        monkeypatch.setattr(Channel, "set_prefetch", recording)
+        counts = record_prefetch_counts(monkeypatch)
         for number in range(40):
             await send(app, [number])
             await export.send("small")

@@ -1,9 +1,10 @@
-"""Raises the prefetch count for batches, and keeps other calls out of that room.
+"""Raises the prefetch count for batches, and keeps other calls out of that room if they take turns.
 
 A broker fills any room with whatever is next in the queue, and can't reorder what it has delivered.
-So each call of a batch gets room only once it has arrived. That alone would take a round trip for
-every few calls, so a series of calls of one task gets as much room again in advance. If other calls
-take that, they go back.
+That is harmless until calls have groups or priorities, so batches get all their room at once.
+From then on, the room is *strict*: each call of a batch gets room only once it has arrived. That
+alone would take a round trip for every few calls, so a series of calls of one task gets as much
+room again in advance. If other calls take that, they go back.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from dataclasses import dataclass, field
 from typing import Final
 
 import trio
+
+from leveret.tasks.calls.message_groups import GROUP_HEADER
 
 from .attempt import Attempt
 from .claim import Resource
@@ -40,6 +43,9 @@ class _Share:
 class BatchRoom:
     """The room that the batches of one worker have in its prefetch count."""
 
+    is_strict = False
+    """Whether a call with a group or a priority has arrived since the first batch."""
+
     def __init__(self, prefetch: AdaptivePrefetch, attempts: RequestTracker) -> None:
         self._prefetch = prefetch
         self._attempts = attempts
@@ -62,7 +68,7 @@ class BatchRoom:
         self._series[name] += 1
         self.is_in_use = True
         self._resize(name)
-        if len(share.calls) > share.limit:
+        if self.is_strict and len(share.calls) > share.limit:
             self._may_have_surplus.set()
 
     def remove(self, attempt: Attempt) -> None:
@@ -75,8 +81,15 @@ class BatchRoom:
         self._shares.setdefault(name, _Share()).limit += change
         self._resize(name)
 
-    def on_other_call(self) -> None:
+    def on_other_call(self, attempt: Attempt) -> None:
         """Note the arrival of a call that needs no batch."""
+        if not self.is_strict:
+            if not (attempt.request.priority or GROUP_HEADER in attempt.request.headers):
+                return
+            self.is_strict = True
+            self._series.clear()
+            for name in self._shares:
+                self._resize(name)
         batched_count = sum(len(share.calls) for share in self._shares.values())
         other_count = self._attempts.id_count - batched_count
         self.other_calls_fill_slots = other_count >= self._prefetch.slot_count
@@ -96,13 +109,18 @@ class BatchRoom:
 
     def _resize(self, name: str) -> None:
         share = self._shares[name]
+        count = self._strict_count(name) if self.is_strict else share.limit
+        if count != share.count:
+            self._prefetch.change_batch_room(count - share.count)
+            share.count = count
+
+    def _strict_count(self, name: str) -> int:
+        share = self._shares[name]
         in_advance = self._series[name] if self._series[name] >= SERIES_MIN else 0
         count = min(len(share.calls) + in_advance, share.limit)
         # Each change is a request, so the room grows only when it is used up.
         is_used_up = len(share.calls) >= share.count
-        if count < share.count or (is_used_up and count > share.count):
-            self._prefetch.change_batch_room(count - share.count)
-            share.count = count
+        return count if is_used_up else min(count, share.count)
 
     async def give_back_surplus(self, mailbox: WorkerMailbox) -> None:
         """Release the calls that the worker holds only because of a batch, until cancelled."""
