@@ -488,11 +488,17 @@ async def test_plain_calls_in_a_backlog_neither_hold_up_items_nor_cost_requests(
 
 
 @pytest.mark.parametrize(
-    ("options", "call_options"),
-    [({}, {"priority": 9}), ({"fair_by": "customer"}, {})],
-    ids=["priority", "fair_by"],
+    ("options", "call_options", "mean_runtime_s"),
+    [
+        ({}, {"priority": 9}, 1.0),
+        ({"fair_by": "customer"}, {}, 1.0),
+        ({"fair_by": "customer"}, {}, 0.0001),
+    ],
+    ids=["priority", "fair_by", "fair_by_after_short_batches"],
 )
-async def test_a_call_overtakes_a_backlog_while_a_batch_fills(url, options, call_options):
+async def test_a_call_overtakes_a_backlog_while_a_batch_fills(
+    url, options, call_options, mean_runtime_s
+):
     table = Table(url, batch_size=30, batch_wait=60)
     app = table.app()
     app.conf.task_queue_max_priority = 9
@@ -504,6 +510,7 @@ async def test_a_call_overtakes_a_backlog_while_a_batch_fills(url, options, call
         await trio.sleep(1)
 
     async with app.open(), worker(app, url, concurrency=1) as running:
+        running.prefetch._mean_runtime_s = mean_runtime_s
         await send(app, [1])
         for _ in range(40):
             await export.send("large")

@@ -87,6 +87,7 @@ class BatchRoom:
             if not (attempt.request.priority or GROUP_HEADER in attempt.request.headers):
                 return
             self.is_strict = True
+            self._prefetch.forget_runtimes()  # Short batches may have raised the count.
             self._series.clear()
             for name in self._shares:
                 self._resize(name)

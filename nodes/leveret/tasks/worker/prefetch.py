@@ -120,6 +120,11 @@ class AdaptivePrefetch:
         if self._is_count_outdated():  # otherwise, each call of a light load would start a timer
             self._outdated.set()
 
+    def forget_runtimes(self) -> None:
+        """Stop prefetching until further tasks have turned out to be short."""
+        self._mean_runtime_s = max(self._mean_runtime_s, PREFETCH_WORK_S * self.slot_count)
+        self._resized.set()
+
     def _is_count_outdated(self) -> bool:
         return not 0.8 * self.granted_count <= self.count <= 1.25 * self.granted_count
 
