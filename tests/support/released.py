@@ -31,7 +31,7 @@ COMMITS = {
     8: "992a322c",
     9: "1c757f98",
     10: "a1a688f5",
-    11: "8337cd1b",
+    11: "3334eb6f4",
 }
 """The versions from which clusters must be able to upgrade, by their formats."""
 WORKER = "import os; os.setsid(); from leveret.cli.main import main; main()"
