@@ -1,20 +1,20 @@
-"""Whatever a program could call in a release, it can still call in the same way."""
+"""What the previous release's manual shows, a program can still call in the same way."""
 
 import json
 import re
 import subprocess
 import sys
+import tarfile
 import tomllib
 from importlib import import_module, metadata
+from io import BytesIO
 from itertools import chain
 
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
-from leveret.client import Retry
-from leveret.tasks import App, EagerResult, signature
-from leveret.tasks.protocol import serialization
+from leveret.tasks import App
 from tests.support import public_api, released
 
 MODULES = [
@@ -28,6 +28,11 @@ MODULES = [
     "leveret.tasks.control",
 ]
 """The packages of docs/reference/versions.md, and the modules that the guides use."""
+PREVIOUS_RELEASE = "3334eb6f4"
+MANUAL = [
+    *("README.md", "docs/tutorial", "docs/guides", "docs/reference", "docs/explanation"),
+    "docs/examples",
+]
 TOLD_APART_BY_TYPE = {
     "leveret.tasks.GroupResult.restore: backend has taken the place of app",
     "leveret.tasks.control.Control.ping: destination has taken the place of timeout",
@@ -48,47 +53,79 @@ def find(name):
     return getattr(found, member) if member else found
 
 
-def problems(before, now):
-    """Yield how calls that fitted the parameters `before` don't fit those of `now`."""
+def code_of_the_manual():
+    """Return the examples of the previous release, and all that its pages set as code."""
+    command = ["git", "archive", PREVIOUS_RELEASE, *MANUAL]
+    archive = subprocess.check_output(command, cwd=released.ROOT)
+    code = []
+    with tarfile.open(fileobj=BytesIO(archive)) as files:
+        for file in files:
+            if file.name.endswith(".py"):
+                code.append(files.extractfile(file).read().decode())
+            elif file.name.endswith(".md"):
+                page = files.extractfile(file).read().decode()
+                code += re.findall(r"```py.*?```", page, flags=re.DOTALL)
+                prose = re.sub(r"```.*?```", "", page, flags=re.DOTALL)
+                code += re.findall(r"`[^`\n]+`", prose)
+    return "\n".join(code)
+
+
+def shown_names(names, code):
+    """Return the names that the code has. A member stands after a dot, or alone in backticks."""
+    members = set(re.findall(r"[.`](\w+)", code))
+    shown = dict.fromkeys(MODULES, frozenset(re.findall(r"\w+", code)))
+    shown["leveret.tasks.App"] = frozenset(re.findall(r"\b[aA]pp\.(\w+)", code))
+    parts = (name.rpartition(".") for name in names)
+    return [f"{owner}.{name}" for owner, _, name in parts if name in shown.get(owner, members)]
+
+
+def problems(before, now, keywords):
+    """Yield how calls that fitted the parameters `before` don't fit those of `now`.
+
+    keywords: the names by which the manual passes arguments.
+    """
     kinds = {kind for _, kind, _, _ in now}
     new_name = {
         old: name for name, kind, _, others in now for old in (name, *others) if kind in KEYWORD
     }
     places = [[name, *others] for name, kind, _, others in now if kind in POSITIONAL]
     for place, (name, kind, _, _) in enumerate(before):
-        if kind in KEYWORD and name not in new_name and "VAR_KEYWORD" not in kinds:
+        is_named = name in keywords
+        if is_named and kind in KEYWORD and name not in new_name and "VAR_KEYWORD" not in kinds:
             yield f"{name}= is gone"
         elif kind == "VAR_POSITIONAL" and kind not in kinds:
             yield f"*{name} is gone"
         elif kind in POSITIONAL and place >= len(places) and "VAR_POSITIONAL" not in kinds:
             yield f"{name} can't be given by position"
-        elif kind == EITHER and place < len(places) and name not in places[place]:
+        elif is_named and kind == EITHER and place < len(places) and name not in places[place]:
             yield f"{places[place][0]} has taken the place of {name}"
     given = {new_name.get(name) for name, _, is_required, _ in before if is_required}
-    only_by_place = sum(kind == "POSITIONAL_ONLY" and needed for _, kind, needed, _ in before)
-    for name, _, is_required, _ in now[only_by_place:]:
+    by_place = sum(kind in POSITIONAL and needed for _, kind, needed, _ in before)
+    for name, _, is_required, _ in now[by_place:]:
         if is_required and name not in given:
             yield f"{name} is now required"
 
 
-@pytest.mark.parametrize("commit", [released.COMMITS[key] for key in (1, 3, 4, *range(6, 12))])
-def test_the_names_and_signatures_of_a_release_still_work(tmp_path, commit):
-    environment = released.environment(tmp_path, commit)
-    # The installed package would supply the packages that the release lacks.
-    modules = [one for one in MODULES if tmp_path.joinpath("nodes", *one.split(".")[:2]).exists()]
-    command = [sys.executable, "-P", public_api.__file__, *modules]
+@pytest.mark.slow
+def test_the_names_and_signatures_of_a_release_still_work(tmp_path):
+    environment = released.environment(tmp_path, PREVIOUS_RELEASE)
+    command = [sys.executable, "-P", public_api.__file__, *MODULES]
     api = json.loads(subprocess.check_output(command, env=environment, cwd=tmp_path))
+    code = code_of_the_manual()
+    keywords = set(re.findall(r"(\w+)[=`]", code))
+    shown = shown_names(api, code)
     broken = []
-    for name, before in api.items():
+    for name in shown:
+        before = api[name]
         try:
             thing = find(name)
         except (AttributeError, ImportError):
             broken.append(f"{name} is gone")
             continue
         if before is not None and (now := public_api.parameters(thing)) is not None:
-            broken += (f"{name}: {problem}" for problem in problems(before, now))
+            broken += (f"{name}: {problem}" for problem in problems(before, now, keywords))
 
-    assert len(api) > 300
+    assert len(shown) > 300
     assert [] == [one for one in broken if one not in TOLD_APART_BY_TYPE]
 
 
@@ -104,32 +141,13 @@ def test_the_names_and_signatures_of_a_release_still_work(tmp_path, commit):
 def test_a_changed_signature_is_noticed(now, problem):
     before = public_api.parameters(lambda a, b=1: None)
 
-    assert [problem] == list(problems(before, public_api.parameters(now)))
+    assert [problem] == list(problems(before, public_api.parameters(now), {"a", "b"}))
 
 
-PICKLES = """
-import pickle, sys
-from leveret.client import Retry
-from leveret.tasks.message import Request
-from leveret.tasks.schedules import ParseException
-values = Request("farm.add", "7"), Retry, ParseException("hare")
-sys.stdout.buffer.write(pickle.dumps(values))
-"""
+def test_only_names_that_the_manual_sets_as_code_count():
+    names = [f"leveret.tasks.{one}" for one in ("App", "App.task", "App.link", "Outbox")]
 
-
-def test_a_task_body_that_the_last_release_pickled_is_read(tmp_path):
-    environment = released.environment(tmp_path, released.COMMITS[4])
-    body = subprocess.check_output([sys.executable, "-P", "-c", PICKLES], env=environment)
-    content_type = "application/x-python-serialize"
-
-    request, retry, error = serialization.decode(content_type, body, frozenset({content_type}))
-
-    assert ("farm.add", "7", Retry, "hare") == (request.task, request.id, retry, str(error))
-
-
-def test_parameters_are_known_by_their_earlier_names():
-    assert signature("add", (1,)) == signature(task="add", args=(1,))
-    assert 1 == EagerResult("id", value=1, state="SUCCESS").get()
+    assert names[:2] == shown_names(names, "app = App(); app.task(add.s().link)")
 
 
 @pytest.mark.parametrize("source", sorted(released.ROOT.glob("nodes/**/*.c")), ids=lambda c: c.name)

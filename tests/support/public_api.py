@@ -1,6 +1,6 @@
 """Prints the public names and signatures of the Leveret on the path, as JSON.
 
-It runs with earlier releases, too, so it imports nothing from the tests. Its arguments are modules.
+It also runs with the previous release, so it imports no test code. Its arguments are modules.
 """
 
 import importlib
