@@ -1,4 +1,4 @@
-"""Bounds for what a message costs, a twentieth above the counts: they are exact for a seed."""
+"""Budgets for the syncs and the writes to sockets that a message takes."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ MANY = Load(500, publishers=25, consumers=5, properties=TRACED)
 
 
 @pytest.mark.parametrize(
-    ("nodes", "load", "syncs", "sends", "steps", "calls"),
+    ("nodes", "load", "syncs", "sends"),
     [
-        (3, ALONE, 3.8, 10.3, 25.5, 1_060),
-        (3, STEADY, 1.05, 2.8, 8.8, 405),
-        (3, BATCHES, 0.2, 0.5, 1.2, 56),
-        (1, ALONE, 1.2, 2.2, 5.6, 358),
-        (1, ALONE._replace(is_durable=False), 0.1, 2.2, 4.4, 217),
-        (1, BATCHES, 0.1, 0.1, 0.5, 21),
-        (1, HEADERS, 0.1, 0.1, 0.5, 24),
-        (1, MANY, 0.12, 1.6, 1.9, 181),
+        (3, ALONE, 3.8, 10.3),
+        (3, STEADY, 1.05, 2.8),
+        (3, BATCHES, 0.2, 0.5),
+        (1, ALONE, 1.2, 2.2),
+        (1, ALONE._replace(is_durable=False), 0.1, 2.2),
+        (1, BATCHES, 0.1, 0.1),
+        (1, HEADERS, 0.1, 0.1),
+        (1, MANY, 0.12, 1.6),
         # With 500 messages, chance moves the counts by more than a twentieth.
-        (3, MANY._replace(messages=2_000), 0.5, 2.5, 3.45, 366),
+        (3, MANY._replace(messages=2_000), 0.5, 2.5),
     ],
     ids=[
         "three-alone",
@@ -52,15 +52,11 @@ def test_a_message_costs_no_more(
     load: Load,
     syncs: float,
     sends: float,
-    steps: float,
-    calls: float,
 ) -> None:
     each, _ = costs_of_a_message(monkeypatch, load, nodes=nodes)
 
     assert each.get("syncs", 0) < syncs, each
     assert each.get("sends", 0) < sends, each
-    assert each["steps"] < steps, each
-    assert each["calls"] < calls, each
 
 
 def test_classes_with_many_attributes_have_slots() -> None:

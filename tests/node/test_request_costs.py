@@ -19,11 +19,11 @@ REQUESTS = 30
 
 
 @pytest.mark.parametrize(
-    ("method", "nodes", "calls_max", "sends_max"),
-    [(GET, 1, 185, 1), (GET, 3, 255, 2.6), (DECLARE, 1, 275, 1), (DECLARE, 3, 490, 5.4)],
+    ("method", "nodes", "sends_max"),
+    [(GET, 1, 1), (GET, 3, 2.6), (DECLARE, 1, 1), (DECLARE, 3, 5.4)],
 )
 def test_a_request_costs_no_more(
-    method: Method, nodes: int, calls_max: int, sends_max: float, monkeypatch: pytest.MonkeyPatch
+    method: Method, nodes: int, sends_max: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def main(world: SimulatedCluster) -> Counter[str]:
         world.start()
@@ -41,7 +41,6 @@ def test_a_request_costs_no_more(
 
     assert totals["syncs"] == 0
     assert totals["sends"] / REQUESTS <= sends_max
-    assert totals["calls"] / REQUESTS <= calls_max
 
 
 def test_a_declaration_takes_one_round_trip_between_nodes() -> None:

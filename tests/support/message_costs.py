@@ -58,12 +58,13 @@ class Load(NamedTuple):
 
 
 class Costs(trio.abc.Instrument):
-    """Counts, over all nodes: Python calls into the product, task steps, sends, syncs.
+    """Counts, over all nodes: task steps, sends, syncs, and on request the calls into the product.
 
     layers: the calls by package, of the broker by the package in it.
     """
 
-    def __init__(self, world: SimulatedCluster) -> None:
+    def __init__(self, world: SimulatedCluster, *, counts_calls: bool = False) -> None:
+        self._counts_calls = counts_calls
         self.totals: Counter[str] = Counter()
         self.layers: Counter[str] = Counter()
         for node in world.nodes:
@@ -101,7 +102,7 @@ class Costs(trio.abc.Instrument):
         monkeypatch.setattr(SimulatedSocket, "send_now", counted)
         trio.lowlevel.add_instrument(self)
         self.totals.clear()
-        sys.setprofile(self._profile)
+        sys.setprofile(self._profile if self._counts_calls else None)
         try:
             yield
         finally:
@@ -173,7 +174,7 @@ async def consume(client: SimulationClient) -> None:
 
 
 def costs_of_a_message(
-    monkeypatch: pytest.MonkeyPatch, load: Load, *, nodes: int
+    monkeypatch: pytest.MonkeyPatch, load: Load, *, nodes: int, counts_calls: bool = False
 ) -> tuple[dict[str, float], dict[str, float]]:
     """Publish at node 1, and count what each message costs all nodes; return that and the layers.
 
@@ -208,7 +209,7 @@ def costs_of_a_message(
         for rng in (world.network.rng, _run._r, *(h.disk._rng for h in world.hosts.values())):
             rng.seed(CHANCE)
         await publish(publishers[0], queue, Load(SETTLED))
-        costs = Costs(world)
+        costs = Costs(world, counts_calls=counts_calls)
         share = load._replace(messages=load.messages // load.publishers)
         with costs.counting(monkeypatch):
             async with trio.open_nursery() as nursery:

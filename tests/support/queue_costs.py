@@ -30,7 +30,7 @@ class Traffic(NamedTuple):
 
 
 def costs_with_queues(
-    monkeypatch: pytest.MonkeyPatch, traffic: Traffic, *, nodes: int
+    monkeypatch: pytest.MonkeyPatch, traffic: Traffic, *, nodes: int, counts_calls: bool = False
 ) -> dict[str, float]:
     """Return the counts per message, in total and by layer. "entries" counts Raft log entries."""
     names = [f"q{number}" for number in range(traffic.queues)]
@@ -77,7 +77,7 @@ def costs_with_queues(
         world.nursery.start_soon(consume, consumer)
         await publish(publisher, 1, len(names))
         groups = world.replicas(min(world.nodes)).groups
-        costs = Costs(world)
+        costs = Costs(world, counts_calls=counts_calls)
         entries = sum(group.applied_index for group in groups)
         with costs.counting(monkeypatch):
             await publish(publisher, traffic.bursts, traffic.burst)

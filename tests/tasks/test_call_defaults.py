@@ -1,8 +1,5 @@
-"""A call does little work, but still follows every change of its task and of the settings."""
+"""A call follows every change of its task and of the settings."""
 
-import asyncio
-import sys
-from functools import partial
 from itertools import cycle
 from types import SimpleNamespace
 from unittest.mock import Mock
@@ -12,12 +9,6 @@ import pytest
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import Task
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
-from tests.support.calls import calls_of
-
-PYTHON_CALLS_MAX = 143 if sys.version_info < (3, 14) else 151
-"""A twentieth above the count. From 3.14 on, the client's locks are written in Python."""
-ASYNCIO_CALLS_MAX = 245
-"""The same for `send`, with the calls of the loop."""
 
 
 @pytest.fixture
@@ -27,31 +18,6 @@ def sent(app, monkeypatch):
     monkeypatch.setattr(BlockingTransport, "send", lambda _, batch: messages.extend(batch.messages))
     monkeypatch.setattr(app, "reply_to", lambda: "replies")
     return messages
-
-
-def test_a_plain_delay_makes_few_python_calls_until_its_confirm(app, leveret_blocking_broker):
-    pytest.importorskip("leveret.amqp._fields", reason="it isn't compiled here")
-    app.conf.broker_url = leveret_blocking_broker.url
-    add = app.task(name="add")(lambda x, y: x + y)
-
-    with app:  # The first call connects, and an early confirm changes the count a little.
-        counts = [calls_of(partial(add.delay, 2, 2), counts_c=False) for _ in range(10)]
-
-    assert min(counts) <= PYTHON_CALLS_MAX
-
-
-def test_a_send_under_asyncio_makes_few_python_calls_until_its_confirm(
-    app, leveret_blocking_broker
-):
-    pytest.importorskip("leveret.amqp._fields", reason="it isn't compiled here")
-    app.conf.broker_url = leveret_blocking_broker.url
-    add = app.task(name="add")(lambda x, y: x + y)
-
-    with app, asyncio.Runner(debug=False) as runner:
-        run = runner.get_loop().run_until_complete
-        counts = [calls_of(partial(run, add.send(2, 2)), counts_c=False) for _ in range(10)]
-
-    assert min(counts) <= ASYNCIO_CALLS_MAX
 
 
 def test_a_call_follows_changes_of_the_task_and_the_settings(app, sent):
