@@ -1,58 +1,148 @@
-"""A real worker, started with `python -m leveret`, runs the chosen hooks in its child processes."""
+"""A task sees the same set-up in every pool of a real worker, started with `python -m leveret`."""
 
 import subprocess
 import sys
+from contextlib import contextmanager
 
 import pytest
 
 from leveret.tasks import App
 from tests.support.waiting import WITHIN_S
 
+pytestmark = pytest.mark.slow
+
 PAPER = """
-import os, pathlib
-from leveret.tasks import App
+import contextlib, os, pathlib
+import click, trio
+from leveret.tasks import App, bootsteps, signals
 
 app = App("paper", backend="rpc://")
-shared = {}
+app.user_options["worker"].add(click.Option(["--ink"], type=click.File()))
+app.user_options["preload"].add(click.Option(["--size"]))
+made = []
+stack = contextlib.AsyncExitStack()
 
-@app.on_startup
-async def serve_metrics():
-    shared["metrics"] = True
+def note(what):
+    made.append(what)
+    if (jam := pathlib.Path(f"jam in {what}")).exists():
+        raise ConnectionRefusedError(jam.name)
 
-@app.on_shutdown
+@signals.user_preload_options.connect
+def preload(options, **_):
+    note(options["size"])
+
+@signals.celeryd_init.connect(sender="one@paper")
+def init(conf, options, **_):
+    note(f"celeryd_init -c {options['concurrency']}")
+
+@signals.celeryd_after_setup.connect
+def after_setup(**_):
+    note("celeryd_after_setup")
+
+@signals.worker_init.connect
+def worker_init(sender, **_):
+    note(f"worker_init of {sender.hostname}")
+
+class Step(bootsteps.StartStopStep):
+    def __init__(self, worker, size, **_):
+        note(f"step for {size}")
+
+class Probe(bootsteps.StartStopStep):
+    in_child_processes = False
+
+    def start(self, worker):
+        pathlib.Path(f"probe-{os.getpid()}").touch()
+
+app.steps["worker"] |= {Step, Probe}
+
+@signals.worker_init.connect(in_child_processes=False)
+def serve_metrics(**_):
+    pathlib.Path(f"metrics-{os.getpid()}").touch()
+
+@app.on_startup(in_child_processes=False)
+async def register():
+    pathlib.Path(f"registered-{os.getpid()}").touch()
+
+@app.on_shutdown(in_child_processes=False)
 async def deregister():
     pathlib.Path(f"deregistered-{os.getpid()}").touch()
 
-@app.on_startup(in_child_processes=True)
+@app.on_startup
 async def open_pool():
-    shared["pid"] = os.getpid()
+    note("on_startup")
+    await stack.enter_async_context(trio.open_nursery())
 
-@app.on_shutdown(in_child_processes=True)
+@app.on_shutdown
 async def close_pool():
+    await stack.aclose()
     pathlib.Path(f"closed-{os.getpid()}").touch()
 
-@app.task(time_limit=300)
-def look(key):
-    return shared[key]
+@signals.worker_process_init.connect
+def process_init(**_):
+    note("worker_process_init")
+
+def look():
+    return os.getpid(), made
+
+app.task(name="look")(look)
+app.task(name="look in a thread", pool="threads")(look)
+app.conf.worker_max_tasks_per_child = 1
+app.conf.task_async_library = "trio"
 """
+STEPS = [
+    "A4",
+    "celeryd_init -c 1",
+    "celeryd_after_setup",
+    "worker_init of one@paper",
+    "step for A4",
+    "on_startup",
+    "worker_process_init",
+]
 
 
-def test_a_child_runs_only_the_hooks_that_ask_for_it(leveret_blocking_broker, tmp_path, capfd):
+@pytest.fixture
+def paper_worker(leveret_blocking_broker, tmp_path):
     (tmp_path / "paper.py").write_text(PAPER)
     url = leveret_blocking_broker.url
     command = [sys.executable, "-m", "leveret", "-b", url, "worker", "-A", "paper", "-c", "1"]
+    command += ["-n", "one@paper", "--size", "A4", "--ink", "paper.py"]
 
-    with (
-        App(broker=url, backend="rpc://", set_as_current=False) as app,
-        subprocess.Popen(command, cwd=tmp_path) as worker,
-    ):
-        try:
-            pid = app.send_task("paper.look", ["pid"]).get(timeout=WITHIN_S)
-            with pytest.raises(KeyError):
-                app.send_task("paper.look", ["metrics"]).get(timeout=WITHIN_S)
-        finally:
-            worker.terminate()
+    @contextmanager
+    def run(*options):
+        with (
+            App(broker=url, backend="rpc://", set_as_current=False) as app,
+            subprocess.Popen([*command, *options], cwd=tmp_path) as worker,
+        ):
+            try:
+                yield lambda name, **more: app.send_task(name, **more).get(timeout=WITHIN_S)
+            finally:
+                worker.terminate()
 
-    assert (tmp_path / f"closed-{pid}").exists()
-    assert 1 == len(list(tmp_path.glob("deregistered-*")))
-    assert "write @app.on_startup(in_child_processes=True)" in "".join(capfd.readouterr())
+    return run
+
+
+@pytest.mark.parametrize("pool", ["threads", "processes", "prefork"])
+def test_a_child_has_the_set_up_of_its_worker(paper_worker, tmp_path, pool):
+    with paper_worker("-P", pool) as call:
+        worker_pid, in_worker = call("look in a thread")
+        child_pid, in_child = call("look", time_limit=300)
+
+    assert worker_pid != child_pid
+    assert STEPS == in_worker == in_child
+    assert (tmp_path / f"closed-{child_pid}").exists()
+    for name in ("probe", "metrics", "registered", "deregistered"):
+        assert [f"{name}-{worker_pid}"] == [one.name for one in tmp_path.glob(f"{name}-*")]
+
+
+@pytest.mark.parametrize("step", STEPS[3:])
+def test_a_task_fails_with_the_error_of_its_childs_set_up(paper_worker, tmp_path, capfd, step):
+    jam = tmp_path / f"jam in {step}"
+    with paper_worker() as call:
+        call("look")
+        jam.touch()
+        with pytest.raises(ConnectionRefusedError, match=jam.name):
+            call("look", time_limit=300)
+        jam.unlink()
+        assert STEPS == call("look", time_limit=300)[1]
+
+    assert "in_child_processes=False" in capfd.readouterr().err

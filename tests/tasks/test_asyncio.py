@@ -6,6 +6,7 @@ import sys
 import threading
 
 import pytest
+import sniffio
 import trio
 
 from leveret.tasks import App
@@ -289,6 +290,31 @@ def test_eager_calls_use_the_same_loop_and_hooks(app):
 
     names, loops = zip(*seen, strict=True)
     assert (("start", 1, 0, "stop"), 1) == (names, len(set(loops)))
+
+
+def test_an_eager_function_runs_between_the_hooks(app):
+    seen = add_hooks(app)
+    work = app.task(name="work")(lambda: seen.append(("work", None)))
+
+    with app:
+        work.apply()
+        work.apply()
+
+    assert ["start", "work", "work", "stop"] == [name for name, _ in seen]
+
+
+def test_a_worker_in_a_plain_test_runs_hooks_on_asyncio(app, leveret_worker):
+    libraries = []
+    namespace = {
+        "__name__": "tokens",
+        "libraries": libraries,
+        "name": sniffio.current_async_library,
+    }
+    exec("async def hook(): libraries.append(name())", namespace)
+    app.on_startup(namespace["hook"])
+
+    with leveret_worker(app):
+        assert ["asyncio"] == libraries
 
 
 def test_concurrent_eager_calls_wait_for_the_startup_hook(app):

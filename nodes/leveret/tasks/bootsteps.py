@@ -41,9 +41,12 @@ class Step:
 
     requires: steps that start before this step and stop after it, as classes or as `module:Class`
         names. Names of Celery's built-in steps are ignored.
+    in_child_processes: whether a step in `app.steps["worker"]` also runs in each process that the
+        worker spawns for tasks.
     """
 
     requires: ClassVar[Sequence[type[Step] | str]] = ()
+    in_child_processes: ClassVar[bool] = True
     enabled: bool = True
 
     def __init__(self, parent: Any, **_: Any) -> None:

@@ -8,7 +8,8 @@
 
 Names and arguments are Celery's. Handlers run synchronously, so a slow handler delays its task. A
 handler's exceptions are logged and otherwise ignored. That includes `sys.exit`, except in the
-handlers of start-up signals, where it aborts the start.
+handlers of start-up signals, where it aborts the start. If such a handler fails in a child process,
+the task that needs the process fails.
 """
 
 from __future__ import annotations
@@ -51,6 +52,7 @@ class _Receiver(NamedTuple):
     uid: Hashable
     sender: Hashable | None
     handler_ref: Callable[[], Handler | None]
+    in_child_processes: bool
 
 
 class Signal:
@@ -92,6 +94,7 @@ class Signal:
         *,
         weak: bool = True,
         dispatch_uid: Hashable = None,
+        in_child_processes: bool = True,
         **unused: object,
     ) -> Any:
         """Connect a handler. This also works as a decorator, with or without options.
@@ -99,10 +102,18 @@ class Signal:
         sender: call the handler only for this task or task name.
         weak: keep only a weak reference. A nested function needs `weak=False`.
         dispatch_uid: an ID that prevents duplicates if the handler's module is imported twice.
+        in_child_processes: whether a worker's child processes call the handler of a start-up
+            signal, too. Pass False if it needs something exclusive, such as a port.
         """
         warn_of_unknown("Signal.connect", unused)
         if handler is None:
-            return partial(self.connect, sender=sender, weak=weak, dispatch_uid=dispatch_uid)
+            return partial(
+                self.connect,
+                sender=sender,
+                weak=weak,
+                dispatch_uid=dispatch_uid,
+                in_child_processes=in_child_processes,
+            )
         handler_ref: Callable[[], Handler | None]
         if not weak:
             handler_ref = lambda: handler  # noqa: E731 - callable like the weak references below
@@ -114,6 +125,7 @@ class Signal:
             _identity_key(handler) if dispatch_uid is None else dispatch_uid,
             None if sender is None else _identity_key(sender),
             handler_ref,
+            in_child_processes,
         )
         with self._lock:
             alive = [one for one in self.receivers if one.handler_ref() is not None]
@@ -152,6 +164,13 @@ class Signal:
             for receiver in self.receivers
             if (handler := receiver.handler_ref()) is not None and is_wanted(handler)
         )
+        signal._original = self
+        return signal
+
+    def for_child_process(self) -> Signal:
+        """Return a copy of the signal without the handlers that are only for the worker itself."""
+        signal = Signal(self.name)
+        signal.receivers = tuple(one for one in self.receivers if one.in_child_processes)
         signal._original = self
         return signal
 

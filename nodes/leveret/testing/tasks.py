@@ -14,6 +14,7 @@ from contextlib import (
     suppress,
 )
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Final, TypeVar
 from unittest.mock import patch
 
@@ -81,7 +82,7 @@ def worker(
     On asyncio, the worker runs in a thread, with the real clock. In a test without an event loop,
     it does so too, and you enter it with a plain `with`.
     """
-    return _WorkerBlock(_run_worker(app, url, kill, options, skip_time=skip_time))
+    return _WorkerBlock(partial(_run_worker, app, url, kill, options, skip_time=skip_time))
 
 
 class WorkerFactory:
@@ -108,10 +109,14 @@ class WorkerFactory:
         """Like `worker`. With `share_loop`, asyncio tasks and hooks run on the test's loop."""
         # A jump would look like missed heartbeats.
         url = f"{self._url}?heartbeat=0" if skip_time and self._clock else self._url
-        manager = _run_worker(
-            app, url, kill, options, skip_time=skip_time, prefers_asyncio=share_loop
-        )
-        return _WorkerBlock(self._redirected(app, manager), self._clock, share_loop=share_loop)
+
+        def manager(*, has_own_loop: bool) -> AbstractAsyncContextManager[Worker]:
+            running = _run_worker(
+                app, url, kill, options, skip_time=skip_time, has_own_loop=has_own_loop
+            )
+            return self._redirected(app, running)
+
+        return _WorkerBlock(manager, self._clock, share_loop=share_loop)
 
     @asynccontextmanager
     async def _redirected(
@@ -151,13 +156,13 @@ class _WorkerBlock:
 
     def __init__(
         self,
-        manager: AbstractAsyncContextManager[Worker],
+        manager: Callable[..., AbstractAsyncContextManager[Worker]],
         thread_clock: SkippingClock | None = None,
         *,
         share_loop: bool = False,
     ) -> None:
-        self._manager = manager
-        self._thread = TrioThread(manager, "leveret worker", thread_clock)
+        self._manager = manager(has_own_loop=False)
+        self._thread = TrioThread(manager(has_own_loop=True), "leveret worker", thread_clock)
         self._shares_loop = share_loop
 
     def __enter__(self) -> Worker:
@@ -227,7 +232,7 @@ async def _run_worker(
     options: dict[str, object],
     *,
     skip_time: bool,
-    prefers_asyncio: bool = False,
+    has_own_loop: bool,
 ) -> AsyncGenerator[Worker]:
     # Use the clock object directly, so that task threads can read it too.
     loop_clock = trio.lowlevel.current_clock()
@@ -256,7 +261,7 @@ async def _run_worker(
         _as_current(app),
     ):
         test_worker = await _start_up(app, {"concurrency": 4, "heartbeats": False, **options})
-        test_worker.has_own_loop = prefers_asyncio
+        test_worker.has_own_loop = has_own_loop
         async with background_nursery() as nursery:
             skipping = trio.CancelScope()
             if skip_time:

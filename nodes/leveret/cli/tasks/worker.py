@@ -312,6 +312,7 @@ def worker(
             lost=None if child is None else child.crash_report,
         )
         instance.options = own_options
+        instance._start.settings = _settings_of(settings)  # noqa: SLF001 - no user needs it
         return instance
 
     with pid_file(pid_path, pid), translate_task_errors():
@@ -462,9 +463,16 @@ OPTION_SETTINGS = {
 def _apply_options(app: App, options: Mapping[str, object]) -> None:
     """Override the app's settings with the command-line options."""
     with translate_project_errors():  # this may import the project's settings
-        for option, setting in OPTION_SETTINGS.items():
-            if options.get(option) is not None:
-                app.conf[setting] = options[option]
+        for setting, value in _settings_of(options).items():
+            app.conf[setting] = value
+
+
+def _settings_of(options: Mapping[str, object]) -> dict[str, object]:
+    return {
+        setting: options[option]
+        for option, setting in OPTION_SETTINGS.items()
+        if options.get(option) is not None
+    }
 
 
 def _parse_autoscale(text: str | None) -> tuple[int, int] | None:

@@ -277,29 +277,30 @@ class App(Forwarders):
         """Called when the app has been created."""
 
     @overload
-    def on_startup(self, hook: H, *, in_child_processes: bool = False) -> H: ...
+    def on_startup(self, hook: H, *, in_child_processes: bool = True) -> H: ...
 
     @overload
-    def on_startup(self, *, in_child_processes: bool = False) -> Callable[[H], H]: ...
+    def on_startup(self, *, in_child_processes: bool = True) -> Callable[[H], H]: ...
 
-    def on_startup(self, hook: Hook | None = None, *, in_child_processes: bool = False) -> Any:
+    def on_startup(self, hook: Hook | None = None, *, in_child_processes: bool = True) -> Any:
         """Run an `async def` before a process's first task, on the tasks' loop: `@app.on_startup`.
 
         If it raises an exception, the worker doesn't start.
 
-        in_child_processes: also run it in the processes for `def` tasks with a time limit.
+        in_child_processes: whether it also runs in each child process. If it raises an exception
+            there, the task fails with it. Pass False if it needs something exclusive, like a port.
         """
         hooks = self._lifespan.startup_hooks
         add = partial(self._lifespan.add, hooks, in_child_processes=in_child_processes)
         return add if hook is None else add(hook)
 
     @overload
-    def on_shutdown(self, hook: H, *, in_child_processes: bool = False) -> H: ...
+    def on_shutdown(self, hook: H, *, in_child_processes: bool = True) -> H: ...
 
     @overload
-    def on_shutdown(self, *, in_child_processes: bool = False) -> Callable[[H], H]: ...
+    def on_shutdown(self, *, in_child_processes: bool = True) -> Callable[[H], H]: ...
 
-    def on_shutdown(self, hook: Hook | None = None, *, in_child_processes: bool = False) -> Any:
+    def on_shutdown(self, hook: Hook | None = None, *, in_child_processes: bool = True) -> Any:
         """Run an `async def` after a process's last task: `@app.on_shutdown`."""
         hooks = self._lifespan.shutdown_hooks
         add = partial(self._lifespan.add, hooks, in_child_processes=in_child_processes)
@@ -307,7 +308,7 @@ class App(Forwarders):
 
     def close(self) -> None:
         """Close the connection to the broker. After eager calls, run the shutdown hooks first."""
-        eager.stop_lifespan(self._lifespan)
+        self._lifespan.stop_thread()
         self._connections.close()
         super().close()
 

@@ -5,15 +5,13 @@ The tasks run one after the other, with the same results as on a worker.
 
 from __future__ import annotations
 
-import atexit
 import logging
 import socket
 import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
-from contextvars import ContextVar
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
+from typing import TYPE_CHECKING, Any, TypeVar, cast
 
 import trio
 from outcome import Error, Outcome, capture
@@ -45,7 +43,7 @@ from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.result import AnyResult, EagerResult, GroupResult
 from leveret.tasks.results.base import root_result
-from leveret.tasks.runtime.lifespan import Lifespan
+from leveret.tasks.runtime.lifespan_thread import is_in_startup_hook
 from leveret.tasks.runtime.runnable import RunnableTask, current_call
 from leveret.tasks.signature import Signature, as_list, maybe_signature
 from leveret.tasks.support.public_data import printable
@@ -58,7 +56,6 @@ if TYPE_CHECKING:
 log = logging.getLogger("leveret.tasks.eager")
 
 T = TypeVar("T")
-_is_in_startup_hook: Final = ContextVar("is_in_startup_hook", default=False)
 
 
 def apply(
@@ -269,44 +266,21 @@ def _prepare_result_storage(app: App, task: RunnableTask[..., Any, Any]) -> bool
 
 
 def _run_sync_or_async(task: Any, request: Request) -> TaskResult:
+    task.app._lifespan.start_in_thread()
     if not task.is_async:
         return run_task(task, request)
-    start_lifespan(task.app._lifespan)
     return _run_in_new_trio_loop(partial(run_async_task, task, request))
-
-
-def start_lifespan(lifespan: Lifespan) -> None:
-    """Run the start-up hooks, or wait for the eager call that is running them."""
-
-    async def start() -> None:
-        _is_in_startup_hook.set(True)
-        await lifespan.start()
-
-    may_wait = not (_is_in_startup_hook.get() or shared_loop.holds_up_loop())
-    if lifespan.eager_start_lock.acquire(blocking=may_wait):
-        try:
-            if lifespan.needs_start:
-                atexit.register(stop_lifespan, lifespan)
-                _run_in_new_trio_loop(start)
-        finally:
-            lifespan.eager_start_lock.release()
-
-
-def stop_lifespan(lifespan: Lifespan) -> None:
-    """Run the shutdown hooks, if `start_lifespan` has run the start-up hooks."""
-    if lifespan.needs_stop:
-        _run_in_new_trio_loop(lifespan.stop)
 
 
 def _run_in_new_trio_loop(function: Callable[[], Awaitable[T]]) -> T:
     """Run an async function and wait for it. Its asyncio code still runs on the shared loop."""
     is_loop_blocked = shared_loop.holds_up_loop()
-    is_in_hook = _is_in_startup_hook.get()
+    is_in_hook = is_in_startup_hook.get()
     outcomes: list[Outcome[T]] = []
 
     def run() -> None:
         shared_loop.is_loop_blocked.set(is_loop_blocked)
-        _is_in_startup_hook.set(is_in_hook)
+        is_in_startup_hook.set(is_in_hook)
         outcomes.append(capture(lambda: trio.run(function)))
 
     if not threading.main_thread().is_alive():  # Python is exiting, and starts no more threads

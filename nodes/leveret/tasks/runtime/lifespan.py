@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+import atexit
 import inspect
 import logging
 import os
 import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
+
+from leveret.tasks.endpoint import shared_loop
 
 from .async_library import run_async_function
+from .lifespan_thread import LifespanThread, is_in_startup_hook
 
 if TYPE_CHECKING:
     from leveret.tasks.config.configuration import Configuration
@@ -30,35 +34,51 @@ def require_async(hook: Hook) -> Hook:
     return hook
 
 
+class _Entry(NamedTuple):
+    hook: Hook
+    in_child_processes: bool
+
+
 class Lifespan:
-    """Runs the hooks once per process, on the same event loop as the tasks. Call it from trio."""
+    """Runs the hooks once per process, on the same event loop as the tasks."""
 
     def __init__(self, conf: Configuration) -> None:
-        self.startup_hooks: list[Hook] = []
-        self.shutdown_hooks: list[Hook] = []
-        self.child_hooks: list[Hook] = []
-        """The hooks of either kind that a worker's child processes run, too."""
-        self.eager_start_lock = threading.Lock()
-        """Held by the eager call that runs the start-up hooks, so that other calls wait."""
+        self.startup_hooks: list[_Entry] = []
+        self.shutdown_hooks: list[_Entry] = []
+        self.is_in_child = False
+        """Whether this is a worker's child process, which some hooks have opted out of."""
+        self.thread: LifespanThread | None = None
+        """Where the hooks have run, if no worker has run them."""
+        self._thread_lock = threading.Lock()
+        """Held by the call that runs the start-up hooks, so that other calls wait."""
         self._conf = conf
         self._started_in_pid: int | None = None
         self._worker_count = 0
 
-    def add(self, hooks: list[Hook], hook: Hook, *, in_child_processes: bool) -> Hook:
+    def add(self, hooks: list[_Entry], hook: Hook, *, in_child_processes: bool) -> Hook:
         """Add a hook to the list for the start-up or for the shutdown, and return it."""
-        hooks.append(require_async(hook))
-        if in_child_processes:
-            self.child_hooks.append(hook)
+        hooks.append(_Entry(require_async(hook), in_child_processes))
         return hook
 
-    def take_child_hooks(self) -> Lifespan:
-        """Move the `child_hooks` to a new lifespan, so that an async task won't repeat them."""
-        child = Lifespan(self._conf)
-        child.startup_hooks = [hook for hook in self.startup_hooks if hook in self.child_hooks]
-        child.shutdown_hooks = [hook for hook in self.shutdown_hooks if hook in self.child_hooks]
-        for hooks in self.startup_hooks, self.shutdown_hooks:
-            hooks[:] = [hook for hook in hooks if hook not in self.child_hooks]
-        return child
+    def start_in_thread(self) -> None:
+        """Run the start-up hooks without a worker, or wait for the call that is running them."""
+        if not (self.startup_hooks or self.shutdown_hooks):
+            return
+        may_wait = not (is_in_startup_hook.get() or shared_loop.holds_up_loop())
+        if self._thread_lock.acquire(blocking=may_wait):
+            try:
+                if self.needs_start:
+                    self.stop_thread()  # a worker may have run the shutdown hooks meanwhile
+                    self.thread = LifespanThread(self.start, self.stop)
+                    atexit.register(self.stop_thread)
+            finally:
+                self._thread_lock.release()
+
+    def stop_thread(self) -> None:
+        """Run the shutdown hooks, if `start_in_thread` has run the start-up hooks."""
+        thread, self.thread = self.thread, None
+        if thread is not None:
+            thread.close()
 
     @property
     def needs_start(self) -> bool:
@@ -77,7 +97,7 @@ class Lifespan:
             return
         self._started_in_pid = os.getpid()  # first, because a hook may call a task eagerly
         try:
-            for hook in self.startup_hooks:
+            for hook in self._select(self.startup_hooks):
                 await self._run(hook)
         except BaseException:
             self._started_in_pid = None
@@ -88,7 +108,7 @@ class Lifespan:
         if not self.needs_stop:
             return
         try:
-            for hook in reversed(self.shutdown_hooks):
+            for hook in reversed(self._select(self.shutdown_hooks)):
                 try:
                     await self._run(hook)
                 except Exception:
@@ -106,6 +126,9 @@ class Lifespan:
         finally:
             self._worker_count -= 1
             await self.stop()
+
+    def _select(self, entries: list[_Entry]) -> list[Hook]:
+        return [one.hook for one in entries if one.in_child_processes or not self.is_in_child]
 
     async def _run(self, hook: Hook) -> None:
         await run_async_function(hook, self._conf.task_async_library)

@@ -41,12 +41,15 @@ def start_up(
     with logging_setup:
         with handle_errors():
             app.import_modules()
+        given: Mapping[str, object] = {}
         with handle_errors():
             if not app.finalized:  # an import has failed
                 app.finalize()
             starting = SimpleNamespace(app=app, hostname=hostname)  # a worker needs final settings
-            signals.celeryd_init.send(hostname, instance=starting, conf=app.conf, options=options())
+            given = options()
+            signals.celeryd_init.send(hostname, instance=starting, conf=app.conf, options=given)
         worker = create()
+        worker._start.command_options = given
         if dialects.current.sends_worker_init_early:
             worker._send_init_signal()
     with handle_errors():

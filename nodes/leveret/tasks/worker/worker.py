@@ -69,6 +69,7 @@ from .mailbox import Delivered, DeliveriesLost, Resize, WorkerMailbox
 from .ownership import TaskOwnership
 from .poison_tasks import SuspectReporter, publish_crash_report
 from .pools import PROCESSES, SOLO, THREADS, ExecutionPools, thread_pool
+from .pools.child_set_up import WorkerStart
 from .pools.processes import ProcessPool
 from .reporter import ResultReporter
 from .resumable import OwnershipByMessage
@@ -150,9 +151,11 @@ class Worker(WorkerState):
             or app.conf.worker_concurrency
             or _default_concurrency(app, cpu_count, async_concurrency)
         )
+        hostname = hostname or f"celery@{socket.gethostname()}"
+        self._start = WorkerStart(app_name or "", hostname, concurrency)
         processes = (
             ProcessPool(
-                app_name or "",
+                self._start,
                 runs_max=app.conf.worker_max_tasks_per_child,
                 memory_max_kib=app.conf.worker_max_memory_per_child,
             )
@@ -168,7 +171,7 @@ class Worker(WorkerState):
         named_queues = [app.routes.queue(name) for name in queues or ()]
         super().__init__(
             app,
-            hostname=hostname or f"celery@{socket.gethostname()}",
+            hostname=hostname,
             queues=named_queues or app.routes.consumed_queues(),
             concurrency=concurrency,
             scaling=scaling,
@@ -250,6 +253,8 @@ class Worker(WorkerState):
         self.queues = self.app.routes.consumed_queues(self.queues)  # handlers may have chosen
         if self.app.conf.worker_direct:
             self.queues.append(worker_direct(self.hostname))
+        self._start.queue_names = [queue.name for queue in self.queues]
+        self._start.user_options = self.options
         retries_on_startup = self.app.conf.retries_first_connection
         connect_to = (
             connect_with_retry(self._connect, until=self._stop_requested)
@@ -322,7 +327,9 @@ class Worker(WorkerState):
                 )
                 conf = self.app.conf
                 limits = conf.task_time_limit, conf.task_soft_time_limit
-                await self.pools.warm_up(_user_tasks(self.app), limits)
+                await self.pools.warm_up(
+                    _user_tasks(self.app), limits, has_workflows=bool(self.app.workflows)
+                )
                 if self.pools.sends_process_signals:
                     signals.worker_process_init.send(None)
                 for task in self._crash_report.acknowledged_tasks:

@@ -12,8 +12,9 @@ import resource
 import signal
 import sys
 import time
+import traceback
 from _thread import start_new_thread
-from contextlib import suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import partial
 from logging.handlers import QueueHandler
 from multiprocessing import resource_tracker
@@ -26,10 +27,8 @@ from outcome import Error, Value
 
 from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.tasks import signals, states
-from leveret.tasks.app.loader import find_app
 from leveret.tasks.config.task_options import resolve_option
 from leveret.tasks.exceptions import SoftTimeLimitExceeded
-from leveret.tasks.execution.eager import start_lifespan, stop_lifespan
 from leveret.tasks.execution.runner import (
     TaskKilled,
     TaskResult,
@@ -46,6 +45,7 @@ from leveret.tasks.worker import follow_ups
 from leveret.tasks.worker.log_file import LogFile
 
 from .child_pipe import ChildPipe
+from .child_set_up import WorkerStart, set_up_process, set_up_spawned_child
 from .portable import dumps_if_plain, portable, portable_error
 
 if TYPE_CHECKING:
@@ -58,6 +58,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("leveret.tasks.worker")
 
 READY_MESSAGE: Final = "ready"
+SET_UP_FAILED_MESSAGE: Final = "set-up failed"
 LOG_MESSAGE: Final = "log"
 STATE_MESSAGE: Final = "state"
 COMMIT_MESSAGE: Final = "commit"
@@ -73,10 +74,6 @@ CHANGEABLE_FIELDS: Final = ("children", "added_to_chord", "chain", "callbacks", 
 THREADS_TIMEOUT_S: Final = 2.0
 """How long a spawned child waits at its exit for the threads that tasks have left behind."""
 REPEAT_SIGNAL_AFTER_S: Final = 0.01
-MISSING_HOOKS_HINT: Final = (
-    "task %s has failed in a child process, as used for time limits, where on_startup hasn't run. "
-    "If it needs what a hook opens, write @app.on_startup(in_child_processes=True)"
-)
 _STOP_SIGNALS: Final = (signal.SIGINT, signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP)
 
 
@@ -106,14 +103,14 @@ def start_with_stop_signals_blocked(process: BaseProcess) -> None:
 def run_forked_child(app: App, fd: int) -> None:
     """Run tasks in a forked process, which has inherited the app and the log handlers."""
     atexit._clear()  # those handlers belong to the worker
-    _TaskLoop(fd, calls_errbacks=True).run(app)
+    _TaskLoop(fd, calls_errbacks=True).run(set_up_process(app))
     atexit._run_exitfuncs()
     if "sentry_sdk" in sys.modules:  # in Celery, Sentry's own patch of billiard does this
         sys.modules["sentry_sdk"].flush()
 
 
 def run_spawned_child(
-    app_name: str, connection: Connection, log_level: int, log_path: str | None
+    start: WorkerStart, connection: Connection, log_level: int, log_path: str | None
 ) -> None:
     """Run tasks in a new interpreter, which imports the app and logs through the worker."""
     loop = _TaskLoop(os.dup(connection.fileno()), calls_errbacks=False)
@@ -126,18 +123,7 @@ def run_spawned_child(
     logging.getLogger().addHandler(QueueHandler(loop))  # type: ignore[arg-type]  # it only puts
     logging.getLogger().setLevel(log_level)
     Thread(target=_exit_with_parent, daemon=True).start()
-    app = find_app(app_name)
-    app.import_modules()
-    app.runs_tasks = True  # a hook may connect
-    lifespan = app._lifespan.take_child_hooks()
-    loop.may_lack_hooks = bool(app._lifespan.startup_hooks)
-    try:
-        start_lifespan(lifespan)  # before the first task, whose time limit would count it
-    except Exception:
-        # The hook has succeeded in the worker, so it may need something exclusive, such as a port.
-        log.exception("an on_startup hook failed in a child process, whose tasks run without it")
-    loop.run(app)
-    stop_lifespan(lifespan)
+    loop.run(set_up_spawned_child(start))
     exit_timer = Timer(THREADS_TIMEOUT_S, os._exit, [0])
     exit_timer.daemon = True
     exit_timer.start()
@@ -158,8 +144,6 @@ class _TaskLoop:
     """
 
     def __init__(self, fd: int, *, calls_errbacks: bool) -> None:
-        self.may_lack_hooks = False
-        """Whether the next failure should point to the start-up hooks that haven't run here."""
         self.is_stop_due = False
         """Whether this process knows that its task is terminated."""
         self._is_finishing = False
@@ -180,11 +164,19 @@ class _TaskLoop:
             signal.signal(number, self._on_stop_signal)
         signal.signal(SOFT_LIMIT_SIGNAL, self._on_soft_limit)
 
-    def run(self, app: App) -> None:
-        """Run tasks until the worker closes the pipe."""
-        app.runs_tasks = True
-        app.on_after_fork.send(app)
-        signals.worker_process_init.send(None)
+    def run(self, set_up: AbstractContextManager[App]) -> None:
+        """Set up the process, and run tasks until the worker closes the pipe."""
+        with ExitStack() as cleanup:
+            try:
+                app = cleanup.enter_context(set_up)
+            except (Exception, SystemExit) as error:  # noqa: BLE001 - the worker reports it
+                failure = portable_error(error, "json"), traceback.format_exc()
+                with suppress(OSError):  # the worker has stopped
+                    self._send(pickle.dumps((SET_UP_FAILED_MESSAGE, failure)))
+            else:
+                self._run_tasks(app)
+
+    def _run_tasks(self, app: App) -> None:
         with suppress(EOFError, ConnectionError, TaskKilled):
             self._send(pickle.dumps((READY_MESSAGE, None)))
             while True:
@@ -193,11 +185,7 @@ class _TaskLoop:
                     LogFile.current.follow()
                 request = Request.from_values(values)
                 result = self._run_task(app, request, soft_s, sent_at)
-                if self.may_lack_hooks and result.is_failure and app._lifespan.needs_start:
-                    self.may_lack_hooks = False
-                    log.warning(MISSING_HOOKS_HINT, request.task)
                 self._send(_pickle_result(app, request, result))
-        signals.worker_process_shutdown.send(None, pid=os.getpid(), exitcode=0)
 
     def put_nowait(self, record: logging.LogRecord) -> None:
         """Send a log record to the worker. `QueueHandler` calls this."""
@@ -214,7 +202,9 @@ class _TaskLoop:
         self.is_in_doubt = self.is_stop_due = self._is_finishing = self._has_checked = False
         try:
             if task.is_async:
-                return trio.run(run_with_time_limits, task, request, (None, soft_s))
+                run = partial(run_with_time_limits, task, request, (None, soft_s))
+                thread = app._lifespan.thread
+                return trio.run(run) if thread is None else thread.run(run)
             try:
                 self._is_interruptible = True
                 if soft_s is not None and time.monotonic() >= sent_at + soft_s:

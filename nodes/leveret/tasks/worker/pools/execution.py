@@ -24,6 +24,7 @@ from outcome import Outcome, capture
 
 from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.tasks import states
+from leveret.tasks.config import dialects
 from leveret.tasks.exceptions import (
     Reject,
     SoftTimeLimitExceeded,
@@ -126,7 +127,8 @@ class ExecutionPools:
     @property
     def sends_process_signals(self) -> bool:
         """Whether the worker's own process sends `worker_process_init` and `_shutdown`."""
-        return self.runs_in_worker_process and self.celery_pool in {None, PREFORK}
+        is_silent = dialects.current.uses_celery_pools and self.celery_pool not in {None, PREFORK}
+        return self.runs_in_worker_process and not is_silent
 
     def run_event_loop(self, main: Callable[[], Awaitable[None]]) -> None:
         """Run `main` in an event loop that suits the pool. Call this in the main thread."""
@@ -207,14 +209,19 @@ class ExecutionPools:
         pool = task.pool or (PROCESSES if needs_process else self._default_pool)
         return pool == PROCESSES and self._processes is not None and not task.is_async
 
-    async def warm_up(self, tasks: Iterable[Task[..., Any, Any]], limits: TimeLimits) -> None:
+    async def warm_up(
+        self, tasks: Iterable[Task[..., Any, Any]], limits: TimeLimits, *, has_workflows: bool
+    ) -> None:
         """Start child processes in advance if any task needs them, because starting is slow.
 
         limits: the default time limits.
+        has_workflows: whether function steps may run, which they do in the worker's own process.
         """
         tasks = list(tasks)
-        self.runs_in_worker_process = self._default_pool == THREADS or any(
-            task.is_async for task in tasks
+        self.runs_in_worker_process = (
+            self._default_pool == THREADS
+            or has_workflows
+            or any(task.is_async or task.pool == THREADS for task in tasks)
         )
         hard, soft = limits
         if self._processes is not None and any(

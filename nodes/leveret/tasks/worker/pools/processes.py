@@ -39,13 +39,17 @@ from .child_process import (
     LOG_MESSAGE,
     REPLY_MESSAGE,
     RESULT_MESSAGE,
+    SET_UP_FAILED_MESSAGE,
     SOFT_LIMIT_SIGNAL,
     STATE_MESSAGE,
     run_forked_child,
     run_spawned_child,
     start_with_stop_signals_blocked,
 )
+from .child_set_up import WorkerStart
 from .fork_server import ForkedProcess, ForkServer
+
+log = logging.getLogger("leveret.tasks.worker")
 
 TimeLimits = tuple[float | None, float | None]
 """The hard and the soft time limit, in seconds."""
@@ -58,6 +62,20 @@ TERMINATE_TIMEOUT_S: Final = 1.0
 """How long a terminated task may clean up before its process is killed."""
 KILL_POLL_INTERVAL_S: Final = 0.1
 """How often to check whether a SIGKILL or a forced stop has ended a task's extra time."""
+SLOW_SET_UP_S: Final = 60.0
+"""After this time, the log says that a child is still starting. It may be loading a large model."""
+SET_UP_ADVICE: Final = (
+    "A child process repeats the worker's hooks, start-up signals and bootsteps. If one of them "
+    "must run only in the worker, for example because it opens a port, give it "
+    "in_child_processes=False"
+)
+
+
+class _StartFailed(Exception):
+    """A child didn't become ready. The task that needs it fails with `error`."""
+
+    def __init__(self, error: Exception) -> None:
+        self.error = error
 
 
 def describe_exit(code: int | None) -> str:
@@ -162,6 +180,36 @@ class _ChildProcess:
                         await self.receive_reply()
                         return
 
+    async def wait_until_ready(self) -> None:
+        """Wait for the child's set-up.
+
+        Raises:
+            _StartFailed: the set-up has failed, or the child has died.
+        """
+        reply = None
+        try:
+            with trio.move_on_after(SLOW_SET_UP_S):
+                reply = await self.receive_reply()
+            if reply is None:
+                log.warning(
+                    "child process %s is still being set up after %g s. %s",
+                    self.process.pid,
+                    SLOW_SET_UP_S,
+                    SET_UP_ADVICE,
+                )
+                reply = await self.receive_reply()
+        except (EOFError, OSError):
+            raise _StartFailed(self.worker_lost_error()) from None
+        kind, payload = reply
+        if kind == SET_UP_FAILED_MESSAGE:
+            error, text = payload
+            if not isinstance(error, Exception):  # `sys.exit`
+                error = WorkerLostError(f"Worker exited prematurely: {error!r}")
+            note = f"The set-up of a child process has failed. {SET_UP_ADVICE}.\n{text}"
+            log.error("%s", note)
+            error.add_note(note)
+            raise _StartFailed(error)
+
     def worker_lost_error(self) -> WorkerLostError:
         """Return an error that describes how the child died."""
         self.process.join(1)
@@ -177,14 +225,14 @@ class _ChildProcess:
 class ProcessPool:
     """A worker's child processes, which are started on demand or by `prestart`.
 
-    app: the app's import path, as for `-A`. It isn't needed after `start_fork_server`.
+    start: what a spawned child repeats. It isn't needed after `start_fork_server`.
     runs_max, memory_max_kib: a child is replaced after this many tasks, or above this memory use.
     """
 
     def __init__(
-        self, app: str, *, runs_max: int | None = None, memory_max_kib: int | None = None
+        self, start: WorkerStart, *, runs_max: int | None = None, memory_max_kib: int | None = None
     ) -> None:
-        self._app_path = app
+        self._start = start
         self._runs_max = runs_max or float("inf")
         self._memory_max_kib = memory_max_kib or float("inf")
         self._fork_server: ForkServer | None = None
@@ -209,7 +257,7 @@ class ProcessPool:
         """Start children for the first tasks; return when they are ready."""
 
         async def start_one() -> None:
-            with suppress(WorkerLostError):  # the first task will report the error
+            with suppress(_StartFailed):  # the first task will report the error
                 self._idle_children.append(await self._start_child())
 
         async with trio.open_nursery() as nursery:
@@ -224,7 +272,7 @@ class ProcessPool:
         on_start: OnStart,
         before_call: Callable[[], None],
     ) -> TaskResult | Exception:
-        """Run a task in a child. Return its result, or an error if the child died or was killed.
+        """Run a task in a child. Return its result, or an error if the child failed or was killed.
 
         Cancellation kills the child.
 
@@ -234,8 +282,8 @@ class ProcessPool:
             was_idle = bool(self._idle_children)
             try:
                 child = self._idle_children.popleft() if was_idle else await self._start_child()
-            except WorkerLostError as error:
-                return error
+            except _StartFailed as failure:
+                return failure.error
             result = None
             has_started = False
             is_untouched = True
@@ -286,7 +334,7 @@ class ProcessPool:
         """Start a child and wait until it is ready. Time limits don't include this.
 
         Raises:
-            WorkerLostError: the child couldn't be created, or died while starting.
+            _StartFailed: the child couldn't be created or set up.
         """
         if not self._is_next_child_announced:
             signals.worker_before_create_process.send(self)
@@ -294,17 +342,17 @@ class ProcessPool:
         try:
             child = await self._create_child()
         except OSError as error:
-            raise WorkerLostError(f"could not start a process for the task: {error}") from error
+            lost = WorkerLostError(f"could not start a process for the task: {error}")
+            raise _StartFailed(lost) from error
         self._children.add(child)
-        is_ready = False
         try:
-            await child.receive_reply()
-            is_ready = True
-        except (EOFError, OSError):
-            raise child.worker_lost_error() from None
-        finally:
-            if not is_ready:
-                self._release(child, is_usable=False)
+            await child.wait_until_ready()
+        except _StartFailed:
+            self._retire(child)  # it may still be undoing the part that has succeeded
+            raise
+        except BaseException:
+            self._release(child, is_usable=False)
+            raise
         return child
 
     async def _create_child(self) -> _ChildProcess:
@@ -315,7 +363,7 @@ class ProcessPool:
                 process = self._fork_server.fork(child_end.fileno())
             else:
                 log_path = None if LogFile.current is None else LogFile.current.path
-                arguments = self._app_path, child_end, logging.getLogger().level, log_path
+                arguments = self._start, child_end, logging.getLogger().level, log_path
                 process = multiprocessing.get_context("spawn").Process(
                     target=run_spawned_child, args=arguments, daemon=True
                 )
