@@ -219,7 +219,7 @@ def test_a_plain_project_with_a_configuration_module_routes_and_a_schedule(tmp_p
             worker_direct = True
             worker_pool = "solo"
             worker_task_log_format = "<%(task_name)s> %(message)s"
-            result_backend = "redis://results.invalid/0"
+            result_backend = "leveret://"
             task_queues = [Queue("celery"), Queue("heavy", Exchange("heavy"), routing_key="heavy")]
             task_routes = {"mill.tasks.grind": {"queue": "heavy"}}
             beat_schedule = {"often": {"task": "mill.tasks.sweep", "schedule": 0.2}}
@@ -344,7 +344,7 @@ def test_a_project_in_the_shape_of_fastapi_with_async_views_that_poll(tmp_path, 
         "api/worker.py": """
             from celery import Celery
             celery = Celery(__name__)
-            celery.conf.result_backend = "redis://results.invalid/0"
+            celery.conf.result_backend = "leveret://"
 
             @celery.task(name="count")
             def count(hares):

@@ -47,6 +47,7 @@ from leveret.tasks.app import INCLUDE_ENV_VARIABLE, URL_ENV_VARIABLES
 from leveret.tasks.app.loader import import_path_of
 from leveret.tasks.beat import Beat
 from leveret.tasks.compat.celery_alias import AS_CELERY_ENV_VARIABLE
+from leveret.tasks.compat.worker_internals import check_result_backend
 from leveret.tasks.config import dialects
 from leveret.tasks.endpoint.async_transport import connect_with_retry
 from leveret.tasks.endpoint.urls import DJANGO_DB, broker_urls, external_backend, results_enabled
@@ -324,6 +325,7 @@ def worker(
             handle_errors=translate_project_errors,
             logging_setup=setting_up_logging(loglevel, log_path, app),
         )
+        check_result_backend(app)
         choice = choose_pool(app, pool)
         has_own_logging = signals.setup_logging.has_listeners()
         if purge:

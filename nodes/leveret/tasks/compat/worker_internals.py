@@ -6,8 +6,9 @@ import logging
 import re
 from typing import TYPE_CHECKING, Final
 
+from leveret.tasks.config import dialects
 from leveret.tasks.config.settings import CELERY_DEFAULTS
-from leveret.tasks.endpoint.urls import external_backend
+from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.exceptions import ImproperlyConfigured
 
 if TYPE_CHECKING:
@@ -32,6 +33,25 @@ _COMPONENT_SETTINGS: Final = (
 def missing_internal(need: str) -> str:
     """Return a message that names a missing part of Celery's worker, and says what to do."""
     return f"{need}, which only Celery's worker has. To use it, {KEEP_CELERYS_WORKER}"
+
+
+def check_result_backend(app: App) -> None:
+    """Refuse a store in which Celery's callers would wait for results forever.
+
+    A worker in a thread needs no check, because its callers are in the same process.
+
+    Raises:
+        ImproperlyConfigured: the worker can't write to the store that `result_backend` names.
+    """
+    store = external_backend(app.conf.result_backend)
+    if store is None or not dialects.current.refuses_other_backends or app._results.tables:
+        return
+    remedy = "Add django_celery_results to INSTALLED_APPS, or set" if store == DJANGO_DB else "Set"
+    raise ImproperlyConfigured(
+        f"Leveret's worker can't write to the result_backend {store!r}, so Celery's callers would "
+        f'never get their results. {remedy} result_backend = "leveret://" in all callers and '
+        "workers. If your project needs that store, keep Celery's worker"
+    )
 
 
 def check_worker_internals(app: App) -> None:

@@ -49,6 +49,7 @@ class Dialect:
 
     # Workers and commands
     uses_celery_pools: bool
+    refuses_other_backends: bool
     imports_before_logging: bool
     sends_worker_init_early: bool
     splits_list_options: bool
