@@ -23,17 +23,15 @@ from trio._core._run import _r
 from trio.testing import MockClock
 
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
-from leveret.client import Connection
 from leveret.management.task_services.workflows.watchdog import RunWatchdog
 from leveret.testing import cluster
 from tests.tasks.kills import EPOCH, kill_nodes
 from tests.tasks.workflows.lives import Life, at_each_write
 from tests.tasks.workflows.orders import Payments, customer, items_of, shop
 
-FAULTS = ("none", "points", "workers", "cuts", "nodes", "outages", "all", "old cuts")
+FAULTS = ("none", "points", "workers", "cuts", "nodes", "outages", "all")
 """points: a worker dies before and after each of its writes. cuts: a worker loses its connection,
-and goes on with its steps. nodes: they die in turn. outages: they die together. old cuts: cuts
-on nodes that have no owners, so that a former worker can still write."""
+and goes on with its steps. nodes: they die in turn. outages: they die together."""
 ORDERS = 4
 WITHIN_S = 600.0
 FAULTS_FOR_S = 60.0
@@ -104,16 +102,6 @@ MISTAKES = {
             f"{HERE}.activation:WorkflowActivation._handle_finished_run",
             "if self.reader.follows_crash or self._has_first_wakeup():",
             "if self.reader.follows_crash:\n    pass\nelif self._has_first_wakeup():",
-        ),
-    ),
-    "the last result of a step counts": (
-        "old cuts",
-        SourceEdit(
-            "leveret.task_protocol.histories.history:History._add_step",
-            "step_id = record.place",
-            "step_id = record.place\n"
-            "if step_id in self.results and record.kind == records.STEP_DONE:\n"
-            "    self.results[step_id].body = record.body",
         ),
     ),
 }
@@ -217,9 +205,6 @@ def run(seed: int, fault: str, node_count: int = 3) -> Scenario:
         return EPOCH + timedelta(seconds=passes.current_time())
 
     with ExitStack() as stack:
-        if fault == "old cuts":
-            stack.enter_context(patch.object(Connection, "supports_owners", new=False))
-            fault = "cuts"
         scenario = Scenario(seed, fault, stack.enter_context(closing(Payments())), node_count)
         stack.enter_context(patch("leveret.task_protocol.clock.now", now))
         stack.enter_context(patch("leveret.task_protocol.ids._counter", count()))

@@ -9,7 +9,7 @@ import trio
 
 from leveret.tasks.workflows import wakeup_consumer
 from leveret.tasks.workflows.activation import WorkflowActivation
-from leveret.tasks.workflows.lock import OwnerLock
+from leveret.tasks.workflows.lock import RunLock
 from leveret.tasks.workflows.writer import RunWriter
 from leveret.testing.network import MemorySocket
 from tests.tasks.costs import ROUNDS, check_budget
@@ -52,7 +52,7 @@ async def test_a_worker_stores_a_run_of_one_step_and_its_result_in_three_round_t
     durations = []
     send = MemorySocket.send_now
     run = WorkflowActivation.run
-    release = OwnerLock.release
+    release = RunLock.release
     in_flight = []
 
     def send_at_next_tick(socket, data):
@@ -79,7 +79,7 @@ async def test_a_worker_stores_a_run_of_one_step_and_its_result_in_three_round_t
         with monkeypatch.context() as patches:
             patches.setattr(MemorySocket, "send_now", send_at_next_tick)
             patches.setattr(WorkflowActivation, "run", timed)
-            patches.setattr(OwnerLock, "release", note)
+            patches.setattr(RunLock, "release", note)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(tick)
                 await (await short.send())

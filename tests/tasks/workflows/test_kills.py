@@ -4,13 +4,10 @@ import pytest
 
 from tests.tasks.workflows.kills import MISTAKES, run, run_with_mistake
 
-KNOWN_SEEDS = {"the last result of a step counts": [4]}
-"""A search tries these seeds first, because they have found the mistake before."""
-
 
 @pytest.mark.parametrize(
     ("fault", "node_count"),
-    [("none", 1), ("points", 1), ("old cuts", 1), ("all", 3), ("outages", 3)],
+    [("none", 1), ("points", 1), ("cuts", 1), ("all", 3), ("outages", 3)],
 )
 def test_orders_end_and_are_charged_once_whatever_is_killed(fault, node_count):
     assert [] == run(0, fault, node_count).wrong
@@ -18,6 +15,4 @@ def test_orders_end_and_are_charged_once_whatever_is_killed(fault, node_count):
 
 @pytest.mark.parametrize("mistake", MISTAKES)
 def test_the_simulation_finds_a_planted_mistake(mistake):
-    seeds = [*KNOWN_SEEDS.get(mistake, []), *range(20)]
-
-    assert any(run_with_mistake(mistake, seed) for seed in seeds)
+    assert any(run_with_mistake(mistake, seed) for seed in range(20))

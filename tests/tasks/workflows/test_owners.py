@@ -10,7 +10,6 @@ from leveret.tasks.workflows import Cancelled, current_step
 from leveret.tasks.workflows.attempt import Attempt
 from leveret.tasks.workflows.writer import RunWriter
 from leveret.testing.tasks import worker as embedded_worker
-from leveret.transport import Format
 from tests.support.http_api import managed
 from tests.tasks.workflows.lives import Life, at_each_write
 
@@ -344,34 +343,6 @@ async def test_rare_takeovers_neither_pause_a_run_nor_fill_the_log(app, done, mo
 
     refusals = [one for one in caplog.records if "exclusive use" in getattr(one, "error", "")]
     assert {"DEBUG"} == {one.levelname for one in refusals}
-
-
-@pytest.mark.parametrize("is_taken_over", [False, True])
-async def test_a_step_from_before_the_upgrade_is_recorded_unless_the_run_was_taken_over(
-    app, done, monkeypatch, is_taken_over
-):
-    async def step():
-        done.append("step")
-        number = len(done)
-        await trio.sleep(20)
-        return number
-
-    @app.workflow
-    async def main(flow):
-        return await flow.call(step)
-
-    async with workers(app) as (start_worker, _):
-        with monkeypatch.context() as patches:
-            patches.setattr(Format, "OWNERS", 99)
-            first = await start_worker()
-            run = await main.send()
-            await trio.sleep(15)
-        come_back = first.cut_off()
-        if is_taken_over:
-            await start_worker()
-        await trio.sleep(8)
-        come_back()
-        assert 1 + is_taken_over == await run == len(done)
 
 
 async def test_a_stopping_worker_answers_queries_and_passes_on_a_cancel(app, done):

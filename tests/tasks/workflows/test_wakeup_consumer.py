@@ -8,13 +8,11 @@ import trio
 
 from leveret.amqp import spec
 from leveret.amqp.frames import encode_method
-from leveret.client import Connection
 from leveret.client.errors import channel_error
 from leveret.tasks.workflows import Cancelled, UnknownRun
 from leveret.tasks.workflows.activation import WorkflowActivation
 from leveret.tasks.workflows.delivered import DeliveredRecord
 from leveret.tasks.workflows.wakeup_consumer import WakeupConsumer
-from leveret.tasks.workflows.writer import RunWriter
 from leveret.testing.tasks import worker
 from tests.tasks.workflows.lives import Life, Payments
 
@@ -347,22 +345,17 @@ async def test_a_worker_that_was_cut_off_cannot_go_on_with_its_run(
     assert ["slow", "quick", "follows quick"] == done
 
 
-@pytest.mark.parametrize("has_owners", [True, False])
-@pytest.mark.parametrize("held_by", ["worker", "node"])
-@pytest.mark.sample(cases=4)
+@pytest.mark.parametrize("step_s", [40, 0], ids=["unrecorded", "recorded"])
 async def test_a_worker_that_was_blocked_and_cut_off_cannot_change_the_version_of_its_run(
-    held_by, has_owners, app, done, leveret_broker, autojump_clock, monkeypatch
+    step_s, app, done, leveret_broker, autojump_clock
 ):
-    monkeypatch.setattr(Connection, "supports_owners", has_owners)
     first = Life(app)
     second = Life(app)
     blocked = trio.Event()
-    if held_by == "node":  # The record arrives in any case.
-        monkeypatch.setattr(RunWriter, "write_version", RunWriter.write)
 
     async def step(name):
         done.append(name)
-        await trio.sleep(40 if held_by == "worker" else 0)  # A long step stays unrecorded.
+        await trio.sleep(step_s)
         return name
 
     @app.workflow

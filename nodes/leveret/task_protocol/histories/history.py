@@ -62,7 +62,7 @@ class History:
         self.reopened_children: set[str] = set()
         """The IDs of the steps whose child runs continue, because this run was reopened."""
         self.has_old_records = False
-        """Whether a program or a worker of an earlier release has started or continued the run."""
+        """Whether the start or a worker's record has no `format`."""
         self.delivered_position: float = math.inf
         """The position of the last record that an earlier worker may have acted on.
 
@@ -228,7 +228,7 @@ class History:
         if record.kind == records.CANCEL and record.name == records.FORCED_CANCEL:
             self.forced_cancel = self.forced_cancel or record
         elif record.epoch and not record.format:
-            # An earlier release let a run continue after a forced cancel.
+            # Such a writer has let the run continue after a forced cancel.
             self.has_old_records = True
             self.forced_cancel = None
 

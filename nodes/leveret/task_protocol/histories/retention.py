@@ -18,7 +18,7 @@ from .records import Record
 ALWAYS: Final = "always"
 UNLESS_FAILED: Final = "unless failed"
 AFTER_FAILURE: Final = "after failure"
-"""The three values of an expiry's `reason`, which says when it deletes. Before 1.3, it had none."""
+"""The values of an expiry's `reason`, which says when it deletes. A stored one may have none."""
 TIMER_MARGIN_MS: Final = 60_000
 """A timer that is due sooner stays, because it may be the wake-up that brings a worker back."""
 

@@ -409,7 +409,7 @@ class WorkflowActivation:
             is_forced = self._history.forced_cancel is not None
             if is_forced and (handled_wakeups is None or not steps.is_cleaning_up):
                 steps.abandon_functions()
-            if handled_wakeups is not None and self._lock.is_exact and self._lock.is_lost:
+            if handled_wakeups is not None and self._lock.is_lost:
                 # The run must not wait for a former owner's functions, which may hang.
                 await self._worker.postpone_wakeups(self._wakeups)
             # Functions may take long. Without them, the answers wait for the run's end.
@@ -502,7 +502,6 @@ class WorkflowActivation:
         return (
             self._is_waiting_for_only_step
             and not self._workflow.has_sent_directly
-            and self._lock.is_exact
             and len(result.body) <= SMALL_RESULT_BYTES_MAX
             and not (reader.unread_messages or reader.is_behind or reader.must_release_run)
             and not (reader.has_signals or self._history.forced_cancel or self.replays_every_step)
@@ -579,7 +578,7 @@ class WorkflowActivation:
         """Write the records that the replay has produced."""
         replay = self._replay
         while replay.unstored_versions:
-            await self._writer.write_version(replay.unstored_versions.pop(0))
+            await self._writer.write(replay.unstored_versions.pop(0))
         if replay.direct_sends.unstored:
             await self._store_direct_sends()
         if replay.unstored_refusals:
@@ -890,10 +889,8 @@ class WorkflowActivation:
     def _may_leave_progress(self) -> bool:
         """Return whether the result stream may keep reports for longer than the run exists."""
         steps = self._history.steps.values()
-        return (
-            self._workflow.keep_s < (self._workflow.app.conf.result_expires or math.inf)
-            and self._worker.transport.connection.capabilities.run_states
-            and (self._has_told_followers or any(step.step != "function" for step in steps))
+        return self._workflow.keep_s < (self._workflow.app.conf.result_expires or math.inf) and (
+            self._has_told_followers or any(step.step != "function" for step in steps)
         )
 
     def _outlives_results(self) -> bool:
@@ -920,8 +917,8 @@ class WorkflowActivation:
             meta = TaskMeta.from_wire(self._replay.decode_body(end))
         except Exception as error:  # noqa: BLE001 - the app may accept other content by now
             meta = to_task_meta(error)
-        # Report the end again if a worker may have died before reporting it. Without owners,
-        # a run's first worker leaves only the wake-up of the start behind.
+        # Report the end again if a worker may have died before reporting it. A run's first
+        # worker may have left only the wake-up of the start behind.
         if self.reader.follows_crash or self._has_first_wakeup():
             self._is_end_reported = False
             await self._report_end(meta)
@@ -950,9 +947,7 @@ class WorkflowActivation:
         """Delete the run. If it has failed, only free its ID for now."""
         second = retention.second_expiry(self._history)
         may_keep = reasons == {retention.UNLESS_FAILED} and second.due_ms > messages.now_ms()
-        # Older nodes don't let a new start replace the run.
-        is_supported = self._worker.transport.connection.capabilities.run_states
-        if may_keep and is_supported and await self._has_failed():
+        if may_keep and await self._has_failed():
             await self._writer.wake_at(second, second.due_ms)
             await self._writer.write(retention.record_for_end(records.ID_FREED, self._history))
             return

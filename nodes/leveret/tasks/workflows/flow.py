@@ -470,7 +470,6 @@ class Flow(StepCaller):
             elif isinstance(error, Cancelled):
                 raise
             elif self._is_senders_fault(record, partial(function, *args)):
-                self._replay.exclude_older_workers()
                 self._replay.set_aside(record, error, answers=False)
             elif not record.reply_to:
                 raise

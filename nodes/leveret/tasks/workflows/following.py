@@ -1,7 +1,7 @@
 """The source of the states that `Run.follow` yields.
 
 Progress comes from the result stream, and the run's state from the broker. A follower also asks the
-broker after a silence, because nodes, operators and older workers change a run without a report.
+broker after a silence, because nodes and operators change a run without a report.
 """
 
 from __future__ import annotations

@@ -5,16 +5,14 @@ The broker refuses the writes of a former owner, and an owner that reconnects in
 
 from __future__ import annotations
 
-from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
-from typing import ClassVar, Final
+from typing import Final
 
 from leveret.amqp import Method, Properties, spec
 from leveret.client import (
     Channel,
-    Claim,
     ClientError,
     Connection,
     ConnectionLost,
@@ -24,21 +22,17 @@ from leveret.client import (
 )
 from leveret.client.deliveries import Deliveries
 from leveret.client.loops import current_loop
-from leveret.task_protocol.histories.records import Record
 from leveret.task_protocol.ids import new_id
 
 NO_TIMEOUT_CONSUMER_ARGUMENTS: Final = {"x-consumer-timeout": 0}
 """Turns off the consumer timeout, because a worker holds a run for as long as its steps take."""
 OWNER_GRACE_S: Final = 3.0
 """How long a worker waits for a run's disconnected owner, before it takes the run over."""
-WriteRecord = Callable[[Record], Awaitable[None]]
 
 
-class RunLock(ABC):
+class RunLock:
     """One worker's lock on the run whose history is the queue `run`."""
 
-    is_exact: ClassVar[bool]
-    """Whether the broker counts the history's records for the holder, and checks its writes."""
     _channel: Channel
     _deliveries: Deliveries
 
@@ -65,7 +59,7 @@ class RunLock(ABC):
                 prefetch=0,
                 exclusive=True,
                 arguments=NO_TIMEOUT_CONSUMER_ARGUMENTS,
-                owner=self._new_owner_name(),
+                owner=new_id(),
                 grace_s=OWNER_GRACE_S,
             )
             await lowlevel.start_consumer(self._deliveries)
@@ -134,87 +128,40 @@ class RunLock(ABC):
             header = properties.encode(len(body))
             lowlevel.channel_core(self._channel).publish("", queue, header, body, mandatory=False)
 
-    @abstractmethod
-    def _new_owner_name(self) -> str:
-        """Return the consumer's `owner`."""
-
-    @property
-    @abstractmethod
-    def record_owner(self) -> Ownership | Claim | None:
-        """The `owner` for the history's records."""
-
-    @property
-    @abstractmethod
-    def task_owner(self) -> Ownership | None:
-        """The `owner` for a step's task, which the broker checks only after a reconnect."""
-
-    @property
-    @abstractmethod
-    def record_count(self) -> int:
-        """How many records the broker has counted when the consumer started or resumed."""
-
-    @property
-    @abstractmethod
-    def takeovers(self) -> int:
-        """How many owners in a row before this worker didn't release the run."""
-
-    @property
-    @abstractmethod
-    def recent_takeovers(self) -> int:
-        """How many of those came recently, and after an owner's last record."""
-
-    @property
-    @abstractmethod
-    def is_lost(self) -> bool:
-        """Whether this worker won't get the lock back."""
-
-    @abstractmethod
-    async def write_fenced(self, record: Record, write: WriteRecord) -> None:
-        """Append a stamped record, so that it doesn't arrive once another worker has the run."""
-
-    @abstractmethod
-    def release(self) -> None:
-        """Let the next worker take the run at once, and trust that its history shows all work."""
-
-
-class OwnerLock(RunLock):
-    """A lock whose owner the broker records in the log of the history's queue."""
-
-    is_exact = True
-
-    def _new_owner_name(self) -> str:
-        return new_id()
-
     @property
     def record_owner(self) -> Ownership:
+        """The `owner` for the history's records."""
         assert self.ownership is not None, "the consumer has started"
         return self.ownership
 
     @property
     def task_owner(self) -> Ownership:
+        """The `owner` for a step's task, which the broker checks only after a reconnect."""
         if self.is_held:
             return self.record_owner._replace(delivery=self.first_delivery)
         return self.record_owner
 
     @property
     def record_count(self) -> int:
+        """How many records the broker has counted when the consumer started or resumed."""
         return self.record_owner.message_count
 
     @property
     def takeovers(self) -> int:
+        """How many owners in a row before this worker didn't release the run."""
         return self.record_owner.takeovers
 
     @property
     def recent_takeovers(self) -> int:
+        """How many of those came recently, and after an owner's last record."""
         return self.record_owner.recent_takeovers
 
     @property
     def is_lost(self) -> bool:
+        """Whether this worker won't get the lock back."""
         return self._has_consumer_ended
 
-    async def write_fenced(self, record: Record, write: WriteRecord) -> None:
-        await write(record)
-
     def release(self) -> None:
+        """Let the next worker take the run at once, and trust that its history shows all work."""
         if not self.is_lost:
             self._channel.release_ownership(self.record_owner)

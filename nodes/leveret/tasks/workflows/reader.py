@@ -22,8 +22,8 @@ from leveret.task_protocol.histories.records import Record
 
 from . import messages
 from .delivered import DeliveredRecord
-from .legacy.markers import Markers
 from .lock import RunLock
+from .stored.markers import Markers
 from .writer import RunWriter
 
 RECORDS_PER_CHECKPOINT: Final = 500
@@ -56,7 +56,7 @@ class HistoryReader:
         self.error: ClientError | None = None
         self.unread_messages: deque[Message] = deque()
         self.queries: list[DeliveredRecord] = []
-        self.markers = Markers(is_shared=lock.is_exact)
+        self.markers = Markers()
         self.is_loaded = False
         self.has_signals = False
         self.size_bytes = 0
@@ -128,13 +128,12 @@ class HistoryReader:
     async def load(self, writer: RunWriter, wakeups: list[DeliveredRecord]) -> bool:
         """Read the whole history. Return False if the worker must release the run before that."""
         markers = self.markers
-        if self.lock.is_exact or _is_new_start(wakeups):
-            await self._read_until(self._has_all_records, NEXT_RECORD_TIMEOUT_S)
+        await self._read_until(self._has_all_records, NEXT_RECORD_TIMEOUT_S)
         is_first = self._is_first_worker(wakeups)
-        is_complete = self.lock.is_exact and self._has_all_records()
+        is_complete = self._has_all_records()
         is_marked = is_complete and (markers.share(writer.versions) or self.history.end_record)
         if not (is_first or is_marked or self.must_release_run):
-            await writer.write(markers.create(wakeups))
+            await writer.write(markers.create())
             await self._read_until(lambda: markers.own_id in markers.delivered)
             self._delivery_count = math.inf
         if self.must_release_run:

@@ -29,8 +29,8 @@ from leveret.tasks.protocol import serialization
 from .diagnostics import running_code
 from .direct_sends import DirectSends
 from .errors import Mismatch, is_outdated
-from .legacy import histories
 from .scheduler import RULES, BranchScheduler, Step
+from .stored import histories
 
 RETIRED_VERSION: Final = "retired"
 """The flag of a version record that may be ignored once the code no longer calls `flow.version`."""
@@ -221,12 +221,6 @@ class Replay:
             self._set_aside[report.key] = report
             self.unstored_refusals.append((report, error))
 
-    def exclude_older_workers(self) -> None:
-        """Keep older workers from this run, because they would use the signals set aside."""
-        name = histories.SET_ASIDE_VERSION
-        if name not in self.history.versions and name not in self._unread_versions:
-            self._store_version(name)
-
     @contextmanager
     def try_signal(self, signal: Record) -> Generator[Replay]:
         """Yield a spare replay that has come as far as this one, but has used `signal`."""
@@ -244,7 +238,6 @@ class Replay:
     def _apply_signal(self, signal: Record) -> None:
         report = self._report_about(signal)
         if report is not None and report.reason == records.DISCARDED:
-            self.exclude_older_workers()
             return
         try:
             payload = self.decode_body(signal)

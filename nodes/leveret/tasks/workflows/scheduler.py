@@ -30,8 +30,8 @@ CANCEL_RULE: Final = "leveret: a cancel wins over a failure"
 SIGNAL_RULE: Final = "leveret: the oldest signal is first"
 NURSERY_RULE: Final = "leveret: a cancel reaches all branches"
 RULES: Final = (CANCEL_RULE, SIGNAL_RULE, NURSERY_RULE)
-"""What earlier releases did differently. A run that has gone on without a rule must keep to that,
-or it would no longer match its history."""
+"""The rules that a stored run may have gone on without. It must keep to that, or it would no longer
+match its history."""
 _PACKAGE_DIRECTORY: Final = str(Path(__file__).parent)
 
 
@@ -66,7 +66,7 @@ class Step:
     qualname: str = ""
     """The qualified name of the step's function, which a replay compares too."""
     former_name: str = ""
-    """The name under which earlier releases recorded a signature, or a task in a `partial`."""
+    """The name of a signature, or of a task in a `partial`, in a record without a `format`."""
     arguments: str = ""
     """A digest of the arguments."""
     key_name: str = ""

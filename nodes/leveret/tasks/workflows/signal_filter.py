@@ -38,7 +38,6 @@ class SignalFilter:
         """Return the result of the wait, or None if the signal is set aside."""
         replay = self._replay
         if replay.is_set_aside(signal):
-            replay.exclude_older_workers()
             return None
         outcome = capture(convert_to, payload, self._as_type)
         error = outcome.error if isinstance(outcome, Error) else None
@@ -46,7 +45,6 @@ class SignalFilter:
             if replay.tried_signal is signal:
                 replay.tried_error = error
             elif replay.may_set_aside and self._is_fatal(signal, is_none=payload is None):
-                replay.exclude_older_workers()
                 replay.set_aside(signal, error)
                 return None
         return Value(None) if payload is None else outcome

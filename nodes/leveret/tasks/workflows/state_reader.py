@@ -54,8 +54,6 @@ async def read_state(
     Raises:
         UnknownRun: there is no such run.
     """
-    if not channel.capabilities.run_states:
-        return None
     part_bytes = min(END_BYTES_MAX, channel.payload_max // 2) if with_end else 0
     # A worker also answers a user who may not read the history.
     with _unknown_if_missing(run), suppress(AccessRefused, PreconditionFailed):
@@ -79,9 +77,8 @@ async def has_worker(workflow: str, channel: OperationChannel) -> bool:
 
 
 async def revoke_steps(run: str, channel: OperationChannel) -> None:
-    """Have the broker revoke the waiting tasks of a cancelled run, if it can."""
-    if channel.capabilities.run_states:
-        await channel.request(GetRunState(run, revokes_steps=True), RunState)
+    """Have the broker revoke the waiting tasks of a cancelled run."""
+    await channel.request(GetRunState(run, revokes_steps=True), RunState)
 
 
 def decode_end(stored: StoredState, conf: Configuration) -> TaskMeta | None:

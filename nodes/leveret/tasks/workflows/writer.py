@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from leveret.amqp.fields import Table
 from leveret.client import (
     AccessRefused,
     ClientError,
-    Connection,
     MessageTooLarge,
     NotFound,
     Ownership,
@@ -49,8 +49,7 @@ from leveret.tasks.routing import Queue
 from . import messages
 from .delivered import DeliveredRecord
 from .errors import NoAnswer
-from .legacy.consumer_lock import ConsumerLock
-from .lock import OwnerLock, RunLock
+from .lock import RunLock
 from .options import WAIT_MAX_S
 
 if TYPE_CHECKING:
@@ -81,12 +80,6 @@ async def publish_confirmed(
     await transport.send(OutgoingBatch(outgoing), owner=owner)
 
 
-def _choose_lock(connection: Connection, run: str) -> RunLock:
-    if connection.supports_owners:
-        return OwnerLock(connection, run)
-    return ConsumerLock(connection, run)
-
-
 class RunWriter:
     """Publishes the messages of one run.
 
@@ -103,7 +96,7 @@ class RunWriter:
         self._versions = versions
         self.app = app
         self.run = run
-        self.lock = _choose_lock(transport.connection, run)
+        self.lock = RunLock(transport.connection, run)
         self._transport = transport
         self._unstored_revocations: dict[str, set[str]] = {}
         """The keys of the tasks whose revocation is only announced, by its signal."""
@@ -139,10 +132,6 @@ class RunWriter:
         for error in filter(None, errors):
             raise error
 
-    async def write_version(self, record: Record) -> None:
-        """Append a record that must not arrive once another worker has the run. It may get lost."""
-        await self.lock.write_fenced(self.stamp(record), self.write)
-
     def stamp(self, record: Record) -> Record:
         """Fill in the fields that say when, and by which code, a record was written."""
         if not record.at_ms:
@@ -177,10 +166,11 @@ class RunWriter:
         """Revoke the task, or cancel the child workflow, of the step that has this first record."""
         if step.step == "task":
             signal = "SIGTERM" if terminate else ""
-            properties = Properties(headers={SIGNAL_HEADER: signal} if terminate else None)
-            if self._transport.connection.capabilities.revocations:
-                # It is stored below, or else by the run's next owner.
-                properties.headers = {**(properties.headers or {}), FILTER_VALUE_HEADER: STORED}
+            # It is stored below, or else by the run's next owner.
+            headers: Table = {FILTER_VALUE_HEADER: STORED}
+            if terminate:
+                headers[SIGNAL_HEADER] = signal
+            properties = Properties(headers=headers)
             outgoing = [
                 OutgoingMessage("", REVOCATION_STREAM, properties, key.encode(), _REVOCATIONS)
             ]
@@ -189,9 +179,7 @@ class RunWriter:
                 outgoing.append(
                     state_message(TaskMeta(key, ABORTED), RESULT_STREAM, key, serializer)
                 )
-            if self._transport.connection.capabilities.revocations:
-                outgoing.append(self.leftover_message(key))
-            await self.send(*outgoing)
+            await self.send(*outgoing, self.leftover_message(key))
             if terminate:
                 await self._terminate_task(key)
             # Only now, because the broker has refused the announcement of a former owner.

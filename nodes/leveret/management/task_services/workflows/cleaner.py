@@ -25,7 +25,6 @@ from leveret.management.operations.workflows.history import read_local_record
 from leveret.management.operations.workflows.runs import listed_run_state
 from leveret.storage import StorageError
 from leveret.task_protocol.histories import records
-from leveret.transport import Format
 
 from .leftovers import Leftovers
 from .lost_expiries import LostExpiries
@@ -116,8 +115,7 @@ class RunCleaner:
             if (queue := model.queue_by_uid(uid)) is None:
                 self._queues.remove(uid)
             elif (
-                model.format >= Format.RUN_RETENTION
-                and services.system_queues.get(uid) == "timers"
+                services.system_queues.get(uid) == "timers"
                 and services.logs.is_leader_of(queue)
                 and (state := services.logs.state(queue)) is not None
             ):

@@ -23,7 +23,6 @@ from leveret.management.operations.workflows.runs import listed_run_state
 from leveret.management.task_services.revocations.store import catch_up
 from leveret.task_protocol.histories import records, retention
 from leveret.task_protocol.histories.history import History
-from leveret.transport import Format
 
 log = logging.getLogger(__name__)
 
@@ -101,7 +100,7 @@ async def is_replaceable_run(context: NodeContext, queue: Queue) -> bool:
         AmqpError: 404 if its history stays without a leader.
     """
     model = context.catalog.model
-    if model.format < Format.RUN_RETENTION or listed_run_state(model, queue) not in _KEPT_STATES:
+    if listed_run_state(model, queue) not in _KEPT_STATES:
         return False
     await require_task()
     with trio.move_on_after(REQUEST_TIMEOUT_S):

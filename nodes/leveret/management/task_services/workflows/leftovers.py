@@ -206,7 +206,7 @@ class Leftovers:
 def _earliest_deletion_ms(expiry: Record, *, has_succeeded: bool) -> int:
     """Return until when a due expiry is left to the workers, who know the workflow's options.
 
-    Before 1.3, it didn't say whether `keep` was set, and it had no delay if it meant "forever".
+    One without a `reason` doesn't say whether `keep` is set, and has no delay if it means forever.
     """
     if expiry.reason or (has_succeeded and expiry.due_ms > expiry.at_ms):
         return 0

@@ -130,8 +130,7 @@ def _open_task_steps(run: Queue, history: History) -> Iterator[tuple[str, _Step]
     for step_id, step in history.steps.items():
         reason = sent[step_id].reason if step_id in sent else ""
         is_open = step_id not in history.results and step_id not in history.closed_steps
-        # Workers before 1.4 can read a node's record only if their app accepts JSON.
-        if step.step == "task" and is_open and (reason or history.start.content_type == _JSON):
+        if step.step == "task" and is_open:
             is_terminated = history.terminating_cancel is not None
             may_end = reason == records.ACKS_LATE or is_terminated
             yield history.step_key(step_id), _Step(run, may_end, is_terminated)

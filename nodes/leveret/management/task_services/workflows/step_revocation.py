@@ -25,7 +25,6 @@ from leveret.management.task_services.revocations.requests import serve_revocati
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.histories.history import History
 from leveret.task_protocol.histories.records import Record
-from leveret.transport import Format
 
 log = logging.getLogger(__name__)
 
@@ -46,11 +45,10 @@ class _Child(NamedTuple):
 
 async def revoke_steps(context: NodeContext, run: Queue) -> None:
     """Have this node act on the cancel in a run's history, and wait briefly for that."""
-    if context.services.supports_format(Format.RUN_STATES):
-        is_done = trio.Event()
-        context.nursery.start_soon(_revoke_with_children, context, run, is_done)
-        with trio.move_on_after(WAIT_S):
-            await is_done.wait()
+    is_done = trio.Event()
+    context.nursery.start_soon(_revoke_with_children, context, run, is_done)
+    with trio.move_on_after(WAIT_S):
+        await is_done.wait()
 
 
 async def _revoke_with_children(context: NodeContext, root: Queue, is_done: trio.Event) -> None:

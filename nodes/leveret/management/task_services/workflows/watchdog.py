@@ -365,7 +365,7 @@ class RunWatchdog:
                 history.add(record)
         watch.epoch = history.epoch
         is_paused = history.state == records.STATE_PAUSED
-        # A worker that is no owner adds a marker and removes it, which uses up a sequence number.
+        # A record that a worker has removed, such as a query, has used up a sequence number.
         is_visited |= watch.last_sequence < watch.version.next_sequence - 1
         if history.end_record is not None:
             waits = Waits((0,)) if has_lost_worker or listed == records.STATE_RUNNING else NO_WAITS

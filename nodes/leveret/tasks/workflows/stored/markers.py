@@ -1,10 +1,10 @@
-"""The marker records that workers and nodes of release 1.1.0 and earlier need.
+"""The marker records in a history, which stand for the workers that have had the run.
 
-They know no owners. Each worker but a run's first adds a marker, and removes it when it releases
-the run. So a leftover marker shows them that a worker has died.
+An open run keeps one *shared* marker for all owners with the same `flow.version` calls. So if an
+owner dies, the next one knows which code it had.
 
-Owners learn that from the broker. But an older worker may follow an owner that has died, so an open
-run keeps a *shared* marker. All owners with the same `flow.version` calls use it.
+A stored history may also have other markers. Each was left by a worker that has died, and that was
+no owner.
 """
 
 from __future__ import annotations
@@ -24,30 +24,24 @@ ignored, because nodes and networks fail occasionally."""
 
 
 class Markers:
-    """The markers in one run's history. An owner's marker `is_shared`."""
+    """The markers in one run's history."""
 
-    def __init__(self, *, is_shared: bool) -> None:
-        self._is_shared = is_shared
+    def __init__(self) -> None:
         self.own_id: str | None = None
         """The ID of the marker that this worker has written, or shares."""
         self._written_id: str | None = None
         self.delivered: dict[str, DeliveredRecord] = {}
 
-    def create(self, wakeups: Sequence[DeliveredRecord] = ()) -> Record:
+    def create(self) -> Record:
         """Return a new marker for this worker to write."""
-        name = records.SHARED_MARKER if self._is_shared else ""
-        starts = (message for record, message in wakeups if record.kind == records.START)
-        has_first_worker_died = any(message.redelivered for message in starts)
         id_ = new_id()
         self.own_id = id_
         self._written_id = id_
-        return Record(records.WORKER_MARKER, id_, name=name, after=int(has_first_worker_died))
+        return Record(records.WORKER_MARKER, id_, name=records.SHARED_MARKER)
 
     def for_release(self) -> list[Record]:
         """Return the marker, if any, that saves the next owner a sync if it is written now."""
-        if self._is_shared and self.own_id is None:
-            return [self.create()]
-        return []
+        return [self.create()] if self.own_id is None else []
 
     def share(self, versions: str) -> bool:
         """Use the shared marker of workers with these versions. Return False if there is none."""
@@ -82,5 +76,5 @@ class Markers:
     async def remove(self, *, is_run_open: bool) -> None:
         """Remove the markers, to show that this worker has released the run cleanly."""
         for id_, marker in list(self.delivered.items()):
-            if not (is_run_open and self._is_shared and id_ == self.own_id):
+            if not (is_run_open and id_ == self.own_id):
                 await marker.ack()

@@ -16,9 +16,9 @@ from leveret.tasks.workflows.scheduler import RULES
 
 OWN_KEYS_VERSION: Final = "leveret: own keys"
 """The name of a version record that Leveret itself writes, when a run first uses keys that earlier
-releases derive differently. Their workers then leave the run to a newer one."""
+releases derive differently."""
 SET_ASIDE_VERSION: Final = "leveret: wrong signals are set aside"
-"""Written when a run first survives a signal that would fail it in an earlier release."""
+"""The name of a version record that has no effect, except that it takes a position."""
 RULES_FORMAT: Final = 3
 """The first format of records whose writers know the scheduler's `RULES`."""
 OWN_VERSIONS: Final = frozenset({OWN_KEYS_VERSION, SET_ASIDE_VERSION, *RULES})

@@ -1,1 +1,0 @@
-"""Support for the workers, nodes and histories of earlier releases."""

@@ -1,0 +1,1 @@
+"""Readers of the histories that earlier releases have stored."""
