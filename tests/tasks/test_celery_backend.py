@@ -65,14 +65,10 @@ def bodies(monkeypatch):
 def reads(backend):
     """The reads that were started since the stream exists."""
     backend.get_state("none")
-    with patch.object(backend, "_watch", wraps=backend._watch) as watch:
+    with patch.object(
+        backend._transport, "watch_keys", wraps=backend._transport.watch_keys
+    ) as watch:
         yield watch.call_args_list
-
-
-@pytest.fixture(params=[True, False], ids=["watches", "older node"])
-def any_node(request, monkeypatch):
-    if not request.param:
-        monkeypatch.setattr(BlockingTransport, "has_watches", False)
 
 
 @pytest.fixture
@@ -106,7 +102,6 @@ def part(index: int, id_: str = "") -> Context:
     return Context(id=id_ or f"part-{index}", group="group", group_index=index, chord=body)
 
 
-@pytest.mark.usefixtures("any_node")
 def test_the_latest_state_wins_unless_a_success_is_stored(backend):
     backend.mark_as_failure("again", KeyError("fox"))
     backend.mark_as_done("again", 1)
@@ -137,7 +132,6 @@ def test_a_reused_id_gets_its_new_result_unless_a_success_is_stored(
     assert expected == backend.get_result("task") == backend.wait_for("task", 60)["result"]
 
 
-@pytest.mark.usefixtures("any_node")
 def test_a_hook_does_not_hide_the_success_at_the_end_of_a_long_history(backend):
     for depth in range(12):
         backend.store_result("task", depth, "DIGGING")
@@ -147,7 +141,6 @@ def test_a_hook_does_not_hide_the_success_at_the_end_of_a_long_history(backend):
     assert "SUCCESS" == backend.get_state("task")
 
 
-@pytest.mark.usefixtures("any_node")
 def test_a_waiting_caller_gets_each_state_as_it_is_stored(backend):
     seen = []
 
@@ -258,20 +251,8 @@ def test_a_read_creates_the_stream_again_if_it_was_deleted(backend, url):
     assert "PENDING" == backend.get_state("task")
 
 
-def test_without_watches_a_wait_cancels_its_consumer(backend, monkeypatch):
-    monkeypatch.setattr(BlockingTransport, "has_watches", False)
-    monkeypatch.setattr(celery_backend, "INTERVAL_S", 0.001)
-
-    meta = backend.wait_for("task", 60, on_interval=lambda: finish(backend, "task"))
-
-    with backend._transport._borrow_channel() as channel:
-        stream = channel.declare_queue("celery.results", passive=True)
-    assert (1, 0) == (meta["result"], stream.consumer_count)
-
-
-@pytest.mark.usefixtures("any_node")
 def test_a_group_with_more_tasks_than_one_lookup_takes_is_joined(backend, monkeypatch):
-    monkeypatch.setattr("leveret.tasks.endpoint.result_store.KEYS_PER_CONSUMER_MAX", 2)
+    monkeypatch.setattr(celery_backend, "WATCHED_KEYS_MAX", 2)
     results = backend.app.GroupResult("group", [backend.app.AsyncResult(id_) for id_ in "abcde"])
     with ThreadPoolExecutor() as threads:
         joined = threads.submit(results.get, 30)
@@ -422,7 +403,6 @@ def test_another_kind_of_broker_is_refused(backend, monkeypatch):
         backend.get_state("task")
 
 
-@pytest.mark.usefixtures("any_node")
 def test_a_waiting_caller_outlasts_the_deletion_of_the_stream(backend, url, reads, monkeypatch):
     monkeypatch.setattr(celery_backend, "INTERVAL_S", 0.001)
     with connect(url) as connection, connection.channel() as channel:

@@ -16,19 +16,12 @@ from leveret.tasks.endpoint.blocking_transport import BlockingTransport
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.testing import blocking, cluster
 from leveret.testing.tasks import worker
-from leveret.transport import Format
 from tests.support import keyed_streams
 from tests.support.tasks.stored_results import another_process, store_results
 from tests.support.waiting import WITHIN_S, wait_for
 
 leaders = keyed_streams.leaders
 reads = keyed_streams.reads
-
-
-@pytest.fixture(params=["watch", "older format"])
-def any_format(request, monkeypatch):
-    if request.param != "watch":
-        monkeypatch.setattr(Format, "KEY_WATCHES", 99)
 
 
 @asynccontextmanager
@@ -74,7 +67,7 @@ async def test_a_follower_sees_progress_a_retry_and_the_failure(
     assert isinstance(updates[-1].info, KeyError)
 
 
-async def test_a_follower_misses_nothing_while_each_node_is_killed(app, autojump_clock, any_format):
+async def test_a_follower_misses_nothing_while_each_node_is_killed(app, autojump_clock):
     infos = []
     async with cluster(3) as nodes, opened(app, nodes.urls) as report:
         await report("job", "PROGRESS", -1, 0)
@@ -159,7 +152,7 @@ async def test_an_unknown_task_is_pending_until_the_timeout(
             await anext(updates)
 
 
-async def test_closing_the_app_ends_its_followers(app, leveret_broker, autojump_clock, any_format):
+async def test_closing_the_app_ends_its_followers(app, leveret_broker, autojump_clock):
     async with opened(app, leveret_broker.url):
         updates = app.AsyncResult("job").follow()
         await anext(updates)
@@ -185,7 +178,7 @@ def test_a_thread_follows_with_a_plain_loop(monkeypatch, has_stream):
         next(waiting)
 
 
-def test_asyncio_followers_need_few_threads_without_an_open_block(any_format):
+def test_asyncio_followers_need_few_threads_without_an_open_block():
     ids = [f"job-{number}" for number in range(300)]
 
     async def main():
@@ -207,8 +200,9 @@ def test_threads_that_wait_long_share_a_watch_which_outlasts_a_restart(leaders):
     def get(task_id):
         return app.AsyncResult(task_id).get(WITHIN_S, on_interval=lambda: waiting.add(task_id))
 
-    def count_consumers_by_key():
-        return sum(bool(reader.key_search) for reader in [*leaders[-1]._readers.values()])
+    def keys_of_largest_watch():
+        searches = filter(None, (reader.key_search for reader in [*leaders[-1]._readers.values()]))
+        return max(len(search.hashes) for search in searches)
 
     with (
         blocking.broker() as running,
@@ -217,7 +211,7 @@ def test_threads_that_wait_long_share_a_watch_which_outlasts_a_restart(leaders):
     ):
         values = threads.map(get, ids)
         wait_for(len(ids), lambda: len(waiting))
-        wait_for(1, count_consumers_by_key)
+        wait_for(len(ids), keys_of_largest_watch)
         running.restart()
         trio.run(store_results, running.url, ids)
 

@@ -143,10 +143,10 @@ def test_known_failures_share_two_requests_and_wait_only_once_for_a_silent_broke
         assert 0 == results.completed_count()
         poll = app.link.poll
 
-        def poll_when_allowed(*ids):
+        def poll_when_allowed(ids):
             asked.append(len(ids))
             may_answer.wait(60)
-            return poll(*ids)
+            return poll(ids)
 
         async def await_first():
             await results[0]

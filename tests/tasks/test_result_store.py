@@ -16,19 +16,14 @@ from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.endpoint import result_store
 from leveret.tasks.endpoint.batch import OutgoingBatch
-from leveret.tasks.endpoint.operations import OperationChannel
 from leveret.tasks.endpoint.result_cache import state_message
 from leveret.testing.blocking import broker
 from leveret.testing.tasks import worker
 from tests.support.tasks.stored_results import another_process, store_results
 
 
-@pytest.fixture(params=["indexed", "older node", "cluster with older nodes"])
-def url(request, monkeypatch):
-    if request.param == "older node":
-        monkeypatch.setattr(OperationChannel, "has_stream_index", False)
-    elif request.param != "indexed":  # an invalid argument gets the same refusal
-        monkeypatch.setattr(result_store, "NEWEST_ARGUMENT", "x-stream-headers")
+@pytest.fixture
+def url():
     with broker() as running:
         yield running.url
 
@@ -81,7 +76,8 @@ def test_a_lookup_writes_nothing_and_keeps_its_channel():
             found = [app.AsyncResult(f"order-{number}").state for number in range(10)]
             after = channel.declare_queue(RESULT_STREAM, passive=True).message_count
 
-        assert (1, before, 1) == (found.count(states.SUCCESS), after, len(app.link._idle_channels))
+        assert (1, before) == (found.count(states.SUCCESS), after)
+        assert 1 == len(app._transports.blocking._idle_watches[False])
 
 
 async def test_a_result_that_is_forgotten_before_it_is_stored_stays_forgotten(

@@ -133,12 +133,11 @@ def test_a_call_obeys_its_router(leveret_blocking_broker):
         assert 1 == connection.declare_queue("for-sow", passive=True).message_count
 
 
-@pytest.mark.parametrize(("path", "count"), [("", 1), ("/loft", 0)])
-def test_a_setting_that_moves_an_app_says_once_where_its_backlog_is(app, caplog, path, count):
+@pytest.mark.parametrize("path", ["", "/loft"])
+def test_settings_add_what_the_broker_url_lacks(app, caplog, path):
     app.conf.update(
         broker_url=f"amqp://ann:secret@mill{path}", broker_vhost="loft", broker_port=5672
     )
 
-    assert app.broker_urls() == app.broker_urls() == ["amqp://ann:secret@mill:5672/loft"]
-    assert count == len(caplog.records) == caplog.text.count("are in the virtual host '/' on mill.")
-    assert "secret" not in caplog.text
+    assert ["amqp://ann:secret@mill:5672/loft"] == app.broker_urls()
+    assert not caplog.records

@@ -10,7 +10,8 @@ from collections.abc import Mapping
 from typing import Generic, NamedTuple, Self, TypeVar
 
 from . import states
-from .results import EXPIRY_HEADER, FINISHED_ATTEMPT_HEADER, REUSABLE_HEADER, STATE_HEADER, TaskMeta
+from .results import FINISHED_ATTEMPT_HEADER, REUSABLE_HEADER, STATE_HEADER, TaskMeta
+from .stored import EXPIRY_HEADER
 
 R = TypeVar("R")
 
@@ -19,7 +20,7 @@ class Report(NamedTuple):
     """The facts about a record that decide whether it counts."""
 
     state: str
-    """Empty if it is unknown, because older workers name it only in the body."""
+    """Empty if only the body names it, as in the replies of Celery's `rpc://`."""
     attempt: int = -1
     """The number of the attempt that the record ends, if it ends one."""
     is_reusable: bool = False

@@ -18,7 +18,7 @@ FINISHED_ATTEMPT_HEADER: Final = "x-ended-try"
 again."""
 FILTER_VALUE_HEADER: Final = "x-stream-filter-value"
 STATE_HEADER: Final = "told-state"
-"""The result header that holds the task's state. Results from older versions don't have it."""
+"""The result header that holds the task's state."""
 EXTENDED_FIELDS: Final = ("name", "args", "kwargs", "worker", "retries", "queue")
 """The fields that describe the call in a result, if `result_extended` is on."""
 TIMESTAMP_HEADER: Final = "told-at"
@@ -29,12 +29,8 @@ NOT_A_TASK_HEADER: Final = "told-no-task"
 """Marks a workflow run's reports and replies, so that tools that list tasks skip them."""
 RUNTIME_HEADER: Final = "told-runtime"
 """The header with the task's run time in seconds. Tools that list results show it."""
-EXPIRY_HEADER: Final = "told-expires"
-"""The header with the time at which a result of `leveret://` expires, in seconds since 1970. The
-stream may keep the result for longer, because another app may have declared it."""
 REUSABLE_HEADER: Final = "told-reusable"
-"""Marks the states of Celery's calls, whose ID may be used again until it succeeds.
-`EXPIRY_HEADER` implies it."""
+"""Marks the states of Celery's calls, whose ID may be used again until it succeeds."""
 
 
 @dataclass

@@ -10,6 +10,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final
 
+from leveret.task_protocol import stored
+
 from .exceptions import ImproperlyConfigured
 from .signature import (
     Signature,
@@ -338,8 +340,7 @@ class chord(_CompositeSignature):  # noqa: N801 - Celery's name
     @property
     def header_id(self) -> str | None:
         """The ID of the header's group, once the chord is frozen."""
-        # Earlier versions kept it in `kwargs["kwargs"]`, which Celery passes to the header's tasks.
-        id_: str | None = self.kwargs.get("group_id") or self.kwargs["kwargs"].get("group_id")
+        id_: str | None = self.kwargs.get("group_id") or stored.chord_header_id(self.kwargs)
         return id_
 
     @header_id.setter
@@ -447,16 +448,6 @@ class _LazyChord(chord):
         )
 
 
-class _MapResults(list[Any]):
-    """The list that `task.map(values)()` returns, as in Celery.
-
-    Earlier versions returned a result object, so programs may still call `get`.
-    """
-
-    def get(self, *_: object, **__: object) -> list[Any]:
-        return list(self)
-
-
 class _MapSignature(Signature):
     """Base class for signatures that apply one task to many values in a single message."""
 
@@ -468,10 +459,6 @@ class _MapSignature(Signature):
         super().__init__(
             self._task_name, (), {"task": task, "it": list(it)}, immutable=True, **options
         )
-
-    def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        """Run the task in this process, and return the list of results."""
-        return _MapResults(super().__call__(*args, **kwargs))
 
     def apply_async(self, *args: Any, **options: Any) -> Any:
         """Send the call. In Celery mode, it takes the route of the task that it applies."""

@@ -39,7 +39,6 @@ from .results.join_guard import (  # noqa: F401 - where Celery has it
     within_task,
 )
 from .runtime.current import current_app
-from .support.keyword_aliases import keyword_aliases
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -716,7 +715,6 @@ class GroupResult(ResultSet[T]):
 class EagerResult(AsyncResult[T]):
     """The result of a task that ran in the calling process."""
 
-    @keyword_aliases(value="ret_value")
     def __init__(
         self,
         id: str | UUID,  # noqa: A002 - Celery's name

@@ -13,6 +13,7 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache, partial
+from itertools import islice
 from typing import Any, Final, TypeVar
 from uuid import UUID
 
@@ -27,17 +28,18 @@ from kombu.exceptions import OperationalError
 from kombu.utils.encoding import bytes_to_str, ensure_bytes
 
 from leveret.client import NotFound, Unroutable
+from leveret.client.blocking import Deliveries
 from leveret.client.core.message import BaseMessage
 from leveret.extensions.key_watches import WATCHED_KEYS_MAX
 from leveret.task_protocol.ids import id_text
 from leveret.task_protocol.names import CHORD_STREAM, RESULT_STREAM
-from leveret.task_protocol.result_reader import Report, ResultReader
+from leveret.task_protocol.result_reader import ResultReader
 from leveret.task_protocol.results import (
-    EXPIRY_HEADER,
     REUSABLE_HEADER,
     TIMESTAMP_HEADER,
     state_properties,
 )
+from leveret.task_protocol.stored import EXPIRY_HEADER
 from leveret.tasks import exceptions
 from leveret.tasks.calls.chord_queue import (
     CHORD_STREAM_RETENTION_S,
@@ -51,20 +53,18 @@ from leveret.tasks.calls.chord_queue import (
 )
 from leveret.tasks.calls.planner import chord_parts_queue
 from leveret.tasks.endpoint.blocking_transport import BlockingTransport
-from leveret.tasks.endpoint.deadlines import NO_DEADLINE, BrokerTimeout, Deadline
+from leveret.tasks.endpoint.deadlines import BrokerTimeout, Deadline
 from leveret.tasks.endpoint.operations import Operation, OperationChannel
 from leveret.tasks.endpoint.publish_planner import declare_once, declare_stream
 from leveret.tasks.endpoint.result_cache import SAVED, describe_run
 from leveret.tasks.endpoint.result_queue import stream_queue
 from leveret.tasks.endpoint.result_store import (
     StoredMessages,
-    add_skipped_ends,
     delete_key,
-    read_recent,
-    read_stored,
     start_index,
 )
 from leveret.tasks.endpoint.reusable_watch import start_watch
+from leveret.tasks.endpoint.stored import complete_report
 from leveret.tasks.endpoint.urls import add_url_parameters, broker_urls, configured_urls
 from leveret.tasks.protocol.error_state import STATE_KEY
 from leveret.tasks.protocol.stored_errors import (
@@ -223,8 +223,7 @@ class LeveretBackend(KeyValueStoreBackend):
         except (NotFound, Unroutable):
             retention_s = self.expires if stream == RESULT_STREAM else CHORD_STREAM_RETENTION_S
             await declare_stream(channel, stream_queue(stream, retention_s))
-        if channel.has_stream_index:
-            await start_index(channel, stream)
+        await start_index(channel, stream)
         return await operation(channel)
 
     # Storing
@@ -244,7 +243,7 @@ class LeveretBackend(KeyValueStoreBackend):
         content_type, encoding, body = self._encode(meta)
         running_id, started_at = _task_start.get()
         has_run = running_id == task_id and state in states.READY_STATES
-        # Older releases skip to the end of a long history, where a late state would hide a success.
+        # Readers skip to the end of a long history, where a late state would hide a success.
         is_running = running_id == task_id and _finished_id.get() != task_id
         delivery_info = getattr(request, "delivery_info", None) or {}
         may_be_late = delivery_info.get("redelivered") or not (
@@ -297,19 +296,17 @@ class LeveretBackend(KeyValueStoreBackend):
     # Reading
 
     def _read(self, ids: Sequence[str]) -> StoredMessages:
-        with _celery_errors(), self._watch(ids, in_full=False) as (stored, _):
-            return stored
+        with _celery_errors():
+            return self._transport.poll(ids, self._start_watch)
 
     def _watch(
         self, ids: Sequence[str], *, in_full: bool
     ) -> AbstractContextManager[tuple[StoredMessages, Callable[[float], BaseMessage | None]]]:
         """Read the tasks' stored states, and receive their later ones during the block."""
-        transport = self._transport
-        if transport.has_watches and len(ids) <= WATCHED_KEYS_MAX:
-            start = partial(self._with_stream, start_watch, RESULT_STREAM)
-            return transport.watch_keys(ids, start, in_full=in_full)
-        read = partial(read_stored if in_full else read_recent, keys=ids, cancels=False)
-        return transport.watch(partial(self._with_stream, read, RESULT_STREAM))
+        return self._transport.watch_keys(ids, self._start_watch, in_full=in_full)
+
+    async def _start_watch(self, channel: OperationChannel) -> Deliveries:
+        return await self._with_stream(start_watch, RESULT_STREAM, channel)
 
     def _loads(self, message: BaseMessage | Part) -> Any:
         properties = message.properties
@@ -323,27 +320,13 @@ class LeveretBackend(KeyValueStoreBackend):
         meta.setdefault("date_done", message.headers.get(TIMESTAMP_HEADER) if is_ready else None)
         return meta
 
-    def _report_of(self, message: BaseMessage) -> Report:
-        """Return a record's report. Older releases have parts of it only in the body."""
-        report = Report.from_headers(message.headers)
-        if report.state and (report.is_reusable or report.attempt >= 0):
-            return report
-        meta = self._loads(message)
-        return Report(meta["status"], report.attempt, report.is_reusable or "date_done" in meta)
-
-    def _readers(
-        self, stored: StoredMessages, deadline: Deadline = NO_DEADLINE
-    ) -> dict[str, ResultReader[BaseMessage]]:
+    def _readers(self, stored: StoredMessages) -> dict[str, ResultReader[BaseMessage]]:
         """Return a reader for each task that has a state."""
-        if stored.is_partial:
-            checked = self._transport.checked_offsets
-            search = partial(add_skipped_ends, stored=stored, checked=checked)
-            deadline.run(partial(self._run, search))
         readers = {}
         for id_, messages in stored.by_key.items():
             readers[id_] = reader = ResultReader[BaseMessage]()
             for message in messages:
-                reader.add(message, self._report_of(message))
+                reader.add(message, complete_report(message, self._loads))
         return readers
 
     def _current_metas(self, stored: StoredMessages) -> dict[str, dict[str, Any]]:
@@ -378,14 +361,13 @@ class LeveretBackend(KeyValueStoreBackend):
     # Waiting
 
     def _arriving_metas(
-        self, ids: Sequence[str], timeout: float | None, *, with_history: bool
+        self, ids: Sequence[str], deadline: Deadline, *, with_history: bool
     ) -> Generator[dict[str, Any] | None]:
         """Yield the tasks' stored states, then each new one, and None after each idle interval.
 
         Raises:
-            TimeoutError: Celery's, when `timeout` seconds have passed.
+            TimeoutError: Celery's, at the deadline.
         """
-        deadline = Deadline(timeout)
         wanted = set(ids)
         while True:
             # If the stream is deleted, start again. If the broker is unreachable, that read fails.
@@ -395,7 +377,9 @@ class LeveretBackend(KeyValueStoreBackend):
                 deadline.enter(watch) as (stored, receive),
                 suppress(exceptions.OperationalError),
             ):
-                readers = self._readers(stored, deadline)
+                if stored.is_partial:
+                    deadline.run(partial(self._transport.add_skipped_ends, stored))
+                readers = self._readers(stored)
                 for reader in readers.values():
                     records = reader.records[:] if with_history else reader.records[-1:]
                     yield from map(self._meta_of, records)
@@ -404,7 +388,7 @@ class LeveretBackend(KeyValueStoreBackend):
                     if (message := receive(min(remaining_s, INTERVAL_S))) is None:
                         yield None
                     elif (id_ := message.properties.correlation_id or "") in wanted:
-                        report = self._report_of(message)
+                        report = complete_report(message, self._loads)
                         if report.replaces(reports.get(id_)):
                             reports[id_] = report
                             yield self._meta_of(message)
@@ -432,21 +416,23 @@ class LeveretBackend(KeyValueStoreBackend):
                 if found["status"] in states.READY_STATES:
                     yield pending[id_], self.meta_from_decoded(found)
             return
-        if not pending:
-            return
-        metas = self._arriving_metas(list(pending), timeout, with_history=on_message is not None)
-        with closing(metas):
-            for meta in metas:
-                if meta is not None and meta["task_id"] in pending:
-                    self.meta_from_decoded(meta)
-                    if on_message is not None:
-                        on_message(meta)
-                    if meta["status"] in states.READY_STATES:
-                        yield pending.pop(meta["task_id"]), meta
-                    if not pending:
-                        return
-                if on_interval is not None:
-                    on_interval()
+        deadline = Deadline(timeout)
+        while pending:
+            ids = list(islice(pending, WATCHED_KEYS_MAX))
+            left = len(pending) - len(ids)
+            metas = self._arriving_metas(ids, deadline, with_history=on_message is not None)
+            with closing(metas):
+                for meta in metas:
+                    if meta is not None and meta["task_id"] in pending:
+                        self.meta_from_decoded(meta)
+                        if on_message is not None:
+                            on_message(meta)
+                        if meta["status"] in states.READY_STATES:
+                            yield pending.pop(meta["task_id"]), meta
+                        if len(pending) == left:
+                            break
+                    if on_interval is not None:
+                        on_interval()
 
     def wait_for(self, task_id: str, timeout: float | None = None, **options: Any) -> Any:
         self._ensure_not_eager()
@@ -473,7 +459,9 @@ class LeveretBackend(KeyValueStoreBackend):
         own_id = str(result.id)
         parent_ids = _unfinished_ids(result._parents()) if propagate else ()
         watched: dict[str, dict[str, Any] | None] = dict.fromkeys([*parent_ids, own_id])
-        metas = self._arriving_metas(list(watched), timeout, with_history=on_message is not None)
+        metas = self._arriving_metas(
+            list(watched), Deadline(timeout), with_history=on_message is not None
+        )
         with closing(metas):
             for meta in metas:
                 is_own = meta is not None and meta["task_id"] == own_id

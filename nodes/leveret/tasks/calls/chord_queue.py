@@ -44,8 +44,8 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 CHORD_STREAM_RETENTION_S: Final = 30 * 86_400
 HAS_LAYOUT_FIELD: Final = "has_layout"
-"""Marks the body of a chord whose layout was stored before its first task was sent. Earlier
-releases stored nothing until the last task."""
+"""Marks the body of a chord whose layout was stored before its first task was sent. For such a
+chord, a missing layout is a loss."""
 SIZE_MIN_FIELD: Final = "size_min"
 """In the body of a chord that Celery has started: a lower bound of its size, by group ID. Workers
 look up the layout only when the queue has that many parts."""

@@ -16,8 +16,7 @@ from contextlib import ExitStack, contextmanager
 from contextvars import copy_context
 from functools import cache, partial
 from math import inf
-from queue import Empty, SimpleQueue
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 import trio
 from outcome import Error, Outcome, Value
@@ -39,7 +38,7 @@ from leveret.client.blocking import Channel, Connection, Deliveries, Message, co
 from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
 from leveret.client.blocking.waits import run_within, time_left
 from leveret.client.core.message import BaseMessage
-from leveret.extensions.key_watches import WATCH_ARGUMENT
+from leveret.extensions.key_watches import WATCH_ARGUMENT, WATCHED_KEYS_MAX
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.exceptions import OperationalError
 from leveret.tasks.protocol.message import RESENT_HEADER
@@ -65,13 +64,9 @@ from .result_queue import (
     probe_properties,
     results_error,
 )
-from .result_store import (
-    StoredMessages,
-    poll_stored,
-    read_stored,
-)
+from .result_store import StoredMessages, add_skipped_ends
 from .result_watcher import LINGER_S, ResultWatcher
-from .reusable_watch import ReusableWatch
+from .reusable_watch import ReusableWatch, start_watch
 from .transport import Transport
 
 log = logging.getLogger("leveret.tasks.link")
@@ -118,7 +113,7 @@ class BlockingTransport(Transport):
         self._timeout_s = timeout_s
         self._waits_for_node = waits_for_node
         self._gave_up_at_s = -inf
-        self.checked_offsets: dict[str, int] = {}
+        self._checked_offsets: dict[str, int] = {}
         """For each key, how far `add_skipped_ends` has already searched."""
         self.result_queues = {}
         self.watchers = {}
@@ -274,15 +269,9 @@ class BlockingTransport(Transport):
             idle = self._idle_channels  # it may have connected
         try:
             yield channel
-        except GeneratorExit:  # a generator that has borrowed the channel is no longer needed
-            self._give_back(channel, idle)
-            raise
         except BaseException as error:
             _close_after(error, channel)
             raise
-        self._give_back(channel, idle)
-
-    def _give_back(self, channel: Channel, idle: list[Channel]) -> None:
         if len(idle) < IDLE_CHANNELS_MAX:
             idle.append(channel)
         else:
@@ -485,10 +474,6 @@ class BlockingTransport(Transport):
         """
         return self._connected().capabilities.is_leveret
 
-    @property
-    def has_watches(self) -> bool:
-        return self._connected().capabilities.key_watches
-
     def consume_results(
         self,
         result_queue: ResultQueue,
@@ -538,13 +523,31 @@ class BlockingTransport(Transport):
 
         deliveries.hand_to(on_message, on_consumer_end)
 
-    def poll(self, *task_ids: str) -> StoredMessages:
-        """Return what `poll_stored` does. Raise `OperationalError` if the broker is unreachable."""
-        poll = partial(poll_stored, keys=task_ids, checked=self.checked_offsets)
-        return self.run_on_idle_channel(poll)
+    def poll(
+        self, task_ids: Sequence[str], start: Operation[Deliveries] = start_watch
+    ) -> StoredMessages:
+        """Read the states of tasks, or only the newest if there are many, and none is an end.
+
+        Raises:
+            OperationalError: the broker is unreachable.
+        """
+        found = StoredMessages()
+        for index in range(0, len(task_ids), WATCHED_KEYS_MAX):
+            some = task_ids[index : index + WATCHED_KEYS_MAX]
+            with self.watch_keys(some, start, in_full=False) as (stored, _):
+                found.by_key |= stored.by_key
+                found.is_partial |= stored.is_partial
+        self.add_skipped_ends(found)
+        return found
+
+    def add_skipped_ends(self, stored: StoredMessages) -> None:
+        """Complete the histories in which a partial read has skipped an end."""
+        if stored.is_partial:
+            search = partial(add_skipped_ends, stored=stored, checked=self._checked_offsets)
+            stored.is_partial = not self.run_on_idle_channel(search)
 
     def start_poll(self, task_ids: Sequence[str], take: Callable[[StoredMessages], T]) -> Future[T]:
-        return _start_thread(lambda: take(self.poll(*task_ids)))
+        return _start_thread(lambda: take(self.poll(task_ids)))
 
     def start_reading(self, read: Callable[[], Coroutine[object, None, None]]) -> Future[None]:
         return _start_thread(lambda: run_blocking(read()))
@@ -576,29 +579,18 @@ class BlockingTransport(Transport):
                 watcher.unused.result()
                 time.sleep(LINGER_S)  # noqa: ASYNC251 - `start_reading` has its own thread
 
-    async def watch_states(
-        self,
-        task_ids: Sequence[str],
-        take: Callable[[BaseMessage], None],
-        on_caught_up: Callable[[], None],
-        until: Future[None],
-    ) -> None:
-        read = partial(read_stored, keys=task_ids, cancels=False)
-        with self.watch(read, until) as (stored, receive):
-            stored.pass_to(take)
-            on_caught_up()
-            wanted = set(task_ids)
-            while (message := receive(inf)) is not None:
-                if message.properties.correlation_id in wanted:
-                    take(message)
-
     @contextmanager
     def watch_keys(
-        self, keys: Sequence[str], start: Operation[Deliveries], *, in_full: bool
+        self, keys: Sequence[str], start: Operation[Deliveries] = start_watch, *, in_full: bool
     ) -> Generator[tuple[StoredMessages, Callable[[float], BaseMessage | None]]]:
-        """Like `watch`, but with a consumer that stays for later calls. It needs `has_watches`.
+        """Read up to `WATCHED_KEYS_MAX` keys, with a watch that stays for later calls.
 
-        start: runs `start_watch`, if no consumer is idle.
+        The block gets the stored messages, and `ReusableWatch.receive` for the later ones.
+
+        start: runs `start_watch`, if no watch is idle.
+
+        Raises:
+            OperationalError: the broker is unreachable, or has cancelled the consumer.
         """
 
         def receive(timeout_s: float) -> BaseMessage | None:
@@ -644,58 +636,6 @@ class BlockingTransport(Transport):
                     continue
                 on_failure.pop_all()
                 return watch, stored
-
-    @contextmanager
-    def watch(
-        self, read: Operation[StoredMessages], until: Future[None] | None = None
-    ) -> Generator[tuple[StoredMessages, Callable[[float], BaseMessage | None]]]:
-        """Run a read that leaves its consumers running. Older nodes may send other keys, too.
-
-        The block gets the stored results, and a function that returns the next result, or None
-        after the given seconds or once `until` is done.
-
-        Raises:
-            OperationalError: the broker is unreachable, or has cancelled the consumer.
-        """
-        inbox: SimpleQueue[Message | None] = SimpleQueue()
-
-        def receive(timeout_s: float) -> BaseMessage | None:
-            deadline = time.monotonic() + timeout_s
-            while True:
-                remaining_s = min(max(deadline - time.monotonic(), 0), threading.TIMEOUT_MAX)
-                try:
-                    message = inbox.get(timeout=remaining_s)
-                except Empty:
-                    return None
-                if until is not None and until.done():
-                    return None
-                if message is None:
-                    reason = next((one.error for one in consumers if one.error), "it was closed")
-                    raise results_error(reason)
-                if message.body:  # not a marker or a tombstone
-                    return message
-
-        def on_message(message: Message) -> None:
-            message.ack()
-            inbox.put(message)
-
-        def start() -> tuple[StoredMessages, ExitStack]:
-            with ExitStack() as stack:
-                channel = stack.enter_context(self._borrow_channel())
-                return run_blocking(read(OperationChannel(channel))), stack.pop_all()
-
-        if until is not None:
-            until.add_done_callback(lambda _: inbox.put(None))
-        try:
-            stored, stack = self._retry_until_quorum(start)
-            consumers = cast("list[Deliveries]", stored.consumers)
-            with stack:
-                for one in consumers:
-                    stack.callback(lowlevel.cancel_nowait, one)
-                    one.hand_to(on_message, partial(inbox.put, None))
-                yield stored, receive
-        except ClientError as error:
-            raise self._to_operational_error(error) from error
 
 
 def _start_thread(function: Callable[[], T]) -> Future[T]:

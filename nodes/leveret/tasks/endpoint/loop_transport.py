@@ -47,7 +47,7 @@ from .result_queue import (
     probe_properties,
     results_error,
 )
-from .result_store import StoredMessages, poll_stored, watch_states
+from .result_store import StoredMessages, poll_stored
 from .result_watcher import LINGER_S, ResultWatcher
 from .transport import Transport
 
@@ -134,8 +134,7 @@ class LoopTransport(Transport):
     # Results
 
     def start_poll(self, task_ids: Sequence[str], take: Callable[[StoredMessages], T]) -> Future[T]:
-        # The operation's channel is closed right afterwards, which ends the consumer.
-        read = partial(poll_stored, keys=task_ids, checked={}, cancels=False)
+        read = partial(poll_stored, keys=task_ids)
 
         async def poll() -> T:
             return take(await self._run(read))
@@ -144,24 +143,6 @@ class LoopTransport(Transport):
 
     def start_reading(self, read: Callable[[], Coroutine[object, None, None]]) -> Future[None]:
         return self.background.submit(read)
-
-    @property
-    def has_watches(self) -> bool:
-        return self._connection.capabilities.key_watches
-
-    async def watch_states(
-        self,
-        task_ids: Sequence[str],
-        take: Callable[[BaseMessage], None],
-        on_caught_up: Callable[[], None],
-        until: Future[None],
-    ) -> None:
-        del until  # the reading is cancelled as well
-        watch = partial(watch_states, task_ids=task_ids, take=take, on_caught_up=on_caught_up)
-        try:
-            await retry_until_quorum(self._connection, partial(self.inner.run_operation, watch))
-        except ClientError as error:
-            raise results_error(error) from error
 
     async def consume_results(
         self,

@@ -23,7 +23,6 @@ from leveret.client import (
 )
 from leveret.client.any_client import completed
 from leveret.client.capabilities import Capabilities
-from leveret.client.core import stream_keys
 from leveret.client.core.named_requests import R
 from leveret.client.core.owners import Owner
 from leveret.client.loops import current_loop
@@ -52,8 +51,8 @@ class OperationChannel:
 
     @property
     def has_stream_index(self) -> bool:
-        """Whether the node knows keyed streams. It refuses them until the whole cluster does."""
-        return lowlevel.has_server_property(self._channel, stream_keys.SERVER_PROPERTY)
+        """Whether the broker finds a stream's messages by their keys."""
+        return self.capabilities.is_leveret
 
     @property
     def payload_max(self) -> int:

@@ -1,36 +1,31 @@
-"""Reads, watches and deletes stored results. Leveret's and Celery's processes share this code.
+"""Reads and deletes stored results. Leveret's and Celery's processes share this code.
 
 A result's key is its task ID, and the broker finds it in the stream's index.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from math import inf
 from typing import Final
 
 from leveret.amqp.fields import SHORTSTR_MAX, Table
-from leveret.client import PreconditionFailed, Properties, TimedOut
+from leveret.client import Properties, TimedOut
 from leveret.client.core.message import BaseMessage
-from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report, ResultReader
 from leveret.task_protocol.results import (
-    EXPIRY_HEADER,
     FILTER_VALUE_HEADER,
-    FINISHED_ATTEMPT_HEADER,
     STATE_HEADER,
     result_headers,
 )
 from leveret.tasks import states
 
-from .legacy.scan import scan
 from .operations import AnyDeliveries, OperationChannel
 from .result_queue import DELETE_HEADER, RESULT_PREFETCH
+from .stored import has_expired
 
 KEY_ARGUMENT: Final = "x-stream-key"
 HEADERS_ARGUMENT: Final = "x-stream-headers"
@@ -59,9 +54,7 @@ class StoredMessages:
 
     def add(self, key: str, message: BaseMessage) -> None:
         """Add a message, or drop the key's earlier messages if it has expired or is a tombstone."""
-        expires_at = message.headers.get(EXPIRY_HEADER)
-        has_expired = isinstance(expires_at, float) and expires_at < clock.now().timestamp()
-        if has_expired or DELETE_HEADER in message.headers:
+        if DELETE_HEADER in message.headers or has_expired(message):
             self.forget(key)
         elif message.body:
             self.by_key.setdefault(key, []).append(message)
@@ -73,13 +66,6 @@ class StoredMessages:
     def states_of(self, key: str) -> list[BaseMessage]:
         """Return the messages of a task that count. The last one is its state."""
         return counted(self.by_key.get(key, ()))
-
-    def pass_to(self, take: Callable[[BaseMessage], None]) -> None:
-        """Give all messages to `take`, and don't keep them."""
-        while self.by_key:
-            _, messages = self.by_key.popitem()
-            for message in messages:
-                take(message)
 
 
 def counted(messages: Iterable[BaseMessage]) -> list[BaseMessage]:
@@ -104,7 +90,7 @@ async def read_stored(
 
     newest: only the last message of each key is needed.
     cancels: if False, the caller must cancel the result's `consumers`, or close the channel.
-    limit: with an index, give up after this many messages.
+    limit: give up after this many messages.
 
     Raises:
         NotFound: the stream doesn't exist.
@@ -112,20 +98,9 @@ async def read_stored(
     """
     stored = StoredMessages()
     keys = list(filter(is_valid_key, keys))
-    has_index = channel.has_stream_index
     for start in range(0, len(keys), KEYS_PER_CONSUMER_MAX):
         chunk = list(keys[start : start + KEYS_PER_CONSUMER_MAX])
-        if has_index:
-            try:
-                deliveries = await _look_up(
-                    channel, stored, stream, chunk, newest=newest, limit=limit
-                )
-            except PreconditionFailed:  # the cluster still has older nodes
-                has_index = False
-        if not has_index:
-            deliveries = await scan(
-                channel, stream, chunk, receive=_receive, add=stored.add, forget=stored.forget
-            )
+        deliveries = await _look_up(channel, stored, stream, chunk, newest=newest, limit=limit)
         if cancels:
             await channel.cancel(deliveries)
         else:
@@ -133,27 +108,18 @@ async def read_stored(
     return stored
 
 
-async def read_recent(
-    channel: OperationChannel, keys: Sequence[str], *, cancels: bool = True
-) -> StoredMessages:
-    """Read all states of these tasks, or only the newest of each if there are many."""
-    read = partial(read_stored, channel, keys, cancels=cancels)
+async def poll_stored(channel: OperationChannel, keys: Sequence[str]) -> StoredMessages:
+    """Read the states of tasks, or only the newest if there are many, and none is an end.
+
+    The caller must close the channel.
+    """
+    read = partial(read_stored, channel, keys, cancels=False)
     stored = await read(limit=POLLED_STATES_MAX * min(len(keys), KEYS_PER_CONSUMER_MAX) + 1)
     if stored.is_partial:
         for deliveries in stored.consumers:
             await channel.cancel(deliveries)
         stored = await read(newest=True)
-        stored.is_partial = True
-    return stored
-
-
-async def poll_stored(
-    channel: OperationChannel, keys: Sequence[str], *, checked: dict[str, int], cancels: bool = True
-) -> StoredMessages:
-    """Read the states of one task, or only the newest if there are many, and none is an end."""
-    stored = await read_recent(channel, keys, cancels=cancels)
-    if stored.is_partial and await add_skipped_ends(channel, stored, checked):
-        stored.is_partial = False
+        stored.is_partial = not await add_skipped_ends(channel, stored, {})
     return stored
 
 
@@ -235,40 +201,19 @@ async def _look_up(
     return deliveries
 
 
-async def _receive(
-    channel: OperationChannel, deliveries: AnyDeliveries, timeout_s: float = READ_TIMEOUT_S
-) -> BaseMessage:
-    message = await channel.receive(deliveries, timeout_s)
+async def _receive(channel: OperationChannel, deliveries: AnyDeliveries) -> BaseMessage:
+    message = await channel.receive(deliveries, READ_TIMEOUT_S)
     if message is None:
         await channel.cancel(deliveries)
-        raise TimedOut(f"the broker sent no results for {timeout_s:g} s")
+        raise TimedOut(f"the broker sent no results for {READ_TIMEOUT_S:g} s")
     await channel.ack(message)
     return message
 
 
-async def watch_states(
-    channel: OperationChannel,
-    task_ids: Sequence[str],
-    take: Callable[[BaseMessage], None],
-    on_caught_up: Callable[[], None],
-) -> None:
-    """Pass the stored and all future states of some tasks to `take`, until this is cancelled."""
-    assert len(task_ids) <= KEYS_PER_CONSUMER_MAX
-    stored = await read_stored(channel, task_ids, cancels=False)
-    stored.pass_to(take)
-    on_caught_up()
-    wanted = set(task_ids)
-    while stored.consumers:
-        message = await _receive(channel, stored.consumers[0], inf)
-        if message.body and message.properties.correlation_id in wanted:
-            take(message)
-
-
 async def start_index(channel: OperationChannel, stream: str = RESULT_STREAM) -> None:
     """Make the broker index a stream now, so that the first real lookup needn't wait for that."""
-    with suppress(PreconditionFailed):  # the cluster still has older nodes
-        deliveries = await _look_up(channel, StoredMessages(), stream, [stream], newest=True)
-        await channel.cancel(deliveries)
+    deliveries = await _look_up(channel, StoredMessages(), stream, [stream], newest=True)
+    await channel.cancel(deliveries)
 
 
 async def await_earlier_results(channel: OperationChannel) -> None:
@@ -312,6 +257,4 @@ async def delete_result(channel: OperationChannel, task_id: str, *, may_be_late:
 
 
 def _is_final(message: BaseMessage) -> bool:
-    if STATE_HEADER not in message.headers:  # from an older worker
-        return FINISHED_ATTEMPT_HEADER in message.headers
     return Report.from_headers(message.headers).is_final

@@ -39,16 +39,6 @@ class StateListener(Protocol):
         """Free everything, because nobody waits any more."""
 
 
-class Fallback(Protocol):
-    """Takes the place of the watch, and passes the states of its tasks to the watcher."""
-
-    def add(self, task_id: str) -> None:
-        """Read a task's states until `remove` is called."""
-
-    def remove(self, task_id: str) -> None:
-        """Undo `add`."""
-
-
 L = TypeVar("L", bound=StateListener)
 
 
@@ -58,14 +48,14 @@ class _WatchedTask(Generic[L]):
     user_count: int = 0
     stored: dict[int, BaseMessage] | None = field(default_factory=dict)
     """The stored messages by offset, until all have arrived."""
-    last_offset: int = -1
 
 
 class ResultWatcher(Generic[L]):
     """The tasks that are watched over one connection. It is thread-safe, and can't be restarted.
 
     start: each task's first offset, or -N for its last N states.
-    read: starts the consumer, or calls `fall_back`. The future holds the error that ends it.
+    read: starts the consumer, or calls `on_no_stream`. The future holds the error that ends it.
+    prepare: starts what must be done for a task before it is watched.
     """
 
     def __init__(
@@ -73,13 +63,15 @@ class ResultWatcher(Generic[L]):
         make_listener: Callable[[str], L],
         start: int,
         read: Callable[[ResultWatcher[L]], Future[None]],
+        prepare: Callable[[str], Future[None]] | None = None,
     ) -> None:
         self._make_listener = make_listener
         self._read = read
+        self._prepare = prepare
         self._lock = interruptible_lock()
         self._tasks: dict[str, _WatchedTask[L]] = {}
         self._keys = WatchedKeys(start)
-        self._fallback: Fallback | None = None
+        self._has_stream = True
         self._has_started = False
         self._is_closed = False
         self.send_changes: Callable[[], None] = lambda: None
@@ -94,19 +86,39 @@ class ResultWatcher(Generic[L]):
                 return None
             if (task := self._tasks.get(task_id)) is None:
                 task = self._tasks[task_id] = _WatchedTask(self._make_listener(task_id))
-            if self._fallback is not None:
-                self._fallback.add(task_id)
-            elif is_valid_key(task_id):
-                self._keys.add(task_id)
-            else:
-                self.on_caught_up([task_id])
             task.user_count += 1
             must_start = not self._has_started
             self._has_started = True
+            has_stream = self._has_stream
+        if not has_stream:
+            task.listener.on_no_stream()
+        if self._prepare is None:
+            self._watch(task_id)
+        else:
+            self._prepare(task_id).add_done_callback(partial(self._on_prepared, task_id))
         if must_start:
             self._read(self).add_done_callback(self._on_reading_ended)
-        self.send_changes()
         return task.listener, partial(self._remove, task_id, task)
+
+    def _on_prepared(self, task_id: str, preparation: Future[None]) -> None:
+        if (error := preparation.exception()) is None:
+            self._watch(task_id)
+            return
+        with self._lock:
+            if task_id not in self._tasks:
+                return
+            listener = self._forget(task_id)
+        listener.on_error(error)
+
+    def _watch(self, task_id: str) -> None:
+        stored = []
+        with self._lock:
+            if not is_valid_key(task_id):
+                stored = self._take_stored([task_id])
+            elif task_id in self._tasks:
+                self._keys.add(task_id)
+        self.send_changes()
+        _pass_on(stored)
 
     def _remove(self, task_id: str, task: _WatchedTask[L]) -> None:
         with self._lock:
@@ -120,10 +132,6 @@ class ResultWatcher(Generic[L]):
     def _forget(self, task_id: str) -> L:
         task = self._tasks.pop(task_id)
         self._keys.remove(task_id)
-        if self._fallback is not None:
-            self._fallback.remove(task_id)
-            if not self._tasks:
-                self._is_closed = True  # The next watcher may find an upgraded broker.
         if not self._tasks and not self.unused.done():
             self.unused.set_result(None)
         return task.listener
@@ -143,18 +151,21 @@ class ResultWatcher(Generic[L]):
         """Close the watcher, and pass an error to all listeners."""
         with self._lock:
             self._is_closed = True
-        self.fail_tasks(error, self._tasks)
+            listeners = [self._forget(id_) for id_ in list(self._tasks)]
+        for listener in listeners:
+            listener.on_error(error)
+
+    def on_no_stream(self) -> None:
+        """Note that the broker stores no results, so there is nothing to watch."""
+        with self._lock:
+            self._has_stream = False
+            listeners = [task.listener for task in self._tasks.values()]
+        for listener in listeners:
+            listener.on_no_stream()
 
     def _on_reading_ended(self, reading: Future[None]) -> None:
         if (error := reading.exception()) is not None:
             self.fail(error)
-
-    def fail_tasks(self, error: BaseException, task_ids: Iterable[str]) -> None:
-        """Stop reading these tasks, and pass an error to their listeners."""
-        with self._lock:
-            listeners = [self._forget(id_) for id_ in list(task_ids) if id_ in self._tasks]
-        for listener in listeners:
-            listener.on_error(error)
 
     def next_request(self, consumer_tag: str, payload_max: int) -> Watch | None:
         """Return the request to send now, if there is one."""
@@ -169,19 +180,12 @@ class ResultWatcher(Generic[L]):
             self.send_changes()
             _pass_on(stored)
             return
-        offset = message.offset or 0
         with self._lock:
-            if (task := self._tasks.get(message.properties.correlation_id or "")) is None:
+            task = self._tasks.get(message.properties.correlation_id or "")
+            if task is None or not self._keys.accept(message):
                 return
-            if self._fallback is None:
-                is_new = self._keys.accept(message)
-            else:  # Each new group reads all states again.
-                is_new = task.stored is not None or offset > task.last_offset
-            if not is_new:
-                return
-            task.last_offset = max(task.last_offset, offset)
             if task.stored is not None:
-                task.stored[offset] = message
+                task.stored[message.offset or 0] = message
                 return
         task.listener.on_messages([message])
 
@@ -195,26 +199,6 @@ class ResultWatcher(Generic[L]):
                 task.stored = None
                 taken.append((task.listener, valid.by_key.get(task_id, [])))
         return taken
-
-    # Without a watch
-
-    def fall_back(self, fallback: Fallback) -> None:
-        """Read all present and future tasks through `fallback`."""
-        with self._lock:
-            self._fallback = fallback
-            for task_id in list(self._tasks):
-                self._fallback.add(task_id)
-
-    def on_caught_up(self, task_ids: Iterable[str]) -> None:
-        """Note that `on_message` has got all stored messages of these tasks."""
-        with self._lock:
-            stored = self._take_stored(task_ids)
-        _pass_on(stored)
-
-    def on_no_stream(self, task_ids: Iterable[str]) -> None:
-        """Note that the broker has nothing to read for these tasks."""
-        for task in filter(None, map(self._tasks.get, task_ids)):
-            task.listener.on_no_stream()
 
 
 def _pass_on(stored: Iterable[tuple[StateListener, list[BaseMessage]]]) -> None:

@@ -1,18 +1,21 @@
-"""The three ways in which a result reaches the cache of an app.
+"""The two ways in which a result reaches the cache of an app.
 
 - It is pushed to the process that made the call, through that process's `result_queue`.
 - It is watched by its key in the result stream. A poll is a watch that ends once it has caught up.
-- A fallback reads it, where the broker has no watches or Django's tables hold results as well.
+
+Django's tables may hold results as well.
 """
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 import sys
 import time
-from collections.abc import Callable, Iterable
-from concurrent.futures import Future
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Protocol, cast
 from uuid import UUID
@@ -35,7 +38,6 @@ from .deadlines import Deadline
 from .direct_reply import result_store_wait_s
 from .end_refresh import EndRefresher
 from .loop_transport import LoopTransport
-from .operations import OperationChannel
 from .result_cache import SAVED, SMALL_RESULT_BYTES_MAX, ResultCache, state_message
 from .result_queue import DELETE_HEADER, choose_result_queue
 from .result_store import StoredMessages, delete_result, read_after, read_stored, start_index
@@ -44,9 +46,14 @@ from .state_listeners import RECENT_STATES, AwaitedTask, FollowedTask
 from .transport import Transport
 from .transports import AppSettings, Transports
 from .urls import DJANGO_DB, external_backend, is_shared_with_celery, results_enabled
-from .watch_fallback import WatchFallback
 
 log = logging.getLogger("leveret.tasks.endpoint")
+
+
+@functools.cache
+def _table_reader(_pid: int) -> ThreadPoolExecutor:
+    """Return the thread that queries for all of a process's waits, with one database connection."""
+    return ThreadPoolExecutor(1, "leveret.tasks tables")
 
 
 class ResultsApp(AppSettings, Protocol):
@@ -148,7 +155,7 @@ class Results:
             queue, self._app.take_reply, partial(self._on_lost, transport)
         )
         transport.result_queues[os.getpid()] = queue
-        if OperationChannel(transport.inner.channel).has_stream_index:
+        if has_stream:
             transport.start_operation(start_index)
 
     def _on_lost(self, transport: Transport, error: Exception) -> None:
@@ -211,7 +218,9 @@ class Results:
             self.refresh_end(task_id)
         elif self._may_be_stored(task_id) and self._app.reply_to() == RESULT_STREAM:
             _pin = self.cache.pin(task_id)  # otherwise a large result isn't cached
-            stored = self._transports.blocking.poll(task_id) if is_poll else self._read_all(task_id)
+            stored = (
+                self._transports.blocking.poll([task_id]) if is_poll else self._read_all(task_id)
+            )
             meta = self._take_stored(task_id, stored)
             if stored.is_partial:
                 return meta
@@ -299,18 +308,15 @@ class Results:
         deadline: limits the requests that start the wait.
         """
         if self.tables and not self.cache.has_final_state(task_id):
-            self._load_rows([task_id])
+            self._load_row(task_id)
         if not self._may_be_stored(task_id) or self.reply_to_within(deadline) != RESULT_STREAM:
             return
         end_s = time.monotonic() + timeout_s
-        read = partial(read_stored, keys=[task_id], cancels=False)
-        with deadline.enter(partial(self._transports.blocking.watch, read)) as (stored, receive):
+        watch = partial(self._transports.blocking.watch_keys, [task_id], in_full=True)
+        with deadline.enter(watch) as (stored, receive):
             has_ended = self._take_stored(task_id, stored).is_ready
-            while not has_ended:
-                reply = receive(end_s - time.monotonic())
-                if reply is None:
-                    break
-                if reply.properties.correlation_id == task_id:
+            while not has_ended and (wait_s := end_s - time.monotonic()) > 0:
+                if (reply := receive(wait_s)) is not None:
                     self._app.take_reply(reply)
                     has_ended = self.cache.has_final_state(task_id)
 
@@ -337,15 +343,15 @@ class Results:
         """blocks: the caller's thread will wait, so its event loop can't do the reading."""
         transport = self._transports.blocking if blocks else self._transports.for_loop()
         queue = transport.result_queues.get(os.getpid())
-        # Finding out about the broker or reading the tables blocks, so it needs a thread.
-        has_only_stream = queue is not None and queue.is_stream and not self.tables
-        if not has_only_stream:
+        has_stream = queue is not None and queue.is_stream
+        if not has_stream:  # finding out about the broker blocks, so it needs a thread
             transport = self._transports.blocking
         key = os.getpid(), start
         while True:
             if (watcher := transport.watchers.get(key)) is None:
-                read = partial(self._start_watcher, transport, has_only_stream=has_only_stream)
-                watcher = ResultWatcher(make_listener, start, read)
+                read = partial(self._start_watcher, transport, has_stream=has_stream)
+                prepare = self._load_row_soon if self.tables else None
+                watcher = ResultWatcher(make_listener, start, read, prepare)
                 watcher = transport.watchers.setdefault(key, watcher)  # another thread may win
             if (watched := watcher.add(task_id)) is not None:
                 return watched
@@ -353,22 +359,13 @@ class Results:
                 transport.watchers.pop(key, None)
 
     def _start_watcher(
-        self, transport: Transport, watcher: ResultWatcher[Any], *, has_only_stream: bool
+        self, transport: Transport, watcher: ResultWatcher[Any], *, has_stream: bool
     ) -> Future[None]:
-        """Choose between a watch and the fallback, for all tasks that a connection watches."""
-
-        def prepare(task_ids: list[str]) -> bool:
-            self._load_rows(task_ids)
-            return has_only_stream or self._app.reply_to() == RESULT_STREAM
-
         async def read() -> None:
-            may_watch = has_only_stream or (
-                not self.tables and self._app.reply_to() == RESULT_STREAM
-            )
-            if may_watch and transport.has_watches:
+            if has_stream or self._app.reply_to() == RESULT_STREAM:
                 await transport.run_watch(watcher)
             else:
-                watcher.fall_back(WatchFallback(watcher, transport, prepare))
+                watcher.on_no_stream()
 
         return transport.start_reading(read)
 
@@ -385,13 +382,12 @@ class Results:
         tables = import_by_name("leveret.tasks.django.tables")
         return tables if tables.are_installed() else None
 
-    def _load_rows(self, task_ids: Iterable[str]) -> None:
-        tables = self.tables
-        if not tables:
-            return
-        for task_id in task_ids:
-            if (row := tables.load_final_state(self._app.conf, task_id)) is not None:
-                self.cache.record(row, row.date_done and row.date_done.isoformat())
+    def _load_row(self, task_id: str) -> None:
+        if (row := self.tables.load_final_state(self._app.conf, task_id)) is not None:
+            self.cache.record(row, row.date_done and row.date_done.isoformat())
+
+    def _load_row_soon(self, task_id: str) -> Future[None]:
+        return _table_reader(os.getpid()).submit(copy_context().run, self._load_row, task_id)
 
     # Changes
 
@@ -414,7 +410,7 @@ class Results:
                 "this app does not store results: create the app with backend='rpc://'"
             )
         meta = TaskMeta(id_, state, value, traceback)
-        # The polls of older releases skip to the newest state, which would hide a final one.
+        # A poll skips to the newest state, which would hide a final one.
         may_hide = reply_to == RESULT_STREAM and state not in {*states.READY_STATES, SAVED}
         if withheld := self.withheld():
             withheld.messages.append(state_message(meta, reply_to, id_, conf.result_serializer))

@@ -1,4 +1,4 @@
-"""Revokes calls from the caller's side, if the broker is RabbitMQ or an older Leveret."""
+"""Revokes calls from the caller's side, if the broker is RabbitMQ."""
 
 from __future__ import annotations
 

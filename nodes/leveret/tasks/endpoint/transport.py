@@ -6,8 +6,6 @@ from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from typing import Any, Protocol, TypeVar
 
-from leveret.client.core.message import BaseMessage
-
 from .batch import OutgoingBatch
 from .operations import Operation
 from .result_queue import ResultQueue
@@ -57,20 +55,7 @@ class Transport(Protocol):
         """Start reading the current states of tasks. The future gets the value of `take`."""
 
     def start_reading(self, read: Callable[[], Coroutine[object, None, None]]) -> Future[None]:
-        """Start a function that uses the members below. Nothing else may await them."""
-
-    @property
-    def has_watches(self) -> bool:
-        """Whether `run_watch` works."""
+        """Start a function that uses `run_watch`. Nothing else may await that."""
 
     async def run_watch(self, watcher: ResultWatcher[Any]) -> None:
         """Run a watcher's consumer, until it is unused."""
-
-    async def watch_states(
-        self,
-        task_ids: Sequence[str],
-        take: Callable[[BaseMessage], None],
-        on_caught_up: Callable[[], None],
-        until: Future[None],
-    ) -> None:
-        """Pass the stored and the future states of some tasks to `take`, until a future is done."""

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import logging
 import re
 import ssl
 from collections.abc import Iterable, Mapping
-from functools import lru_cache
 from typing import Any, Final
 from urllib.parse import quote, unquote, urlencode
 
 from leveret.client.address import split_url
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.support.unused_keywords import warn_once
-
-log = logging.getLogger("leveret.tasks")
 
 DEFAULT_BROKER_URL: Final = "amqp://guest:guest@localhost:5672//"
 _SCHEMES: Final = {"amqp": "amqp", "pyamqp": "amqp", "amqps": "amqps", "librabbitmq": "amqp"}
@@ -72,30 +68,7 @@ def configured_urls(conf: Any, preferred: object = None) -> list[str]:
     """Return an app's URLs. As in Celery, settings such as `broker_vhost` add what a URL lacks."""
     setting = preferred or conf.broker_url or conf.get("broker_host")
     login = {keyword: conf.get(name) for keyword, name in LOGIN_SETTINGS.items()}
-    urls = urls_with_login(setting, login, url_wins=True)
-    if login["virtual_host"] or login["port"] or conf.get("broker_host"):
-        former = _destination(broker_urls(preferred or conf.broker_url)[0])
-        if former != (current := _destination(urls[0])):
-            _warn_of_move(former, current)
-    return urls
-
-
-def _destination(url: str) -> str:
-    parts = split_url(url)
-    hosts = re.sub(r":567[12]\b", "", parts.netloc.rpartition("@")[2])
-    return f"the virtual host {unquote(parts.path[1:])!r} on {hosts}"
-
-
-@lru_cache(100)
-def _warn_of_move(former: str, current: str) -> None:
-    log.warning(
-        "this app uses %s, because of broker_vhost, broker_host or broker_port. Leveret before "
-        "1.3.0 ignored these settings, so its tasks and results are in %s. If you have used it, "
-        "keep a worker there until the queues are empty. To end this warning, write the whole "
-        "address in broker_url",
-        current,
-        former,
-    )
+    return urls_with_login(setting, login, url_wins=True)
 
 
 def split_urls(setting: object) -> list[str]:
