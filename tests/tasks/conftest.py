@@ -2,10 +2,11 @@ from datetime import timedelta
 
 import pytest
 
+from leveret.client import Channel
 from leveret.task_protocol import clock
 from leveret.tasks import App
 from leveret.tasks.app import base
-from leveret.transport import Format
+from leveret.tasks.worker.fallback.leases import Leases
 from tests.support.drops import no_unexpected_drops  # noqa: F401 - a fixture
 from tests.support.tasks.projects import Project
 
@@ -39,7 +40,13 @@ def celery_project(tmp_path, leveret_blocking_broker, monkeypatch):
 
 @pytest.fixture(params=["resumable", "fallback"])
 def scheme(request, monkeypatch):
-    """Run a test with resumable deliveries, and in a format that lacks them."""
+    """Run a test with resumable deliveries, and with leases, as on RabbitMQ."""
     if request.param == "fallback":
-        monkeypatch.setattr(Format, "SESSIONS", 99)
+        consume = Channel.consume
+
+        def consume_without_session(*args, **options):
+            return consume(*args, **{**options, "resumable": False})
+
+        monkeypatch.setattr(Channel, "consume", consume_without_session)
+        monkeypatch.setattr(Leases, "_shares_queues", True)
     return request.param

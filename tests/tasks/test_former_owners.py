@@ -3,36 +3,22 @@
 import pytest
 import trio
 
-from leveret.client import Channel, Claim, connect, lowlevel
+from leveret.client import connect, lowlevel
 from leveret.task_protocol.ids import new_id
-from leveret.task_protocol.names import REVOCATION_STREAM
 from leveret.tasks import App, chord
 from leveret.tasks.protocol.message import RESENT_HEADER
 from leveret.tasks.worker.crash_journal import CrashJournal
 from leveret.tasks.worker.poison_tasks import connect_and_publish_crash_report
-from leveret.tasks.worker.revocation_stream import MARKER_HEADER
 from leveret.testing.tasks import worker
-from leveret.transport import Format
 from tests.support.virtual_time import takes, until
 from tests.tasks.shop import Shop
 
 TAKEOVER_S = 15
 
-only_fallback = pytest.mark.parametrize("scheme", ["fallback"], indirect=True)
 only_resumable = pytest.mark.parametrize("scheme", ["resumable"], indirect=True)
 with_consumer_timeout = pytest.mark.parametrize(
     "leveret_settings", [{"limits.consumer_timeout_s": 3}]
 )
-
-
-def choose_who_resumes(monkeypatch, resumes):
-    choices = iter(resumes)
-    consume = Channel.consume
-
-    def consume_as_chosen(*args, resumable=False, **options):
-        return consume(*args, resumable=resumable and next(choices), **options)
-
-    monkeypatch.setattr(Channel, "consume", consume_as_chosen)
 
 
 @pytest.fixture
@@ -53,7 +39,7 @@ def shop(scheme, leveret_broker, autojump_clock):
         ("chord", "fails"),
     ],
 )
-@pytest.mark.sample(cases=14)
+@only_resumable
 async def test_only_the_new_owners_result_counts(shop, shape, ending, ends_while_cut_off):
     id_ = "order-7" if shape == "own ID" else new_id()
     call = shop.ship.s().set(task_id=id_, link_error=[shop.refund.s()])
@@ -79,6 +65,7 @@ async def test_only_the_new_owners_result_counts(shop, shape, ending, ends_while
         assert 0 == await shop.count_failed_calls()
 
 
+@only_resumable
 @pytest.mark.parametrize(
     "method", [b"\x00\x32\x00\x0a", b"\x00\x32\x00\x28"], ids=["declare", "delete"]
 )
@@ -108,6 +95,7 @@ async def test_a_worker_that_is_back_at_once_keeps_its_task(shop):
         assert ("first", ["first"]) == (await result, shop.runs)
 
 
+@only_resumable
 async def test_a_refused_task_runs_again_if_its_new_owner_is_lost_too(shop):
     async with shop.running(shop.ship.s()) as result:
         shop.networks["first"].cut()
@@ -120,44 +108,6 @@ async def test_a_refused_task_runs_again_if_its_new_owner_is_lost_too(shop):
         await shop.mend("second")
         await shop.end("second", "fails")
         assert ["SUCCESS"] == await shop.stored_states(result.id)
-
-
-@pytest.mark.parametrize("runtime_s", [0, 3])
-@only_fallback
-async def test_a_former_owner_that_stayed_connected_is_refused_and_requeues(shop, runtime_s):
-    async with shop.running(shop.ship.s().set(link_error=[shop.refund.s()])) as result:
-        await trio.sleep(runtime_s)
-        async with connect(shop.url) as connection, connection.channel() as channel:
-            await channel.claim(Claim("celery", f"{result.id}.0", "a worker that then dies"))
-        await shop.end("first", "fails")
-        await shop.end("first")
-        await shop.end("second")
-
-        assert await result == shop.runs[1]
-        assert ([], 0) == (shop.notes, await shop.count_failed_calls())
-
-
-@pytest.mark.parametrize("keeps_failed", [False, True])
-@only_fallback
-async def test_a_former_owners_failure_is_refused_however_soon_it_comes(shop, keeps_failed):
-    shop.keeps_failed = keeps_failed
-    async with shop.running(shop.ship.s()) as result:
-        async with connect(shop.url) as connection, connection.channel() as channel:
-            await channel.claim(Claim("celery", f"{result.id}.0", "another worker"))
-        await shop.end("first", "fails")
-
-        assert ([], 0) == (await shop.stored_states(result.id), await shop.count_failed_calls())
-
-
-@only_fallback
-async def test_a_returning_dead_letter_is_not_refused_for_an_earlier_takeover(shop):
-    deaths = [{"queue": "celery", "reason": "rejected", "count": 1}]
-    async with shop.running(shop.ship.s().set(headers={"x-death": deaths})) as result:
-        async with connect(shop.url) as connection, connection.channel() as channel:
-            await channel.claim(Claim("celery", f"{result.id}.0", "the worker that rejected it"))
-        await shop.end("first", "fails")
-
-        assert ["FAILURE"] == await shop.stored_states(result.id)
 
 
 async def test_a_long_task_starts_elsewhere_ten_seconds_after_its_worker_is_lost(shop, scheme):
@@ -175,22 +125,9 @@ async def test_a_long_task_starts_elsewhere_ten_seconds_after_its_worker_is_lost
             await shop.end("second")
 
 
-@pytest.mark.parametrize(("runtime_s", "is_refused"), [(1.7, False), (2, True)])
-@only_fallback
-async def test_a_former_owners_success_is_refused_after_two_seconds(shop, runtime_s, is_refused):
-    async with shop.running(shop.ship.s()) as result:
-        async with connect(shop.url) as connection, connection.channel() as channel:
-            await channel.claim(Claim("celery", f"{result.id}.0", "another worker"))
-        await trio.sleep(runtime_s)
-        await shop.end("first")
-
-        assert ([] if is_refused else ["SUCCESS"]) == await shop.stored_states(result.id)
-        await shop.end("second")
-
-
 @only_resumable
 @pytest.mark.parametrize("away_s", [5, TAKEOVER_S])
-async def test_current_workers_need_neither_leases_nor_the_version_of_an_id(
+async def test_resuming_workers_need_neither_leases_nor_the_version_of_an_id(
     shop, away_s, monkeypatch
 ):
     looks = []
@@ -308,22 +245,19 @@ async def test_a_task_that_outlasts_the_consumer_timeout_runs_once(shop, is_stop
 
 
 @only_resumable
-@pytest.mark.parametrize("resumes", [(False, True), (True, False)], ids=["old first", "new first"])
-@pytest.mark.parametrize("away_s", [0, TAKEOVER_S])
-async def test_workers_with_and_without_resumption_respect_each_other(
-    shop, resumes, away_s, monkeypatch
-):
-    choose_who_resumes(monkeypatch, resumes)
-    async with shop.running(shop.ship.s().set(link=[shop.note.s()])):
-        shop.networks["first"].cut()
-        await trio.sleep(away_s)
-        await shop.mend("first")
-        await shop.end("first")
-        await shop.end("second")
-        await trio.sleep(TAKEOVER_S)
+async def test_a_queue_that_another_kind_of_consumer_shares_needs_no_leases(shop):
+    async with shop.app.open(), connect(shop.url) as connection:
+        result = await shop.app.call_async(shop.ship.s())
+        async with connection.channel() as channel:  # It leaves without an acknowledgement.
+            await anext(channel.consume("celery"))
+        async with shop.worker("first"):
+            await trio.sleep(TAKEOVER_S)
+            shop.networks["first"].cut()
+            await shop.mend("first")
+            await shop.end("first")
 
-        assert (["first", "second"] if away_s else ["first"]) == shop.runs
-        assert shop.runs[-1:] == shop.notes
+            assert ("first", ["first"]) == (await result, shop.runs)
+            assert not await shop.has_used_leases()
 
 
 @only_resumable
@@ -346,56 +280,6 @@ async def test_a_crash_report_ends_the_grace(shop, is_cut_short, monkeypatch):
         await shop.end("second")
 
         assert ["first", "second"] == runs
-
-
-@only_resumable
-@pytest.mark.parametrize("resumes", [(False, True), (True, False)], ids=["old first", "new first"])
-@pytest.mark.parametrize("acks_late", [False, True])
-async def test_a_second_copy_waits_for_a_worker_of_the_other_kind(
-    shop, resumes, acks_late, monkeypatch
-):
-    choose_who_resumes(monkeypatch, resumes)
-    shop.settings["task_acks_late"] = acks_late
-    async with shop.running(shop.ship.s()) as result:
-        shop.first_worker.stop()
-        await trio.sleep(12)
-        await shop.app.call_async(shop.ship.s(), task_id=result.id, headers={RESENT_HEADER: True})
-        await trio.sleep(TAKEOVER_S)
-        await shop.end("first")
-        await shop.end("second")
-        await trio.sleep(TAKEOVER_S)
-
-        assert ["first"] == shop.runs
-
-
-@only_resumable
-async def test_running_tasks_are_leased_as_soon_as_an_older_worker_starts(shop):
-    async with shop.running(shop.ship.s()):
-        async with connect(shop.url) as connection, connection.channel() as channel:
-            await channel.publish(b"", REVOCATION_STREAM, headers={MARKER_HEADER: new_id()})
-        await trio.sleep(0.1)
-        await shop.end("first")
-
-        assert await shop.has_used_leases()
-
-
-@only_resumable
-async def test_a_worker_becomes_resumable_when_the_format_changes(shop, monkeypatch):
-    sessions = Format.SESSIONS
-    monkeypatch.setattr(Format, "SESSIONS", 99)
-    async with shop.running(shop.ship.s()) as earlier:
-        monkeypatch.setattr(Format, "SESSIONS", sessions)
-        await trio.sleep(3)
-        for id_ in "order-1", "order-2":  # Leases don't protect these.
-            await shop.app.call_async(shop.ship.s(), task_id=id_)
-        await trio.sleep(1)
-        for name in "first", "second":
-            shop.networks[name].cut()
-            await shop.mend(name)
-        await shop.end("first")
-        await shop.end("second")
-
-        assert ("first", 3) == (await earlier, len(shop.runs))
 
 
 async def test_a_late_worker_delivers_its_result_if_its_message_was_purged(shop, leveret_drops):

@@ -35,17 +35,12 @@ def test_a_simulated_takeover_is_deterministic(seed):
 
 
 BY_MESSAGE = "leveret.tasks.worker.resumable:OwnershipByMessage"
-MISSING_FENCES = {
-    "resumable": [
-        SourceEdit(f"{BY_MESSAGE}.claim_for", "Holder(receipt.delivery, needs_check)", "None"),
-        SourceEdit(f"{BY_MESSAGE}.confirm", "not receipt.may_be_acknowledged", "False"),
-    ],
-    "fallback": [
-        SourceEdit("leveret.broker.queues.replicated.owners:Owner.claim", "return None", "return 0")
-    ],
-}
+MISSING_FENCES = [
+    SourceEdit(f"{BY_MESSAGE}.claim_for", "Holder(receipt.delivery, needs_check)", "None"),
+    SourceEdit(f"{BY_MESSAGE}.confirm", "not receipt.may_be_acknowledged", "False"),
+]
 
 
-def test_generated_tasks_find_a_missing_fence(scheme):
-    with source_edits_applied(MISSING_FENCES[scheme]):
+def test_generated_tasks_find_a_missing_fence():
+    with source_edits_applied(MISSING_FENCES):
         assert any("former owner" in one for seed in range(20) for one in run(seed, "away"))

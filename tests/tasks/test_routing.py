@@ -157,25 +157,6 @@ def test_a_task_overrides_its_route_and_keeps_the_other_options(app):
     assert ("", "urgent", 2) == (sent.exchange, sent.routing_key, sent.properties.priority)
 
 
-@pytest.mark.parametrize(
-    "routes", [{"*": "bulk"}, lambda *_, **__: "bulk"], ids=["map", "function"]
-)
-async def test_a_worker_logs_the_tasks_that_1_1_routed_to_another_queue(
-    app, leveret_broker, caplog, routes
-):
-    app.conf.task_routes = routes
-    for name, queue in {"moved": "urgent", "agrees": "bulk", "routed": None}.items():
-        app.task(name=name, queue=queue)(lambda: None)
-
-    async with worker(app, leveret_broker.url):
-        assert ["celery"] == list(app.routes.queues)
-
-    assert (
-        "calls of moved go to the queue 'urgent', as in Celery. Leveret 1.1 sent them to the "
-        "queue 'bulk'"
-    ) in caplog.text
-
-
 def test_the_broker_takes_a_task_that_is_due_in_a_century(leveret_blocking_broker, app):
     app.conf.broker_url = leveret_blocking_broker.url
     with app:

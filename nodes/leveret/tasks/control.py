@@ -325,11 +325,12 @@ class Control:
         return self.revoke(task_id, terminate=True, destination=destination, **options)
 
     def ping(
-        self, destination: Any = None, timeout: float | None = REPLY_TIMEOUT_S, **options: Any
+        self,
+        destination: WorkerNames = None,
+        timeout: float | None = REPLY_TIMEOUT_S,
+        **options: Any,
     ) -> list[dict[str, Any]]:
         """Ping the workers and return their replies."""
-        if isinstance(destination, int | float):  # earlier versions took the timeout first
-            destination, timeout = None, destination
         options |= {"destination": destination, "timeout": timeout}
         return self.broadcast("ping", reply=True, **options)
 

@@ -102,7 +102,6 @@ class Admission:
             and (task.acks_late is not None or self._is_acks_late_set),
             is_redelivered=delivery.redelivered,
             is_resent=is_resent,
-            needs_claim=request.delivery_info["redelivered"],
             can_isolate=self._can_isolate,
         )
         claim = StartClaim(request, delivery, self._journal)
@@ -133,7 +132,7 @@ class Admission:
         return action
 
     async def gather_facts(self, attempt: Attempt, action: Action) -> DeliveryFacts | None:
-        """Wait, look up, claim or postpone. Return the new facts, or None if the attempt has left.
+        """Wait, look up or postpone. Return the new facts, or None if the attempt has left.
 
         Raises:
             RequeueMessage: the worker is shutting down.
@@ -141,20 +140,15 @@ class Admission:
         request = attempt.request
         delivery = attempt.delivery
         facts = copy(attempt.facts)
-        scheme = self._ownership.previous_scheme(delivery)
+        scheme = self._ownership.scheme(delivery)
         if action is Action.WAIT:
             await scheme.wait_for_news(request, facts)
             facts.has_waited = True
         elif action is Action.LOOK_UP:
-            facts.has_finished = await self._ownership.has_finished(request, facts)
+            facts.has_finished = await scheme.has_finished(request, request._receipt)
         elif action is Action.CHECK_REVOKED:
             facts.is_revoked = await self._worker.revocations.includes(request, delivery)
             facts.has_checked_revoked = True
-        elif action is Action.CLAIM:
-            if await scheme.take_over(request, request._receipt):
-                facts.needs_claim = False
-            else:
-                facts.has_finished = None  # its owner may have finished it meanwhile
         elif await postpone(
             self._transport,
             request,

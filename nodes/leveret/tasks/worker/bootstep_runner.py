@@ -21,7 +21,6 @@ from leveret.tasks.routing import from_kombu
 from leveret.tasks.runtime import hook_thread
 from leveret.tasks.support.unused_keywords import check_unused
 
-from .legacy.moved_tasks import warn_of_moved_tasks
 from .pools import thread_pool
 
 if TYPE_CHECKING:
@@ -43,7 +42,6 @@ class BootstepRunner:
         self._app = app
         check_worker_internals(app)
         hook_thread.check_support(app.tasks.values(), is_traced=has_tracer())
-        warn_of_moved_tasks(app)
         self._worker = worker
         self._options = options
         self._blueprints: list[Blueprint] = []

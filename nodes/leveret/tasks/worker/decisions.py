@@ -33,8 +33,6 @@ class Action(Enum):
     """Ask the broker whether the call is revoked, then decide again."""
     POSTPONE = auto()
     """Return the message to the broker with a delay."""
-    CLAIM = auto()
-    """Become the attempt's owner, then decide again."""
     REVOKE = auto()
     """Report the task as revoked or expired."""
     FAIL = auto()
@@ -70,8 +68,6 @@ class DeliveryFacts(Struct, gc=False):
     has_waited: bool = False
     has_finished: bool | None = None
     """Whether this attempt has finished on any worker, or None before the lookup."""
-    needs_claim: bool = False
-    """Whether another worker may still own the attempt."""
 
 
 def decide_action(facts: DeliveryFacts) -> Action:
@@ -87,8 +83,6 @@ def decide_action(facts: DeliveryFacts) -> Action:
         return Action.CHECK_REVOKED
     if facts.delay_s >= POSTPONE_MIN_S and not facts.is_revoked:
         return Action.POSTPONE
-    if facts.needs_claim:
-        return Action.CLAIM
     if facts.is_revoked or facts.is_expired:
         return Action.REVOKE
     if not facts.can_isolate:

@@ -26,8 +26,8 @@ BLOCKING_DELAY_MAX_MS: Final = 60_000
 def limit_blocking_delay(headers: dict[str, Any]) -> None:
     """Shorten the broker delay of a message that holds up an ordered group.
 
-    Older formats leave a revoked call's delay as it is. So a worker looks at the message at growing
-    intervals, and either discards it, which frees the group, or postpones it again.
+    A cancel may leave its call's delay as it is, as one by stamps does. So a worker looks at the
+    message at growing intervals, and either discards it, which frees the group, or postpones it.
     """
     if headers.get(GROUP_FIRST_HEADER) and "x-delay" in headers and headers.get("eta"):
         step_ms = BLOCKING_DELAY_STEP_MS * (1 + headers.get(message.POSTPONED_HEADER, 0))

@@ -80,7 +80,7 @@ class FailedCallKeeper:
         is_wanted = resolve_option(task, "keep_failed", self._app.conf)
         is_reported = has_run and self._is_reported(request)
         # A workflow's history has its steps, and other brokers have no tools for kept calls.
-        if not is_wanted or is_step(request) or (is_reported and not self._deduplicates):
+        if not is_wanted or is_step(request) or (is_reported and not self._is_leveret):
             return False
         queue = request.delivery_info["queue"]
         delay_s = RETRY_DELAY_MIN_S
@@ -88,7 +88,7 @@ class FailedCallKeeper:
             stays = (
                 delivery is not None
                 and isinstance(refusal, ChannelClosed)
-                and (self._connection.capabilities.dead_letter_query or not has_run)
+                and (self._is_leveret or not has_run)
                 and not (is_reported or delivery.is_settled)
                 and not (
                     is_rejected and await is_dead_lettered(self._task_channel, queue, delivery)
@@ -120,8 +120,8 @@ class FailedCallKeeper:
             await delivery.reject()
 
     @property
-    def _deduplicates(self) -> bool:
-        return self._connection.capabilities.publisher_deduplication
+    def _is_leveret(self) -> bool:
+        return self._connection.capabilities.is_leveret
 
     def _is_reported(self, request: Request) -> bool:
         """Return whether a result, an error callback or a chord learns of a task's failure."""
@@ -183,7 +183,7 @@ class FailedCallKeeper:
             body,
             properties,
             failure,
-            publisher=publisher if self._deduplicates else None,
+            publisher=publisher if self._is_leveret else None,
             owner=self._ownership.claim_for(request, for_failure=True),
         )
         self._ownership.on_failure_confirmed(request)

@@ -1,6 +1,7 @@
 """Keeps a task's former owner from reporting a result after another worker has taken over.
 
-It chooses between two schemes: by message (`resumable.py`), or by task ID (`fallback/`).
+Each queue has one scheme: resumable deliveries if its broker offers them (`resumable.py`), and
+leases otherwise (`fallback/`).
 
 A refused worker never acknowledges the message, so the task survives the new owner's death, too.
 """
@@ -9,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from math import inf
 
 import trio
@@ -21,9 +21,7 @@ from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.endpoint.operations import Operation
 from leveret.tasks.protocol.message import Request
 
-from .batched_lookup import BatchedLookup, cancel_on_interruption
-from .decisions import DeliveryFacts
-from .fallback.sharing import check_shared
+from .batched_lookup import cancel_on_interruption
 from .receipt import OwnershipScheme, Receipt
 from .timing import UNCHECKED_S
 
@@ -37,40 +35,12 @@ class TaskOwnership:
         self._transport = transport
         self._by_message = by_message
         self._fallback = fallback
-        self._shared_queues = BatchedLookup(partial(check_shared, transport))
         self._core = lowlevel.connection_core(transport.connection)
         self._now = trio.lowlevel.current_clock().current_time
 
     def scheme(self, delivery: Message) -> OwnershipScheme:
         """Return how this worker owns a delivery's task."""
         return self._by_message if delivery.is_resumable else self._fallback
-
-    def previous_scheme(self, delivery: Message) -> OwnershipScheme:
-        """Return how an earlier worker may have owned a delivery's task."""
-        if delivery.is_resumable and not lowlevel.is_shared(delivery):
-            return self._by_message
-        return self._fallback
-
-    async def has_finished(self, request: Request, facts: DeliveryFacts) -> bool:
-        """Return whether a redelivered or resent attempt has finished. Wait while it runs."""
-        receipt: Receipt = request._receipt
-        scheme = self.previous_scheme(receipt.delivery)
-        if (
-            facts.is_resent
-            and receipt.delivery.is_resumable
-            and (
-                scheme is self._fallback
-                or (
-                    not facts.acks_late
-                    and await self._shared_queues.get(request.delivery_info["queue"])
-                )
-            )
-        ):
-            # The first copy's worker may hold either its message or a lease.
-            if await self._by_message.has_finished(request, receipt):
-                return True
-            scheme = self._fallback
-        return await scheme.has_finished(request, receipt)
 
     def call_name(self, request: Request, delivery: Message | None) -> str:
         """Return a publisher name, by which the broker drops what the next worker repeats."""
@@ -80,14 +50,13 @@ class TaskOwnership:
         if request.eta is not None and is_first and "x-delay" not in delivery.headers:
             # It comes from Celery, whose resent messages the broker doesn't recognize.
             return self._fallback.call_name(request, delivery)
-        return self.previous_scheme(delivery).call_name(request, delivery)
+        return self.scheme(delivery).call_name(request, delivery)
 
     def record_delivery(self, request: Request, delivery: Message, *, can_run: bool) -> None:
         """Give a request its receipt. A worker that can't run a task never takes it over."""
         until = self._now() + UNCHECKED_S if can_run else inf
         request._receipt = Receipt(
             delivery,
-            self._core.recoveries,
             self._core.interrupted,
             until,
             must_confirm_failure=can_run,

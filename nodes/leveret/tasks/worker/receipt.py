@@ -18,16 +18,13 @@ from .decisions import DeliveryFacts
 class Receipt(Struct):
     """How a worker got an attempt.
 
-    recoveries: how often the worker had reconnected by then.
-    interrupted: done once that connection breaks. An acknowledged message never turns stale.
+    interrupted: done once its connection breaks. An acknowledged message never turns stale.
     """
 
     delivery: Message
-    recoveries: int
     interrupted: Future[None]
     unchecked_until: float
     must_confirm_failure: bool
-    is_claimed: bool = False
     early_ack: Callable[[], Awaitable[bool | None]] | None = None
     """Waits for the acknowledgement that was sent as the task started."""
     may_be_acknowledged: bool = False
@@ -57,9 +54,6 @@ class OwnershipScheme(Protocol):
     async def has_finished(self, request: Request, receipt: Receipt) -> bool:
         """Return whether the attempt has finished. Wait while it is running somewhere."""
 
-    async def take_over(self, request: Request, receipt: Receipt) -> bool:
-        """Shut out the previous worker. If that fails for now, wait a moment and return False."""
-
     def call_name(self, request: Request, delivery: Message) -> str:
         """Return a name that no other call has, and that the next worker would choose, too."""
 
@@ -73,6 +67,3 @@ class OwnershipScheme(Protocol):
 
     async def on_acknowledged(self, request: Request, *, is_sent: bool) -> None:
         """Keep a finished attempt from running again, in case its acknowledgement is lost."""
-
-    async def on_refused(self, delivery: Message) -> None:
-        """After the broker has refused a result, wait until its message may be requeued."""

@@ -215,7 +215,6 @@ class ResultReporter:
             )
         except OwnershipLost:
             self._worker.tell(TakenOver(attempt))
-            await self._ownership.scheme(delivery).on_refused(delivery)
             settlement = Settlement.REQUEUE
         except ClientError as error:
             log.warning(

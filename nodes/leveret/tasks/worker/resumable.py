@@ -67,11 +67,14 @@ class OwnershipByMessage(OwnershipScheme):
         delivery = receipt.delivery
         is_resent = RESENT_HEADER in delivery.headers
 
+        # In a queue that is shared with Celery, a second copy may have no mark.
+        may_be_copy = is_resent or lowlevel.is_shared(delivery)
+
         def is_same_call(delivery_id: object) -> bool:
             if delivery_id == request._resumable_id:
                 return True
             # Two messages share only their task ID, and a program may have reused that.
-            return is_resent and is_generated_id(request.id)
+            return may_be_copy and is_generated_id(request.id)
 
         if is_resent:
             await self._wait_for_first_copy(request, lowlevel.delivery_claim(delivery))
@@ -98,10 +101,6 @@ class OwnershipByMessage(OwnershipScheme):
                     found.update(zip(part, reply.is_held, strict=True))
         return found
 
-    async def take_over(self, request: Request, receipt: Receipt) -> bool:
-        """Return True, because the delivery itself has shut out the previous worker."""
-        return True
-
     def call_name(self, request: Request, delivery: Message) -> str:
         """Return the name that the queue has given to the message."""
         return lowlevel.delivery_id(delivery)
@@ -125,6 +124,3 @@ class OwnershipByMessage(OwnershipScheme):
 
     async def on_acknowledged(self, request: Request, *, is_sent: bool) -> None:
         """Do nothing, because the client repeats the acknowledgement."""
-
-    async def on_refused(self, delivery: Message) -> None:
-        """Do nothing, because the message has moved."""

@@ -2,7 +2,7 @@
 
 The retry's message is built in any case, so the publish signals are sent as in Celery. It is
 published only if it differs from the delivery in more than `retries` and `eta`. The queue sets
-these two headers itself, so Celery's workers and older ones see an ordinary retry.
+these two headers itself, so Celery's workers see an ordinary retry.
 """
 
 from __future__ import annotations

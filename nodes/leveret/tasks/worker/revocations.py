@@ -84,7 +84,7 @@ class StoredRevocations:
 
     @property
     def is_supported(self) -> bool:
-        """Whether the broker stores revocations. This may change with a reconnect."""
+        """Whether the broker stores revocations. RabbitMQ doesn't."""
         return self._transport.connection.capabilities.revocations
 
     # Checking calls
@@ -169,7 +169,7 @@ class StoredRevocations:
     def on_announced(
         self, ids: Sequence[str], stamps: Mapping[str, Any], signal: str, *, is_stored: bool
     ) -> None:
-        """Note a revocation. Celery's callers and older ones leave it to workers to store it."""
+        """Note a revocation. Celery's callers leave it to workers to store it."""
         if self.is_supported and not is_stored and (ids or stamp_keys(stamps)):
             self._heard_ids.setdefault(signal, []).extend(ids)
             if stamps:

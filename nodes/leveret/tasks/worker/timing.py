@@ -19,12 +19,8 @@ POLL_INTERVAL_S: Final = 5.0
 
 # Only for the fallback
 
-LEASED_WITHIN_S: Final = 2 * POLL_INTERVAL_S
-"""A task that is running at two consecutive polls gets a lease."""
 LEASE_EXPIRY_S: Final = 10.0
 """How long leases outlive a lost worker."""
-CLAIM_GRACE_S: Final = 1.0
-"""How long a worker that has claimed an attempt gets to defend it against the next one."""
 FINISHED_RETENTION_S: Final = 600.0
 """How long a worker announces the end of a task that it couldn't acknowledge."""
 ACK_IN_DOUBT_S: Final = 5.0

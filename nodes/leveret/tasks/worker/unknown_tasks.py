@@ -2,7 +2,7 @@
 
 A call fails only if all consumers of its queue lack the task. Each worker that lacks it consumes an
 empty *marker queue*, so workers can compare the consumer counts of the two queues. This needs no
-answer from the other workers, which may be busy, older, or Celery's.
+answer from the other workers, which may be busy, or Celery's.
 """
 
 from __future__ import annotations

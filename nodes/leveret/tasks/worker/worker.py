@@ -361,7 +361,6 @@ class Worker(WorkerState):
         background.start_soon(_run_with_restarts, transport.connection, fallback.leases.run)
         self.announcer = Announcer(transport, self.registry)
         background.start_soon(self.announcer.run)
-        self.on_older_worker = fallback.leases.on_older_worker
         return TaskOwnership(
             transport, by_message=OwnershipByMessage(self, transport, duplicates), fallback=fallback
         )

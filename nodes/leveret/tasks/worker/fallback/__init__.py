@@ -1,4 +1,1 @@
-"""How workers own tasks without resumable deliveries: by task ID, with leases and claims.
-
-It serves RabbitMQ, clusters before format 10, and queues that older workers consume, too.
-"""
+"""How workers own tasks where deliveries can't be resumed, as on RabbitMQ: by leases."""

@@ -13,7 +13,6 @@ from __future__ import annotations
 import logging
 import math
 from collections import deque
-from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
 
@@ -24,7 +23,6 @@ from leveret.client import Channel, ClientError, Properties, Unroutable, lowleve
 from leveret.task_protocol.names import LEASE_EXCHANGE
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.protocol.message import Request
-from leveret.tasks.worker.attempt import Attempt
 from leveret.tasks.worker.batched_lookup import BatchedLookup, lookup_channel
 from leveret.tasks.worker.duplicates import attempt_key
 from leveret.tasks.worker.held_messages import HeldMessages
@@ -38,8 +36,6 @@ from leveret.tasks.worker.timing import (
     RECOVERY_SKEW_S,
     SAME_FAULT_S,
 )
-
-from .sharing import check_shared
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -69,6 +65,11 @@ class Leases:
         self._others_recovered = trio.Event()
         """Set for a while when the workers that shared a fault with this one have their leases."""
 
+    @property
+    def _shares_queues(self) -> bool:
+        """Whether others may lease tasks of its queues. Leveret resumes all but exclusive ones."""
+        return not self._transport.connection.capabilities.is_leveret
+
     # This worker's leases
 
     async def run(self, channel: Channel) -> None:
@@ -89,7 +90,6 @@ class Leases:
         bound: set[str] = set()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_recoveries, nursery)
-            nursery.start_soon(self._lease_in_shared_queues)
             while True:
                 self._sleep_scope = trio.CancelScope()
                 running = self._running_keys()
@@ -127,33 +127,6 @@ class Leases:
             if not attempt.delivery.is_resumable
         }
 
-    async def _lease_in_shared_queues(self) -> None:
-        """Lease resumable tasks, too, if an older worker may get a second copy of them."""
-        while True:
-            earlier = set(self._registry.active)
-            with trio.move_on_after(POLL_INTERVAL_S):
-                await self._transport.connection.wait_interrupted()
-                earlier = set(self._registry.active)
-            unleased = [
-                attempt
-                for attempt in earlier.intersection(self._registry.active)
-                if attempt.delivery.is_resumable
-                and attempt_key(attempt.request) not in self._leased_keys
-            ]
-            if queues := {attempt.queue for attempt in unleased}:
-                with suppress(ClientError):  # the next round asks again
-                    is_shared = await check_shared(self._transport, queues)
-                    self._lease(attempt for attempt in unleased if is_shared[attempt.queue])
-
-    def on_older_worker(self) -> None:
-        """Lease the running tasks now, because an older worker is about to consume."""
-        self._lease(attempt for attempt in self._registry.active if attempt.delivery.is_resumable)
-
-    def _lease(self, attempts: Iterable[Attempt]) -> None:
-        if keys := {attempt_key(attempt.request) for attempt in attempts}:
-            self._leased_keys |= keys
-            self._sleep_scope.cancel()
-
     async def _follow_recoveries(self, nursery: trio.Nursery) -> None:
         recovery = trio.CancelScope()
         while True:
@@ -161,7 +134,7 @@ class Leases:
             self._on_deliveries_lost()
             recovery.cancel()
             recovery = trio.CancelScope()
-            if not self._transport.connection.capabilities.resumable_consumers:
+            if self._shares_queues:
                 nursery.start_soon(self._follow_recovery, recovery)
 
     async def _follow_recovery(self, scope: trio.CancelScope) -> None:

@@ -1,1 +1,0 @@
-"""Support for projects that were written for earlier releases."""
