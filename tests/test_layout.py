@@ -193,14 +193,6 @@ def test_each_legacy_module_is_imported_by_one_module_of_its_own_package() -> No
 QUEUES = [path for path in PRODUCT if module(path).startswith("leveret.broker.queues.")]
 
 
-def test_queues_compare_the_clusters_format_in_one_module() -> None:
-    versions = re.compile(r"leveret\.transport\.(Format|NEWEST_FORMAT|formats)")
-    found = {path.name for path in QUEUES if any(map(versions.match, imports(path)))}
-    # `last_messages` asks what the release of one peer knows, and not what the cluster has agreed.
-    # `commands` only declares first formats.
-    assert found == {"queue_format.py", "last_messages.py", "commands.py"}
-
-
 def test_queues_name_no_header_or_queue_of_tasks_workflows_or_mqtt() -> None:
     literal = re.compile(r'"(?:task|eta|[\w.$-]*(?:celery|workflow|mqtt)[\w.-]*)"')
     assert [] == [name(path) for path in QUEUES if literal.search(path.read_text(encoding="utf-8"))]

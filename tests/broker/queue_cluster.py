@@ -45,10 +45,9 @@ from leveret.broker.queues.messages import (
 )
 from leveret.broker.queues.protocol import AdjustPrefetch, DeliveriesWritten, Requeue
 from leveret.broker.queues.queue import QueueActor, QueueMessage
-from leveret.broker.queues.queue_format import QueueFormat
 from leveret.broker.queues.replicated.machine import Effect, ShardMachine
 from leveret.broker.queues.replicated.state import QueueState
-from leveret.consensus import NEWEST_FORMAT, ClockCorrections, LogDates
+from leveret.consensus import ClockCorrections, LogDates
 from leveret.storage import SyncBarrier
 from leveret.transport import LapseCounter
 from tests.broker.alone import Unrecorded
@@ -145,10 +144,6 @@ class Node:
 
     def may_be_outdated(self, uid: int, features: QueueFeatures) -> bool:
         return False
-
-    @property
-    def format(self) -> QueueFormat:
-        return QueueFormat(lambda: NEWEST_FORMAT)
 
     def may_user_return(self, uid: int, leader_epoch: int) -> bool:
         return True

@@ -87,14 +87,13 @@ def test_a_password_verifies_against_its_own_record_only() -> None:
     assert not verify_password(PasswordHash("scrypt", b"other salt", GUEST.hash), b"guest")
 
 
-def test_nodes_of_earlier_releases_verify_a_new_record() -> None:
-    """They know one way: scrypt with this cost, over the whole salt."""
+def test_the_slow_digest_covers_the_whole_salt() -> None:
     digest = hashlib.scrypt(b"guest", salt=GUEST.salt, n=2**14, r=8, p=1)
 
     assert ("scrypt", digest) == (GUEST.algorithm, GUEST.hash)
 
 
-def test_a_record_of_an_earlier_release_verifies() -> None:
+def test_a_record_without_a_quick_digest_verifies() -> None:
     salt = bytes(16)
     record = PasswordHash("scrypt", salt, hashlib.scrypt(b"guest", salt=salt, n=2**14, r=8, p=1))
 

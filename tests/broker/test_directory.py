@@ -11,6 +11,7 @@ from leveret.amqp.fields import encode_table
 from leveret.broker.queues.features import QueueFeatures
 from leveret.broker.queues.messages import GetCounts
 from leveret.broker.queues.replicated import commands
+from leveret.broker.queues.replicated.balance import ACKNOWLEDGED
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import read_attributes
 from leveret.catalog import CatalogMachine
@@ -185,7 +186,9 @@ async def test_acknowledgements_to_a_far_queue_are_told_again_after_a_break() ->
         await wait_all_tasks_blocked()
 
         settles = [body for body in replies(node) if body[0] == "apply"]
-        assert [commands.settle(uid, [(1, 1)])] == [body[2] for body in settles]
+        assert [commands.settle(uid, [(1, 1)], removal_code=ACKNOWLEDGED)] == [
+            body[2] for body in settles
+        ]
         attached = [body for body in replies(node) if body[0] == "attach"]
         assert [()] == [body[-1] for body in attached]
 
@@ -248,8 +251,8 @@ def one_message(node: Lab) -> bytes:
     features = QueueFeatures(message_ttl_ms=500)
     records = [encode_record(encode_route("", "q"), Properties().encode(1), b"x")]
     lives = read_attributes(records, features)
-    return commands.enqueue_with_attributes(
-        node.queue("q").uid, records, [PublisherRange("", 0, 1)], lives
+    return commands.enqueue(
+        node.queue("q").uid, records, commands.Checks([PublisherRange("", 0, 1)], lives)
     )
 
 

@@ -12,14 +12,12 @@ from leveret.amqp.owners import GRACE_ARGUMENT, OWNER, RESUME_ARGUMENT
 from leveret.client import (
     AccessRefused,
     Claim,
-    Misuse,
     OwnershipLost,
     PreconditionFailed,
     Properties,
     PublishRefused,
     connect,
 )
-from leveret.transport import Format
 from tests.support.http_api import managed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -251,12 +249,3 @@ async def test_a_claim_needs_permission_to_read_the_queue():
                 await channel.claim(Claim("q", "k", "a"))
             with pytest.raises(AccessRefused):
                 await channel.publish(b"", "other", owner=Claim("q", "k", "a"))
-
-
-async def test_an_older_format_has_no_owners(monkeypatch):
-    monkeypatch.setattr(Format, "OWNERS", 99)
-    async with two_clients() as (a, _, _):
-        with pytest.raises(Misuse, match="supports_owners"):
-            await a.take()
-        with pytest.raises(PreconditionFailed, match="upgraded"):
-            await anext(a.channel.consume("q", exclusive=True, arguments={OWNER: "a"}))

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from leveret.broker.connections.server_info import ServerInfo
 from leveret.broker.queues.actions.action import NotLeader
 from leveret.broker.queues.actions.operator_actions import ExemptMessages
 from leveret.broker.queues.leader.outcomes import OutcomeHandler
@@ -17,7 +18,6 @@ from leveret.client.core import sessions
 from leveret.extensions.resumption import GRACE_S
 from leveret.testing import broker, cluster
 from leveret.testing.blocking import broker as blocking_broker
-from leveret.transport import Format
 from tests.support.client.links import Link
 from tests.support.partitions import CLIENTS, Partitions
 from tests.support.waiting import wait_until
@@ -298,7 +298,9 @@ async def test_stored_acks_and_ended_sessions_are_forgotten(autojump_clock, monk
 
 async def test_messages_turn_stale_at_a_broker_that_cannot_resume(autojump_clock, monkeypatch):
     async with holding() as scene:
-        monkeypatch.setattr(Format, "SESSIONS", 99)
+        properties = ServerInfo.properties.fget
+        without = property(lambda info: properties(info) | {"resumable_consumers": False})
+        monkeypatch.setattr(ServerInfo, "properties", without)
         await scene.rival.cancel()
         scene.link.cut()
         again = await anext(scene.deliveries)

@@ -278,7 +278,7 @@ async def test_a_seal_survives_snapshots_and_any_delay() -> None:
     shard = machine.ShardMachine()
     seal = commands.SetIntake(1, Intake.SEALED).encode()
     reopen = commands.SetIntake(1, Intake.OPEN).encode()
-    late = commands.enqueue_deduplicated(1, [], [])
+    late = commands.enqueue(1, [], commands.Checks([]))
     drops = [commands.Drop(uid).encode() for uid in (1, 1, 2)]
     for day, command in enumerate([seal, reopen, *drops], 1):
         shard.apply(day, day * 86_400_000, command, 0)

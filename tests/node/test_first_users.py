@@ -111,15 +111,6 @@ async def test_a_login_removes_the_quick_digest(tags, setting, is_rehashed):
     assert is_rehashed == (export_password_hash(record)[0] == "leveret_password_hashing_scrypt")
 
 
-async def test_the_hash_stays_until_all_nodes_are_upgraded(outside):
-    outside["newest_format"] = 4
-    async with managed() as here:
-        await trio.sleep(5)
-        await here.parts[1].catalog.change(PutUser("ada", QUICK, ("management",)), 10)
-
-        assert QUICK == (await log_in(here, "ada")).password
-
-
 async def test_a_manager_logs_in_without_a_majority():
     async with managed(3) as here:
         await trio.sleep(5)

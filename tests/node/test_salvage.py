@@ -47,7 +47,7 @@ def test_a_damaged_message_of_an_owner_keeps_its_number() -> None:
     replay = replay_of(commands.Claim(UID, "", "worker", None).encode())
     number = replay.machine.queues[UID].owners.of_queue.number
     command = commands.enqueue_as_owner(
-        UID, [b"damaged"], [PublisherRange("", 0, 1)], None, None, number=number, is_bound=False
+        UID, [b"damaged"], number, commands.Checks([PublisherRange("", 0, 1)])
     )
 
     replay.apply_command(2, command, 0, is_damaged=True)

@@ -5,10 +5,9 @@ from __future__ import annotations
 from typing import Final, Literal
 
 SYSTEM_ARGUMENT: Final = "x-leveret-system"
-"""Its value is a `SystemKind`. Redeclarations needn't repeat it, because older workers don't."""
+"""Its value is a `SystemKind`. Redeclarations needn't repeat it."""
 SYSTEM_QUEUES_PROPERTY: Final = "system_queues"
-"""The server property that says that all nodes know the argument. Otherwise our client leaves it
-out, because older nodes recognize a system queue by its exact arguments."""
+"""The server property that says that the broker knows the argument."""
 
 SystemKind = Literal[
     "history",

@@ -345,8 +345,6 @@ class AccessControl:
         """
         if self._catalog is None or not needs_rehash(record, user.tags, self.hash_password):
             return False
-        if RehashPassword(user.name, record, record).required_format > self._model.format:
-            return False
         now_s = trio.current_time()
         self._last_rehash_s = {
             name: at_s

@@ -17,7 +17,6 @@ from leveret.catalog.model import (
     TopicPermission,
     VirtualHost,
 )
-from leveret.transport import Format
 
 from .queues.expiry_override import is_expiry_binding
 from .queues.features import QueueFeatures
@@ -46,8 +45,6 @@ class CatalogFollower:
         self._maybe_deleted = PacedQueue(self._remove_if_deleted)
         self._maybe_led = PacedQueue(self._start_if_needed)
         self._policy_changes = PacedQueue(self._apply_policy)
-        upgraded = PacedQueue(self._wake_if_leading)
-        services.catalog.on_upgrade(lambda: upgraded.extend(services.directory.queue_actors))
         services.catalog.on_change(self._on_catalog_changed, include_bindings=True)
         services.catalog.index_builders.append(self._policies.system_queues.prepare_rebuild)
         services.logs.on_role_change(self._on_role_changed)
@@ -68,11 +65,6 @@ class CatalogFollower:
         if queue is not None and is_stopped and self._has_background_work(queue):
             self._services.directory.queue(uid)
             self._services.directory.role_changes.extend((uid,))
-
-    def _wake_if_leading(self, uid: int) -> None:
-        queue = self._catalog.model.queue_by_uid(uid)
-        if queue is not None and self._services.directory.running_leader(uid) is not None:
-            self._wake_queue(queue)
 
     def _remove_if_deleted(self, uid: int) -> None:
         if self._catalog.model.queue_by_uid(uid) is None:
@@ -96,15 +88,13 @@ class CatalogFollower:
                     self._report_deleted_messages(queue)
                 self._services.directory.remove_queue(queue.uid)
                 if queue.shard:
-                    vhost = queue.vhost if self._catalog.model.format >= Format.BALANCES else ""
-                    self._logs.shards[queue.shard].drop_queue(queue.uid, vhost)
+                    self._logs.shards[queue.shard].drop_queue(queue.uid, queue.vhost)
             case Deleted(VirtualHost(name=vhost)):
                 self._services.drops.forget_vhost(vhost)
                 self._logs.deleted.pop(vhost, None)
                 self._services.directory.deleted_exchanges.pop(vhost, None)
-                if self._catalog.model.format >= Format.BALANCES:
-                    for shard in self._logs.shards.values():
-                        shard.forget_vhost(vhost)
+                for shard in self._logs.shards.values():
+                    shard.forget_vhost(vhost)
             case Created(Queue() as queue):
                 if self._has_background_work(queue):
                     self._wake_queue(queue)

@@ -15,9 +15,7 @@ import msgspec
 import trio
 
 from leveret.actors.fair_queue import ALLOWANCE_MAX_S, RECENT_S, current_fair_queue
-from leveret.transport import Format, NodeId, typed_handler
-
-from .legacy.node_waits import NodeWaits
+from leveret.transport import NodeId, typed_handler
 
 if TYPE_CHECKING:
     from leveret.transport import Peers
@@ -58,7 +56,6 @@ class ClientWaits:
         self._peers = peers
         self._directory = directory
         self._queue = current_fair_queue()
-        self._older_nodes = NodeWaits(peers, self._queue)
         self._next_report_s = -math.inf
         self._busy_until_s: dict[int, float] = {}
         self._answers: OrderedDict[tuple[int, int, int | None], tuple[float, float]] = OrderedDict()
@@ -89,7 +86,7 @@ class ClientWaits:
             return self._waited_s(question)
         now_s = trio.current_time()
         if now_s >= self._busy_until_s.get(node, -math.inf):
-            return self._older_nodes.allowance_s(node)
+            return 0
         self._peers.send(node, PEER_CHANNEL, question)
         key = node, question.uid, question.consumer
         waited_s, answered_s = self._answers.get(key, (math.inf, now_s))
@@ -109,10 +106,7 @@ class ClientWaits:
         self._next_report_s = trio.current_time() + REPORT_INTERVAL_S
         report = Busy(self._queue.newcomer_waits.current())
         for node in self._peers.up_nodes:
-            if self._peers.newest_format(node) >= Format.WAITS_BY_CLIENT:
-                self._peers.send(node, PEER_CHANNEL, report)
-            else:
-                self._older_nodes.report(node)
+            self._peers.send(node, PEER_CHANNEL, report)
 
     def _receive(self, node: NodeId, message: Busy | Question | Answer) -> None:
         now_s = trio.current_time()

@@ -5,8 +5,6 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, cast
 
-from leveret.transport import Format
-
 from .queues.replicated import commands
 from .queues.replicated.labels import FORGOTTEN, LabelMaker, Span, add_span, span_index
 
@@ -36,7 +34,7 @@ class MessageLabels:
         if stop > self._known_stop and not self._is_fetching:
             services = self._services
             queue = services.catalog.model.queue_by_uid(self._uid)
-            if queue is None or services.cluster_format() < Format.LABELS:
+            if queue is None:
                 add_span(self._spans, stop, FORGOTTEN)
             else:
                 self._is_fetching = True

@@ -1,11 +1,11 @@
 """Password hashing, and the import and export of hashes in definitions files. No I/O.
 
-A password is usually stored as two scrypt digests. This release checks the quick one, so that a
-thousand devices can log in within seconds after a restart. Earlier releases check the slow one. The
-quick digest and its salt are stored as the slow digest's salt, so those releases don't notice it.
+A password is usually stored as two scrypt digests. A login checks the quick one, so that a thousand
+devices can log in within seconds after a restart. The quick digest and its salt are stored as the
+slow digest's salt.
 
 An attacker who steals a stored hash can test guesses against the quick digest, too. Users with a
-management tag therefore get only the slow digest, as in the first release.
+management tag therefore get only the slow digest.
 """
 
 from __future__ import annotations
@@ -30,8 +30,7 @@ _SLOW_DIGEST_BYTES: Final = 64
 _QUICK_COST: Final = 2**9
 """The scrypt cost of the quick digest: 0.5 MiB and about 1.5 ms per guess."""
 _SLOW_COST: Final = 2**14
-"""The scrypt cost of the slow digest: 16 MiB and about 50 ms. Earlier releases store only this
-digest."""
+"""The scrypt cost of the slow digest: 16 MiB and about 50 ms."""
 _BLOCK_SIZE: Final = 8
 
 _ALGORITHMS: Final = {

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
-from operator import attrgetter
 from typing import TYPE_CHECKING, Final
 
 from leveret.actors import tell
@@ -18,7 +17,6 @@ from .queues.messages import (
 )
 from .queues.parking import DeadLetterParking
 from .queues.peer_dispatch import PEER_CHANNEL
-from .queues.queue_format import QueueFormat
 from .routing.message_views import headers_of
 
 if TYPE_CHECKING:
@@ -67,7 +65,6 @@ class NodeQueueContext:
         self.now_ms = services.now_ms
         self.random_bytes = services.random_bytes
         # Unlike a lambda, this adds no Python call to each check.
-        self.format = QueueFormat(partial(attrgetter("model.format"), services.catalog))
         self.after = services.timers.send_after
         self.exchange = services.directory.exchange
         self.revoke_leases = services.links.delivery_leases.revoke

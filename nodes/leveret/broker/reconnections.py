@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from leveret.transport import Format, typed_handler
+from leveret.transport import typed_handler
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -28,9 +28,8 @@ class Reconnected(NamedTuple):
 class Reconnections:
     """This node's connections whose clients have a `Session.failover_key`."""
 
-    def __init__(self, peers: Peers, supports_format: Callable[[int], bool]) -> None:
+    def __init__(self, peers: Peers) -> None:
         self._peers = peers
-        self._supports_format = supports_format
         self._connections: dict[bytes, tuple[int, Callable[[], None]]] = {}
         """For each key, the number of the client's login, and a function that disconnects it."""
         peers.on_message(
@@ -41,7 +40,7 @@ class Reconnections:
         """Register a connection, and disconnect the same client's earlier ones."""
         self._disconnect_earlier(key, login_count)
         self._connections.setdefault(key, (login_count, disconnect))
-        if login_count > 1 and self._supports_format(Format.RECONNECTIONS):
+        if login_count > 1:
             for node in self._peers.up_nodes:
                 self._peers.send(node, PEER_CHANNEL, Reconnected(key, login_count))
 

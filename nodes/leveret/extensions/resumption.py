@@ -15,7 +15,7 @@ from typing import Annotated, Final, NamedTuple
 import msgspec
 
 RESUMABLE_PROPERTY: Final = "resumable_consumers"
-"""The server property that says whether the cluster's format has resumable consumers."""
+"""The server property that says that the broker has resumable consumers."""
 SESSION_ARGUMENT: Final = "x-leveret-session"
 """The consumer argument with a session's name and epoch, and optionally `suspends_on_timeout`."""
 OFFER_ARGUMENT: Final = "x-leveret-offer-session"

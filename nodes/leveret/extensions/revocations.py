@@ -12,7 +12,7 @@ from typing import Annotated, Final
 import msgspec
 
 REVOCATIONS_PROPERTY: Final = "revocations"
-"""The server property that says whether the cluster's format has these requests."""
+"""The server property that says that the broker serves these requests."""
 KEYS_MAX: Final = 1_000
 NAME_BYTES_MAX: Final = 255
 SIGNAL_CHARS_MAX: Final = 32
@@ -26,7 +26,7 @@ class Revoke(msgspec.Struct, tag="revoke"):
     stamps: a JSON object with the revoked values of each stamp.
     is_relayed: a worker passes on what it has heard, as other workers may have done already.
     signal: if it isn't empty, the calls that are running are terminated with it.
-    reports: the node stores the state REVOKED for the IDs that have no end. Older nodes ignore it.
+    reports: the node stores the state REVOKED for the IDs that have no end.
     """
 
     ids: _Keys = []

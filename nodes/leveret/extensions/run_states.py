@@ -10,7 +10,7 @@ from typing import Annotated, Final
 import msgspec
 
 RUN_STATES_PROPERTY: Final = "run_states"
-"""The server property that says whether the cluster's format has this request."""
+"""The server property that says that the broker serves this request."""
 END_BYTES_MAX: Final = 64 * 1024
 """The largest part of a run's result in one reply."""
 

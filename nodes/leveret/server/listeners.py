@@ -34,7 +34,7 @@ from leveret.protocols.stream.hub import StreamHub
 from leveret.transport import Address
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Sequence
+    from collections.abc import Sequence
 
     from leveret.broker.clients.services import BrokerServices
     from leveret.node.configuration.sections import NodeConfig
@@ -124,7 +124,7 @@ class ClientListeners:
             )
         self.listener = Listener(
             services,
-            _server_info(config, stack, services.supports_format),
+            _server_info(config, stack),
             _listener_config(config, connections_max=_connection_limit(config, stack.environment)),
             sockets=stack.environment.client_sockets,
         )
@@ -296,9 +296,7 @@ def _listener_config(config: NodeConfig, *, connections_max: int) -> ListenerCon
     )
 
 
-def _server_info(
-    config: NodeConfig, stack: ConsensusStack, supports_format: Callable[[int], bool]
-) -> ServerInfo:
+def _server_info(config: NodeConfig, stack: ConsensusStack) -> ServerInfo:
     model = stack.catalog.model
     return ServerInfo(
         product=config.amqp.server_product,
@@ -312,7 +310,6 @@ def _server_info(
             for node in sorted(model.nodes(), key=lambda node: node.id == stack.node)
             for address in node.addresses
         ),
-        supports_format=supports_format,
         sync_time_s=lambda: stack.journal.sync_time_s,
         channel_max=config.amqp.channel_max,
         frame_max=config.amqp.frame_max,

@@ -50,19 +50,18 @@ async def test_a_declaration_is_answered_with_what_this_node_knows(
         assert [answer] == await client.hears_methods()
 
 
-async def test_a_declaration_waits_for_a_leader_that_is_slow(autojump_clock: MockClock) -> None:
+async def test_a_request_waits_for_a_leader_that_is_slow(autojump_clock: MockClock) -> None:
     async with lab() as node:
         client = await with_messages(node, 1)
         node.shard_group.hold()
         client.publishes("q")
-        client.says(1, spec.QueueDeclare(queue="q", durable=True))
+        client.says(1, spec.QueuePurge(queue="q"))
         await trio.sleep(REQUEST_TIMEOUT_S / 2)
         assert await client.hears() == []
 
         node.shard_group.release()
 
-        answer = spec.QueueDeclareOk(queue="q", message_count=2, consumer_count=0)
-        assert [answer] == await client.hears_methods()
+        assert [spec.QueuePurgeOk(message_count=2)] == await client.hears_methods()
 
 
 async def test_a_consumer_gets_its_messages_from_the_next_leader(

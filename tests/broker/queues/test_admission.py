@@ -5,15 +5,7 @@ from __future__ import annotations
 import sys
 from types import FrameType
 from typing import Any
-from unittest.mock import patch
 
-import pytest
-import trio
-
-from chaos.model.clients import QUEUE, AmqpClient
-from chaos.model.observations import Message, Observations
-from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
-from leveret.amqp import spec
 from leveret.amqp.delivery import encode_record, encode_route
 from leveret.amqp.properties import Properties
 from leveret.broker.queues.features import QueueFeatures
@@ -21,7 +13,6 @@ from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.admission import MessageKind, Presumed
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import read_attributes, read_kinds
-from leveret.node.members.upgrades import FormatUpgrader
 
 UID = 1
 FEATURES = QueueFeatures(max_length=2, max_length_bytes=100, overflow="reject-publish")
@@ -39,7 +30,8 @@ def publish(
     ranges = [PublisherRange(publisher, 0, count)]
     attributes = read_attributes(records, FEATURES)
     kinds = read_kinds(records, FEATURES)
-    return apply(shard, commands.admit(UID, records, ranges, attributes, (2, 100), kinds, term))
+    checks = commands.Checks(ranges, attributes, (2, 100), kinds, term)
+    return apply(shard, commands.enqueue(UID, records, checks))
 
 
 def with_credit(credit: int) -> machine.ShardMachine:
@@ -65,7 +57,8 @@ def test_a_repeated_move_recognizes_the_messages_that_have_filled_the_queue() ->
     shard = with_credit(0)
     records = [encode_record(encode_route("", "q"), Properties().encode(10), bytes(10))] * 3
     fields = UID, records, [PublisherRange("move 2", 1, 4)], read_attributes(records, FEATURES)
-    move = commands.admit(*fields, (2, 100), [MessageKind.MOVED] * 3, 1)
+    checks = commands.Checks(*fields[2:], (2, 100), [MessageKind.MOVED] * 3, 1)
+    move = commands.enqueue(*fields[:2], checks)
 
     assert apply(shard, move) == apply(shard, move) == ("refused", (2,))
 
@@ -139,30 +132,3 @@ def test_a_queue_that_was_dropped_twice_is_remembered_from_the_second_time_on() 
     apply(shard, commands.Drop(3).encode(), ttl_ms + 1)
 
     assert shard.tombstones.keys() == {1, 3}
-
-
-@pytest.mark.parametrize("nodes", [1, 3])
-def test_a_consumer_from_before_the_format_upgrade_makes_room(nodes: int) -> None:
-    async def main(world: SimulatedCluster) -> None:
-        world.use_single_shard()
-        with patch.object(FormatUpgrader, "_next_upgrade", return_value=None):
-            world.start()
-            assert await wait_until(lambda: world.are_all_serving, within_s=20)
-            node = min(world.nodes, key=lambda one: one == world.leader(1))
-            client = AmqpClient("c", seen, "")
-            await client.open(world.hosts[node].address, world.nursery)
-            arguments = {"x-max-length": 2, "x-overflow": "reject-publish"}
-            await client.call(
-                spec.QueueDeclare(queue=QUEUE, durable=True, arguments=arguments), object
-            )
-            await client.call(spec.ConfirmSelect(), object)
-            await client.subscribe(20, {})
-            await trio.sleep(0.1)
-        await trio.sleep(2)
-        await client.publish([Message(number) for number in range(10)])
-        await client.wait_for_confirms()
-
-    seen = Observations()
-    run_simulated_cluster(0, main, nodes=nodes)
-
-    assert sum(seen.confirms.values()) == 10

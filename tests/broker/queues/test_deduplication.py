@@ -40,8 +40,8 @@ def command(*runs: tuple[str, int, int], mark: str = "") -> bytes:
     records = [
         f"{publisher}{first + i}{mark}".encode() for publisher, first, n in runs for i in range(n)
     ]
-    return commands.enqueue_deduplicated(
-        UID, records, [PublisherRange(p, first, first + n) for p, first, n in runs]
+    return commands.enqueue(
+        UID, records, commands.Checks([PublisherRange(p, first, first + n) for p, first, n in runs])
     )
 
 
@@ -188,22 +188,22 @@ def test_deduplication_outlasts_the_messages_but_not_the_queue() -> None:
 
 def test_an_enqueue_is_refused_if_its_sequence_ranges_do_not_match_its_messages() -> None:
     machine = ShardMachine()
-    wrong = commands.enqueue_deduplicated(UID, [b"x", b"y"], [PublisherRange("a", 1, 4)])
+    wrong = commands.enqueue(UID, [b"x", b"y"], commands.Checks([PublisherRange("a", 1, 4)]))
 
     assert machine.apply(1, 0, wrong, 0) == INVALID
     assert machine.take_effects() == []
 
 
-def test_a_snapshot_without_publishers_keeps_version_1() -> None:
+def test_a_snapshot_has_publishers_only_once_there_are_some() -> None:
     machine = ShardMachine()
     machine.apply(1, 0, commands.enqueue(UID, [b"x"]), 0)
-    version, _, [queue] = msgpack.unpackb(machine.snapshot())
-    assert (version, len(queue)) == (1, 4)
+    _, _, [queue] = msgpack.unpackb(machine.snapshot())
+    assert len(queue) == 4
 
     machine.apply(2, 0, command(("a", 1, 1)), 0)
 
-    version, _, [queue] = msgpack.unpackb(machine.snapshot())
-    assert (version, queue[4]) == (2, [["a", 0, [1, 2]]])
+    _, _, [queue] = msgpack.unpackb(machine.snapshot())
+    assert queue[4] == [["a", 0, [1, 2]]]
 
 
 def test_a_snapshot_in_a_newer_format_is_refused() -> None:

@@ -99,6 +99,7 @@ def test_finding_the_next_delayed_messages_reads_only_a_few(monkeypatch) -> None
 def test_many_delayed_messages_are_skipped_only_once_and_delivered_when_due(monkeypatch) -> None:
     state = queue_with(0)
     state.append(1, 0, array("I", [10] * 1_000), {"due": array("Q", range(5_000, 4_000, -1))})
+    state.due_watermark_ms = 9_000
     dispatcher = new_dispatcher(state)
     taker = consumer(1)
     dispatcher.add_consumer(taker)

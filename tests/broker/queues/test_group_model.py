@@ -130,16 +130,6 @@ def test_a_new_leader_does_not_flag_the_backlog_that_other_groups_have_passed(li
     assert 0 < len(lab.flagged) <= flagged_max
 
 
-def test_the_watermark_lists_no_single_messages_while_a_node_has_an_older_format():
-    lab = GroupLab(1)
-    lab.format_version -= 1
-    lab.reset_watermark()
-    lab.put("a" * 100 + "b")
-
-    assert [1, 101] == lab.delivered
-    assert not lab.lead.state.cleared
-
-
 def test_groups_take_turns_and_a_new_group_is_next():
     lab = GroupLab()
     lab.put("aaaabbbb")

@@ -31,7 +31,9 @@ def test_the_index_finds_every_live_message_once(hashes: list[int], data: st.Dat
     removed = data.draw(st.sets(some))
     expired = data.draw(some) - 1
     encoded = [
-        commands.enqueue_stream(UID, [b"x"] * count, [PublisherRange("", 0, count)]),
+        commands.enqueue_stream(
+            UID, [b"x"] * count, commands.Checks([PublisherRange("", 0, count)])
+        ),
         commands.IndexKeys(
             UID,
             indexed + 1,

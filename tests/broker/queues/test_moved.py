@@ -16,7 +16,7 @@ from leveret.amqp.properties import Properties
 from leveret.broker.queues.actions import move
 from leveret.broker.queues.actions.action import LeaderAction
 from leveret.broker.queues.actions.move import MoveMessages, MoveResult, MoveSelection
-from leveret.broker.queues.queue_format import QueueFormat
+from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.machine import ShardMachine
 from leveret.broker.queues.replicated.message_attributes import (
@@ -25,7 +25,6 @@ from leveret.broker.queues.replicated.message_attributes import (
 )
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.catalog.commands import DeclareQueue
-from leveret.transport import Format
 from tests.broker.node_lab import Lab, lab
 
 NEAR = DeclareQueue("/", "near", True, False, False, b"", 1, 1, 0)
@@ -97,9 +96,12 @@ async def test_a_move_interrupted_by_a_crash_stores_each_message_once(
     lost: bool, is_labelled: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with lab() as node:
-        node.services.queue_context.format = QueueFormat(lambda: Format.LABELS - (not is_labelled))
         await with_messages(node, 3)
         stop_after(node, commands.Fence.op_code, monkeypatch)
+        if not is_labelled:  # A stored move may have no label.
+            fence = commands.Fence
+            monkeypatch.setattr(QueueLeader, "move_label", lambda *_: "")
+            monkeypatch.setattr(commands, "Fence", lambda uid, move: fence(uid, move[:2]))
         begin(node, "elsewhere")
         await wait_all_tasks_blocked()
         # They are stored there, and their end here is on its way.

@@ -1,6 +1,5 @@
 """The state machine's owners."""
 
-import msgpack
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -30,7 +29,6 @@ def test_a_replica_that_restores_snapshots_gives_the_same_replies(encoded):
         restored.restore(restored.snapshot())
 
     assert running.snapshot() == restored.snapshot()
-    assert (11 if running.queues else 1) == msgpack.unpackb(running.snapshot())[0]
 
 
 def test_the_key_limit_evicts_the_oldest_key_but_not_the_queues_owner(monkeypatch):

@@ -17,7 +17,8 @@ def enqueue(shard: machine.ShardMachine, id_: bytes, number: int) -> None:
     attributes = MessageAttributes()
     ranges = [PublisherRange("p", number, number + 1)]
     attributes.ttls.append(TTL_MS + 1)
-    command = commands.admit(UID, [b"x"], ranges, attributes, None, None, 0, (id_, TTL_MS))
+    checks = commands.Checks(ranges, attributes, provisional=(id_, TTL_MS))
+    command = commands.enqueue(UID, [b"x"], checks)
     assert machine.OK == shard.apply(1, NOW_MS, command, 0)
 
 

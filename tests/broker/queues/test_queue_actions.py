@@ -237,10 +237,3 @@ def test_pauses_and_holds_are_in_a_snapshot() -> None:
         state.move_intent,
     )
     assert shard.snapshot() == copy.snapshot()
-
-
-def test_a_shard_without_actions_has_a_snapshot_that_earlier_versions_read() -> None:
-    shard = ShardMachine()
-    shard.apply(1, 0, commands.enqueue(UID, [b"one"]), 0)
-
-    assert shard.snapshot()[1] < 4

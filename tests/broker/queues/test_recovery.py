@@ -8,9 +8,7 @@ import pytest
 
 from leveret.broker.queues import recovery
 from leveret.broker.queues.messages import ConfirmedSettle
-from leveret.broker.queues.queue_format import QueueFormat
-from leveret.transport import Format
-from tests.broker.queue_cluster import Client, Cluster, Node
+from tests.broker.queue_cluster import Client, Cluster
 from tests.support.broker.queue_chaos import Chaos, check
 
 
@@ -139,19 +137,3 @@ def test_of_two_consumers_that_hold_a_message_only_one_has_its_ack_confirmed() -
     cluster.settle_down()
 
     assert [set(), {1}] == sorted(removed, key=len)
-
-
-def test_a_new_leader_stops_waiting_for_older_nodes_after_a_timeout(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    cluster, client = busy_cluster(prefetch=5)
-    began_ms = cluster.now_ms
-    monkeypatch.setattr(Node, "format", QueueFormat(lambda: Format.RECOVERY_REPORTS - 1))
-    monkeypatch.setattr(cluster.nodes[3].actor._recovery_reporter, "on_request", lambda *_: None)
-
-    fail_over(cluster)
-    other = cluster.new_client(2, prefetch=0)
-    cluster.settle_down()
-
-    assert (5, 15) == (len(client.held), len(other.held))
-    assert recovery.OLDER_NODE_TIMEOUT_MS == cluster.now_ms - began_ms

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from array import array
 
-import msgpack
 import pytest
 
 from leveret.actors.pacing import run_at_once
@@ -106,10 +105,3 @@ def test_the_discarded_messages_do_not_depend_on_the_layout_of_blocks(
     state.settle([(1, 3)], encode_removal(reason))
 
     assert discarded == state.sessions.discarded
-
-
-def test_an_index_of_filter_values_needs_the_snapshot_version_of_format_10() -> None:
-    machine = ShardMachine()
-    machine.apply(1, 1000, commands.IndexFilterValues(1, 1, []).encode(), 0)
-
-    assert 12 == msgpack.unpackb(machine.snapshot())[0]

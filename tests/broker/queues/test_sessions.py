@@ -18,7 +18,6 @@ from leveret.client.address import Address
 from leveret.extensions import requests, resumption
 from leveret.extensions.resumption import GRACE_S, SESSION_ARGUMENT, Status
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE
-from leveret.transport import Format
 from tests.support.http_api import managed
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -513,17 +512,6 @@ def test_a_node_that_was_cut_off_resumes_for_its_client(is_late, monkeypatch):
 
     monkeypatch.setattr(Client, "open_wire", staticmethod(open_wire))
     run_simulated_cluster(1, main)
-
-
-async def test_an_older_format_ignores_sessions(monkeypatch):
-    monkeypatch.setattr(Format, "SESSIONS", 99)
-    async with testing.broker() as b:
-        ann = await holding(b.url, "a")
-        assert ann.ids == {"a": ""}
-        bob = await Client("bob").consume(b.url)
-        with pytest.raises(ChannelClosed, match="upgraded"):
-            await ann.ask(resumption.Check("q", "ann", []))
-        assert await bob.receive() == "a"
 
 
 async def test_a_consumer_timeout_breaks_a_session():

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 import trio
 
@@ -12,7 +10,7 @@ from leveret.broker.queues.logs.shard import Shard
 from leveret.broker.queues.replicated.key_index import hash_key
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.client import Channel, PreconditionFailed
-from leveret.testing import Cluster, cluster
+from leveret.testing import cluster
 from tests.support import keyed_streams
 from tests.support.keyed_streams import COLLIDING, put, stream_at
 
@@ -166,32 +164,6 @@ async def test_waiting_consumers_cost_nothing_while_other_keys_change(
             assert ([1, 2], {}) == (reads, leaders[-1]._active_readers)
         await trio.sleep(1)
         assert {} == leaders[-1]._readers_by_hash
-
-
-async def test_keys_are_offered_once_all_nodes_are_upgraded(leaders: list[StreamLeader]) -> None:
-    def install(nodes: Cluster, newest_format: int) -> None:
-        node = nodes._nodes[3]
-        node._environment = replace(node._environment, newest_format=newest_format)
-
-    class Mixed(Cluster):
-        def _make_nodes(self, nursery: trio.Nursery) -> None:
-            super()._make_nodes(nursery)
-            install(self, 4)
-
-    async with Mixed(3, loopback=False, settings=None, seed=0) as nodes:
-        async with stream_at(nodes.urls[0], stream_compact=True) as channel:
-            await put(channel, "a=1", "a=2")
-            assert (await stored(leaders)).keys is None
-            assert not channel._connection.supports_stream_keys
-            with pytest.raises(PreconditionFailed, match="until all nodes"):
-                await read(channel, "a")
-        install(nodes, 5)
-        await nodes.restart(3)
-        await trio.sleep(5)
-
-        async with stream_at(nodes.urls[0], stream_compact=True) as channel:
-            assert channel._connection.supports_stream_keys
-            assert ["a=2"] == await read(channel, "a")
 
 
 @pytest.mark.parametrize(

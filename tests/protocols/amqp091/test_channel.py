@@ -203,9 +203,9 @@ async def test_a_consumer_that_waits_has_a_message_before_anybody_else(
         node.shard_group.hold()
         client.publishes("q")
         client.says(1, method)
-        await client.hears()
-        node.shard_group.release()
         events = await client.hears()
+        node.shard_group.release()
+        events += await client.hears()
 
         assert [event.method for event in events if isinstance(event, MethodReceived)] == [answer]
         assert [type(e.method) for e in events if isinstance(e, ContentReceived)] == [

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import zlib
 
-import msgpack
 import trio
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -80,7 +79,9 @@ def test_chunks_and_single_messages_form_one_sequence(steps) -> None:
                 parts.append(new)
         elif kind == "single":
             log.apply_command(
-                commands.enqueue_stream(UID, [b"single"] * what, [PublisherRange("", 0, what)])
+                commands.enqueue_stream(
+                    UID, [b"single"] * what, commands.Checks([PublisherRange("", 0, what)])
+                )
             )
             parts += [[b"single"]] * what
         elif removed := sum(map(len, parts[:what])):
@@ -102,17 +103,6 @@ def test_chunks_and_single_messages_form_one_sequence(steps) -> None:
         for _, part in state.messages_and_chunks_from(1):
             if isinstance(part, StoredChunk):
                 assert part.crc == zlib.crc32(log.read(part.log_entry)[part.offset :][: part.size])
-
-
-def test_older_programs_can_read_snapshots_until_the_protocol_writes_something() -> None:
-    log = Log()
-    log.apply_command(commands.enqueue_stream(UID, [b"single"], [PublisherRange("", 0, 1)]))
-    log.apply_command(commands.Query(UID, "reader").encode())
-    assert 5 == msgpack.unpackb(log.machine.snapshot())[0]
-
-    log.apply_command(commands.StoreOffset(UID, "reader", 0).encode())
-
-    assert 6 == msgpack.unpackb(log.machine.snapshot())[0]
 
 
 def test_a_group_survives_a_snapshot_and_ends_with_its_last_member() -> None:

@@ -12,7 +12,6 @@ def greeting(addresses: list[str]) -> ServerInfo:
         own_version="0",
         cluster_name=lambda: "c",
         addresses=lambda: addresses,
-        supports_format=lambda _: True,
         sync_time_s=lambda: 0.0,
         channel_max=1,
         frame_max=4096,

@@ -16,11 +16,9 @@ from leveret.broker.queues.features import GroupSettings, QueueFeatures
 from leveret.broker.queues.interfaces import TimerHandle
 from leveret.broker.queues.leader.queue_leader import QueueLeader
 from leveret.broker.queues.queue import QueueMessage
-from leveret.broker.queues.queue_format import QueueFormat
 from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.incoming import PublisherRange
 from leveret.broker.queues.replicated.message_attributes import read_attributes
-from leveret.transport import Format
 from tests.broker.alone import NODE, Alone
 
 UID = 7
@@ -31,8 +29,6 @@ FAR_MARK = 1 << 30
 
 class Lab(Alone):
     """A lead with its log, its clock and one consumer, which no other node can disturb."""
-
-    format_version = Format.MESSAGE_GROUPS
 
     @property
     def checks_invariants(self) -> bool:
@@ -93,10 +89,6 @@ class Lab(Alone):
 
     def may_be_outdated(self, uid: int, features: object) -> bool:
         return False
-
-    @property
-    def format(self) -> QueueFormat:
-        return QueueFormat(lambda: self.format_version)
 
     def submit(self, command: bytes, done: Callable[[object], None], *_: object) -> None:
         self.pending.append((command, done))
@@ -174,12 +166,14 @@ class Lab(Alone):
         )
         header = properties.encode(len(body))
         records = [encode_record(encode_route("", "q"), header, body)]
-        command = commands.enqueue_with_attributes(
+        command = commands.enqueue(
             UID,
             records,
-            [PublisherRange("", 0, 1)],
-            read_attributes(records, self.features),
-            self.features.publish_limit,
+            commands.Checks(
+                [PublisherRange("", 0, 1)],
+                read_attributes(records, self.features),
+                self.features.publish_limit,
+            ),
         )
         self.submit(command, self.replies.append)
 
@@ -226,7 +220,7 @@ class GroupLab(Lab):
             records.append(encode_record(encode_route("", "q"), properties.encode(len(body)), body))
         ranges = [PublisherRange("", 0, len(records))]
         attributes = read_attributes(records, self.features)
-        self.submit(commands.enqueue_with_attributes(UID, records, ranges, attributes), id)
+        self.submit(commands.enqueue(UID, records, commands.Checks(ranges, attributes)), id)
         self.run()
 
     def run(self, pass_ms: int = 0) -> None:

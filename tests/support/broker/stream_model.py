@@ -12,10 +12,8 @@ from leveret.broker.queues.interfaces import TimerHandle
 from leveret.broker.queues.leader.stream_leader import StreamLeader
 from leveret.broker.queues.messages import StartPosition
 from leveret.broker.queues.queue import QueueMessage
-from leveret.broker.queues.queue_format import QueueFormat
 from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated.incoming import PublisherRange
-from leveret.consensus import NEWEST_FORMAT
 from tests.broker.alone import NODE, Alone
 
 UID = 7
@@ -49,10 +47,6 @@ class Lab(Alone):
 
     # Of the log and the node
 
-    @property
-    def format(self) -> QueueFormat:
-        return QueueFormat(lambda: NEWEST_FORMAT)
-
     def may_be_outdated(self, uid: int, features: object) -> bool:
         return False
 
@@ -85,7 +79,9 @@ class Lab(Alone):
     def publish(self, sizes: Sequence[int]) -> None:
         records = [b"x" * size for size in sizes]
         self.pending.append(
-            commands.enqueue_stream(UID, records, [PublisherRange("", 0, len(sizes))])
+            commands.enqueue_stream(
+                UID, records, commands.Checks([PublisherRange("", 0, len(sizes))])
+            )
         )
         self.turn()
 

@@ -31,12 +31,10 @@ from leveret.broker.queues.messages import (
     LeaderChanged,
     LocalConsumer,
     QueueFailed,
-    SessionWanted,
 )
 from leveret.catalog.catalog import ChangeRefused
-from leveret.extensions.resumption import OFFER_MARK, TIMED_OUT
+from leveret.extensions.resumption import TIMED_OUT
 from leveret.storage import ALL_RECORDS
-from leveret.transport import Format
 
 from .interfaces import Connection
 from .operations.exchanges import ensure_exchange_exists
@@ -53,8 +51,6 @@ ReplyWriter: TypeAlias = Callable[[], None]
 """Writes the reply to a request. It is called inside the connection's actor."""
 QueueNotice: TypeAlias = LeaderChanged | ConsumerCancelled | ConsumerFailed
 """The actor messages that a channel's owner passes to `Channel.on_queue_notice`."""
-
-FORMAT_POLL_S: Final = 2.0
 
 
 class OperationDone(NamedTuple):
@@ -290,8 +286,6 @@ class Channel(ChannelState):
         match notice:
             case DeliveriesMoved():
                 self.ack_handler.revoke(consumer, notice.sequences)
-            case SessionWanted():
-                self._offer_session(notice)
             case LeaderChanged():
                 self.delivery_handler.on_leader_changed(uid, consumer)
             case ConsumerTimedOut() if consumer.session and consumer.session.suspends_on_timeout:
@@ -308,18 +302,6 @@ class Channel(ChannelState):
                 self._on_consumer_cancelled(uid, consumer)
             case ConsumerFailed() if self.delivery_handler.has_consumer(uid, consumer):
                 self.connection.on_channel_error(self.number, errors.not_found(str(notice.failure)))
-
-    def offer_session_later(self, notice: SessionWanted) -> None:
-        """Tell a consumer once the cluster's format lets it resume."""
-        self.services.timers.send_after(FORMAT_POLL_S, self.connection.ref, notice)
-
-    def _offer_session(self, notice: SessionWanted) -> None:
-        if self.is_closed or not self.delivery_handler.has_consumer(notice.uid, notice.consumer):
-            return
-        if self.services.supports_format(Format.SESSIONS) and not self._is_operation_running:
-            self.connection.on_cancel(self.number, f"{notice.consumer.tag}{OFFER_MARK}")
-        else:
-            self.offer_session_later(notice)
 
     def _on_consumer_cancelled(self, uid: int, consumer: LocalConsumer) -> None:
         """Remove a consumer that its queue has cancelled, and notify the client."""

@@ -16,7 +16,6 @@ from leveret.broker.queues.protocol import CheckSession
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.owners import WHOLE_QUEUE
 from leveret.extensions.resumption import DeliveryClaim, Status
-from leveret.transport import Format
 
 from .delivery_checks import DeliveryCheck, has_sessions
 
@@ -97,7 +96,7 @@ class OwnerChecks:
     ) -> None:
         services = self._services
         queue = services.catalog.model.queue(self._vhost, claim.queue)
-        if queue is not None and has_sessions(queue) and services.supports_format(Format.SESSIONS):
+        if queue is not None and has_sessions(queue):
             delivery = parse_id(claim.delivery_id, queue.uid)
             if delivery[0] != NO_MESSAGE:
                 check = CheckSession(0, session_key(self._user, claim.session), [delivery])
@@ -128,7 +127,7 @@ class OwnerChecks:
     ) -> None:
         services = self._services
         queue = services.catalog.model.queue(self._vhost, owner.queue)
-        if queue is not None and services.supports_format(Format.OWNERS):
+        if queue is not None:
             submit = services.logs.log_for(queue).submit
             if isinstance(owner, KeyClaim):
                 submit(commands.Claim(queue.uid, owner.key, owner.name, None).encode(), on_reply)

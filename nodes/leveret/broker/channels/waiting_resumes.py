@@ -17,7 +17,6 @@ from leveret.broker.queues.messages import AskAboutSession
 from leveret.broker.queues.protocol import ExtendGrace
 from leveret.extensions.requests import decode_request
 from leveret.extensions.resumption import GRACE_S, Announce, Extend, Resume
-from leveret.transport import Format
 
 from .delivery_checks import has_sessions
 from .notifications import send_to_queue
@@ -90,7 +89,7 @@ class WaitingResumes:
         if (request := _decode_resume(payload)) is None:
             return False
         queue = channel.services.catalog.model.queue(channel.vhost, request.queue)
-        if queue and has_sessions(queue) and channel.services.supports_format(Format.SESSIONS):
+        if queue and has_sessions(queue):
             # The key includes the user, so nobody can extend the session of another.
             key = session_key(channel.connection.session.user, request.session)
             if isinstance(request, Announce):

@@ -21,7 +21,6 @@ from leveret.broker.connection_counts import ConnectionCounts
 from leveret.broker.direct_reply_to import RETURN_QUEUE, ReplyRouter
 from leveret.broker.directory import ActorDirectory
 from leveret.broker.exchange import ExchangeActor, RoutingState
-from leveret.broker.legacy.lapses import guess_lapses
 from leveret.broker.policies.system_queues import declared_kind
 from leveret.broker.queue_traits import traits_of
 from leveret.broker.queues.drops import RecentDrops
@@ -41,7 +40,7 @@ from leveret.catalog.delay_queues import delaying_exchange
 from leveret.catalog.model import Queue
 from leveret.consensus import ClockCorrections
 from leveret.storage import SyncBarrier
-from leveret.transport import Format, NodeId, Peers
+from leveret.transport import Peers
 
 from .counters import NodeCounters
 from .deletion_notices import DeletionNotices
@@ -198,7 +197,7 @@ class BrokerServices:
             spans=spans,
         )
         self.connection_counts = ConnectionCounts(catalog, links)
-        self.reconnections = Reconnections(links, self.supports_format)
+        self.reconnections = Reconnections(links)
         self.workers = WorkerRoster(self.now_ms)
         self.client_waits = ClientWaits(node, links, directory)
         self.links = links
@@ -210,8 +209,6 @@ class BrokerServices:
             features_of=self.queue_features,
             system_queues=self.system_queues,
         )
-        if catalog.model.format < Format.LEASES:
-            guess_lapses(catalog, links, NodeId(node))
         self.drops = RecentDrops(wall_clock_ms, self.system_queues, catalog.model)
         self.queue_context = create_queue_context(self)
         self.logs = QueueLogs(
@@ -280,8 +277,6 @@ class BrokerServices:
             outdated_keys=self.policies.outdated_keys(queue),
             traits=traits_of(queue),
         )
-        if features.subpriorities > 1 and not self.supports_format(Format.SUBPRIORITIES):
-            features = replace(features, subpriorities=1)
         if not self._negates_delay:
             features = replace(features, negates_delay=False)
         exchange = delaying_exchange(queue)

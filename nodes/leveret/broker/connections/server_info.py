@@ -11,7 +11,6 @@ from leveret.extensions import key_watches
 from leveret.extensions.resumption import RESUMABLE_PROPERTY
 from leveret.extensions.revocations import REVOCATIONS_PROPERTY
 from leveret.extensions.run_states import RUN_STATES_PROPERTY
-from leveret.transport import Format
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Iterable, Mapping
@@ -53,7 +52,6 @@ class ServerInfo:
         own_version: str,
         cluster_name: Callable[[], str],
         addresses: Callable[[], Iterable[str]],
-        supports_format: Callable[[int], bool],
         sync_time_s: Callable[[], float],
         channel_max: int,
         frame_max: int,
@@ -67,7 +65,6 @@ class ServerInfo:
         addresses: returns the current client URLs of the cluster's nodes.
         """
         self._addresses = addresses
-        self._supports_format = supports_format
         self._sync_time_s = sync_time_s
         self._cluster_name = cluster_name
         self._properties: dict[str, Value] = {
@@ -100,12 +97,12 @@ class ServerInfo:
             "cluster_name": self._cluster_name(),
             "cluster_addresses": addresses,
             "disk_sync_us": round(self._sync_time_s() * 1e6),
-            "stream_keys": self._supports_format(Format.STREAM_KEYS),
-            key_watches.SERVER_PROPERTY: self._supports_format(Format.KEY_WATCHES),
-            OWNERS_PROPERTY: self._supports_format(Format.OWNERS),
-            RESUMABLE_PROPERTY: self._supports_format(Format.SESSIONS),
-            RUN_STATES_PROPERTY: self._supports_format(Format.RUN_STATES),
-            REVOCATIONS_PROPERTY: self._supports_format(Format.REVOCATIONS),
-            SYSTEM_QUEUES_PROPERTY: self._supports_format(Format.SYSTEM_QUEUES),
+            "stream_keys": True,
+            key_watches.SERVER_PROPERTY: True,
+            OWNERS_PROPERTY: True,
+            RESUMABLE_PROPERTY: True,
+            RUN_STATES_PROPERTY: True,
+            REVOCATIONS_PROPERTY: True,
+            SYSTEM_QUEUES_PROPERTY: True,
         }
         return {**self._properties, **now}

@@ -19,8 +19,8 @@ from leveret.broker.patterns import Pattern
 from leveret.broker.settings.table import POLICY_KEYS, QUEUE_TYPES
 from leveret.catalog.model import CatalogModel, Exchange, Policy, PolicyV2, Queue
 
-from .legacy import saved_policies
 from .merge import EMPTY_DEFINITION, merge_policies
+from .stored import saved_policies
 from .system_queues import (
     BOUND_SETTINGS,
     SystemQueues,

@@ -19,7 +19,7 @@ from leveret.task_protocol.failures import FAILED_QUEUE_PREFIX
 from leveret.task_protocol.histories import records
 from leveret.task_protocol.names import RESULT_STREAM, SCHEDULER_PREFIXES
 
-from .legacy import unmarked_queues
+from .stored import unmarked_queues
 
 LOSS_BY_KIND: Final[Mapping[SystemKind, str]] = {
     "history": "It holds the history of a workflow run. Without it, the run cannot continue, and "

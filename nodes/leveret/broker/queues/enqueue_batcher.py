@@ -6,7 +6,6 @@ that command completes all of them.
 
 from __future__ import annotations
 
-import logging
 from functools import partial
 from itertools import filterfalse, takewhile
 from typing import TYPE_CHECKING, Final, cast
@@ -47,8 +46,6 @@ if TYPE_CHECKING:
     from .logs.shard import Shard
     from .messages import ConfirmedSettle, LeaderEvent
 
-log = logging.getLogger(__name__)
-
 COMMAND_BYTES_MAX: Final = 1 << 20
 """The size at which publishes are split into another command, to keep log entries small."""
 SMALL_COMMAND_MESSAGES_MAX: Final = 32
@@ -72,8 +69,7 @@ class EnqueueBatcher:
     ) -> None:
         """Submit commands for queue `uid`, whose actor is `ref`."""
         self._uid = uid
-        self.is_counting = False
-        """Whether the cluster is known to keep balances."""
+        self.has_named_vhost = False
         self.features = features
         self._log = log
         self._context = context
@@ -93,7 +89,6 @@ class EnqueueBatcher:
         """Created for the first forwarded message."""
         self._held_count = 0
         """How many of the pending publishes the gate has held in this flush."""
-        self._has_warned_about_format = False
         self.unapplied = UnappliedPublishes(uid, log, context, actor_state)
 
     def submit_publishes(self) -> None:
@@ -174,7 +169,6 @@ class EnqueueBatcher:
             and not self.features.bound
             and not any(batch.has_attributes for batch in batches)  # They need the same deadline.
             and not any(batch.claim for batch in batches)
-            and self._context.format.has_provisional_deadlines
         )
         return ttl_ms if is_allowed else 0
 
@@ -197,11 +191,7 @@ class EnqueueBatcher:
     def _may_be_blocked(self) -> bool:
         if (state := self._log.queue_state(self._uid)) is not None:
             return bool(state.intake)
-        return (
-            self.features.dead_letter_exchange is not None
-            and not self._log.is_leader
-            and self._context.format.has_intake
-        )
+        return self.features.dead_letter_exchange is not None and not self._log.is_leader
 
     def _needs_no_room(self, batch: PublishBatch) -> bool:
         """Return whether the batch has only tombstones, or is this queue's own dead letter.
@@ -226,13 +216,42 @@ class EnqueueBatcher:
             and self._context.leads_back(self.features, batch.dead_letter)
         )
 
+    def _limit_for(self, batch: PublishBatch) -> LengthLimit | None:
+        features = self.features
+        limit = features.limit if batch.is_queue_move else features.publish_limit
+        if limit is None and features.drops_head and self._may_be_blocked():
+            return _UNLESS_BLOCKED
+        return limit
+
+    def _checks_for(
+        self, batches: list[PublishBatch], records: list[bytes], limit: LengthLimit | None
+    ) -> commands.Checks:
+        features = self.features
+        checks = commands.Checks(publisher_ranges(batches))
+        if features.bound and limit:
+            checks.limit = limit
+            checks.counts_all = True
+        if features.stream is not None:
+            return checks
+        checks.limit = limit
+        if limit or features.needs_message_attributes or any(b.has_attributes for b in batches):
+            margin_ms = self._context.clock_corrections.margin_ms
+            checks.attributes = read_attributes(records, features, margin_ms)
+        return checks
+
+    def _judge_each(
+        self, checks: commands.Checks, batches: list[PublishBatch], records: list[bytes]
+    ) -> None:
+        """Let the log go on after a message that doesn't fit, unless that is over a bound."""
+        if checks.limit is not None and not checks.counts_all:
+            checks.kinds = self._read_kinds(records, batches[0])
+            checks.term = self._log.term
+            if checks.limit[1] is not None and self.gate is not None:
+                checks.kinds = keep_order(checks.kinds, batches, checks.limit)
+
     def _submit_batches(self, batches: list[PublishBatch]) -> None:
         features = self.features
-        records: list[bytes] = []
-        is_deduplicated = is_always_traced = False
-        limit = features.limit if batches[0].is_queue_move else features.publish_limit
-        if limit is None and features.drops_head and self._may_be_blocked():
-            limit = _UNLESS_BLOCKED
+        limit = self._limit_for(batches[0])
         if limit is not None and self._needs_no_room(batches[0]):
             limit = None
         else:
@@ -241,7 +260,9 @@ class EnqueueBatcher:
                     if not (batches := self._pass_gate(batches, limit)):
                         return
                     break
-        has_attributes = features.needs_message_attributes or limit is not None
+        records: list[bytes] = []
+        is_deduplicated = is_always_traced = False
+        has_attributes = features.needs_message_attributes
         for batch in batches:
             records += batch.records
             if batch.publisher_sequence is not None:
@@ -252,52 +273,31 @@ class EnqueueBatcher:
                 is_always_traced = True
         if is_always_traced or self._uid not in self._context.recorder.untraced_queues:
             self._context.recorder.on_published(self._uid, batches)
-        margin_ms = self._context.clock_corrections.margin_ms
+        checks = None
+        if limit or has_attributes or is_deduplicated or features.stream is not None:
+            checks = self._checks_for(batches, records, limit)
+            self._judge_each(checks, batches, records)
+            if self._unproven_ttl_ms and any(batch.needs_verification for batch in batches):
+                self._finalizer = self._finalizer or DeadlineFinalizer(
+                    self._uid, self._log, self._context, self._actor_state
+                )
+                checks.provisional = self._finalizer.prove(), self._unproven_ttl_ms
         durability = features.durability
         on_stored: Callable[..., None] = self._on_stored
         is_small = len(records) <= SMALL_COMMAND_MESSAGES_MAX
-        provisional = None
-        if self._unproven_ttl_ms and any(batch.needs_verification for batch in batches):
-            self._finalizer = self._finalizer or DeadlineFinalizer(
-                self._uid, self._log, self._context, self._actor_state
-            )
-            provisional = self._finalizer.prove(), self._unproven_ttl_ms
-        if (
+        if checks and features.stream is not None:
+            command = commands.enqueue_stream(self._uid, records, checks)
+        elif (
             is_small
-            and not provisional
+            and not (checks and checks.provisional)
             and not (batches[0].is_awaited or is_deduplicated or features.syncs_transient)
             and (early := self._transient_durability(batches, records))
         ):
             durability = early
             on_stored = self._on_transient_applied
-            own = read_attributes(records, features, margin_ms) if has_attributes else None
-            admission = (limit, self._read_kinds(records, batches[0])) if limit else None
-            command = commands.enqueue_transient(self._uid, records, self._log.term, own, admission)
-        elif features.bound and limit and self._context.format.can_enqueue_bounded:
-            own = None if features.stream else read_attributes(records, features, margin_ms)
-            command = commands.enqueue_bounded(
-                self._uid, records, publisher_ranges(batches), own, limit
-            )
-        elif features.stream is not None:
-            command = commands.enqueue_stream(self._uid, records, publisher_ranges(batches))
-        elif has_attributes:
-            attributes = read_attributes(records, features, margin_ms)
-            fields = self._uid, records, publisher_ranges(batches), attributes
-            if limit is None and provisional:
-                command = commands.admit(
-                    *fields, limit=None, kinds=None, term=0, provisional=provisional
-                )
-            elif limit is None or not self._context.format.has_admission:
-                command = commands.enqueue_with_attributes(*fields, limit)
-            else:
-                kinds = self._read_kinds(records, batches[0])
-                if limit[1] is not None and self.gate is not None:
-                    kinds = keep_order(kinds, batches, limit)
-                command = commands.admit(*fields, limit, kinds, self._log.term, provisional)
-        elif is_deduplicated:
-            command = commands.enqueue_deduplicated(self._uid, records, publisher_ranges(batches))
+            command = commands.enqueue_transient(self._uid, records, self._log.term, checks)
         else:
-            command = commands.enqueue(self._uid, records)
+            command = commands.enqueue(self._uid, records, checks)
         # Skip group commit, which would delay a client that doesn't wait for the disk. Do this only
         # for a few messages, because under load it would produce many small log entries.
         if (is_small and not durability.waits_for_sync) or (
@@ -318,28 +318,14 @@ class EnqueueBatcher:
 
     def _submit_as_owner(self, batch: PublishBatch, fence: Fence) -> None:
         context = self._context
-        features = self.features
-        if fence.queue_id != self._uid or not context.format.has_owners:
+        if fence.queue_id != self._uid:
             batch.on_owner_refused()
             return
         if batch.is_always_traced or self._uid not in context.recorder.untraced_queues:
             context.recorder.on_published(self._uid, [batch])
-        limit = features.publish_limit
-        attributes = None
-        if limit is None and features.drops_head and self._may_be_blocked():
-            limit = _UNLESS_BLOCKED
-        if batch.has_attributes or features.needs_message_attributes or limit:
-            margin_ms = context.clock_corrections.margin_ms
-            attributes = read_attributes(batch.records, features, margin_ms)
-        command = commands.enqueue_as_owner(
-            self._uid,
-            batch.records,
-            publisher_ranges([batch]),
-            attributes,
-            limit,
-            number=fence.number,
-            is_bound=bool(features.bound),
-        )
+        limit = self._limit_for(batch)
+        checks = self._checks_for([batch], batch.records, limit)
+        command = commands.enqueue_as_owner(self._uid, batch.records, fence.number, checks)
         # With a limit, a lost reply counts as a refusal.
         stored = partial(self._on_stored, [batch], limit or _UNLESS_BLOCKED)
         self.unapplied.submit(command, stored, Durability.SYNCED, [batch])
@@ -354,7 +340,6 @@ class EnqueueBatcher:
             or state.next_sequence >= state.delivery_watermark  # no consumer is near them
             or any(batch.is_awaited for batch in batches)
             or any(is_persistent(Record(record).header) for record in records)
-            or not self._context.format.can_enqueue_transient
         ):
             return None
         durable_count = self._context.sync_barrier.durable_count
@@ -412,23 +397,10 @@ class EnqueueBatcher:
             return
         for record in records:
             if GROUP_HEADER_ENCODED in record and turns_groups_on(record):
-                if not self._context.format.has_message_groups:
-                    self._warn_about_format()
-                else:
-                    self._has_turned_groups_on = True
-                    self._log.submit(
-                        commands.SetGroups(self._uid, []).encode(), self._on_groups_turned_on
-                    )
+                self._has_turned_groups_on = True
+                command = commands.SetGroups(self._uid, []).encode()
+                self._log.submit(command, self._on_groups_turned_on)
                 return
-
-    def _warn_about_format(self) -> None:
-        if not self._has_warned_about_format:
-            self._has_warned_about_format = True
-            log.warning(
-                "queue %r ignores the header x-message-group, so it keeps no order or limit by "
-                "group. Message groups work once all nodes are upgraded and online",
-                self.features.name,
-            )
 
     def _on_groups_turned_on(self, reply: object) -> None:
         self._has_turned_groups_on = reply == machine.OK
@@ -515,14 +487,14 @@ class EnqueueBatcher:
             for batch, own in reversed(refusals):  # Each sender's first refusal counts.
                 self.gate.expect_repeat(batch, own, limit)
 
-    def start_counting(self) -> None:
-        """Check the cluster's format, and make sure that the log knows the queue's virtual host.
+    def name_vhost(self) -> None:
+        """Make sure that the log knows which virtual host inherits the queue's totals.
 
         Call it along with another command, so that they share a log entry.
         """
-        self.is_counting = self._context.format.has_balances
+        self.has_named_vhost = True
         state = self._log.queue_state(self._uid)
-        if self.is_counting and self._log.is_durable and not (state and state.vhost):
+        if self._log.is_durable and not (state and state.vhost):
             command = commands.SetVhost(self._uid, self.features.vhost).encode()
             self._log.submit(command, lambda _: None, self.features.durability.deferred)
 
@@ -551,15 +523,13 @@ class EnqueueBatcher:
                 first=sequences[0],
                 count=len(sequences),
             )
-        if not self.is_counting:
-            self.start_counting()
+        if not self.has_named_vhost:
+            self.name_vhost()
 
         # No client waits for this. If it is lost with this node, the messages are redelivered.
         has_limit = self.features.publish_limit is not None
         on_removed = leader.track_removal(sequences) if (leader and has_limit) else (lambda _: None)
-        command = commands.settle(
-            self._uid, to_ranges(sequences), "", removal_code if self.is_counting else 0
-        )
+        command = commands.settle(self._uid, to_ranges(sequences), removal_code=removal_code)
         state = self._log.queue_state(self._uid)
         # The next message of a group may be waiting for this removal.
         if leader is not None:
@@ -585,16 +555,15 @@ class EnqueueBatcher:
                     bounds = cast("list[int]", taken)
                     pairs = zip(bounds[::2], bounds[1::2], strict=True)
                     settle.on_removed({one for low, high in pairs for one in range(low, high + 1)})
-                case machine.OK | machine.GONE:
+                case machine.GONE:
                     settle.on_removed(sequences)
                 # The reply was lost, so another consumer may have acknowledged the messages first.
                 case _:
                     settle.on_removed(())
 
         removal_code = AUTO_ACKNOWLEDGED if settle.is_automatic else ACKNOWLEDGED
-        command = self._context.format.confirmed_settle(
-            self._uid, to_ranges(sequences), removal_code
-        )
+        bounds = commands.to_bounds(to_ranges(sequences))
+        command = commands.SettleAndReport(self._uid, bounds, removal_code).encode()
         # Nobody waits for the removal after a basic.get without an acknowledgement.
         needs_sync = (
             not settle.is_automatic

@@ -2,7 +2,7 @@
 
 A queue's arguments never change, but an MQTT client may set a new session expiry whenever it
 connects or disconnects. The override is stored in a binding of the queue. That way all nodes see
-it, it is deleted with the queue, and older nodes keep using the declared expiry.
+it, and it is deleted with the queue.
 """
 
 from __future__ import annotations

@@ -121,8 +121,8 @@ class QueueFeatures:
     consumer_timeout_ms: int | None = None
     """The ack timeout for consumers that don't set their own."""
     ignores_deadlines: bool = False
-    """Whether messages stay after their expiry time. Earlier versions let policies give such a
-    time to the messages of system queues."""
+    """Whether messages stay after their expiry time. A system queue's stored messages may have
+    got one from a policy."""
     stream: Retention | None = None
     """The retention limits if the queue is a stream, otherwise None.
 

@@ -191,7 +191,6 @@ class ForwardingGate:
                 not self.was_full
                 or self._log.is_leader
                 or MessageKind.RETRY in (kinds := kinds_of(batch))
-                or not self._context.format.has_intake
             ):
                 return False
             if self._log.leader is not None and self._log.leader in self._context.peers():

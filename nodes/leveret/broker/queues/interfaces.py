@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from .leases import DeliveryLease, LapseBarrier
     from .messages import LocalConsumer
     from .protocol import LeaderOutcome, LinkMessage
-    from .queue_format import QueueFormat
     from .replicated.chunks import AllowedUserId
     from .replicated.state import Location, QueueState
 
@@ -259,10 +258,6 @@ class QueueContext(Protocol):
 
         Return None if either queue doesn't exist.
         """
-
-    @property
-    def format(self) -> QueueFormat:
-        """The commands and messages of the format that the cluster has agreed on."""
 
     def compile_selector(self, source: bytes) -> Selector:
         """Compile a consumer's message filter. Its syntax depends on the consumer's protocol."""

@@ -145,15 +145,9 @@ class LeaderProxy:
             if not (isinstance(request, Attach) and request.is_reattach):
                 self._request_by_consumer[consumer.number] = number
             self._consumers[consumer.number] = consumer
-        elif isinstance(request, Purge):
-            if not request.id and self._context.format.has_purge_ids:
-                # The time keeps IDs unique across restarts, which reset the numbers.
-                request.id = f"{self._node}.{number}.{self._context.now_ms()}"
-        elif type(request) is GetCounts and self._log.leader != self._node:
-            # An older leader knows fewer kinds of request.
-            request.includes_waiting, request.is_use = self._context.format.count_options(
-                includes_waiting=request.includes_waiting, is_use=request.is_use
-            )
+        elif isinstance(request, Purge) and not request.id:
+            # The time keeps IDs unique across restarts, which reset the numbers.
+            request.id = f"{self._node}.{number}.{self._context.now_ms()}"
         if isinstance(request, Cancel):
             request.consumer.is_subscribed = False
         for leader_message in _encode_request(request, number):
@@ -384,11 +378,8 @@ class LeaderProxy:
                 self.deliver_buffered(consumer.number, notice.sequences)
             case protocol.ReturnReadAheadMessages():
                 self.return_buffered(consumer.number)
-                if buffer := self.read_ahead_buffers.get(consumer.number):
-                    buffer.on_settled(buffer.requeued)
-                    buffer.requeued.clear()
-                    if isinstance(notice, protocol.RequeueReceipt):
-                        buffer.on_settled(notice.sequences)
+                if isinstance(notice, protocol.RequeueReceipt):
+                    self.deliver_buffered(consumer.number, notice.sequences)
 
     def _consumer_by_attachment(self, attachment: int) -> LocalConsumer | None:
         """Return the consumer whose latest attach request has the ID `attachment`, if any."""
@@ -464,21 +455,17 @@ class LeaderProxy:
 
     def requeue(self, consumer_number: int, sequences: Sequence[int], *, delivered: bool) -> None:
         """Give a consumer's messages back to the leader."""
-        buffer = self.read_ahead_buffers.get(consumer_number)
-        kind = protocol.Requeue
-        if delivered and buffer:
-            kind = self._context.format.requeue_type()
-            if kind is protocol.RequeueInOrder:
-                buffer.requeued += sequences
+        # Buffered messages must not overtake these, so their slots stay taken until the receipt.
+        awaits_receipt = delivered and consumer_number in self.read_ahead_buffers
+        kind = protocol.RequeueWithReceipt if awaits_receipt else protocol.Requeue
         for part in split_for_peer_message(sequences):
             self._send_to_leader(kind(consumer_number, part, delivered))
-        if kind is protocol.Requeue:
+        if not awaits_receipt:
             self.deliver_buffered(consumer_number, sequences)
 
-    def release(self, message: protocol.Release, *, is_leader: bool) -> None:
+    def release(self, message: protocol.Release) -> None:
         """Give back messages that a client hasn't started, and those that would overtake them."""
-        kind = protocol.Release if is_leader else self._context.format.release_type()
-        self._send_to_leader(kind(message.consumer, message.sequences, message.delivered))
+        self._send_to_leader(message)
         self.return_buffered(message.consumer)
         self.deliver_buffered(message.consumer, message.sequences)
 
@@ -530,8 +517,6 @@ def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protoco
             consumer = request.consumer
             wanted = request.consumer.stream.filter
             if wanted is not None:
-                # A separate message, so that older nodes can ignore it. Their consumers then get
-                # unfiltered messages.
                 yield protocol.StreamFilterValues(consumer.number, *wanted)
             stream_fields = (
                 request_id,
@@ -562,8 +547,6 @@ def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protoco
                 consumer.default_timeout_ms,
             )
             if consumer.selector is not None:
-                # Don't send `ClaimHeld` first. An older leader would ignore `AttachWithSelector`,
-                # and hold the claimed messages for this consumer forever.
                 yield protocol.AttachWithSelector(*fields, request.held, consumer.selector)
                 return
             *first, last = split_for_peer_message(request.held)
@@ -572,13 +555,10 @@ def _encode_request(request: LeaderRequest, request_id: int) -> Iterator[protoco
             attach = protocol.Attach(*fields, last)
             yield _with_session(attach, consumer, is_reattach=request.is_reattach)
             if consumer.reads_ahead:
-                # Older nodes ignore this message, and send no more than the prefetch.
                 yield protocol.EnableReadAhead(consumer.number)
         case Cancel():
             yield protocol.Cancel(request_id, request.consumer.number)
-        case Purge() if request.id:
-            yield protocol.PurgeWithId(request_id, request.id)
         case Purge():
-            yield protocol.Purge(request_id)
+            yield protocol.PurgeWithId(request_id, request.id)
         case AskAboutSession():
             yield replace(request.body, request=request_id)

@@ -293,10 +293,6 @@ class LeaderChanged(msgspec.Struct):
     consumer: LocalConsumer
 
 
-class SessionWanted(LeaderChanged):
-    """Reminds a connection that a consumer waits for the format that lets it resume."""
-
-
 class DeliveriesMoved(LeaderChanged):
     """Tells a connection which messages a resumable consumer has lost before it reattached."""
 

@@ -2,7 +2,7 @@
 
 Each node's actor talks to the queue's leader, using the same messages whether that is local or
 remote. On a link, a message is an array of its tag and its fields. Released messages never change.
-A new feature gets a new message (like `StreamFilterValues`), which older nodes ignore.
+A new feature gets a new message, because a node ignores those that it doesn't know.
 
 A consumer is identified by its number on its node, and a request by a counter of its sender. An
 *attachment* is the number of the request that registered a consumer.
@@ -75,7 +75,7 @@ class Requeue(_WireMessage, frozen=True, tag="back"):
 class RequeueInOrder(Requeue, frozen=True, tag="requeue in order"):
     """A `Requeue` from a consumer with read-ahead messages, which must not overtake these.
 
-    The leader first answers `ReturnReadAheadMessages`. Needs format 7.
+    The leader first answers `ReturnReadAheadMessages`.
     """
 
 
@@ -137,7 +137,7 @@ class Retry(_WireMessage, frozen=True, tag="retry"):
 
 
 class OrdinaryRetry(Retry, frozen=True, tag="ordinary retry"):
-    """A `Retry` after which the messages obey their queue's TTL and limits. Needs format 10."""
+    """A `Retry` after which the messages obey their queue's TTL and limits."""
 
 
 class Replaced(_WireMessage, frozen=True, tag="replaced"):
@@ -175,7 +175,7 @@ class Fail(_WireMessage, frozen=True, tag="fail"):
 
 
 class FailOrRetry(Fail, frozen=True, tag="fail or retry"):
-    """A `Fail` that becomes an `OrdinaryRetry` if the copy is refused. Needs format 10."""
+    """A `Fail` that becomes an `OrdinaryRetry` if the copy is refused."""
 
     delay_ms: int
     attempts: int
@@ -189,7 +189,7 @@ class Reported(_WireMessage, frozen=True, tag="failure reported"):
 
 
 Outcome = Retry | Replaced | Expire | Fail | Reported
-"""The ends of a delivery that need format 9."""
+"""The ends of a delivery that AMQP 0-9-1 has no method for."""
 
 
 class AdjustPrefetch(_WireMessage, frozen=True, tag="adjust"):
@@ -201,7 +201,7 @@ class AdjustPrefetch(_WireMessage, frozen=True, tag="adjust"):
 
 
 class MarkSilent(_WireMessage, frozen=True, tag="silent"):
-    """A consumer's client has gone silent, or speaks again. An older leader ignores this."""
+    """A consumer's client has gone silent, or speaks again."""
 
     consumer: int
     is_silent: bool
@@ -234,16 +234,13 @@ class Attach(_WireMessage, frozen=True, tag="attach"):
 
 
 class AttachWithSelector(Attach, frozen=True, tag="select"):
-    """Register a consumer that wants only the messages that match its selector.
-
-    A leader of an earlier release ignores it, so the consumer never gets a wrong message.
-    """
+    """Register a consumer that wants only the messages that match its selector."""
 
     selector: bytes
 
 
 class AttachToSession(Attach, frozen=True, tag="attach to session"):
-    """Register a resumable consumer. Like all messages about sessions, it needs format 10."""
+    """Register a resumable consumer."""
 
     session: bytes
     epoch: int
@@ -344,13 +341,13 @@ class AttachToStream(_WireMessage, frozen=True, tag="follow"):
 
 
 class AttachByKey(AttachToStream, frozen=True, tag="keys"):
-    """Register or reattach a stream consumer that reads by key. Needs format 5."""
+    """Register or reattach a stream consumer that reads by key."""
 
     query: KeyQuery
 
 
 class AttachWatch(AttachToStream, frozen=True, tag="watch"):
-    """Register or reattach a watch, which then has no keys. Needs format 10."""
+    """Register or reattach a watch, which then has no keys."""
 
 
 class ChangeWatch(_WireMessage, frozen=True, tag="change watch"):
@@ -419,7 +416,7 @@ class Cancel(_WireMessage, frozen=True, tag="cancel"):
 class Get(_WireMessage, frozen=True, tag="get"):
     """Fetch one message for basic.get. The reply is `GetOk` or `GetEmpty`.
 
-    no_ack: only nodes of earlier releases set it. Newer ones acknowledge the message themselves.
+    no_ack: always False, because the sender acknowledges the message itself.
     """
 
     request: int
@@ -437,7 +434,7 @@ class GetCounts(_WireMessage, frozen=True, tag="count"):
 
 
 class CountSubmitted(GetCounts, frozen=True, tag="submitted"):
-    """Requests counts that include the sender's messages on their way to the log. Needs format 9.
+    """Requests counts that include the sender's messages on their way to the log.
 
     counts: the sender's unapplied batches of commands, each with its number of such messages.
     """
@@ -447,7 +444,7 @@ class CountSubmitted(GetCounts, frozen=True, tag="submitted"):
 
 
 class Submitted(_WireMessage, frozen=True, tag="under-way"):
-    """Reports the same as `CountSubmitted`, for later requests. Needs format 10.
+    """Reports the same as `CountSubmitted`, for later requests.
 
     A count of 0 stands for messages that can't be counted in advance.
     """
@@ -590,7 +587,7 @@ class HadConsumer(_WireMessage, frozen=True, tag="consumed"):
 
 
 class AskForRoom(_WireMessage, frozen=True, tag="ask-room"):
-    """Asks a replica to send `HasRoom` if a message would fit. Needs format 8."""
+    """Asks a replica to send `HasRoom` if a message would fit."""
 
     limit: tuple[int | None, int | None]
     body_bytes: int

@@ -311,7 +311,7 @@ class QueueActor(Actor[QueueMessage]):
             case protocol.DeliveriesWritten() | protocol.ChangeWatch() | protocol.MarkSilent():
                 self._send_to_leader(message)
             case protocol.Release():
-                self._proxy.release(message, is_leader=self._leader is not None)
+                self._proxy.release(message)
             case protocol.Requeue():
                 self._proxy.requeue(
                     message.consumer, message.sequences, delivered=message.delivered
@@ -426,8 +426,8 @@ class QueueActor(Actor[QueueMessage]):
         ):
             self._leader.before_publishes()
         self._batcher.submit_publishes()
-        if not self._batcher.is_counting:
-            self._batcher.start_counting()
+        if not self._batcher.has_named_vhost:
+            self._batcher.name_vhost()
 
     def _would_miss_publishes(self, request: object) -> bool:
         """Return whether a request must wait until this node's unconfirmed publishes are stored."""
@@ -448,10 +448,9 @@ class QueueActor(Actor[QueueMessage]):
     def _report_to_peer(self, leader: int, request: protocol.ToLeader) -> protocol.ToLeader:
         """Report the unapplied publishes to a remote leader. Return the request to send."""
         report = self._batcher.unapplied.report()
-        if type(request) is protocol.GetCounts and self._context.format.can_count_submitted:
+        if type(request) is protocol.GetCounts:
             return protocol.CountSubmitted(request.request, report.boot, report.counts)
-        if self._context.format.can_report_submitted:
-            self._context.send_to_peer(leader, self.uid, report)
+        self._context.send_to_peer(leader, self.uid, report)
         return request
 
     async def _finish_in_slices(self, steps: Steps[None]) -> None:

@@ -36,8 +36,6 @@ RequestFromNode = tuple[int, protocol.ToLeader]
 """A message for the leader, and the node that sent it."""
 
 TICK_MS: Final = 250
-OLDER_NODE_TIMEOUT_MS: Final = 500
-"""The time to wait if some nodes run an older release. Such nodes reattach but send no report."""
 SILENT_NODE_TIMEOUT_MS: Final = round(1000 * SILENT_REPORT_TIMEOUT_S)
 """The timeout for the report of a node that has probably failed.
 
@@ -133,10 +131,7 @@ class LeaderRecovery:
         """Stop waiting for the nodes whose timeout has passed."""
         context = self._context
         self._waited_ms += TICK_MS
-        timeout_ms = (
-            NODE_TIMEOUT_MS if context.format.has_recovery_reports else OLDER_NODE_TIMEOUT_MS
-        )
-        if self._waited_ms >= timeout_ms:
+        if self._waited_ms >= NODE_TIMEOUT_MS:
             self.awaited_nodes.clear()
         elif self._waited_ms >= SILENT_NODE_TIMEOUT_MS:
             self.awaited_nodes &= {context.node, *context.peers()}

@@ -143,12 +143,7 @@ class UnappliedPublishes:
         pending = self._pending
         leader = self._log.leader
         context = self._context
-        if (
-            pending.last_batch > self._announced
-            and leader is not None
-            and leader != context.node
-            and context.format.can_report_submitted
-        ):
+        if pending.last_batch > self._announced and leader is not None and leader != context.node:
             self._announced = pending.last_batch
             # More may join the batch, so it has no count yet.
             report = protocol.Submitted(pending.boot, [(pending.last_batch, 0)])
@@ -183,7 +178,6 @@ class UnappliedPublishes:
             or features.bound
             or features.max_length_bytes is not None
             or (ttl_ms is not None and ttl_ms < COUNTED_TTL_MIN_MS)
-            or not self._context.format.can_count_submitted
         ):
             return 0
         if features.max_length is not None:

@@ -46,7 +46,7 @@ class PolicyKey(NamedTuple):
     """RabbitMQ's text after an invalid value."""
     applies_to: frozenset[str]
     """Other queue types skip the whole policy. Stored policies depend on this column, so a change
-    needs a new format: see `policies/legacy/saved_policies.py`."""
+    needs a new format: see `policies/stored/saved_policies.py`."""
     allowed_in: Literal["ordinary", "both"]
     """With "both", operator policies accept the key, too."""
     risk: Literal["harmless", "disruptive", "lossy"]
@@ -148,7 +148,7 @@ SETTINGS: Final = (
         Argument(int, checks.priority, accepted_by=QUEUES, compared_for=CLASSIC),
         None,
     ),
-    Setting(  # Earlier releases accept any value, so an invalid one is ignored.
+    Setting(  # A stored queue may have any value, so an invalid one is ignored.
         "leveret-subpriorities",
         "integer",
         "Divides each priority into this many levels, up to 256 in all. A message with a "

@@ -93,7 +93,7 @@ def unpack_event_groups(data: bytes | bytearray) -> Iterator[EventGroup]:
 def _vhost_of(page: TracePage) -> str:
     """Return the virtual host of a page's first event.
 
-    Only pages written by older versions mix several virtual hosts.
+    A stored page may mix several virtual hosts, but a new one never does.
     """
     try:
         head = page.data[:_PAGE_PREFIX_BYTES]

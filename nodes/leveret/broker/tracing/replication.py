@@ -1,6 +1,6 @@
 """Keeps each node's events on a second node, so that they outlive the node that recorded them.
 
-Nodes use the channel `trace`, which older versions ignore:
+Nodes use the channel `trace`:
 
     Inventory      on each new link: the keys and sizes of the sender's pages, and the queues that
                    are known to have tasks or dead letters

@@ -20,9 +20,9 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from leveret.broker.queues.queue_format import QueueFormat
 from leveret.broker.queues.replicated import commands
 from leveret.broker.queues.replicated import machine as shard
+from leveret.broker.queues.replicated.balance import encode_removal
 from leveret.broker.queues.replicated.live_parts import rescue_parts
 from leveret.catalog import CatalogMachine
 from leveret.catalog.model import Queue
@@ -284,7 +284,7 @@ class Salvage:
         losses.entries.extend((replay.log.group_id, index) for index in sorted(lost))
         for one in list(find_lost_messages(machine, model, lost, replay.read_entry)):
             losses.messages.append(one)
-            damaged = QueueFormat(lambda: model.format).removal_code("damaged")
+            damaged = encode_removal("damaged")
             machine.queues[one.uid].settle(one.ranges, damaged)
         orphans = [uid for uid in machine.queues if uid >= model.next_queue_uid]
         if count := sum(machine.queues[uid].live_count for uid in orphans):

@@ -36,15 +36,13 @@ from leveret.broker.clients.permissions import PermissionPending
 from leveret.broker.direct_reply_to import REPLY_QUEUE
 from leveret.broker.publishing.batch import MESSAGE_OVERHEAD_BYTES
 from leveret.broker.publishing.publisher_sequence import parse_publisher_sequence
-from leveret.broker.queues.messages import SessionWanted
 from leveret.broker.stream_arguments import is_stream
 from leveret.extensions.deletion_notices import EXCHANGE, QUEUE
 from leveret.extensions.requests import encode as encode_reply
-from leveret.extensions.resumption import OFFER_ARGUMENT, SESSION_ARGUMENT
+from leveret.extensions.resumption import SESSION_ARGUMENT
 from leveret.task_protocol.failures import DEAD_LETTER_QUERY
 from leveret.task_protocol.names import KEY_QUEUE_PREFIX
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE
-from leveret.transport import Format
 
 from . import confirmed_acks, direct_reply_to, outcomes, queue_declare
 
@@ -397,22 +395,15 @@ class Amqp091Channel(Channel):
         if method.nowait:
             self.delivery_handler.start_deliveries(tag)
         entry = self.consumers.get(tag)
-        if (
-            entry is not None
-            and OFFER_ARGUMENT in method.arguments
-            and sessions.may_restart(self, method.queue, entry.consumer)
-        ):
-            self.offer_session_later(SessionWanted(entry.uid, entry.consumer))
         # An owner's number must be on disk, or the next owner could get it too.
         if entry is not None and entry.consumer.stream is None and entry.grant is None:
             self.reply_after_catalog()
         return partial(self._write_consume_ok, tag)
 
     def _make_resumable(self, argument: object, entry: ConsumerEntry) -> None:
-        if self.services.supports_format(Format.SESSIONS):
-            tag = entry.consumer.tag or ""
-            entry.consumer.session = sessions.parse_session(self, tag, argument)
-            entry.encoder = ResumableDeliverEncoder(self.number, tag)
+        tag = entry.consumer.tag or ""
+        entry.consumer.session = sessions.parse_session(self, tag, argument)
+        entry.encoder = ResumableDeliverEncoder(self.number, tag)
 
     def _write_consume_ok(self, tag: str) -> None:
         reply_tag = tag

@@ -19,7 +19,6 @@ from leveret.broker.queues import protocol
 from leveret.task_protocol import outcomes
 from leveret.task_protocol.failures import COPY_IS_SAFE, HAS_CONSUMER_TIMEOUT, IS_TAKEN_BACK
 from leveret.task_protocol.outcomes import Answer, OutcomeRequest
-from leveret.transport import Format
 
 if TYPE_CHECKING:
     from leveret.amqp.fields import Table
@@ -53,11 +52,7 @@ def settle(channel: ChannelState, arguments: Table) -> Answer:
         return Answer.SETTLED
     if (unacked := acks.unacked.get(tag)) is None:
         raise errors.precondition_failed(f"unknown delivery tag {tag}")
-    if (
-        unacked.consumer.stream is not None
-        or channel.transaction.is_selected
-        or not channel.services.supports_format(Format.OUTCOMES)
-    ):
+    if unacked.consumer.stream is not None or channel.transaction.is_selected:
         if request.outcome in ("retry", "failed"):
             return Answer.DECLINED
         acks.settle([(tag, False)], "ack")
@@ -69,7 +64,7 @@ def settle(channel: ChannelState, arguments: Table) -> Answer:
             return Answer.DECLINED  # Or a task that outlasts the timeout never uses up its retries.
         case "retry":
             headers = encode_table(request.task_headers()) if request.eta else b""
-            kind = protocol.OrdinaryRetry if _is_ordinary(channel, request) else protocol.Retry
+            kind = protocol.OrdinaryRetry if request.ordinary else protocol.Retry
             retry = kind(consumer, held, request.delay, *attempt, headers, request.reserved)
             acks.settle_with(tag, retry)
         case "replaced":
@@ -83,16 +78,12 @@ def settle(channel: ChannelState, arguments: Table) -> Answer:
     return Answer.SETTLED
 
 
-def _is_ordinary(channel: ChannelState, request: OutcomeRequest) -> bool:
-    return request.ordinary and channel.services.supports_format(Format.ORDINARY_RETRIES)
-
-
 def _count_after_ack(
     channel: ChannelState, request: OutcomeRequest, attempt: tuple[int, str, str]
 ) -> None:
     """Count the retry or failure of an acknowledged message, if the channel consumes its queue."""
     queue = channel.services.catalog.model.queue(channel.vhost, request.acknowledged_in)
-    if queue is None or not channel.services.supports_format(Format.OUTCOMES):
+    if queue is None:
         return
     for consumer in channel.services.directory.consumers(queue.uid):
         entry = channel.consumers.get(consumer.tag or "")
@@ -142,7 +133,7 @@ def _fail(channel: ChannelState, unacked: UnackedMessage, request: OutcomeReques
         has_exchange = fate != _NO_EXCHANGE
         fields = *held, request.keep_in, headers, has_exchange
         keep = protocol.Fail(*fields)
-        if _is_ordinary(channel, request):
+        if request.ordinary:
             attempts = min(request.attempts + 1, outcomes.ATTEMPTS_MAX)
             keep = protocol.FailOrRetry(*fields, request.delay, attempts)
         acks.settle_with(request.delivery_tag, keep)

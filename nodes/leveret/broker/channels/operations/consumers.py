@@ -41,7 +41,6 @@ from leveret.broker.vhost_ids import add_vhost_id_command, find_vhost_id
 from leveret.broker.wire_types import wire_type
 from leveret.consensus import Durability
 from leveret.extensions.key_watches import WATCH_ARGUMENT
-from leveret.transport import Format
 
 from .names import (
     NO_ARGUMENTS,
@@ -153,7 +152,7 @@ async def consume(
     consumer.timeout_ms = _parse_consumer_timeout(arguments, where=where)
     if queue.uid not in channel.services.system_queues:  # Holding may mean owning.
         consumer.default_timeout_ms = channel.services.consumer_timeout_ms
-    claim = parse_queue_claim(channel, queue, consumer, arguments) if OWNER in arguments else None
+    claim = parse_queue_claim(queue, consumer, arguments) if OWNER in arguments else None
     entry = ConsumerEntry(
         queue.uid,
         consumer,
@@ -193,8 +192,6 @@ async def consume(
 async def _position_header(channel: ChannelState, queue: Queue, name: str) -> PositionHeader | None:
     """Return the header for a consumer's positions, or None if they aren't reliable."""
     services = channel.services
-    if not services.supports_format(Format.FEDERATION):
-        return None
     if services.queue_features(queue).durability is Durability.WRITTEN:
         return None  # After a crash, new messages may get the positions of delivered ones.
     if find_vhost_id(services.catalog.model, queue.vhost) is None:
@@ -272,12 +269,6 @@ def _stream_position(
         )
     query = parse_key_query(arguments, where=where)
     is_watch = parse_watch(arguments, where=where)
-    required_format = Format.KEY_WATCHES if is_watch else Format.STREAM_KEYS
-    if (is_watch or query is not None) and not channel.services.supports_format(required_format):
-        raise errors.precondition_failed(
-            f"cannot read stream '{queue.name}' in vhost '{queue.vhost}' by key until all "
-            "nodes of the cluster are upgraded and running"
-        )
     start = parse_start_position(
         arguments, where=where, default="next" if query is None else "first"
     )

@@ -17,14 +17,12 @@ from leveret.broker.arguments import (
 )
 from leveret.broker.channels.publish_handler import no_exchange_error
 from leveret.broker.queues.messages import GetCounts
-from leveret.broker.routing.exchange_types import FEDERATION_UPSTREAM
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import (
     DeclareExchange,
     DeleteExchange,
 )
 from leveret.catalog.model import Exchange, Queue
-from leveret.transport import Format
 
 from .audit import audited, delete_from_catalog
 from .names import (
@@ -84,9 +82,6 @@ async def declare_exchange(
     name = strip_newlines(name)
     await ensure_event_exchange(channel, name)
     check_exchange_type(type)
-    services = channel.services
-    if type == FEDERATION_UPSTREAM and not services.supports_format(Format.FEDERATION):
-        raise errors.precondition_failed(f"exchange type '{type}' needs all nodes to be upgraded")
     check_not_default_exchange(name)
     await check_permission(channel, "exchange", name, "configure")
     current = await find_existing(channel, lambda: lookup_exchange(channel, name))

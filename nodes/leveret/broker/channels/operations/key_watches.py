@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 async def handle_request(channel: ChannelState, request: Watch) -> type[Watching]:
-    """Pass a request to the stream. basic.consume has checked the format.
+    """Pass a request to the stream.
 
     Raises:
         AmqpError: 403 without permission to read, 406 if the consumer isn't a watch.

@@ -25,7 +25,7 @@ _HANDLERS: Final[dict[type | UnionType, Handler]] = {
     resumption.Request: sessions.handle_request,
     revocations.Request: revoked_calls.handle_request,
 }
-"""Each handler checks the user's permissions and the cluster's format itself."""
+"""Each handler checks the user's permissions itself."""
 
 
 async def handle_request(channel: ChannelState, payload: bytes) -> Callable[[], requests.Reply]:

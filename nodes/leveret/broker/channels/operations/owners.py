@@ -25,7 +25,6 @@ from leveret.broker.queues.messages import ExclusiveUseConflict, GetCounts, Queu
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.owners import WHOLE_QUEUE
 from leveret.consensus import Durability
-from leveret.transport import Format
 
 from .names import check_permission, lookup_queue
 from .requests import REQUEST_TIMEOUT_S, request_from_leader, sync_catalog
@@ -60,10 +59,9 @@ class _Answer(NamedTuple):
 
 
 def parse_queue_claim(
-    channel: ChannelState, queue: Queue, consumer: LocalConsumer, arguments: Mapping[str, Value]
+    queue: Queue, consumer: LocalConsumer, arguments: Mapping[str, Value]
 ) -> QueueClaim:
     """Parse the arguments of a consumer that names an owner, or raise the error 406."""
-    _check_format(channel)
     name = arguments[OWNER]
     resumed = parse_owner(arguments[RESUME_ARGUMENT]) if RESUME_ARGUMENT in arguments else None
     if not isinstance(name, str) or not is_valid_name(name):
@@ -166,7 +164,7 @@ def evict_owner(channel: ChannelState, queue: Queue) -> None:
     services = channel.services
     state = services.queue_state(queue.uid)
     may_have_owner = not services.logs.is_leader_of(queue) or (state and state.owners)
-    if queue.shard and may_have_owner and services.supports_format(Format.OWNERS):
+    if queue.shard and may_have_owner:
         _submit_unawaited(channel, queue, commands.EvictOwner(queue.uid).encode())
 
 
@@ -180,7 +178,7 @@ async def release_queue(channel: ChannelState, fence: Fence) -> None:
 def submit_release(channel: ChannelState, fence: Fence) -> None:
     """Like `release_queue`, if the permission is checked and the channel's publishes are stored."""
     queue = lookup_queue(channel, fence.queue)
-    if queue and queue.uid == fence.queue_id and channel.services.supports_format(Format.OWNERS):
+    if queue and queue.uid == fence.queue_id:
         _submit_unawaited(channel, queue, commands.ReleaseOwner(queue.uid, fence.number).encode())
 
 
@@ -189,7 +187,7 @@ async def is_former_owner(channel: ChannelState, owner: Fence | KeyClaim) -> boo
 
     The log is asked only if this node's replica raises a doubt, so an owner waits for no sync.
     """
-    if not isinstance(owner, Fence) or not channel.services.supports_format(Format.OWNERS):
+    if not isinstance(owner, Fence):
         return False
     await check_permission(channel, "queue", owner.queue, "read")
     state = channel.services.queue_state(owner.queue_id)
@@ -215,7 +213,6 @@ async def claim_key(channel: ChannelState, claim: KeyClaim, grace_ms: int | None
     """
     await check_permission(channel, "queue", claim.queue, "read")
     await sync_catalog(channel)
-    _check_format(channel)
     if (queue := lookup_queue(channel, claim.queue)) is None:
         return 0
     command = commands.Claim(queue.uid, claim.key, claim.name, grace_ms).encode()
@@ -265,13 +262,6 @@ class _Request:
 
 def _submit_unawaited(channel: ChannelState, queue: Queue, command: bytes) -> None:
     channel.services.logs.log_for(queue).submit(command, lambda _: None, Durability.SYNCED_DEFERRED)
-
-
-def _check_format(channel: ChannelState) -> None:
-    if not channel.services.supports_format(Format.OWNERS):
-        raise errors.precondition_failed(
-            f"cannot use '{OWNER}' until the cluster is upgraded to format {Format.OWNERS}"
-        )
 
 
 def _describe(queue: Queue) -> str:

@@ -89,8 +89,7 @@ def _prefer_local_shard(channel: ChannelState, command: DeclareQueue) -> Declare
     if {shard.leader for shard in shards.values()} <= {None, command.node}:
         return command
     led = tuple(number for number, shard in shards.items() if shard.leader == command.node)
-    near = DeclareQueueOnPreferredShards(**asdict(command), shards=led)
-    return near if near.required_format <= channel.services.catalog.model.format else command
+    return DeclareQueueOnPreferredShards(**asdict(command), shards=led)
 
 
 async def declare_queue(

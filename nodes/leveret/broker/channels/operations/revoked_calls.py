@@ -8,7 +8,6 @@ from leveret.actors.eager import require_task
 from leveret.amqp import errors
 from leveret.extensions import revocations
 from leveret.task_protocol.names import REVOCATION_STREAM
-from leveret.transport import Format
 
 from .requests import sync_catalog
 
@@ -43,8 +42,6 @@ async def serve_revocations(
     await permissions.settle(check)
     await sync_catalog(channel)
     operation = channel.services.serve_revocations
-    if operation is None or not channel.services.supports_format(Format.REVOCATIONS):
-        raise errors.precondition_failed(
-            f"revocations need format {Format.REVOCATIONS}: finish the cluster's upgrade"
-        )
+    if operation is None:
+        raise errors.precondition_failed("this node serves no revocations")
     return await operation(channel.vhost, request)

@@ -8,7 +8,6 @@ import trio
 
 from leveret.actors.eager import require_task
 from leveret.amqp import errors
-from leveret.transport import Format
 
 from .names import check_permission
 from .requests import REQUEST_TIMEOUT_S, find_queue
@@ -27,10 +26,8 @@ async def handle_request(channel: ChannelState, request: GetRunState) -> Callabl
     services = channel.services
     name = request.queue
     await check_permission(channel, "queue", name, "read")
-    if services.read_run_state is None or not services.supports_format(Format.RUN_STATES):
-        raise errors.precondition_failed(
-            f"cannot read a run's state until the cluster is upgraded to format {Format.RUN_STATES}"
-        )
+    if services.read_run_state is None:
+        raise errors.precondition_failed("this node reports no states of runs")
     await require_task()
     deadline_s = trio.current_time() + REQUEST_TIMEOUT_S
     while True:

@@ -16,7 +16,6 @@ from leveret.broker.queues.delivery_ids import ANNOUNCED_SUFFIX, NO_MESSAGE, par
 from leveret.broker.queues.messages import AskAboutSession, LocalConsumer, LocalSession
 from leveret.extensions import resumption
 from leveret.extensions.resumption import EPOCH_MAX, SESSION_ARGUMENT, TAG_BYTES_MAX, Status
-from leveret.transport import Format
 
 from .names import check_permission, lookup_queue
 from .requests import request_unless_deleted, sync_catalog
@@ -50,26 +49,12 @@ def parse_session(channel: ChannelState, tag: str, argument: object) -> LocalSes
     )
 
 
-def may_restart(channel: ChannelState, queue_name: str, consumer: LocalConsumer) -> bool:
-    """Return whether a consumer can start again with a session, and lose nothing by its cancel."""
-    queue = lookup_queue(channel, queue_name)
-    if queue is None or not has_sessions(queue) or queue.auto_delete:
-        return False
-    if consumer.exclusive or channel.services.queue_features(queue).single_active_consumer:
-        return False
-    return not consumer.no_ack and len((consumer.tag or "").encode()) <= TAG_BYTES_MAX
-
-
 async def handle_request(
     channel: ChannelState, request: resumption.Request
 ) -> Callable[[], resumption.Reply]:
     """Carry out a request about a session, and return a function that makes the reply."""
     await check_permission(channel, "queue", request.queue, "read")
     await sync_catalog(channel)
-    if not channel.services.supports_format(Format.SESSIONS):
-        raise errors.precondition_failed(
-            "consumers cannot resume until all nodes of the cluster are upgraded and running"
-        )
     queue = lookup_queue(channel, request.queue)
     if queue is not None and not has_sessions(queue):
         queue = None

@@ -25,6 +25,7 @@ from leveret.broker.queues.group_headers import FIRST_HEADER, turns_groups_on
 from leveret.broker.queues.messages import QueueGone
 from leveret.broker.queues.move_batch import MoveBatch
 from leveret.broker.queues.replicated import commands, machine
+from leveret.broker.queues.replicated.balance import encode_removal
 from leveret.broker.queues.replicated.message_attributes import (
     mark_delay_elapsed,
     read_attributes,
@@ -200,7 +201,7 @@ class _MoveTask:
         else:
             bounds = [bound for pair in to_ranges(self._sequences) for bound in pair]
             label = leader.move_label(random_bytes)
-            pending = (destination.uid, bounds, label) if label else (destination.uid, bounds)
+            pending = (destination.uid, bounds, label)
             acquire_fencing_token(leader, partial(self._publish, label), self._fail, pending)
 
     def _fail(self, error: Exception) -> None:
@@ -230,7 +231,7 @@ class _MoveTask:
             self._destination.uid,
             attributes.to_wire(),
             limit,
-            leader.removal_code("moved", "forwarded"),
+            encode_removal("moved", "forwarded"),
         ).encode()
         replies: list[object] = []
         leader.submit(command, replies.append)
@@ -426,7 +427,7 @@ def _publish_and_settle(
         if not leader.is_current:
             on_done(None)
             return
-        moved = leader.removal_code("moved", "forwarded")
+        moved = encode_removal("moved", "forwarded")
         leader.submit(
             commands.settle(leader.uid, to_ranges(stored), removal_code=moved), lambda _: None
         )

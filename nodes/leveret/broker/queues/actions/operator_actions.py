@@ -139,7 +139,7 @@ class ExemptMessages(LeaderAction[None]):
             self.reply(None)
 
         bounds = commands.to_bounds(to_ranges(chosen))
-        command = commands.Retry(leader.uid, bounds, 0, RetryState(0).in_format_9())
+        command = commands.Retry(leader.uid, bounds, 0, RetryState(0).to_command())
         leader.submit(command.encode(), LeaderOnly(on_applied))
 
 
@@ -219,7 +219,7 @@ def _remove_messages(
                 leader.uid,
                 fencing_token,
                 commands.to_bounds(to_ranges(chosen)),
-                leader.removal_code(reason),
+                encode_removal(reason),
             ).encode(),
             on_removed,
         )

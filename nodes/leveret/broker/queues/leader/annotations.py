@@ -65,7 +65,7 @@ class MessageAnnotations:
             (old_offset,) = _COUNT_OFFSET_STRUCT.unpack_from(note)
             notes[sequence] = _COUNT_OFFSET_STRUCT.pack(old_offset + (offset or 0)) + joined
         self.recent_notes |= notes
-        if notes and self._context.format.has_annotations:
+        if notes:
             self._log.submit(
                 commands.Annotate(state.uid, list(notes.items())).encode(), lambda _: None
             )

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from leveret.actors import tell
 from leveret.broker.queues.messages import ResumeWork
-from leveret.broker.queues.replicated.balance import Fate, Reason
 
 from .delivery_sender import DeliverySender
 from .incremental import WakeTimer
@@ -119,10 +118,6 @@ class Leader(ABC):
     def clock_margin_ms(self) -> int:
         """How much longer a stored wait must be, because the nodes' clocks disagree."""
         return self._context.clock_corrections.margin_ms
-
-    def removal_code(self, reason: Reason, fate: Fate = "ended") -> int:
-        """Return the removal code for a command that removes messages."""
-        return self._context.format.removal_code(reason, fate)
 
     def schedule_flush(self) -> None:
         """Schedule another flush of this leader."""

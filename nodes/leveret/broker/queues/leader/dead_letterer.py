@@ -136,11 +136,7 @@ class DeadLetterer:
         """Block a `drop-head` queue while its waiting dead letters alone exceed its limit."""
         limit = self._features.limit if self._features.drops_head else None
         intake = Intake.BLOCKED if limit and exceeds(limit, *self.retained_size) else Intake.OPEN
-        if (
-            self._state.intake not in (intake, Intake.SEALED)
-            and not self._is_setting_intake
-            and self._context.format.has_intake
-        ):
+        if self._state.intake not in (intake, Intake.SEALED) and not self._is_setting_intake:
             self._is_setting_intake = True
             self._log.submit(
                 commands.SetIntake(self._state.uid, intake).encode(), self._on_intake_set
@@ -211,7 +207,6 @@ class DeadLetterer:
             or not letter.refused_by
             or letter.has_waited
             or self._state.attribute("deadline", sequence) in REASON_BY_DEADLINE
-            or not self._context.format.has_balances
         ):
             return False
         body_bytes = self._waiting_bytes + self._state.attribute("body", sequence)
@@ -325,7 +320,6 @@ class DeadLetterer:
         if (
             reason != "expired"
             and self._state.attribute("deadline", sequence) not in REASON_BY_DEADLINE
-            and self._context.format.can_set_deadline
         ):
             self._unmarked[sequence] = reason
             self.deadline_ms = 0

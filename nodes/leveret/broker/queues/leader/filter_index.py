@@ -1,6 +1,6 @@
 """How filter values appear in a stream's key index, so that readers skip what can't match.
 
-Streams with the trait `indexes_filter_values` have them there, and those that 1.3.0 has filtered.
+Streams with the trait `indexes_filter_values` have them there. An index that has them keeps them.
 
 The hashes are stored, so these rules must never change. A value that equals its message's key gets
 no entry of its own. A chunk's values are indexed under its first message.

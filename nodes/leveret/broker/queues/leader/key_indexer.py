@@ -31,6 +31,7 @@ from leveret.amqp.errors import AmqpError
 from leveret.amqp.properties import Properties, raw_correlation_id
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.replicated import commands
+from leveret.broker.queues.replicated.balance import encode_removal
 from leveret.broker.queues.replicated.key_index import BUCKET_COUNT, hash_key
 from leveret.broker.queues.replicated.state import Location, QueueState
 from leveret.broker.stream_keys import DELETE_HEADER
@@ -148,7 +149,6 @@ class KeyIndexer:
         "_wants_filter_values",
         "compacts",
         "next_sequence",
-        "removal_code",
         "removing",
     )
 
@@ -176,10 +176,8 @@ class KeyIndexer:
         """The first message that look-ups can't find yet."""
         self.compacts = False
         """Whether a message replaces the earlier ones with its key."""
-        self._tombstone_ms: int | None = None
-        """How long tombstones stay, or None if the cluster's format doesn't keep them."""
-        self.removal_code = 0
-        """The removal code of compacted messages, once the cluster's format has one."""
+        self._tombstone_ms = 0
+        """How long tombstones stay. `configure` sets it before the first `advance`."""
         self._tombstones_checked_until = 0
         self._next_tombstone_ms: float = 0
         """When the oldest tombstone is to be removed."""
@@ -208,7 +206,7 @@ class KeyIndexer:
         if state.keys is None:
             self._close_batch()  # so that later leaders keep the index up to date, too
 
-    def configure(self, *, compacts: bool, tombstone_ms: int | None) -> None:
+    def configure(self, *, compacts: bool, tombstone_ms: int) -> None:
         """Apply the stream's settings. Compaction also covers the messages that are indexed."""
         if compacts != self.compacts:
             self.compacts = compacts
@@ -423,13 +421,9 @@ class KeyIndexer:
     def _index_message(self, sequence: int, message: KeyedMessage) -> Iterator[None]:
         key_hash = hash_key(message.key)
         is_tombstone = message.is_tombstone
-        is_kept = not is_tombstone or self._tombstone_ms is not None
         if is_tombstone:
             # Index it last, so that the next leader can finish an interrupted deletion.
             yield from self._remove_earlier(key_hash, sequence, message.key, spares_pinned=False)
-        if not is_kept:
-            self._remove(key_hash, sequence)
-            return
         self._added.setdefault(key_hash, []).append(sequence)
         self._new_hashes.add(key_hash)
         self.next_sequence = sequence + 1
@@ -514,7 +508,7 @@ class KeyIndexer:
         start = self._tombstones_checked_until
         for sequence in self.candidates(TOMBSTONE_HASH, start, self.next_sequence):
             message = self.read(sequence)
-            if message is not None and message.is_tombstone and self._tombstone_ms is not None:
+            if message is not None and message.is_tombstone:
                 assert arrivals is not None
                 arrived_ms = arrivals.latest_arrival_time_ms(sequence)
                 end_ms = self._corrections.end_of_wait(arrived_ms, self._tombstone_ms, now_ms)
@@ -523,8 +517,7 @@ class KeyIndexer:
                     return
                 self._remove(hash_key(message.key), sequence)
                 self._remove(TOMBSTONE_HASH, sequence)
-            if self._tombstone_ms is not None:
-                self._tombstones_checked_until = sequence + 1
+            self._tombstones_checked_until = sequence + 1
             yield
         self._next_tombstone_ms = math.inf
 
@@ -557,7 +550,7 @@ class KeyIndexer:
             command = commands.RemoveKeyed(
                 self._state.uid,
                 [(key_hash, sorted(sequences)) for key_hash, sequences in removed.items()],
-                self.removal_code,
+                encode_removal("compacted"),
             ).encode()
             sequences = [one for of_hash in removed.values() for one in of_hash]
             self._pending.append(_PendingCommand(command, self._last_entry, {}, sequences))

@@ -137,15 +137,13 @@ class LimitExemption:
         self.being_removed.difference_update(sequences)
         done(reply)
 
-    def update(self, state: QueueState, count: int, body_bytes: int, credit: int | None) -> None:
+    def update(self, state: QueueState, count: int, body_bytes: int, credit: int) -> None:
         """Replicate the exempt messages and the consumers' credit, if they have changed.
 
         The arguments must exclude the messages in `being_removed`.
-
-        credit: None if the cluster's format doesn't have it.
         """
         seen = state.presumed or Presumed()
-        report = _Report(max(count, 0), body_bytes, credit or 0, seen)
+        report = _Report(max(count, 0), body_bytes, credit, seen)
         known = _Report(state.exempt_count, state.exempt_bytes, state.credit, seen)
         if state.credit and state.credit_term != self._log.term:
             known = known._replace(body_bytes=-1)  # An earlier leader's report must be replaced.
@@ -163,11 +161,7 @@ class LimitExemption:
         ):
             self._pending_update = report
             self._removed_since_update = 0
-            command = (
-                commands.Exempt(self._uid, report.exempt_count, body_bytes).encode()
-                if credit is None
-                else commands.ReportRoom(self._uid, *report, self._log.term).encode()
-            )
+            command = commands.ReportRoom(self._uid, *report, self._log.term).encode()
             # Only another node's publishes could overtake a report that waits for the next entry.
             durability = Durability.SYNCED if self._context.peers() else Durability.SYNCED_DEFERRED
             self._log.submit(command, partial(self._on_applied, report), durability)

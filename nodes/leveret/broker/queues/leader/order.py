@@ -19,8 +19,6 @@ from .heaps import SEQUENCE_MASK, in_order
 if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
 
-    from leveret.broker.queues.queue_format import QueueFormat
-
     from .groups import GroupScheduler
     from .ready import ReadyMessages
     from .selection import SelectorMatches
@@ -179,14 +177,11 @@ class PriorityOrder(ArrivalOrder):
     With a backlog, the watermark stays at the oldest message, and single messages are cleared.
     """
 
-    __slots__ = ("_delayed", "_format")
+    __slots__ = ("_delayed",)
 
-    def __init__(
-        self, ready: ReadyMessages, delayed: Collection[int], queue_format: QueueFormat
-    ) -> None:
+    def __init__(self, ready: ReadyMessages, delayed: Collection[int]) -> None:
         super().__init__(ready)
         self._delayed = delayed
-        self._format = queue_format
 
     def should_advance_watermark(self, *, soon: bool = False) -> bool:
         """Return whether deliveries are about to reach the watermark or an uncleared message."""
@@ -206,7 +201,7 @@ class PriorityOrder(ArrivalOrder):
         if ready.selections or ready.state.live_count <= backlog_max:
             return False
         backlog = ready.count + (0 if ready.state.due_watermark_ms else len(self._delayed))
-        return backlog > backlog_max and self._format.has_message_groups
+        return backlog > backlog_max
 
     def _clear(self, upcoming: Iterable[int]) -> tuple[int, list[int]]:
         state = self._ready.state
@@ -222,13 +217,9 @@ class GroupOrder(PriorityOrder):
     __slots__ = ("_groups",)
 
     def __init__(
-        self,
-        ready: ReadyMessages,
-        delayed: Collection[int],
-        queue_format: QueueFormat,
-        groups: GroupScheduler,
+        self, ready: ReadyMessages, delayed: Collection[int], groups: GroupScheduler
     ) -> None:
-        super().__init__(ready, delayed, queue_format)
+        super().__init__(ready, delayed)
         self._groups = groups
 
     def iter_deliverable(self) -> Iterator[Delivery]:

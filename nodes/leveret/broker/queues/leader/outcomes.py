@@ -124,7 +124,7 @@ class OutcomeHandler:
             self._messages.state.uid,
             commands.to_bounds(to_ranges(withdrawn)),
             delay_ms,
-            retry.in_format_9(),
+            retry.to_command(),
         ).encode()
         on_applied = LeaderOnly(partial(self._on_retry_applied, withdrawn, retry))
         self.pending_count += 1

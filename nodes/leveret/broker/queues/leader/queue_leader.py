@@ -30,7 +30,6 @@ from leveret.broker.queues.logs.shard import Shard
 from leveret.broker.queues.messages import ResumeWork
 from leveret.broker.queues.provisional_ttl import orphaned_at_ms
 from leveret.broker.queues.replicated import commands, machine
-from leveret.broker.queues.replicated.balance import AUTO_ACKNOWLEDGED
 from leveret.broker.queues.replicated.labels import LabelMaker
 from leveret.broker.queues.replicated.ranges import split_for_peer_message, to_ranges
 from leveret.broker.queues.replicated.state import QueueState, RetryState
@@ -131,7 +130,7 @@ class QueueLeader(Leader):
         state = log.queue_state(uid)
         self._has_replicated_state = state is not None
         self._state = QueueState(uid) if state is None else state
-        self.messages = MessageTracker(self._state, features, log, context.format)
+        self.messages = MessageTracker(self._state, features, log)
         self.dispatcher = Dispatcher(self.messages)
         self._keeper: SessionKeeper | None = None
         self._overflow = Overflow(self.messages)
@@ -488,7 +487,7 @@ class QueueLeader(Leader):
             # The command tells later leaders that these are due.
             ranges = to_ranges(self.messages.release_reserved())
             command = commands.Retry(
-                self.uid, commands.to_bounds(ranges), 0, RetryState(0).in_format_9()
+                self.uid, commands.to_bounds(ranges), 0, RetryState(0).to_command()
             ).encode()
             self._log.submit(command, LeaderOnly(lambda _: None), self._features.durability)
             self.schedule_flush()
@@ -749,9 +748,7 @@ class QueueLeader(Leader):
         return self._context.move_destination(self.uid, uid)
 
     def move_label(self, random_bytes: Callable[[int], bytes]) -> str:
-        """Return the label for the numbers of a new move, or "" if the cluster can't store it."""
-        if not self._context.format.has_labels:
-            return ""
+        """Return the label for the numbers of a new move."""
         return self._move_labels.current(self._context.now_ms(), random_bytes)
 
     def report_damaged_entry(self, error: DamagedEntry) -> None:
@@ -1070,16 +1067,13 @@ class QueueLeader(Leader):
     def _add_get_consumer(self, node: int, get: protocol.Get) -> Consumer:
         """Add the pseudo-consumer that holds a channel's basic.get messages."""
         key = (node, get.consumer)
-        no_ack = get.no_ack
-        holder = Consumer(key, prefetch=0, no_ack=no_ack, exclusive=False, attachment=get.request)
+        holder = Consumer(key, prefetch=0, no_ack=False, exclusive=False, attachment=get.request)
         self.dispatcher.add_consumer(holder, is_subscribed=False)
-        if not no_ack:
-            self._timeouts.add_consumer(holder, self.polled_ms)
+        self._timeouts.add_consumer(holder, self.polled_ms)
         return holder
 
     def _handle_get(self, holder: Consumer, request: int, *, is_final: bool = False) -> None:
         key = holder.key
-        no_ack = holder.no_ack
         if self.dispatcher.consumers.get(key) is not holder:
             return  # The channel closed or reattached while this request was waiting.
         if not (is_drained := self.is_drained):
@@ -1093,9 +1087,6 @@ class QueueLeader(Leader):
             delivery = self.messages.assign(holder, delivery)
             _, (is_redelivered,), (record,) = self._deliverer.read_batch(holder, (delivery,))
             self.dispatcher.on_written(holder, 1, len(record))
-            # Drop the message only after reading it, because a log may discard it at once.
-            if no_ack:
-                self.settler.drop((delivery.sequence,), AUTO_ACKNOWLEDGED)
             ready = self.messages.ready_count
             ready = self._with_submitted(ready) if self._submitted.reports else ready
             got = protocol.GetOk(delivery.sequence, is_redelivered, record, ready)

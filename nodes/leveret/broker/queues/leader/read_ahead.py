@@ -120,8 +120,8 @@ class ReadAhead:
     @property
     def is_recalling(self) -> bool:
         """Whether the leader is waiting for read-ahead messages to be returned."""
-        # In format 7, a recall that crosses a requeue frees the slots early, and the client gets
-        # the extra messages. If the client requeues these too, none is left to return.
+        # Without a receipt, a recall that crosses a requeue frees the slots early. The client then
+        # gets the extra messages. If it requeues these too, none is left to return.
         if (reader := self._recalled_consumer) is not None and (
             not reader.read_ahead_count
             or len(reader.deferred_requeues) >= len(reader.held_messages)
@@ -138,8 +138,6 @@ class ReadAheadBuffer:
         self._prefetch = prefetch
         self._unacked_sequences = set(held)
         self._buffered: deque[Deliver] = deque()
-        self.requeued: list[int] = []
-        """In format 7, the requeued messages that keep their slots until a recall arrives."""
 
     def add(self, message: Deliver) -> None:
         """Buffer a delivery from the leader."""

@@ -439,16 +439,15 @@ class SessionKeeper:
         bound = self._leader.settler.purge_bound()
         new = [sequence for sequence in kept if sequence < bound and sequence not in marks]
         marks.update(new)
-        is_stored = self._context.format.has_purge_marks
 
         def store(part: Sequence[int]) -> None:
             bounds = commands.to_bounds(to_ranges(part))
             command = commands.MarkPurged(self._leader.uid, bounds, self._term, purge_id)
             self._submit(command.encode(), None)
 
-        if is_stored and new:
+        if new:
             self._work.run(store, new)
-        uncounted = 0 if is_stored and purge_id else len(new)
+        uncounted = 0 if purge_id else len(new)
         # The log ignores a former leader's marks, so that one must not reply.
         return lambda count: self.after_log(partial(reply, count + uncounted))
 
@@ -457,10 +456,9 @@ class SessionKeeper:
         marks = self._messages.purge_marks
         if resumed := marks.intersection(sequences if marks else ()):
             marks -= resumed
-            if self._context.format.has_purge_marks:
-                bounds = commands.to_bounds(to_ranges(sorted(resumed)))
-                command = commands.UnmarkPurged(self._leader.uid, bounds, self._term)
-                self._submit(command.encode(), None)
+            bounds = commands.to_bounds(to_ranges(sorted(resumed)))
+            command = commands.UnmarkPurged(self._leader.uid, bounds, self._term)
+            self._submit(command.encode(), None)
         return resumed
 
     def _drop_returned(self, marked: Sequence[int]) -> None:

@@ -57,7 +57,6 @@ class Settler:
         self._rule_check = rule_check
         self._log = log
         self._context = context
-        self._is_counting = False
         self._removals_awaiting_commit = 0
         self.limit_exemption = LimitExemption(self._uid, log, context)
         self.annotations = MessageAnnotations(log, context)
@@ -143,12 +142,9 @@ class Settler:
         """Remove messages through the log. The default durability is the queue's."""
         if removal_code in DROP_CODES:
             self.report_drop(removal_code, sequences[0], len(sequences))
-        self._is_counting = self._is_counting or self._context.format.has_balances
         ranges = to_ranges(sequences)
         features = self._messages.features
-        command = commands.settle(
-            self._uid, ranges, purge_id, removal_code if self._is_counting else 0
-        )
+        command = commands.settle(self._uid, ranges, purge_id, removal_code)
         done = (
             self._messages.mark_removing(ranges) if removal_code == AUTO_ACKNOWLEDGED else _ignore
         )
@@ -171,11 +167,11 @@ class Settler:
     def _purge_ranges(self, ranges: list[Range], purge_id: str) -> int:
         """Remove taken messages without visiting each of them. Return their number."""
         if count := sum(high - low + 1 for low, high in ranges):
-            self.report_drop(encode_removal("purged"), ranges[0][0], count)
+            removal_code = encode_removal("purged")
+            self.report_drop(removal_code, ranges[0][0], count)
             sequences = (one for low, high in ranges for one in range(low, high + 1))
             self.prepare_removal_trace(sequences).report("purged")
             durability = self._messages.features.durability
-            removal_code = self._context.format.removal_code("purged")
             command = commands.settle(self._uid, ranges, purge_id, removal_code)
             self._log.submit(command, self._messages.mark_removing(ranges), durability)
         return count
@@ -243,8 +239,7 @@ class Settler:
             body_bytes = messages.unready_bytes(without=being_removed) - kept_bytes
             body_bytes += sum(state.attribute("body", one) for one in retries)
         count = state.live_count - messages.ready_count + len(retries) - kept - len(being_removed)
-        has_credit = self._context.format.has_admission
-        self.limit_exemption.update(state, count, body_bytes, credit if has_credit else None)
+        self.limit_exemption.update(state, count, body_bytes, credit)
 
     def purge_bound(self) -> int:
         """Return from which message on a purge removes none. Uncommitted ones count as later."""

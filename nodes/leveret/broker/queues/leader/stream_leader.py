@@ -30,6 +30,7 @@ from leveret.broker.queues import protocol
 from leveret.broker.queues.interfaces import read_record
 from leveret.broker.queues.messages import LeaderTimerFired, RestartLeader, ResumeWork
 from leveret.broker.queues.replicated import commands
+from leveret.broker.queues.replicated.balance import encode_removal
 from leveret.broker.queues.replicated.state import QueueState
 from leveret.broker.stream_arguments import UNREACHABLE_SEQUENCE
 from leveret.consensus import Durability
@@ -536,31 +537,25 @@ class StreamLeader(Leader):
                 self._context.clock_corrections,
                 self._filter_values,
             )
-        self._indexer.removal_code = self._indexer.removal_code or self.removal_code("compacted")
         return self._indexer
 
     @property
     def _has_filter_index(self) -> bool:
         """Whether the key index gets the filter values of new messages."""
         if self._features.traits.indexes_filter_values:
-            return self._context.format.has_filter_index
+            return True
         keys = self.state.keys
         return keys is not None and keys.filter_values_from > 0
 
     def _index_new_messages(self, state: QueueState) -> None:
-        if self._wants_filter_index and self._context.format.has_filter_index:
+        if self._wants_filter_index:
             self._wants_filter_index = False
             self.indexer.include_filter_values()
-        if self._indexer is None and state.keys is None:
-            if not self._retention.compacts:
-                return
-            if not self._context.format.has_stream_keys:
-                return
+        if self._indexer is None and state.keys is None and not self._retention.compacts:
+            return
         indexer = self.indexer
-        keeps_tombstones = self._context.format.keeps_tombstones
         indexer.configure(
-            compacts=self._retention.compacts,
-            tombstone_ms=self._retention.tombstone_ms if keeps_tombstones else None,
+            compacts=self._retention.compacts, tombstone_ms=self._retention.tombstone_ms
         )
         for key_hash in indexer.advance(state):
             for reader, search in self._readers_by_hash.get(key_hash, {}).items():
@@ -650,7 +645,7 @@ class StreamLeader(Leader):
 
     def _truncate(self, span: tuple[int, int], retention: Retention) -> None:
         if retention == self._retention:
-            command = commands.settle(self.uid, [span], removal_code=self.removal_code("retention"))
+            command = commands.settle(self.uid, [span], removal_code=encode_removal("retention"))
             self._log.submit(
                 command, partial(self._count_unread, *span), Durability.SYNCED_DEFERRED
             )
@@ -710,7 +705,7 @@ class StreamLeader(Leader):
         if count:
             ranges = [(state.first_sequence, state.next_sequence - 1)]
             self._log.submit(
-                commands.settle(self.uid, ranges, message.purge_id, self.removal_code("purged")),
+                commands.settle(self.uid, ranges, message.purge_id, encode_removal("purged")),
                 reply,
             )
         else:

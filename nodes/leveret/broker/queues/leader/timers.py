@@ -18,7 +18,6 @@ if TYPE_CHECKING:
     from collections.abc import Collection, Iterable, Iterator
     from collections.abc import Set as AbstractSet
 
-    from leveret.broker.queues.queue_format import QueueFormat
     from leveret.broker.queues.replicated.state import QueueState
 
 DUE_SOON_MS: Final = 1_000
@@ -36,7 +35,6 @@ class MessageTimers:
         "_delays",
         "_due_retries",
         "_expiries",
-        "_format",
         "_new_expiries",
         "_new_since_ms",
         "_reserved",
@@ -47,9 +45,8 @@ class MessageTimers:
         "state",
     )
 
-    def __init__(self, state: QueueState, queue_format: QueueFormat) -> None:
+    def __init__(self, state: QueueState) -> None:
         self.state = state
-        self._format = queue_format
         self._delayed: set[int] = set()
         self.delayed: Final[AbstractSet[int]] = self._delayed
         """The messages that aren't due yet, and `due_retries`."""
@@ -197,19 +194,13 @@ class MessageTimers:
 
     def needs_clearing(self, sequence: int, due_ms: int) -> bool:
         """Return whether a later leader would think that a due message was never delivered."""
-        watermark_ms = self.state.due_watermark_ms
         return (
-            due_ms >= watermark_ms
+            due_ms >= self.state.due_watermark_ms
             and sequence not in self.state.requeue_counts
             and sequence not in self.state.cleared
-            and (watermark_ms > 0 or self._format.has_due_watermark)
         )
 
     @property
     def needs_due_watermark(self) -> bool:
         """Whether the watermark of delayed messages has yet to be set."""
-        return (
-            bool(self._delayed)
-            and not self.state.due_watermark_ms
-            and self._format.has_due_watermark
-        )
+        return bool(self._delayed) and not self.state.due_watermark_ms

@@ -37,7 +37,6 @@ from typing import TYPE_CHECKING
 
 from leveret.actors.pacing import STEP_MESSAGES_MAX
 from leveret.broker.queues.features import DEFAULT_FEATURES, GroupSettings
-from leveret.broker.queues.queue_format import FIRST_FORMAT, QueueFormat
 from leveret.broker.queues.replicated.incoming import exceeds
 
 from .groups import GroupScheduler
@@ -88,7 +87,6 @@ class MessageTracker:
         "_deliveries_before_retries",
         "_exempt_retries",
         "_first_new",
-        "_format",
         "_has_overdue_timers",
         "_held_redelivered",
         "_holders",
@@ -124,7 +122,6 @@ class MessageTracker:
         state: QueueState,
         features: QueueFeatures = DEFAULT_FEATURES,
         log: QueueLog | None = None,
-        queue_format: QueueFormat = FIRST_FORMAT,
     ) -> None:
         """Start with all messages ready.
 
@@ -133,11 +130,10 @@ class MessageTracker:
         self.state = state
         self.features = features
         self._log = log
-        self._format = queue_format
         self.ready = ReadyMessages(state, has_priorities=features.max_priority > 0)
         self.selections = self.ready.selections
         self.is_ready: Callable[[int], bool] = self.ready.is_ready
-        self.timers = MessageTimers(state, queue_format)
+        self.timers = MessageTimers(state)
         self.waiting_retries = WaitingRetries()
         self.groups: GroupScheduler | None = None
         self.order = self._choose_order()
@@ -184,9 +180,9 @@ class MessageTracker:
 
     def _choose_order(self) -> ArrivalOrder:
         if self.groups is not None:
-            return GroupOrder(self.ready, self.timers.delayed, self._format, self.groups)
+            return GroupOrder(self.ready, self.timers.delayed, self.groups)
         if self.features.max_priority:
-            return PriorityOrder(self.ready, self.timers.delayed, self._format)
+            return PriorityOrder(self.ready, self.timers.delayed)
         return ArrivalOrder(self.ready)
 
     def set_state(self, state: QueueState) -> None:

@@ -15,7 +15,7 @@ import trio
 
 from leveret.broker.queues.interfaces import read_record
 from leveret.storage import DamagedEntry
-from leveret.transport import Format, NodeId, Peers, Requests, RequestType
+from leveret.transport import NodeId, Peers, Requests, RequestType
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping
@@ -51,7 +51,6 @@ class LastMessageReader:
     """Reads queues' last messages, and answers such requests from other nodes."""
 
     def __init__(self, node: int, links: Peers, shards: Mapping[int, Shard]) -> None:
-        self._links = links
         self._shards = shards
         self._requests = Requests(links, READ_LAST, self._serve, node=node)
 
@@ -96,12 +95,9 @@ class LastMessageReader:
                 found |= {uid: record for uid, record in pairs if record is not None}
         return found
 
-    def _serve(self, node: NodeId, request: ReadLast, reply: Callable[[Records], None]) -> None:
+    def _serve(self, _: NodeId, request: ReadLast, reply: Callable[[Records], None]) -> None:
         shard = self._shards.get(request.shard)
-        records = _last_messages(shard, request.uids) if shard and shard.is_leader else []
-        # After an empty reply, an older release would ask again without a pause.
-        if records or self._links.newest_format(node) >= Format.ANSWERED_REQUESTS:
-            reply(records)
+        reply(_last_messages(shard, request.uids) if shard and shard.is_leader else [])
 
 
 def _last_messages(shard: Shard, uids: Iterable[int]) -> Records:

@@ -1,8 +1,7 @@
 """A queue's balance: received = present + removed, by reason.
 
 Each command that removes messages carries a *removal code*: one number for the reason, and for what
-became of the messages. Commands before format 8 have none, and no replica counts them. So replicas
-agree, whenever each was upgraded.
+became of the messages. A stored command may have none. Then no replica counts its messages.
 """
 
 from __future__ import annotations

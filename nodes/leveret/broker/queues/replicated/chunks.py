@@ -4,7 +4,7 @@ A chunk contains entries exactly as a client of the stream protocol published th
 message (`>I` size, bytes) or a batch of messages (`BATCH_HEADER`, bytes), which may be compressed.
 A MessagePack array follows the entries: the chunk's `AllowedUserId`, and then each entry's filter
 value.
-Earlier versions stored no user ID, and they read only the end of the array.
+A stored chunk may lack the user ID.
 
 The bytes stay in the log entry that brought them. Memory holds one row for each chunk.
 """

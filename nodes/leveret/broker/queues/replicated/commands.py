@@ -1,8 +1,7 @@
 """Declares the commands of the queues' logs. `machine` applies them. No I/O.
 
 A stored command is the `<I` length of its head, the head, and any raw bytes. The head is a
-MessagePack array of the op code (`tag`) and the fields. Trailing defaults are left out, so older
-nodes can apply a command as long as its newer fields are unused.
+MessagePack array of the op code (`tag`) and the fields. Trailing defaults may be left out.
 
 A released command never changes. Spec: docs/internals/formats.md.
 """
@@ -35,7 +34,7 @@ from .state import Range
 Bounds = Sequence[int]
 """Inclusive ranges of sequence numbers, as a flat list: [first, last, …]. See `to_bounds`."""
 PendingMove = tuple[int, Bounds] | tuple[int, Bounds, str]
-"""The uid of a destination queue, the messages being moved there, and from format 7 on a label."""
+"""The uid of a destination queue, the messages being moved there, and maybe a label."""
 
 HEAD_LENGTH: Final = struct.Struct("<I")
 _pack: Final = msgspec.msgpack.Encoder().encode
@@ -54,7 +53,7 @@ class QueueCommand(msgspec.Struct, array_like=True, gc=False):
     """The head of a command for queue `uid`.
 
     Decoding doesn't check or convert the fields, and every array becomes a plain tuple.
-    A `removal_code` says why messages are removed (see `balance`), and needs format 8.
+    A `removal_code` says why messages are removed (see `balance`).
     """
 
     op_code: ClassVar[int]
@@ -136,9 +135,9 @@ class AddChecked(AddMessages):
     kinds: Kinds | None = None
     term: int = 0
     counts_all: bool = False
-    """Whether exempt messages count toward the limit, too. Needs format 8."""
+    """Whether exempt messages count toward the limit, too."""
     provisional: tuple[bytes, int] | None = None
-    """A unique ID and the messages' unproven TTL (see `provisional_ttl`). Needs format 9."""
+    """A unique ID and the messages' unproven TTL (see `provisional_ttl`)."""
 
 
 @_declare(1, Waits.NEW_MESSAGES, creates_queue=True)
@@ -148,12 +147,12 @@ class Enqueue(AddMessages, tag=1):
 
 @_declare(1, Waits.NEW_MESSAGES, creates_queue=True)
 class EnqueueDeduplicated(AddChecked, tag=5):
-    """Append messages, skipping duplicates."""
+    """Like `Admit`. Only stored logs contain it."""
 
 
 @_declare(1, Waits.NEW_MESSAGES, creates_queue=True)
 class EnqueueWithAttributes(AddChecked, tag=6):
-    """Append messages until the limit is reached. Reply ("full", count) unless all fit."""
+    """Like `Admit`. Only stored logs contain it."""
 
 
 @_declare(1, Waits.NEW_MESSAGES, creates_queue=True)
@@ -163,7 +162,11 @@ class EnqueueStream(AddChecked, tag=13):
 
 @_declare(Format.ADMISSION, Waits.NEW_MESSAGES, creates_queue=True)
 class Admit(AddChecked, tag=37):
-    """Judge each message by itself (see `admission`). Reply OK or ("refused", positions)."""
+    """Append messages. Reply OK if all fit.
+
+    With `kinds`, judge each message by itself (see `admission`), and reply ("refused", positions).
+    Without, stop at the first that doesn't fit, and reply ("full", count).
+    """
 
 
 @_declare(Format.TRANSIENT_MESSAGES, Waits.NOTHING, creates_queue=True)
@@ -203,7 +206,7 @@ class AdvanceWatermark(QueueCommand, tag=3):
 
     sequence: int
     cleared: Sequence[int] | None = None
-    """Later messages that may be delivered, too, once this is synced. Needs format 6."""
+    """Later messages that may be delivered, too, once this is synced."""
 
 
 @_declare(Format.DUE_WATERMARK, Waits.ALL_DELIVERIES)
@@ -298,7 +301,7 @@ class Label(QueueCommand, tag=48):
 
 @_declare(1, Waits.NOTHING)
 class Exempt(QueueCommand, tag=8):
-    """Set how much of the queue doesn't count toward its limit."""
+    """Set how much of the queue doesn't count toward its limit. Only stored logs contain it."""
 
     count: int
     body_bytes: int
@@ -392,7 +395,7 @@ class Drop(QueueCommand, tag=4):
     """Remove a deleted queue with its messages."""
 
     vhost: str = ""
-    """As in `SetVhost`. Needs format 8."""
+    """As in `SetVhost`."""
 
 
 @_declare(Format.BALANCES, Waits.NOTHING)
@@ -446,7 +449,7 @@ class EvictOwner(QueueCommand, tag=73):
 
 @_declare(Format.OWNERS, Waits.NEW_MESSAGES)
 class EnqueueAsOwner(AddMessages, tag=74):
-    """Like `EnqueueWithAttributes`, for the queue's owner."""
+    """Like `Admit`, for the queue's owner."""
 
     number: int
     publishers: Sequence[str]
@@ -576,132 +579,63 @@ class Leave(QueueCommand, tag=21):
 # Encoding the commands that have raw bytes or several forms
 
 
-def enqueue(uid: int, records: Sequence[bytes]) -> Command:
+class Checks(msgspec.Struct, gc=False):
+    """What the log needs beside the messages, to fill in the fields of `AddChecked`."""
+
+    publisher_ranges: Iterable[PublisherRange]
+    """The messages' publishers and sequence numbers, in order."""
+    attributes: MessageAttributes | None = None
+    limit: LengthLimit | None = None
+    kinds: Kinds | None = None
+    term: int = 0
+    counts_all: bool = False
+    provisional: tuple[bytes, int] | None = None
+
+    def to_fields(self) -> tuple[object, ...]:
+        """Return the command's fields from `publishers` on."""
+        indexes: dict[str, int] = {}
+        origins: list[int] = []
+        for publisher, first, stop in self.publisher_ranges:
+            origins += indexes.setdefault(publisher, len(indexes)), first, stop - first
+        attributes = None if self.attributes is None else self.attributes.to_wire()
+        return list(indexes), origins, attributes, *astuple(self)[2:]
+
+
+def enqueue(uid: int, records: Sequence[bytes], checks: Checks | None = None) -> Command:
     """Return the command that appends `records` to queue `uid`."""
-    lengths = [*map(len, records)]
-    head = Enqueue(uid, pack_sizes(lengths))
-    return _with_records(head, records, lengths, field_count=2)
+    return _add_messages(Enqueue if checks is None else Admit, uid, records, checks)
 
 
-def enqueue_deduplicated(
-    uid: int, records: Sequence[bytes], publisher_ranges: Iterable[PublisherRange]
-) -> Command:
-    """Return the command that appends `records` to queue `uid`, skipping duplicates.
-
-    publisher_ranges: the records' publishers and sequence numbers, in order. Records without a
-        publisher are always appended.
-    """
-    lengths = [*map(len, records)]
-    head = EnqueueDeduplicated(uid, *_describe(lengths, publisher_ranges))
-    return _with_records(head, records, lengths, field_count=4)
-
-
-def enqueue_stream(
-    uid: int, records: Sequence[bytes], publisher_ranges: Iterable[PublisherRange]
-) -> Command:
-    """Return the command that appends `records` to stream `uid`, skipping duplicates."""
-    lengths = [*map(len, records)]
-    head = EnqueueStream(uid, *_describe(lengths, publisher_ranges))
-    return _with_records(head, records, lengths, field_count=4)
-
-
-def enqueue_with_attributes(
-    uid: int,
-    records: Sequence[bytes],
-    publisher_ranges: Iterable[PublisherRange],
-    attributes: MessageAttributes,
-    limit: LengthLimit | None = None,
-) -> Command:
-    """Return the command that appends new `records` with attributes, up to a limit.
-
-    limit: None if the queue accepts any number of messages.
-    """
-    lengths = [*map(len, records)]
-    head = EnqueueWithAttributes(
-        uid, *_describe(lengths, publisher_ranges), attributes.to_wire(), limit
-    )
-    return _with_records(head, records, lengths, field_count=6)
-
-
-def enqueue_bounded(
-    uid: int,
-    records: Sequence[bytes],
-    publisher_ranges: Iterable[PublisherRange],
-    attributes: MessageAttributes | None,
-    bound: LengthLimit,
-) -> Command:
-    """Return the command that appends `records` until all stored messages reach `bound`.
-
-    attributes: None for a stream.
-    """
-    lengths = [*map(len, records)]
-    fields = uid, *_describe(lengths, publisher_ranges)
-    if attributes is None:
-        head: AddChecked = EnqueueStream(*fields, limit=bound, counts_all=True)
-    else:
-        head = EnqueueWithAttributes(*fields, attributes.to_wire(), bound, counts_all=True)
-    return _with_records(head, records, lengths, field_count=9)
-
-
-def admit(
-    uid: int,
-    records: Sequence[bytes],
-    publisher_ranges: Iterable[PublisherRange],
-    attributes: MessageAttributes,
-    limit: LengthLimit | None,
-    kinds: Kinds | None,
-    term: int,
-    provisional: tuple[bytes, int] | None = None,
-) -> Command:
-    """Return the command that appends those of `records` that fit.
-
-    provisional: a unique ID and the TTL of all these messages, if that TTL isn't proven yet.
-    """
-    lengths = [*map(len, records)]
-    described = _describe(lengths, publisher_ranges)
-    head = Admit(uid, *described, attributes.to_wire(), limit, kinds, term, provisional=provisional)
-    return _with_records(head, records, lengths, field_count=10 if provisional else 8)
+def enqueue_stream(uid: int, records: Sequence[bytes], checks: Checks) -> Command:
+    """Return the command that appends `records` to stream `uid`."""
+    return _add_messages(EnqueueStream, uid, records, checks)
 
 
 def enqueue_transient(
-    uid: int,
-    records: Sequence[bytes],
-    term: int,
-    attributes: MessageAttributes | None = None,
-    admission: tuple[LengthLimit, Kinds] | None = None,
+    uid: int, records: Sequence[bytes], term: int, checks: Checks | None = None
 ) -> Command:
     """Return the command that appends `records`, which may be delivered before their sync."""
-    lengths = [*map(len, records)]
-    if attributes is None:
-        head = EnqueueTransient(uid, pack_sizes(lengths), term)
-        return _with_records(head, records, lengths, field_count=3)
-    sizes, publishers, origins = _describe(lengths, [PublisherRange("", 0, len(records))])
-    limit, kinds = admission or (None, None)
-    head = EnqueueTransient(
-        uid, sizes, term, publishers, origins, attributes.to_wire(), limit, kinds, term
-    )
-    return _with_records(head, records, lengths, field_count=9)
+    return _add_messages(EnqueueTransient, uid, records, checks, term)
 
 
-def enqueue_as_owner(
+def enqueue_as_owner(uid: int, records: Sequence[bytes], number: int, checks: Checks) -> Command:
+    """Return the command that appends `records` if `number` is that of the queue's owner."""
+    return _add_messages(EnqueueAsOwner, uid, records, checks, number)
+
+
+def _add_messages(
+    kind: type[AddMessages],
     uid: int,
     records: Sequence[bytes],
-    publisher_ranges: Iterable[PublisherRange],
-    attributes: MessageAttributes | None,
-    limit: LengthLimit | None,
-    *,
-    number: int,
-    is_bound: bool,
+    checks: Checks | None,
+    *own_fields: int,
 ) -> Command:
-    """Return the command that appends `records` if `number` is that of the queue's owner.
-
-    is_bound: all stored messages count toward the limit, as in `enqueue_bounded`.
-    """
+    """Encode a command. own_fields: those between `sizes` and the checks."""
     lengths = [*map(len, records)]
-    sizes, publishers, origins = _describe(lengths, publisher_ranges)
-    wire = None if attributes is None else attributes.to_wire()
-    head = EnqueueAsOwner(uid, sizes, number, publishers, origins, wire, limit, counts_all=is_bound)
-    return _with_records(head, records, lengths, field_count=10)
+    checked = () if checks is None else checks.to_fields()
+    head = _pack((kind.op_code, uid, pack_sizes(lengths), *own_fields, *checked))
+    parts = HEAD_LENGTH.pack(len(head)), head, *records
+    return join_lazily(parts, HEAD_LENGTH.size + len(head) + sum(lengths))
 
 
 def append_chunk(
@@ -775,23 +709,3 @@ def unpack_sizes(packed: bytes) -> array[int]:
     if sys.byteorder == "big":
         sizes.byteswap()
     return sizes
-
-
-def _describe(
-    lengths: Sequence[int], publisher_ranges: Iterable[PublisherRange]
-) -> tuple[bytes, list[str], list[int]]:
-    """Return the fields `sizes`, `publishers` and `origins`."""
-    indexes: dict[str, int] = {}
-    origins: list[int] = []
-    for publisher, first, stop in publisher_ranges:
-        origins += indexes.setdefault(publisher, len(indexes)), first, stop - first
-    return pack_sizes(lengths), list(indexes), origins
-
-
-def _with_records(
-    command: AddMessages, records: Sequence[bytes], lengths: Sequence[int], field_count: int
-) -> Command:
-    """Encode the first `field_count` fields, because searching for defaults would be slower."""
-    head = _pack((command.op_code,) + astuple(command)[:field_count])  # noqa: RUF005 - faster
-    parts = HEAD_LENGTH.pack(len(head)), head, *records
-    return join_lazily(parts, 4 + len(head) + sum(lengths))

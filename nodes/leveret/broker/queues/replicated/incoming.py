@@ -67,7 +67,7 @@ class IncomingMessages:
         """Append messages until the queue is full. Return how many were stored or were duplicates.
 
         Appending stops at the first message that doesn't fit, so that later ones can't overtake it.
-        From format 7 on, `admit` replaces this, unless delayed and delivered messages count too.
+        This is for bounds and owners. Other publishes go through `admit`.
         """
         bodies = self.attributes.get("body")
         done = 0

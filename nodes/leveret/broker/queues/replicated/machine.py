@@ -40,17 +40,10 @@ from .message_attributes import MessageAttributes
 from .owners import Owner, Owners
 from .ranges import to_ranges
 from .sessions import StoredSession, StoredSessions
-from .snapshot import SnapshotWriter
+from .snapshot import SNAPSHOT_VERSION, SnapshotWriter
 from .speculation import Speculation
 from .state import ProvisionalDeadline, QueueState, Range, RetryState
 from .stream_state import GroupMember, store_reference
-
-SNAPSHOT_VERSION: Final = 13
-"""The newest snapshot version. Version 2 added publishers, 3 message attributes, 4 pauses and
-fences, 5 streams, 6 the stream protocol and notes, 7 key indexes, 8 message groups, 9
-labels, the consumers' credit, purge counts and the watermark of delayed messages, 10
-balances, 11 the state for transient messages, provisional deadlines and owners, 12 ordinary
-retries and sessions, and 13 purge marks."""
 
 OK: Final = "ok"
 GONE: Final = "gone"

@@ -259,7 +259,7 @@ def read_delay(header: bytes) -> int | None:
 def read_delay_or_none(header: bytes) -> int | None:
     """Return a message's `x-delay` in milliseconds, or None if it is missing or invalid.
 
-    Earlier versions stored messages with invalid delays.
+    A stored message may have an invalid delay.
     """
     return _none_if_invalid(read_delay, header)
 

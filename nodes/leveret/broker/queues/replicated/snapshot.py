@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from .balance import Totals
     from .state import QueueState
 
+SNAPSHOT_VERSION: Final = 13
+"""Snapshots of lower versions only lack some fields, so they have the same reader."""
 ENTRIES_PER_BUCKET: Final = 512
 """Live entries are sorted in buckets of this many consecutive indexes, one bucket in each step."""
 
@@ -42,7 +44,6 @@ class SnapshotWriter:
         self._unsaved = dict(queues)
         self._tombstones = dict(tombstones)
         self._deleted = sorted(deleted.items())
-        self._version = 10 if deleted else 1
         self._packer = msgpack.Packer()
         self._encoded: dict[int, tuple[bytes, list[object], bytes]] = {}
         """For each queue, copies of its blocks, and the encoded fields before and after them."""
@@ -53,7 +54,6 @@ class SnapshotWriter:
         queue = self._unsaved.pop(uid, None)
         if queue is not None:
             if self._encodes:
-                self._version = max(self._version, queue.required_version())
                 wire = queue.to_wire()
                 pack = self._packer.pack
                 header = self._packer.pack_array_header
@@ -79,7 +79,7 @@ class SnapshotWriter:
             parts.append(packer.pack(self._deleted))
         head = (
             packer.pack_array_header(4 if self._deleted else 3),
-            packer.pack(self._version),
+            packer.pack(SNAPSHOT_VERSION),
             packer.pack(sorted(self._tombstones.items())),
             packer.pack_array_header(len(self._uids)),
         )

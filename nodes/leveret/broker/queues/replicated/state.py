@@ -26,7 +26,7 @@ from msgspec.structs import astuple
 
 from .admission import Intake, Presumed
 from .arrivals import ArrivalTimes
-from .balance import REPLACED, RETRIED_IN_PLACE, Totals
+from .balance import RETRIED_IN_PLACE, Totals
 from .deduplication import DeduplicationTable
 from .key_index import KeyIndex
 from .owners import Owners
@@ -96,7 +96,7 @@ MoveIntent = tuple[int, int, tuple[int, ...]] | tuple[int, int, tuple[int, ...],
 """An unfinished move of messages to another queue.
 
 The fields are the destination's uid, the last deduplication number used before this move, the
-bounds of the ranges being moved, and from format 7 on, the label of the move's numbers."""
+bounds of the ranges being moved, and maybe the label of the move's numbers."""
 
 
 class ProvisionalDeadline(NamedTuple):
@@ -116,8 +116,8 @@ class RetryState(NamedTuple):
     is_reserved: bool = False
     is_ordinary: bool = False
 
-    def in_format_9(self) -> tuple[int, bytes, bool]:
-        """Return the fields of a retry that isn't ordinary, which older nodes can read."""
+    def to_command(self) -> tuple[int, bytes, bool]:
+        """Return the `state` of a `commands.Retry`, which is never ordinary."""
         return self.attempts, self.headers, self.is_reserved
 
 
@@ -562,7 +562,7 @@ class QueueState:
         if self.exempt_count:
             # Most settled messages were held, and so exempt. The leader corrects any error.
             self.exempt_count = max(self.exempt_count - count, 0)
-        if self.exempt_bytes and self.presumed is not None:  # Replicas before format 7 don't.
+        if self.exempt_bytes and self.presumed is not None:  # `Exempt` sets no `presumed`.
             self.exempt_bytes = max(self.exempt_bytes - (bytes_before - self.body_bytes), 0)
         if self.requeue_counts:
             for low, high in removed:
@@ -943,26 +943,6 @@ class QueueState:
                 wire.append(field.encode(self))
         return wire
 
-    def required_version(self) -> int:
-        """Return the oldest snapshot version that can hold this state."""
-        irregular = (
-            (12, self.keys is not None and self.keys.filter_values_from),
-            (9, self.move_intent and self.move_intent[3:]),  # the move has a label
-            (7, self.keys is not None),
-            (6, self.stream is not None or self.notes),
-            (5, self.arrivals is not None),
-            (4, self.has_operator_state),
-            (3, self.has_attributes or self.requeue_counts or self.exempt_count),
-            (2, self.deduplication is not None),
-        )
-        versions = [version for version, is_needed in irregular if is_needed]
-        versions += [
-            field.version if isinstance(field.version, int) else field.version(self)
-            for field in _OPTIONAL_FIELDS
-            if field.is_present(self)
-        ]
-        return max(versions, default=1)
-
     @classmethod
     def from_wire(cls, wire: Sequence[object]) -> Steps[QueueState]:
         """Rebuild the state from the result of `to_wire`."""
@@ -1020,8 +1000,6 @@ class _OptionalField(NamedTuple):
     """One position of a queue's snapshot. If absent, it is None, or the list ends before it."""
 
     is_present: Callable[[QueueState], object]
-    version: int | Callable[[QueueState], int]
-    """The oldest snapshot version that can hold it."""
     encode: Callable[[QueueState], object]
     decode: Callable[[Any], dict[str, object]]
     """Returns the state's attributes, by name."""
@@ -1057,49 +1035,41 @@ def _balance_from_wire(wire: Sequence[Any]) -> dict[str, object]:
 _OPTIONAL_FIELDS: Final = (
     _OptionalField(
         is_present=lambda state: state.paused_groups is not None,
-        version=8,
         encode=lambda state: sorted(state.paused_groups or ()),
         decode=lambda wire: {"paused_groups": set(wire)},
     ),
     _OptionalField(
         is_present=attrgetter("cleared"),
-        version=8,
         encode=lambda state: sorted(state.cleared),
         decode=lambda wire: {"cleared": set(wire)},
     ),
     _OptionalField(
         is_present=attrgetter("labels"),
-        version=9,
         encode=attrgetter("labels"),
         decode=lambda wire: {"labels": list(wire)},
     ),
     _OptionalField(
         is_present=lambda state: state.presumed is not None or state.due_watermark_ms,
-        version=9,
         encode=_admission_to_wire,
         decode=_admission_from_wire,
     ),
     _OptionalField(
         is_present=attrgetter("purge_counts"),
-        version=9,
         encode=attrgetter("purge_counts"),
         decode=lambda wire: {"purge_counts": wire},
     ),
     _OptionalField(
         is_present=lambda state: state.removal_counts or state.vhost or state.intake,
-        version=lambda state: 11 if max(state.removal_counts, default=0) >= REPLACED else 10,
         encode=lambda state: (state.vhost, sorted(state.removal_counts.items()), state.intake),
         decode=_balance_from_wire,
     ),
     _OptionalField(
         is_present=attrgetter("speculation"),
-        version=11,
         encode=lambda state: state.speculation and astuple(state.speculation),
         decode=lambda wire: {"speculation": Speculation(*wire)},
     ),
     _OptionalField(
         is_present=attrgetter("provisional"),
-        version=11,
         encode=lambda state: state.provisional.copy(),
         decode=lambda wire: {
             "provisional": {key: ProvisionalDeadline(*fields) for key, fields in wire.items()}
@@ -1107,17 +1077,13 @@ _OPTIONAL_FIELDS: Final = (
     ),
     _OptionalField(
         is_present=attrgetter("owners"),
-        version=11,
         encode=lambda state: state.owners and state.owners.to_wire(),
         decode=lambda wire: {"owners": Owners.from_wire(wire)},
     ),
     _OptionalField(
         is_present=attrgetter("retries"),
-        version=lambda state: (
-            12 if any(retry.is_ordinary for retry in state.retries.values()) else 11
-        ),
         encode=lambda state: sorted(
-            (sequence, retry if retry.is_ordinary else retry.in_format_9())
+            (sequence, retry if retry.is_ordinary else retry.to_command())
             for sequence, retry in state.retries.items()
         ),
         decode=lambda wire: {
@@ -1126,13 +1092,11 @@ _OPTIONAL_FIELDS: Final = (
     ),
     _OptionalField(
         is_present=attrgetter("sessions"),
-        version=12,
         encode=lambda state: state.sessions and state.sessions.to_wire(),
         decode=lambda wire: {"sessions": StoredSessions.from_wire(wire)},
     ),
     _OptionalField(
         is_present=attrgetter("purge_marks"),
-        version=13,
         encode=lambda state: sorted(state.purge_marks or ()),
         decode=lambda wire: {"purge_marks": set(wire)},
     ),

@@ -10,8 +10,8 @@ from typing import Final
 import msgspec
 import trio
 
-from leveret.broker.queues.queue_format import QueueFormat
 from leveret.broker.queues.replicated import commands, machine
+from leveret.broker.queues.replicated.balance import encode_removal
 from leveret.management.operations.cluster_wide import call_all_nodes
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
@@ -146,7 +146,7 @@ async def repair_local_node(
         found = list(find_lost_messages(shard, context.catalog.model, lost, remains.__getitem__))
         losses.messages.extend(found)
         if is_agreed:
-            damaged = QueueFormat(lambda: context.catalog.model.format).removal_code("damaged")
+            damaged = encode_removal("damaged")
             for one in found:
                 group.submit(
                     commands.settle(one.uid, one.ranges, removal_code=damaged), lambda _: None

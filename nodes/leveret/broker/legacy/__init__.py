@@ -1,1 +1,0 @@
-"""Support for clusters that may still have nodes of older releases."""
