@@ -309,7 +309,9 @@ def test_a_rebalance_that_could_not_move_all_says_so_and_fails(tmp_path: Path) -
         failed=[LeaderNotMoved(group=4, text="the group has no leader at the moment")],
         leads={1: 3, 2: 2},
     )
-    with canned_node(tmp_path / ".leveret/node-1", {"cluster rebalance": reply}):
+    with canned_node(
+        tmp_path / ".leveret/node-1", {"cluster rebalance": reply, "cluster copies": []}
+    ):
         result = run("cluster", "rebalance")
 
     assert 6 == result.exit_code

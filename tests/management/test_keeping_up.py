@@ -16,7 +16,7 @@ from leveret.management.operations.workflows import runs, waiting
 from leveret.protocols.amqp091.handshake import CAPABILITIES
 from leveret.tasks import App
 from leveret.testing.tasks import worker
-from tests.support.http_api import Api, Managed, managed
+from tests.support.http_api import Api, managed
 from tests.support.management.workflows import RUNS
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -66,13 +66,6 @@ def studio(**settings: object) -> App:
     return app
 
 
-def make_old(here: Managed, *nodes: int) -> None:
-    """Take from nodes the operations that 1.3.0 lacks."""
-    for node in nodes:
-        for name in ("node run_waits", "node task_queues", "node task_flows"):
-            del here.controls[node]._table[name]
-
-
 async def rows_of(api: Api) -> dict[str, Any]:
     return {row["name"]: row for row in (await api.get(QUEUES))["queues"]}
 
@@ -91,11 +84,9 @@ def count_calls(monkeypatch, module: object, name: str) -> list[object]:
     return calls
 
 
-@pytest.mark.parametrize("old_nodes", [(), (2, 3)])
-async def test_each_run_and_each_queue_says_what_it_waits_for(old_nodes) -> None:
+async def test_each_run_and_each_queue_says_what_it_waits_for() -> None:
     app = studio()
     async with managed(3) as here:
-        make_old(here, *old_nodes)
         async with worker(app, here.cluster.url, heartbeats=True):
             for kind in ("signal", "timer", "task", "child", "function"):
                 await app.job.start_async(kind, kind)

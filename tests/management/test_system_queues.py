@@ -13,7 +13,6 @@ from leveret.client import Properties, PublishRefused, connect
 from leveret.tasks.calls.dynamic_schedule import schedule_queue
 from leveret.tasks.calls.planner import chord_parts_queue
 from leveret.testing.tasks import worker
-from leveret.transport import Format
 from tests.support.http_api import managed
 from tests.support.management.workflows import RUNS, Shop, shop_on
 
@@ -190,18 +189,13 @@ async def test_a_marked_queue_refuses_at_its_bound_and_drops_nothing(autojump_cl
         assert [] == (await here.api.get("/api/definitions"))["queues"]
 
 
-@pytest.mark.parametrize("is_upgraded", [True, False])
-async def test_workers_mark_their_queues_once_all_nodes_know_the_mark(
-    autojump_clock, monkeypatch, is_upgraded
-) -> None:
-    if not is_upgraded:
-        monkeypatch.setattr(Format, "SYSTEM_QUEUES", 1_000)
+async def test_workers_mark_their_queues(autojump_clock) -> None:
     async with shop_on() as (shop, here):
         await shop.start()
         queues = [one for one in await here.api.get("/api/queues") if "system" in one]
 
     assert {"history", "timers", "results"} <= {one["system"]["kind"] for one in queues}
-    assert {is_upgraded} == {SYSTEM_ARGUMENT in one["arguments"] for one in queues}
+    assert all(SYSTEM_ARGUMENT in one["arguments"] for one in queues)
 
 
 @pytest.mark.parametrize("is_policy", [True, False])

@@ -9,10 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from leveret.management.operations.table import SUPERUSER, OperationError
-from leveret.node.members.upgrades import FormatUpgrader
 from leveret.processors.definition import DefinitionError, parse_definition
-from tests.support.http_api import managed
 
 from .harness import lab
 
@@ -190,21 +187,3 @@ def test_the_guides_definitions_are_some() -> None:
     kinds = [parse_definition(one).__struct_config__.tag for one in blocks if "type" in one]
 
     assert ["transform", "web-call", "web-hook"] == kinds
-
-
-@pytest.mark.unwatched("importing the policies raises the format")
-async def test_a_new_node_takes_processors_at_once_and_one_among_older_programs_says_no(
-    monkeypatch, autojump_clock
-) -> None:
-    arguments = {"vhost": "/", "name": "s", "definition": json.dumps(VALUE)}
-    async with managed() as here:
-        done = await here.controls[1].invoke(SUPERUSER, "set_processor", arguments)
-    monkeypatch.setattr(FormatUpgrader, "_next_upgrade", lambda _: None)
-    async with managed() as here:
-        with pytest.raises(
-            OperationError,
-            match="this is not possible yet, because a node of the cluster has an older version",
-        ):
-            await here.controls[1].invoke(SUPERUSER, "set_processor", arguments)
-
-    assert "created" == done.outcome

@@ -20,7 +20,7 @@ from leveret.client import connect
 from leveret.consensus import GroupBackup
 from leveret.management.operations.cluster import backup
 from leveret.management.operations.cluster import status as cluster_status
-from leveret.management.operations.table import SUPERUSER, OperationError, OperationTable
+from leveret.management.operations.table import SUPERUSER, OperationTable
 from leveret.node import definitions
 from leveret.node.definitions import schema
 from leveret.server.backup import back_up
@@ -275,16 +275,6 @@ async def test_a_full_disk_ends_a_back_up(autojump_clock) -> None:
             await back_up(
                 Small(), Door(here.controls[1]), now_ms=NOW_MS, on_progress=lambda *_: None
             )
-
-
-async def test_a_leader_of_an_earlier_version_is_named(autojump_clock) -> None:
-    async with managed(3) as here:
-        leader = (await here.controls[1].invoke(SUPERUSER, "cluster status", {})).groups[1].leader
-        del here.controls[leader]._table["node fetch"]
-        asked = next(node for node in (1, 2, 3) if node != leader)
-
-        with pytest.raises(OperationError, match=f"node {leader} runs an older version"):
-            await backed_up(here.controls[asked])
 
 
 async def lost_between_groups(

@@ -140,14 +140,14 @@ async def test_a_slow_disk_and_the_publishers_that_wait_for_it(autojump_clock, m
     assert "limits.in_flight_bytes" in found["publishers_held_back"]
 
 
-async def test_a_leader_of_an_older_version_is_not_taken_for_a_missing_one(autojump_clock) -> None:
+async def test_a_silent_leader_is_not_taken_for_a_missing_one(autojump_clock) -> None:
     async with managed(2) as here:
         await here.api.call("PUT", "/api/queues/%2F/q", {"durable": False})
         del here.controls[1]._table["node diagnose_queue"]
         found = await here.nodes[2].get("/api/queues/%2F/q/diagnosis")
 
     assert found["causes"] == []
-    assert "older version" in found["summary"]
+    assert "didn't answer" in found["summary"]
 
 
 async def test_an_unbalanced_leader_and_none_at_all(autojump_clock) -> None:

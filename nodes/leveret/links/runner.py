@@ -9,7 +9,6 @@ from leveret.broker.direct_reply_to import RETURN_QUEUE
 from leveret.broker.holds import HOLD_PREFIX
 from leveret.catalog.commands import ClearParameter, Deleted, Restored
 from leveret.catalog.model import Binding, Exchange, Parameter, Policy, Queue
-from leveret.transport import Format
 
 from . import LINK_COMPONENTS, SHOVEL, SHOVEL_PROGRESS
 from .definition import ShovelDefinition, UpstreamDefinition
@@ -79,14 +78,10 @@ class LinkRunner:
     def reconcile(self) -> bool:
         """Start the links that belong on this node, and stop the rest. Return whether any exist."""
         planned = {one.key: one for links in self._update_plan().values() for one in links}
-        is_supported = self._broker.supports_format(Format.FEDERATION)
         wanted = {
             key: one
             for key, one in planned.items()
-            if is_supported
-            and one.definition is not None
-            and not one.is_held
-            and self._belongs_here(one)
+            if one.definition is not None and not one.is_held and self._belongs_here(one)
         }
         for key, link in self.running.items():
             if wanted.get(key) != self._started_as[key]:

@@ -23,7 +23,6 @@ from leveret.amqp.delivery import Record, encode_record, encode_route
 from leveret.amqp.fields import Long
 from leveret.amqp.properties import Properties
 from leveret.broker.queues.replicated.labels import LabelMaker, Span, add_span, span_index
-from leveret.transport import Format
 
 from .destination import Destination
 from .expressions import Expression
@@ -124,7 +123,7 @@ class PlannedGroup(msgspec.Struct, array_like=True, frozen=True):
     sequences: list[int]
     incomplete_reason: str = ""
     label: str = ""
-    """The label of the joined message's number. Like `part_labels`, it is empty before format 7."""
+    """The label of the joined message's number. A stored plan may lack it, and `part_labels`."""
     part_labels: list[Span] = []
 
     def has_part(self, part: InputMessage) -> bool:
@@ -306,12 +305,11 @@ class AggregateActor(ProcessorActor):
         self._waiting_bytes -= sum(one.size_bytes for one in group.messages)
         self._closed_groups.append(group)
         broker = self.context.broker
-        if broker.cluster_format() >= Format.LABELS:
-            for part in sorted(group.messages, key=lambda one: one.sequence):
-                add_span(group.part_labels, part.sequence + 1, part.label)
-            own_label = self._group_labels.current(broker.now_ms(), self.context.random_bytes)
-            _, first_part_label = group.part_labels[0]
-            group.label = first_part_label + own_label
+        for part in sorted(group.messages, key=lambda one: one.sequence):
+            add_span(group.part_labels, part.sequence + 1, part.label)
+        own_label = self._group_labels.current(broker.now_ms(), self.context.random_bytes)
+        _, first_part_label = group.part_labels[0]
+        group.label = first_part_label + own_label
 
     def _dissolve_inherited_group(self, planned: PlannedGroup) -> None:
         """Forget a group that was planned for other messages, and group its parts again."""

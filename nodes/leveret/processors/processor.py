@@ -25,7 +25,6 @@ from leveret.broker.queues.messages import (
     QueueGone,
 )
 from leveret.consensus import Durability
-from leveret.transport import Format
 
 from .expressions import ExpressionError
 from .messages import InputMessage, ProcessingFailed, build_failed_output
@@ -253,8 +252,6 @@ class ProcessorActor(InProcessChannel):
 
     def _fallback_label(self) -> str:
         """Return a label for a message that has none. After a failure, its output may repeat."""
-        if self.context.broker.cluster_format() < Format.LABELS:
-            return ""  # nodes of the previous release must get the same numbers
         self._own_label = self._own_label or self.context.random_bytes(8).hex()
         return self._own_label
 

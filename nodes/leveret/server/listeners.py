@@ -25,7 +25,7 @@ from leveret.protocols.amqp091.connection import AMQP
 from leveret.protocols.amqp10.listener import PROTOCOL_PREFIXES, make_amqp10_handler
 from leveret.protocols.mqtt.listener import make_mqtt_handler
 from leveret.protocols.mqtt.settings import MqttSettings
-from leveret.protocols.mqtt.stores import make_retained_store, make_will_registry
+from leveret.protocols.mqtt.stored.retained import MigratingRetainedStore
 from leveret.protocols.mqtt.will_publisher import WillPublisher
 from leveret.protocols.mqtt.wills import WillRegistry
 from leveret.protocols.stomp.connection import make_stomp_handler
@@ -88,7 +88,7 @@ class ClientListeners:
             "stream": make_stream_handler(self._stream_hub, is_tls=False),
             "stream_tls": make_stream_handler(self._stream_hub, is_tls=True),
         }
-        retained = make_retained_store(services, stack.peers, nursery)
+        retained = MigratingRetainedStore(services, stack.peers, nursery)
         self._will_publisher = WillPublisher(
             services,
             stack.peers,
@@ -99,14 +99,12 @@ class ClientListeners:
         )
         self._wills: WillRegistry | None = None
         if config.mqtt.listen or config.mqtt.tls_listen or self._has_websocket("mqtt"):
-            self._wills = make_will_registry(
+            self._wills = WillRegistry(
                 services,
                 stack.peers,
                 self._will_publisher,
-                retained,
                 exchange=config.mqtt.exchange,
                 keeps_dots=config.mqtt.keeps_dots,
-                lost_after_s=config.node.lost_after_s,
             )
             self._handlers["mqtt"] = make_mqtt_handler(
                 stack.peers,

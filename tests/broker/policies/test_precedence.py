@@ -239,7 +239,7 @@ async def test_an_old_policy_overrides_no_argument_until_it_is_saved_again(
             await put(here.api, f"queues/%2F/{queue}", durable=True, arguments=arguments)
         await save(source)
         [problem] = (await problems(here.api)).values()
-        assert "Finish the upgrade" in problem["remedy"]
+        assert "policy_outdated" == problem["kind"]
 
         monkeypatch.undo()
         await here.cluster.kill(1)

@@ -115,7 +115,6 @@ async def test_a_stored_policy_keeps_its_effect_until_it_is_saved_again(monkeypa
         monkeypatch.undo()
         await save("ttl")
         assert as_before == await state()
-        assert "Finish the upgrade" in (await problems(here.api))["ttl"]["remedy"]
 
         await ctl(here, "clear_global_parameter", name="hold_format")
         await here.cluster.kill(1)

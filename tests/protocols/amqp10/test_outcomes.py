@@ -27,7 +27,6 @@ from leveret.protocols.amqp10.performatives import (
 )
 from leveret.protocols.amqp10.values import Symbol, Timestamp
 from leveret.testing import Cluster, cluster
-from leveret.transport import Format
 from tests.protocols.amqp10.talk import Client, join, sections_in
 from tests.support.amqp10.messages import fill, filtering, left_in
 
@@ -133,20 +132,6 @@ async def test_annotations_outlive_all_nodes() -> None:
             await nodes.restart(node)
 
         assert (0, 1, "kept") == await facts(await receiving(nodes, 2))
-
-
-async def test_notes_stay_out_of_the_log_until_all_nodes_know_them(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(Format, "ANNOTATIONS", 99)
-    monkeypatch.delattr(commands, "Annotate")
-    async with cluster(1) as nodes:
-        await declare(nodes, QUORUM)
-        client = await receiving(nodes)
-        await facts(client)
-        await client.settle(0, Modified(False, False, {NOTE: "on the leader"}))
-
-        assert (0, 1, "on the leader") == await facts(client)
 
 
 def test_a_snapshot_has_the_notes_of_live_messages_only() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from unittest.mock import patch
 
 import pytest
@@ -10,6 +9,7 @@ import trio
 
 from leveret.catalog.commands import UpdateVirtualHost
 from leveret.catalog.model import RETAINED_STREAM
+from leveret.client import connect
 from leveret.protocols.mqtt import connection, key_index, retained_index, session
 from leveret.protocols.mqtt.fields import Property
 from leveret.protocols.mqtt.packets import (
@@ -20,8 +20,7 @@ from leveret.protocols.mqtt.packets import (
     Will,
 )
 from leveret.protocols.mqtt.retained import RetainedStore
-from leveret.testing import Cluster, cluster
-from leveret.transport.formats import NEWEST_FORMAT
+from leveret.testing import cluster
 from tests.protocols.mqtt.talk import Client, drain, found, join, retain
 from tests.support.http_api import managed
 
@@ -63,27 +62,21 @@ async def test_nothing_is_left_of_expired_or_deleted_messages(stores: list[Retai
         assert [("renewed", b"lasting")] == await found(nodes, 1)
 
 
-async def test_messages_move_to_the_stream_after_an_upgrade(stores: list[RetainedStore]) -> None:
-    def install(nodes: Cluster, newest_format: int) -> None:
-        node = nodes._nodes[3]
-        node._environment = replace(node._environment, newest_format=newest_format)
-
-    class Mixed(Cluster):
-        def _make_nodes(self, nursery: trio.Nursery) -> None:
-            super()._make_nodes(nursery)
-            install(self, 7)
-
-    async with Mixed(3, loopback=False, settings=SETTINGS, seed=0) as nodes:
+async def test_stored_topic_queues_move_to_the_stream(stores: list[RetainedStore]) -> None:
+    async with cluster(3, settings=SETTINGS) as nodes:
         client, _ = await join(nodes, 1, "c", level=5)
-        for topic in "abc":
-            await retain(client, topic, b"old")
-        await retain(client, "d", b"old", {Property.MESSAGE_EXPIRY: 15})
+        async with connect(nodes.url) as connection, connection.channel() as channel:
+            for topic in "abcd":
+                queue = f"mqtt-retained-{topic}"
+                await channel.declare_queue(queue, arguments={"x-max-length": 1})
+                await channel.bind_queue(queue, "amq.topic", topic)
+                lifetime = {Property.MESSAGE_EXPIRY: 15} if topic == "d" else {}
+                await client.say(Publish(topic, b"old", qos=1, packet_id=1, properties=lifetime))
+                await client.hear()
         assert [(topic, b"old") for topic in "abcd"] == await found(nodes, 2)
-        assert {f"mqtt-retained-{topic}": 1 for topic in "abcd"} == stored(stores[-1])
+        assert "mqtt-retained-b" in stored(stores[-1])
 
         await stores[-1]._catalog.change(UpdateVirtualHost("/", queues_max=4), 5)
-        install(nodes, NEWEST_FORMAT)
-        await nodes.restart(3)
         await retain(client, "b", b"new")
         await retain(client, "c", b"")
         await trio.sleep(20)

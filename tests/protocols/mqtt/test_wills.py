@@ -5,7 +5,6 @@ from __future__ import annotations
 import random
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from dataclasses import replace
 from functools import partial
 
 import pytest
@@ -15,12 +14,9 @@ from leveret.broker.exchange import RoutingState
 from leveret.protocols.mqtt import will_publisher
 from leveret.protocols.mqtt.fields import Property
 from leveret.protocols.mqtt.packets import Disconnect, Publish, SubscriptionRequest, Will
-from leveret.protocols.mqtt.retained import RetainedStore
 from leveret.protocols.mqtt.will_publisher import WillPublisher
 from leveret.protocols.mqtt.wills import WillRegistry
-from leveret.server import listeners
 from leveret.testing import Cluster
-from leveret.transport.formats import NEWEST_FORMAT
 from tests.protocols.mqtt.talk import Client, drain, found, join, retain
 from tests.support.partitions import Partitions
 
@@ -34,16 +30,7 @@ OFF = b"off"
 class Site(Cluster):
     """A cluster whose devices keep their state in a retained topic."""
 
-    last_format = NEWEST_FORMAT
     network: Partitions
-
-    def _make_nodes(self, nursery: trio.Nursery) -> None:
-        super()._make_nodes(nursery)
-        self.install_on_last_node(self.last_format)
-
-    def install_on_last_node(self, newest_format: int) -> None:
-        node = self._nodes[len(self._nodes)]
-        node._environment = replace(node._environment, newest_format=newest_format)
 
     async def device(
         self, node: int, name: str = "a", *, delay_s: int = 0, mark: bytes = b"", **details: object
@@ -65,12 +52,9 @@ class Site(Cluster):
 
 
 @asynccontextmanager
-async def running(
-    count: int = 3, *, seed: int = 0, last_format: int = NEWEST_FORMAT
-) -> AsyncIterator[Site]:
+async def running(count: int = 3, *, seed: int = 0) -> AsyncIterator[Site]:
     with pytest.MonkeyPatch.context() as patch:
         site = Site(count, loopback=False, settings=SETTINGS, seed=seed)
-        site.last_format = last_format
         site.network = Partitions(patch)
         async with site:
             site.network.watch(site)
@@ -96,11 +80,8 @@ def delay_first_wills(monkeypatch: pytest.MonkeyPatch) -> Callable[[], None]:
     return lambda: held[0]()  # noqa: PLW0108 - the list is still empty
 
 
-@pytest.mark.parametrize("last_format", [8, NEWEST_FORMAT])
-async def test_a_will_is_published_before_the_reconnected_clients_messages(
-    last_format: int,
-) -> None:
-    async with running(last_format=last_format) as site:
+async def test_a_will_is_published_before_the_reconnected_clients_messages() -> None:
+    async with running() as site:
         for level, clean in (4, True), (4, False), (5, True), (5, False):
             for node in 1, 1, 2, 3:
                 await site.device(node, f"{level}{clean}", level=level, clean=clean)
@@ -108,12 +89,9 @@ async def test_a_will_is_published_before_the_reconnected_clients_messages(
         assert [[ON, OFF] * 3 + [ON]] * 4 == list((await site.history()).values())
 
 
-@pytest.mark.parametrize("last_format", [8, NEWEST_FORMAT])
-async def test_connack_waits_for_a_slow_will(
-    monkeypatch: pytest.MonkeyPatch, last_format: int
-) -> None:
+async def test_connack_waits_for_a_slow_will(monkeypatch: pytest.MonkeyPatch) -> None:
     release = delay_first_wills(monkeypatch)
-    async with running(last_format=last_format) as site:
+    async with running() as site:
         await site.device(1)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(site.device, 2, will=None))
@@ -265,9 +243,8 @@ async def test_wills_outlive_a_crash_of_all_nodes(
         assert expected == await site.history()
 
 
-@pytest.mark.parametrize("last_format", [8, NEWEST_FORMAT])
-async def test_a_stopping_node_publishes_its_wills_once(last_format: int) -> None:
-    async with running(last_format=last_format) as site:
+async def test_a_stopping_node_publishes_its_wills_once() -> None:
+    async with running() as site:
         await site.device(2)
         await site.stop(2)
         assert [("a", OFF)] == await found(site, 1)
@@ -290,54 +267,6 @@ async def test_a_node_that_was_cut_off_closes_connections_whose_wills_have_ended
 
         assert [0xE0, 0xE0] == [(await one.hear()).first for one in (stayed, moved)]
         assert {"stayed": [ON, OFF], "moved": [ON, ON]} == await site.history()
-
-
-async def test_an_upgrade_stores_the_wills_of_open_connections() -> None:
-    async with running(last_format=8) as site:
-        await site.device(1, "gone")
-        await site.device(2, "stays")
-        site.install_on_last_node(NEWEST_FORMAT)
-        await site.restart(3)
-        await trio.sleep(2)
-        await site.device(3, "stays")
-        await site.restart(2)
-        await site.restart(1)
-        await trio.sleep(15)
-
-        assert {"gone": [ON, OFF], "stays": [ON, OFF, ON]} == await site.history()
-
-
-async def test_an_upgrade_keeps_waiting_wills_and_their_retained_topics() -> None:
-    async with running(last_format=7) as site:
-        for name in "gone", "back":
-            (await site.device(1, name, delay_s=30)).reset()
-        (await site.device(2, "early")).reset()
-        await trio.sleep(1)
-        site.install_on_last_node(NEWEST_FORMAT)
-        await site.restart(3)
-        await trio.sleep(2)
-        await site.device(3, "back", clean=False)
-        assert {"gone": ON, "back": ON, "early": OFF} == dict(await found(site, 3))
-        await trio.sleep(30)
-
-        assert {"gone": [ON, OFF], "back": [ON, ON], "early": [ON, OFF]} == await site.history()
-
-
-async def test_wills_and_retained_messages_work_without_the_legacy_package(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    def make_registry(services, links, publisher, _, *, lost_after_s, **settings) -> WillRegistry:
-        return WillRegistry(services, links, publisher, **settings)
-
-    monkeypatch.setattr(listeners, "make_will_registry", make_registry)
-    monkeypatch.setattr(listeners, "make_retained_store", RetainedStore)
-    async with running() as site:
-        await site.device(1, will=None)
-        for node in 1, 1, 2:
-            await site.device(node)
-        await site.stop(2)
-
-        assert {"a": [ON] + [ON, OFF] * 3} == await site.history()
 
 
 @pytest.mark.parametrize("seed", range(20))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 import trio
 from trio.testing import MockClock
@@ -11,7 +9,7 @@ from trio.testing import MockClock
 from leveret.protocols.stream import frames
 from leveret.protocols.stream.frames import ResponseCode
 from leveret.testing import Cluster, cluster
-from tests.protocols.stream.talk import SETTINGS, dial, join, leader_of, send, with_stream
+from tests.protocols.stream.talk import SETTINGS, join, leader_of, send, with_stream
 from tests.support.single_active import SINGLE, answer
 from tests.support.stream_client import (
     Closed,
@@ -88,31 +86,6 @@ async def test_a_node_without_a_replica_takes_publishers_but_no_consumers(
 
         assert 5 == (await visitor.do(frames.QueryPublisherSequence, "named", "s")).number(8)
         assert ResponseCode.NOT_AVAILABLE == await visitor.subscribe(0, "s")
-
-
-async def test_the_protocol_is_refused_until_the_last_node_is_upgraded(
-    autojump_clock: MockClock, monkeypatch
-) -> None:
-    from leveret.testing import node  # noqa: PLC0415
-
-    formats = iter((4, 4, 3))
-    outside = node.make_environment
-    monkeypatch.setattr(
-        node,
-        "make_environment",
-        lambda *a, **k: replace(outside(*a, **k), newest_format=next(formats)),
-    )
-    async with cluster(3, settings=SETTINGS) as nodes:
-        client = await dial(nodes)
-        await client.log_in()
-        assert ResponseCode.PRECONDITION_FAILED == (await client.open()).code
-        assert "until all nodes of the cluster are upgraded" in (await client.hear(Closed)).reason
-
-        await nodes.stop(3)
-        nodes._nodes[3]._environment = replace(nodes._nodes[3]._environment, newest_format=4)
-        await nodes.start(3)
-
-        await send(await with_stream(nodes), b"a")
 
 
 async def test_the_next_consumer_takes_over_where_it_says(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -19,7 +18,7 @@ from leveret.cli.ctl.tables import (
     print_replica_moves,
 )
 from leveret.cli.ctl.target import CtlTarget, custom_command, flag_option, print_json
-from leveret.cli.exits import InternalFailure, OperationFailed
+from leveret.cli.exits import OperationFailed
 from leveret.cli.formatting import format_bytes
 from leveret.cli.output import echo_escaped
 from leveret.management.operations.cluster.force_new_cluster import force_new_cluster
@@ -155,9 +154,8 @@ def _leave(target: CtlTarget, *, yes: bool) -> None:
 )
 def _survive(target: CtlTarget, groups: tuple[int, ...], *, yes: bool) -> None:
     folder = target.node_folder()
-    only = {"groups": list(groups)} if groups else {}  # earlier releases reject this argument
     survivor = call_node_blocking(
-        folder, "cluster survive", ForceNewClusterResult, is_agreed=False, **only
+        folder, "cluster survive", ForceNewClusterResult, is_agreed=False, groups=list(groups)
     )
     lost = " and ".join(survivor.lost)
     if not yes:
@@ -180,7 +178,9 @@ def _survive(target: CtlTarget, groups: tuple[int, ...], *, yes: bool) -> None:
             abort=True,
             err=True,
         )
-    call_node_blocking(folder, "cluster survive", ForceNewClusterResult, is_agreed=True, **only)
+    call_node_blocking(
+        folder, "cluster survive", ForceNewClusterResult, is_agreed=True, groups=list(groups)
+    )
     if target.as_json:
         print_json(survivor)
     else:
@@ -227,10 +227,7 @@ for _command in (_status, _transfer, _rebalance, _remove, _leave, _survive, _add
 async def _wait_for_replica_moves(folder: Path, *, is_quiet: bool) -> None:
     """Wait until all replicas have moved to their planned nodes, showing a progress bar."""
     total = 0
-    with (
-        suppress(InternalFailure),  # earlier releases don't have this operation
-        Progress(console=new_console(), transient=True, disable=is_quiet) as progress,
-    ):
+    with Progress(console=new_console(), transient=True, disable=is_quiet) as progress:
         task = progress.add_task("copies")
         while moves := await call_node(folder, "cluster copies", list[ReplicaMove]):
             if all(move.waits_for for move in moves):

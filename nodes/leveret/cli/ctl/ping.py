@@ -50,6 +50,6 @@ def _request_status(folder: Path) -> bytes:
         control.settimeout(REPLY_TIMEOUT_S)
         with short_socket_path(folder) as path:
             control.connect(path)
-        control.sendall(b'{"do": "status"}\n')  # earlier releases don't know `ping`
+        control.sendall(b'{"do": "status"}\n')
         with control.makefile("rb") as replies:
             return replies.readline(REPLY_BYTES_MAX)

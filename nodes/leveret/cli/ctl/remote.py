@@ -197,8 +197,7 @@ class RemoteNode:
                 )
             return UserRefused(f'{self._address} refused the user "{self._user}": {text}')
         if status == 405 or text == "Not Found":
-            text = f"{self._address} doesn't know this request; check the URL. The node needs "
-            text += "Leveret 1.2 or later"
+            text = f"{self._address} doesn't know this request; check the URL"
         return InternalFailure(text) if status == 500 else OperationFailed(text)
 
 

@@ -58,7 +58,7 @@ def _scrub(target: CtlTarget, *, status: bool) -> None:
     else:
         echo_escaped("\n".join(map(_scrub_summary, found.nodes)))
         for name in found.silent:
-            echo_escaped(f"{name}: no answer; it is down, or runs an older version")
+            echo_escaped(f"{name}: no answer; it is down or overloaded")
     if any(node.lost for node in found.nodes):
         raise OperationFailed("some messages are damaged on all nodes; run `leveret ctl repair`")
 

@@ -107,7 +107,7 @@ def describe_refusal(error: object, address: str, *, has_certificate: bool) -> s
         return f"{address} {cause}"
     if alert == "HANDSHAKE_FAILURE":  # TLS 1.2 has no alert for a missing certificate.
         return f"{address} either has no cipher in common with this command, or {cause}"
-    # Earlier releases and some proxies close the connection without an alert.
+    # Some proxies close the connection without an alert.
     if isinstance(error, ssl.SSLEOFError | ConnectionResetError | BrokenPipeError):
         return f"{address} closed the connection. If the node is running, it probably {cause}"
     return None

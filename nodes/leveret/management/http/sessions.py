@@ -465,7 +465,7 @@ def _is_logged_out(model: CatalogModel, cookie: str) -> bool:
 async def _end_session(context: NodeContext, cookie: str, *, expires_at_s: int) -> None:
     """Record a logout on all nodes, and delete the records of expired cookies.
 
-    Each record is a catalog parameter, which earlier releases store but ignore.
+    Each record is a catalog parameter.
 
     expires_at_s: when the cookie expires.
 

@@ -40,7 +40,6 @@ from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import REPLY_EXCHANGE, REQUEST_EXCHANGE, RESULT_STREAM
 from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.results import TASK_NAME_HEADER
-from leveret.transport import Format
 
 from .result_scans import (
     ResultScan,
@@ -100,8 +99,7 @@ class TaskWatch:
         """The results stream's total message count at the last read, or -1 before the first
         read."""
         self._stream_counts: tuple[int, int] | None = None
-        """How many messages the results stream has lost, and how many it has. None if it can't be
-        scanned, because it is missing or the cluster has older nodes."""
+        """How many messages the results stream has lost, and how many it has, if it exists."""
         self._scans = scans
         self._reports: OrderedDict[str, Report] = OrderedDict()
         """The stored state of each of the latest tasks."""
@@ -186,8 +184,7 @@ class TaskWatch:
             [stream] = listed.rows
             arrived = stream.arrived or 0
             stored = stream.messages or 0
-            if call.context.services.supports_format(Format.STREAM_KEYS):
-                self._stream_counts = arrived - stored, stored
+            self._stream_counts = arrived - stored, stored
             since = (
                 RESULTS_PER_REQUEST_MAX if self._results_seen < 0 else arrived - self._results_seen
             )

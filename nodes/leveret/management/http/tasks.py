@@ -56,9 +56,7 @@ from leveret.task_protocol.names import (
     RESULT_STREAM,
 )
 from leveret.task_protocol.revocations import STORED
-from leveret.transport import Format
 
-from .legacy.revocations import revoke_through_stream
 from .result_scans import TASKS_SHOWN_MAX, TaskFilter, TaskTotals
 from .task_watches import TaskWatches, broadcast_command
 
@@ -262,16 +260,13 @@ async def revoke_task(
     """Revoke a task. To stop a task that is already running, send `{"terminate": true}`."""
     async with direct_channel(context, vhost) as channel:
         request = Revoke([id], signal="SIGTERM" if terminate else "", reports=True)
-        if is_stored := context.services.supports_format(Format.REVOCATIONS):
-            revoked = await revoked_calls.serve_revocations(channel.channel, request)
-            assert isinstance(revoked, Revoked)
-        else:
-            revoked = await revoke_through_stream(context, channel, vhost, request)
+        revoked = await revoked_calls.serve_revocations(channel.channel, request)
+        assert isinstance(revoked, Revoked)
         arguments = {
             "task_id": [id],
             "terminate": terminate,
             "signal": "SIGTERM",
-            STORED: is_stored,
+            STORED: True,
         }
         # After a restart, the exchange is missing until a worker has reconnected.
         if context.catalog.model.exchange(vhost, REQUEST_EXCHANGE) is not None:

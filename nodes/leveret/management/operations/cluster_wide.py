@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import TypeVar
 
@@ -23,7 +22,6 @@ async def call_all_nodes(
     /,
     *,
     timeout_s: float,
-    fallback: Callable[[NodeId], Awaitable[T]] | None = None,
     needs_all: bool = False,
     **arguments: object,
 ) -> tuple[dict[int, T], list[str]]:
@@ -31,7 +29,6 @@ async def call_all_nodes(
 
     Return the replies by node ID, and the names of the nodes that failed or didn't reply.
 
-    fallback: called instead for a node whose release is too old to support the request.
     needs_all: wait even for a node with a slow network, because the caller changes something.
     """
     replies: dict[int, T] = {}
@@ -39,14 +36,9 @@ async def call_all_nodes(
     async def call_node(node: NodeId) -> None:
         wait_s = timeout_s if needs_all else context.rpc.survey_timeout_s(node, timeout_s)
         with suppress(OperationError):
-            try:
-                replies[node] = await context.rpc.call(
-                    node, remote_operation, timeout_s=wait_s, **arguments
-                )
-            except OperationError as error:
-                if error.kind != "malformed" or fallback is None:
-                    raise
-                replies[node] = await fallback(node)
+            replies[node] = await context.rpc.call(
+                node, remote_operation, timeout_s=wait_s, **arguments
+            )
 
     async with trio.open_nursery() as nursery:
         for node in (context.rpc.node, *context.rpc.connected_peers):

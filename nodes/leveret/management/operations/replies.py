@@ -25,8 +25,6 @@ class ClusterListing(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
 class ActivityCounts(msgspec.Struct, Generic[N], frozen=True, kw_only=True):
     """A node's activity counters, either as totals or as rates.
 
-    Nodes that run Leveret's first release report only the first four fields.
-
     `queues_created` and `queues_deleted` count the events of the whole cluster, but only while this
     node leads the catalog.
     """
@@ -135,7 +133,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     rates: Rates
     groups: list[LocalGroupStatus]
     newest_format: int = 1
-    """The newest data format that the node supports. The first release omits this field."""
+    """The newest data format that the node supports."""
     management: list[str] = []
     """The URLs of the management HTTP server."""
     put_aside: list[str] = []

@@ -18,7 +18,7 @@ from leveret.broker.channels.in_process import InProcessChannel, run_channel
 from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
 from leveret.broker.queues.leader.stream_leader import StreamLeader
 from leveret.broker.queues.messages import ResumeWork
-from leveret.catalog.commands import Created, DeclareBuiltInQueue, DeclareQueue
+from leveret.catalog.commands import Created, DeclareBuiltInQueue
 from leveret.catalog.model import RETAINED_STREAM, CatalogModel, Queue
 from leveret.storage import DamagedEntry
 from leveret.transport import NodeId, Peers, Requests, RequestType
@@ -89,7 +89,7 @@ class RetainedStore:
         """Replace a topic's message, or delete it if `record` is empty. Return False if refused.
 
         Raises:
-            ChangeRefused, MqttError: the message's queue can't be created.
+            ChangeRefused: the stream can't be created.
         """
         lock = self._write_locks.setdefault((vhost, key), trio.Lock())
         async with lock, run_channel(InProcessChannel(self._services, vhost, "")) as channel:
@@ -104,19 +104,14 @@ class RetainedStore:
 
     async def ensure_stream(self, vhost: str) -> None:
         """Create the stream, unless it exists."""
-        await self._declare(DeclareBuiltInQueue, vhost, RETAINED_STREAM, _STREAM_ARGUMENTS)
-
-    async def _declare(
-        self, declare: type[DeclareQueue], vhost: str, name: str, arguments: Mapping[str, Value]
-    ) -> None:
-        if self._catalog.model.queue(vhost, name) is None:
-            command = declare(
+        if self._stream(vhost) is None:
+            command = DeclareBuiltInQueue(
                 vhost,
-                name,
+                RETAINED_STREAM,
                 durable=True,
                 exclusive=False,
                 auto_delete=False,
-                arguments=encode_table(arguments),
+                arguments=encode_table(_STREAM_ARGUMENTS),
                 node=self._services.node,
                 boot=self._services.boot,
                 owner=0,

@@ -34,7 +34,6 @@ from leveret.broker.queues.expiry_override import (
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import Bind, DeleteQueue, Unbind
 from leveret.catalog.model import Queue
-from leveret.transport import Format
 
 from .client_registry import ClientRegistry
 from .deliveries import DeliveryState, PublishEncoder
@@ -456,8 +455,7 @@ class MqttSession:
         await channel.publish_handler.wait_stored(requests.REQUEST_TIMEOUT_S)
         pattern = subscription.filter.pattern
         records = await self._retained.find_messages(self._vhost, pattern)
-        is_supported = self._services.catalog.model.format >= Format.RETAINED_STREAM
-        if records and self.is_persistent and is_supported:
+        if records and self.is_persistent:
             self.unfinished.add(pattern)
             await requests.change_catalog(channel, self._unfinished_command(Bind, pattern))
         return [(queue, record) for record in records]

@@ -256,7 +256,9 @@ class WillPublisher:
         while self._is_due(will) and (actor := self._services.directory.exchange(vhost, exchange)):
             done = trio.Event()
             batch = _WillBatch(actor, exchange, key, done.set)
-            fill_batch(batch, record)
+            batch.records.append(record)
+            batch.size_bytes = len(record)
+            batch.has_attributes = may_have_attributes(Record(record).header)
             batch.publisher_sequence = self._sequence(will)
             batch.needs_response = True
             # The queue of a newer subscriber wouldn't recognize a late copy as a repeat.
@@ -281,10 +283,3 @@ class _WillBatch(SystemMessage):
 
     def on_result_unknown(self) -> None:
         self.is_in_doubt = True
-
-
-def fill_batch(batch: SystemMessage, record: bytes) -> None:
-    """Put a will's record into an empty batch."""
-    batch.records.append(record)
-    batch.size_bytes = len(record)
-    batch.has_attributes = may_have_attributes(Record(record).header)

@@ -119,15 +119,12 @@ class WillRegistry:
             props = encode_properties(will.properties)
             local.message = self._make_message(*fields, props)
         self._local.setdefault(local.client, {})[local.connection] = local
-        await self._store(local, is_clean=is_clean)
-        local.is_armed = True
-
-    async def _store(self, local: LocalWill, *, is_clean: bool) -> None:
         with trio.move_on_after(REQUEST_TIMEOUT_S), suppress(ActorStopped):
             await self._replace_previous(local, is_clean=is_clean)
             local.is_registered = True
         if not local.is_registered:
             raise no_majority_error()
+        local.is_armed = True
 
     async def _replace_previous(self, local: LocalWill, *, is_clean: bool) -> None:
         deadline_s = trio.current_time() + TAKEOVER_WAIT_S
@@ -150,7 +147,7 @@ class WillRegistry:
                 # Otherwise, a client that is lost now would have neither will published.
                 local.is_submitted = True
                 local.is_armed = previous is not None
-                await self._catalog.change(put_command(local, previous), math.inf)
+                await self._catalog.change(_put_command(local, previous), math.inf)
             elif previous is not None:
                 discard = DeleteWill(local.client, previous.connection, is_published=False)
                 await self._catalog.change(discard, math.inf)
@@ -299,7 +296,7 @@ class WillRegistry:
                 self._submit_end(DeleteWill(client, owner, is_published=False))
 
 
-def put_command(local: LocalWill, previous: StoredWill | None) -> PutWill:
+def _put_command(local: LocalWill, previous: StoredWill | None) -> PutWill:
     """Return the command that stores a will in place of `previous`."""
     message = msgspec.msgpack.encode(local.message)
     replaces = None if previous is None else previous.connection

@@ -1,7 +1,4 @@
-"""The state that a node's stream connections share: node addresses and availability.
-
-Nodes send each other their advertised addresses on a channel that older nodes ignore.
-"""
+"""The state that a node's stream connections share: node addresses and availability."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from leveret.broker.queues.replicated import commands
 from leveret.broker.stream_arguments import is_stream
 from leveret.catalog.commands import Changed, Created, Deleted, Restored
 from leveret.catalog.model import Permission, Policy, Queue
-from leveret.transport import Address, Format, NodeId
+from leveret.transport import Address, NodeId
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator
@@ -53,11 +50,6 @@ class StreamHub:
         links.on_up(self._await_elections)
         links.on_down(self._on_link_down)
         services.catalog.on_change(self._on_catalog_changed)
-
-    @property
-    def is_cluster_upgraded(self) -> bool:
-        """Whether all nodes of the cluster run a release that supports the stream protocol."""
-        return self.services.catalog.model.format >= Format.STREAM_COMMANDS
 
     def shard_of(self, queue: Queue) -> Shard:
         """Return the shard that stores a stream."""

@@ -6,7 +6,7 @@ response.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from leveret.broker.access import LoginRefused, VirtualHostRefused
 from leveret.broker.clients.session import Session
@@ -30,11 +30,6 @@ if TYPE_CHECKING:
     from .hub import StreamHub
 
 F = TypeVar("F", bound=frames.Frame)
-
-NOT_UPGRADED_TEXT: Final = (
-    "the stream protocol is not available until all nodes of the cluster are upgraded; see "
-    "`leveret ctl cluster status`"
-)
 
 
 class StreamCodec(OneChannelCodec[codec.Decoder]):
@@ -71,7 +66,6 @@ class StreamLogin(LoginBase[StreamCodec]):
         await self._stream.send_all(codec.encode_frame(frames.Tune.KEY, *proposal))
         tune = await self._expect(frames.Tune)
         open_request = await self._expect(frames.Open)
-        await self._refuse_unless_upgraded(open_request)
         try:
             await self._check_vhost(open_request.vhost)
             self._connection_counts.add_connection(number, user, open_request.vhost)
@@ -130,14 +124,6 @@ class StreamLogin(LoginBase[StreamCodec]):
 
     async def _check_credentials(self, request: frames.SaslAuthenticate) -> Account:
         return await self._check_password(*parse_credentials(request.mechanism, request.response))
-
-    async def _refuse_unless_upgraded(self, open_request: frames.Open) -> None:
-        if self._hub.is_cluster_upgraded:
-            return
-        code = ResponseCode.PRECONDITION_FAILED
-        response = codec.encode_response(open_request, code)
-        close = codec.encode_close(code, NOT_UPGRADED_TEXT)
-        await self._refuse(NOT_UPGRADED_TEXT, response + close)
 
     async def _expect(self, frame_class: type[F]) -> F:
         while True:

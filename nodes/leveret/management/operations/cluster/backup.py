@@ -71,12 +71,6 @@ async def fetch(
     except OperationError as error:
         if error.kind in {"unavailable", "timeout"}:
             return None  # another node will become the leader
-        if error.kind == "malformed" and leader != context.rpc.node:
-            raise OperationError(
-                "unavailable",
-                f"node {leader} runs an older version of Leveret, which does not support back-ups",
-                remedy="upgrade all nodes first",
-            ) from None
         raise
 
 

@@ -267,14 +267,6 @@ def _removal_progress(
     failed = {
         number: answer for number, answer in replies.items() if isinstance(answer, OperationError)
     }
-    outdated = {number for number, error in failed.items() if error.kind == "malformed"}
-    if outdated:
-        raise OperationError(
-            "unavailable",
-            "cannot remove a node during an upgrade; these nodes still run an older version of "
-            f"Leveret: {_join_names(outdated, names)}",
-            remedy="upgrade all nodes first",
-        )
     answers = [reply for reply in replies.values() if not isinstance(reply, OperationError)]
     if not answers:  # even the local request failed
         raise next(iter(failed.values()))

@@ -18,7 +18,6 @@ from leveret.catalog.placement import failure_domains
 from leveret.consensus import GroupStatus
 from leveret.management.operations.access_rules import MANAGEMENT, MONITORING
 from leveret.management.operations.catalog_access import ChangeOutcome
-from leveret.management.operations.cluster_rpc import ClusterRpc
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.http_call import ApiCall, HttpReply, bad_request
 from leveret.management.operations.number_validation import is_whole_number
@@ -56,16 +55,6 @@ async def status(context: NodeContext) -> NodeStatus:
     ready, unacked = led_totals(await local_depths(context.services))
     brief = await brief_status(context)
     return msgspec.structs.replace(brief, messages_ready=ready, messages_unacked=unacked)
-
-
-async def ask_brief_status(rpc: ClusterRpc, node: NodeId, timeout_s: float) -> NodeStatus:
-    """Return a node's status, for a caller that doesn't need its numbers of messages."""
-    try:
-        return await rpc.call(node, brief_status, timeout_s=timeout_s)
-    except OperationError as error:
-        if error.kind != "malformed":
-            raise
-    return await rpc.call(node, status, timeout_s=timeout_s)  # The node is older than 1.4.
 
 
 @operation(name="node brief_status")
@@ -232,7 +221,7 @@ async def _is_catching_up(context: NodeContext) -> bool:
 
 async def _is_process_behind(context: NodeContext, node: NodeId) -> bool:
     try:
-        reply = await ask_brief_status(context.rpc, node, RPC_TIMEOUT_S)
+        reply = await context.rpc.call(node, brief_status, timeout_s=RPC_TIMEOUT_S)
     except OperationError:
         return not context.peers.verdicts.is_lost(node, after_s=PROCESS_START_S)
     return reply.phase == "starting" or reply.is_catching_up

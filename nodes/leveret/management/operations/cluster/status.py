@@ -24,7 +24,7 @@ from leveret.management.operations.replies import (
 from leveret.management.operations.table import OperationError
 from leveret.transport import NodeId
 
-from .node import ask_brief_status
+from .node import brief_status
 
 RPC_TIMEOUT_S: Final = 1.5
 """A node that doesn't reply within this time is shown without its status."""
@@ -110,12 +110,12 @@ def _node_info(
 
 async def collect_statuses(rpc: ClusterRpc) -> dict[int, NodeStatus]:
     """Return the status of each node that replies in time, without the numbers of messages."""
-    reported = {int(rpc.node): await ask_brief_status(rpc, rpc.node, timeout_s=1)}
+    reported = {int(rpc.node): await rpc.call(rpc.node, brief_status, timeout_s=1)}
 
     async def fetch_status(node: NodeId) -> None:
         try:
             timeout_s = rpc.survey_timeout_s(node, RPC_TIMEOUT_S)
-            reported[node] = await ask_brief_status(rpc, node, timeout_s)
+            reported[node] = await rpc.call(node, brief_status, timeout_s=timeout_s)
         except OperationError:
             return  # the node is shown without its status
 

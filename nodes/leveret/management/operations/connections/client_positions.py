@@ -24,7 +24,6 @@ if TYPE_CHECKING:
 
 RPC_TIMEOUT_S: Final = 4.0
 
-_UNKNOWN_COUNT: Final = -1
 _consumers_of: Final = attrgetter("consumers")
 
 ClientList = Literal["connections", "channels", "consumers"]
@@ -46,17 +45,11 @@ class RowCount(NamedTuple):
 
 
 @operation(access=MONITORING)
-async def count_client_rows(context: NodeContext, kind: ClientList) -> list[RowCount] | None:
-    """Return the nodes' shares of a list, or None if a node's release is too old to tell."""
-
-    async def fallback(_: NodeId) -> int:
-        return _UNKNOWN_COUNT
-
+async def count_client_rows(context: NodeContext, kind: ClientList) -> list[RowCount]:
+    """Return the nodes' shares of a list."""
     counts, _ = await call_all_nodes(
-        context, count_local_client_rows, timeout_s=RPC_TIMEOUT_S, fallback=fallback, kind=kind
+        context, count_local_client_rows, timeout_s=RPC_TIMEOUT_S, kind=kind
     )
-    if _UNKNOWN_COUNT in counts.values():
-        return None
     return [RowCount(NodeId(node), rows) for node, rows in sorted(counts.items())]
 
 

@@ -7,7 +7,6 @@ node restarts.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -183,27 +182,15 @@ async def list_clients(
     context: NodeContext, vhost: str | None = None, queue: str | None = None
 ) -> ClusterListing[ClientInfo]:
     """Return all connections, or with a queue those that consume from it."""
-    only: dict[str, object] = {}
+    uid = None
     if vhost is not None and queue is not None:
         found = context.catalog.model.queue(vhost, queue)
         if found is None:
             return ClusterListing(rows=[], silent=[])
-        only = {"uid": found.uid}
-
-    async def fallback(node: NodeId) -> list[ClientInfo]:
-        replies = await context.rpc.call(node, list_local_clients, timeout_s=RPC_TIMEOUT_S)
-        place = (vhost, queue)
-        return [
-            one for one in replies if any((c.vhost, c.queue_name) == place for c in one.consumers)
-        ]
+        uid = found.uid
 
     replies, silent = await call_all_nodes(
-        context,
-        list_local_clients,
-        timeout_s=RPC_TIMEOUT_S,
-        fallback=fallback,
-        needs_all=False,
-        **only,
+        context, list_local_clients, timeout_s=RPC_TIMEOUT_S, uid=uid
     )
     return ClusterListing(
         rows=[client for node in sorted(replies) for client in replies[node]],
@@ -221,26 +208,10 @@ async def index_clients(
 ) -> list[ClientKey]:
     """Return the keys of all connections, or of those to a virtual host.
 
-    hint: the caller needs only the connections with this value. Older nodes return the others too.
+    hint: return only the connections with this value.
     """
-
-    async def fallback(node: NodeId) -> list[ClientKey]:
-        if hint is not None:
-            try:
-                return await context.rpc.call(node, index_local_clients, timeout_s=RPC_TIMEOUT_S)
-            except OperationError as error:
-                if error.kind != "malformed":
-                    raise
-        clients = await context.rpc.call(node, list_local_clients, timeout_s=RPC_TIMEOUT_S)
-        return await map_cooperatively(clients, _key_of)
-
     replies, _ = await call_all_nodes(
-        context,
-        index_local_clients,
-        timeout_s=RPC_TIMEOUT_S,
-        fallback=fallback,
-        needs_all=needs_all,
-        **({} if hint is None else {"only": hint}),
+        context, index_local_clients, timeout_s=RPC_TIMEOUT_S, needs_all=needs_all, only=hint
     )
     return [key for node in sorted(replies) for key in replies[node] if vhost in {None, key.vhost}]
 
@@ -271,28 +242,11 @@ async def index_local_clients(
     return await map_cooperatively(clients, key_of)
 
 
-def _key_of(client: ClientInfo) -> ClientKey:
-    tags: dict[str, list[str]] = {channel.pid: [] for channel in client.channels}
-    for consumer in client.consumers:
-        tags[consumer.channel_pid].append(consumer.consumer_tag)
-    *shared_fields, _consumer_tags = ClientKey.__struct_fields__
-    return ClientKey(
-        **pick_fields(client.connection, *shared_fields),
-        consumer_tags={channel.number: tuple(tags[channel.pid]) for channel in client.channels},
-    )
-
-
 @operation(access=ConnectionAccess())
 async def describe_clients(context: NodeContext, pids: list[str]) -> list[ClientInfo]:
     """Return those of these connections that are still open."""
-    wanted = set(pids)
-
-    async def fallback(node: NodeId) -> list[ClientInfo]:
-        clients = await context.rpc.call(node, list_local_clients, timeout_s=RPC_TIMEOUT_S)
-        return [one for one in clients if one.connection.pid in wanted]
-
     replies, _ = await call_all_nodes(
-        context, list_local_clients, timeout_s=RPC_TIMEOUT_S, fallback=fallback, pids=sorted(wanted)
+        context, list_local_clients, timeout_s=RPC_TIMEOUT_S, pids=sorted(set(pids))
     )
     return [client for node in sorted(replies) for client in replies[node]]
 
@@ -523,27 +477,14 @@ async def close_connection(
             f"there is no connection {pid!r}; a connection ID looks like node-1.17",
             remedy="run `leveret ctl list_connections pid name`; the first column shows the IDs",
         )
-    close = partial(
-        context.rpc.call,
+    return await context.rpc.call(
         NodeId(find_member(context, name).id),
         close_local_connection,
         timeout_s=CLOSE_TIMEOUT_S,
         number=int(number),
         reason=reason,
+        user=user,
     )
-    if user is None:
-        return await close()
-    try:
-        return await close(user=user)
-    except OperationError as error:
-        if error.kind != "malformed":
-            raise
-    # Nodes of the first release don't check the connection's user, so check it here.
-    whose = pid, user
-    replies = await list_clients(context)
-    if all((one.connection.pid, one.connection.user) != whose for one in replies.rows):
-        raise _connection_not_found(pid)
-    return await close()
 
 
 @operation(name="node close_connection")
@@ -770,7 +711,7 @@ async def _page_by_position(call: ApiCall, kind: ClientList) -> _RowsByPosition 
     if not is_plain or not has_tag(call.principal, "monitoring"):
         return None
     counts = await call.invoke(count_client_rows, kind=kind)
-    return None if counts is None else _RowsByPosition(call, kind, counts)
+    return _RowsByPosition(call, kind, counts)
 
 
 class _ClientRows(Rows[R]):

@@ -37,7 +37,6 @@ from leveret.management.operations.replies import ClusterListing
 from leveret.management.operations.rows import JsonObject, Rows
 from leveret.management.operations.table import SUPERUSER, OperationError, current_principal
 from leveret.node.definitions.policies import make_link_command
-from leveret.transport import Format
 
 from .holds import release_hold
 from .link_access import LinkStatusAccess, check_link
@@ -172,11 +171,7 @@ async def list_links(context: NodeContext, vhost: VhostFilter = None) -> Cluster
         return ClusterListing(rows=[], silent=[])
     replies, silent = await call_all_nodes(context, list_local_links, timeout_s=RPC_TIMEOUT_S)
     running = {tuple(one.key): one for rows in replies.values() for one in rows}
-    is_supported = context.services.supports_format(Format.FEDERATION)
-    rows = [
-        link_info(planned[key], running.get(key), is_supported=is_supported)
-        for key in sorted(planned)
-    ]
+    rows = [link_info(planned[key], running.get(key)) for key in sorted(planned)]
     return ClusterListing(rows=rows, silent=silent)
 
 
@@ -190,7 +185,7 @@ async def list_local_links(context: NodeContext) -> list[RunningLink]:
     ]
 
 
-def link_info(link: PlannedLink, running: RunningLink | None, *, is_supported: bool) -> LinkInfo:
+def link_info(link: PlannedLink, running: RunningLink | None) -> LinkInfo:
     """Combine a link's definition with its status, if it runs."""
     from leveret.links.definition import ShovelDefinition, uri_list  # noqa: PLC0415
     from leveret.links.uris import public_uri  # noqa: PLC0415
@@ -202,8 +197,6 @@ def link_info(link: PlannedLink, running: RunningLink | None, *, is_supported: b
     definition = link.definition
     if link.problem:
         status = LinkStatus(state="terminated", reason=link.problem)
-    elif not is_supported:
-        status = LinkStatus(state="terminated", reason="links need all nodes to be upgraded")
     elif link.is_held:
         status = LinkStatus(state="terminated", reason=HOLD_REASON)
     elif running is None:

@@ -12,7 +12,6 @@ from leveret.management.operations.catalog_access import change_catalog_batch, r
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.operation import operation
 from leveret.management.operations.table import OperationError
-from leveret.transport import Format
 
 Parts = dict[str, dict[str, str]]
 """The parts of the plan, by name. Each is one parameter."""
@@ -32,10 +31,6 @@ async def read_move_plan(context: NodeContext) -> Parts:
 async def write_move_plan(context: NodeContext, parts: Parts) -> None:
     """Replace parts of the plan."""
     model = await read_catalog(context)
-    if not context.services.supports_format(Format.MOVE_PLAN):
-        raise OperationError(
-            "refused", "a move needs all nodes to be upgraded and online", remedy="try again then"
-        )
     vhosts = (one.vhost for one in model.parameters() if one.component == MOVE_PLAN)
     vhost = next(vhosts, storage_vhost(model))
     commands = [

@@ -98,7 +98,7 @@ MEMORY_CATEGORIES: Final = (
 
 
 class NodeDetails(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's status and resource use. Nodes of the first release report only the status."""
+    """A node's status and resource use."""
 
     status: NodeStatus
     python: str = ""
@@ -125,7 +125,7 @@ class NodeDetails(msgspec.Struct, frozen=True, kw_only=True):
     """The number of bytes read from disk."""
     written_bytes: int = 0
     depths: list[GroupDepth] = []
-    """The message counts by Raft group. Earlier versions don't report them."""
+    """The message counts by Raft group."""
     sync_time_s: float = 0.0
     """The usual duration of a disk sync, or 0 if unknown."""
 
@@ -158,17 +158,7 @@ class Overview(msgspec.Struct, frozen=True, kw_only=True):
 @operation(access=MONITORING)
 async def overview(context: NodeContext) -> Overview:
     """Return the details of every node, and the cluster's object counts."""
-
-    async def fallback(node: NodeId) -> NodeDetails:
-        reported = await context.rpc.call(node, status, timeout_s=RPC_TIMEOUT_S)
-        return NodeDetails(status=reported)
-
-    reported, silent = await call_all_nodes(
-        context,
-        describe_local_node,
-        timeout_s=RPC_TIMEOUT_S,
-        fallback=fallback,
-    )
+    reported, silent = await call_all_nodes(context, describe_local_node, timeout_s=RPC_TIMEOUT_S)
     model = context.catalog.model
     vhosts = [vhost.name for vhost in model.vhosts()]
     return Overview(
@@ -211,7 +201,7 @@ async def history(context: NodeContext, after: int = 0) -> list[ClusterSample]:
     # Ask only the nodes that have just answered, so that a frozen node delays the reply only once.
     depths: dict[int, list[list[GroupDepth]]] = {}
     for number in reported:
-        with suppress(OperationError):  # an earlier version
+        with suppress(OperationError):
             for slot, report in await context.rpc.call(
                 NodeId(number), get_local_depths, timeout_s=RPC_TIMEOUT_S, after=after
             ):

@@ -81,7 +81,7 @@ async def list_problems(context: NodeContext) -> list[Problem]:
             "incomplete",
             name,
             f"Node {name} did not report its problems, so this list may be incomplete.",
-            "If it runs an older version, upgrade it. Otherwise, look at its log.",
+            "Look at its log.",
             since_ms=context.services.now_ms(),
         )
         for name in silent

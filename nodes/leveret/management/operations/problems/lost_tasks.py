@@ -103,7 +103,7 @@ class LostTaskFinder:
             self._context, latest_local_drops, timeout_s=RPC_TIMEOUT_S, vhosts=vhosts
         )
         if silent:
-            return []  # It may run an older version, whose index lacks these tasks.
+            return []  # That node may have these tasks.
         async for queue in paced(queues):
             since_ms = self._first_seen_ms[queue.uid] - DROP_MARGIN_MS
             if any(reply[queue.vhost] >= since_ms for reply in replies.values()):

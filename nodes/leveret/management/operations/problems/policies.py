@@ -9,7 +9,6 @@ from leveret.broker.policies.resolver import ArgumentConflict, Conflict, TypeCon
 from leveret.catalog.model import Policy
 from leveret.management.operations.context import NodeContext
 from leveret.management.operations.problem_state import Problem
-from leveret.transport import Format
 
 
 async def policy_problems(context: NodeContext) -> list[Problem]:
@@ -35,10 +34,10 @@ async def problems_by_policy(context: NodeContext, vhost: str) -> dict[Policy, P
     async for queue in paced(list(queues)):
         for conflict in resolver.conflicts(queue):
             examples[conflict.policy].setdefault(conflict, queue.name)
-    return {policy: _problem(policy, found, model.format) for policy, found in examples.items()}
+    return {policy: _problem(policy, found) for policy, found in examples.items()}
 
 
-def _problem(policy: Policy, examples: dict[Conflict, str], agreed_format: int) -> Problem:
+def _problem(policy: Policy, examples: dict[Conflict, str]) -> Problem:
     title = "Operator policy" if policy.is_operator else "Policy"
     subject = f"operator {policy.name}" if policy.is_operator else policy.name
     findings = " It ".join(_describe(*example) for example in examples.items())
@@ -53,12 +52,9 @@ def _problem(policy: Policy, examples: dict[Conflict, str], agreed_format: int) 
             "with `--apply-to`, or narrow the pattern."
         )
         return Problem("policy_skipped", subject, text, remedy, policy.vhost)
-    needed_format = Format.POLICIES_V3 if loses_to_arguments else Format.POLICIES_V2
-    release = "1.2" if loses_to_arguments else "1.1"
-    first = "Check" if agreed_format >= needed_format else "Finish the upgrade. Then check"
     command = "set_operator_policy" if policy.is_operator else "set_policy"
     remedy = (
-        f"It keeps the effect that it had in Leveret {release}. {first} whether the change would "
+        "It keeps the effect that it had when it was saved. Check whether the change would "
         f"drop messages, and save the policy with `leveret ctl {command}`."
     )
     return Problem("policy_outdated", subject, text, remedy, policy.vhost)

@@ -16,7 +16,6 @@ from leveret.management.operations.problem_state import Problem
 from leveret.management.operations.workflows.runs import listed_run_state, run_counts_by_state
 from leveret.processors import PARAMETER_COMPONENT
 from leveret.task_protocol.histories import records
-from leveret.transport import Format
 
 
 async def link_problems(context: NodeContext) -> list[Problem]:
@@ -26,10 +25,9 @@ async def link_problems(context: NodeContext) -> list[Problem]:
     from leveret.links.plan import plan_all  # noqa: PLC0415 - imported lazily
 
     running = {tuple(one.key): one for one in await list_local_links(context)}
-    is_supported = context.services.supports_format(Format.FEDERATION)
     found = []
     async for planned in paced(list(plan_all(context.services))):
-        link = link_info(planned, running.get(planned.key), is_supported=is_supported)
+        link = link_info(planned, running.get(planned.key))
         if link.reason or link.is_blocked:
             name = f'Shovel "{link.name}"'
             if link.type != "shovel":

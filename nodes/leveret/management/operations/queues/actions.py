@@ -306,7 +306,6 @@ async def move_messages(
                 remedy="read the messages with a consumer, and publish them again",
             )
     check_may_move(origin_queue, target)
-    # Send these arguments only when needed, because earlier releases reject them.
     only: dict[str, object] = {}
     if sequences is not None:
         only = {"sequences": sequences}

@@ -68,7 +68,6 @@ from leveret.management.operations.stats import (
 from leveret.management.operations.table import OperationError
 from leveret.node.definitions.json_tables import arguments_as_json
 from leveret.node.plurals import Count, were
-from leveret.transport import NodeId
 
 from .counts import (
     QueueCountsReport,
@@ -76,7 +75,6 @@ from .counts import (
     count_local_messages,
     count_local_queues,
     select_queues,
-    sum_counts_by_vhost,
 )
 from .leaders import (
     ask_queue_actor,
@@ -341,30 +339,12 @@ async def fetch_queue_counts(
         context,
         count_local_queues,
         timeout_s=RPC_TIMEOUT_S,
-        fallback=partial(_fetch_counts_from_old_node, context, vhost),
         vhost=vhost,
         names=names,
-        **({"is_rough": True} if is_rough else {}),  # earlier releases reject this argument
+        is_rough=is_rough,
     )
     counts_by_uid = {report.uid: report for reports in replies.values() for report in reports}
     return counts_by_uid, silent
-
-
-async def _fetch_counts_from_old_node(
-    context: NodeContext, vhost: str | None, node: NodeId
-) -> list[QueueCountsReport]:
-    """Fetch counts from a node that runs Leveret's first release.
-
-    Such a node can report only one virtual host per request.
-    """
-    vhosts = [one.name for one in context.catalog.model.vhosts()] if vhost is None else [vhost]
-    return [
-        queue_counts
-        for name in vhosts
-        for queue_counts in await context.rpc.call(
-            node, count_local_queues, timeout_s=RPC_TIMEOUT_S, vhost=name
-        )
-    ]
 
 
 def with_counts(info: QueueInfo, queue_counts: QueueCountsReport | None) -> QueueInfo:
@@ -464,14 +444,8 @@ async def count_messages(
     is_rough: bool = False,  # noqa: ARG001 - ignored, but some scripts pass it
 ) -> list[VirtualHostCounts]:
     """Return how many messages the virtual hosts have."""
-
-    async def fallback(node: NodeId) -> dict[str, tuple[int, int]]:
-        return await sum_counts_by_vhost(
-            context, await _fetch_counts_from_old_node(context, vhost, node)
-        )
-
     replies, _ = await call_all_nodes(
-        context, count_local_messages, timeout_s=RPC_TIMEOUT_S, fallback=fallback, vhost=vhost
+        context, count_local_messages, timeout_s=RPC_TIMEOUT_S, vhost=vhost
     )
     ready: Counter[str] = Counter()
     unacknowledged: Counter[str] = Counter()

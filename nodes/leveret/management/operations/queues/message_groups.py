@@ -26,7 +26,6 @@ from leveret.management.operations.table import OperationError
 from leveret.management.operations.task_limits import format_limit, reached_limits
 from leveret.node.plurals import Count, were
 from leveret.task_protocol.work_reports import AT_MOST, WorkReport
-from leveret.transport import Format
 
 from .actions import DeletedCount, PauseResult
 from .leaders import LEADER_TIMEOUT_S, call_queue_leader, find_queue, run_as_leader
@@ -178,10 +177,6 @@ async def pause_local_group(
     context: NodeContext, uid: int, group: str, *, is_paused: bool
 ) -> GroupPauseResult:
     """Pause or resume a group of a queue that this node leads."""
-    if context.services.cluster_format() < Format.MESSAGE_GROUPS:
-        raise OperationError(
-            "unavailable", "a group can't be paused until all nodes are upgraded and running"
-        )
     action = SetGroupPaused(encode_group_name(group), is_paused=is_paused)
     is_known = await _check_group_name(context, uid, group)
     is_changed = await _run_on_groups(context, uid, action)

@@ -29,23 +29,8 @@ class TaskFlow(NamedTuple):
 @operation(access=QueueAccess())
 async def find_task_queues(context: NodeContext, vhost: str, known: list[str]) -> list[str]:
     """Return the names of the task queues that the user may read, including the `known` ones."""
-
-    async def read_own_replicas(node: int) -> list[str]:
-        return [
-            queue.name
-            async for queue in paced(list(context.services.queues_without_histories.values()))
-            if queue.vhost == vhost
-            and (context.replicas.groups[queue.shard].leader if queue.shard else queue.home) == node
-            and holds_work(context, queue)
-            and context.task_queues.begins_with_task(queue)
-        ]
-
     replies, _ = await call_all_nodes(
-        context,
-        local_task_queues,
-        timeout_s=RPC_TIMEOUT_S,
-        fallback=read_own_replicas,
-        vhost=vhost,
+        context, local_task_queues, timeout_s=RPC_TIMEOUT_S, vhost=vhost
     )
     names = sorted(set(known).union(*replies.values()))
     return [

@@ -54,7 +54,6 @@ from leveret.management.operations.rows import (
     rows_by_vhost,
 )
 from leveret.node.definitions.json_tables import arguments_as_json
-from leveret.transport import NodeId
 
 SUBJECT: Final = "Queues, exchanges and clients"
 DEFAULT_EXCHANGE: Final = "amq.default"
@@ -187,17 +186,10 @@ async def list_exchanges(
     model = await read_catalog_requiring(context, vhost=vhost)
     flows: dict[tuple[str, str], ExchangeTraffic] = {}
     if counts:
-
-        async def fallback(node: NodeId) -> list[ExchangeTraffic]:
-            return await context.rpc.call(
-                node, count_local_exchanges, timeout_s=RPC_TIMEOUT_S, vhost=vhost
-            )
-
         replies, _ = await call_all_nodes(
             context,
             count_local_exchanges,
             timeout_s=RPC_TIMEOUT_S,
-            fallback=fallback,
             vhost=vhost,
             keys=keys,
         )
@@ -235,7 +227,7 @@ async def _count_delayed(
     if not queues:
         return {}
     names = sorted({queue.name for queue in queues.values()})
-    # A rough count has all stored messages as ready, even if the leader runs an older version.
+    # A rough count has all stored messages as ready.
     counts, _ = await fetch_queue_counts(context, vhost, names, is_rough=True)
     return {key: counts[one.uid].ready for key, one in queues.items() if one.uid in counts}
 

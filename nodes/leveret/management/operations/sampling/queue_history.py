@@ -102,7 +102,7 @@ class QueueStatsHistory:
         self._counters = services.counters
         self._histories: dict[int, QueueHistory] = {}
         self._ends: dict[int, list[CallEnds]] = {}
-        """Kept apart from the histories, because older nodes accept no further fields in these."""
+        """Kept apart from the histories, whose fields are fixed between nodes."""
         self._first_new_uid = math.inf
         """Queues from this uid on were declared since the last samples."""
 

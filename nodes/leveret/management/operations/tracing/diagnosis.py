@@ -77,7 +77,7 @@ async def diagnose_queue(context: NodeContext, vhost: VhostArgument, queue: str)
     rates = next((one.rates for one in replies.values() if one.rates is not None), None)
     leader = context.replicas.groups[found.shard].leader if found.shard else found.home
     if leader not in replies and leader in context.rpc.connected_peers:
-        summary = "The queue's leader didn't answer. It runs an older version, or is overloaded."
+        summary = "The queue's leader didn't answer. It may be overloaded."
         return Diagnosis(causes=causes, summary=summary)
     if rates is None:
         text = "The queue has no leader that answers, so it neither stores nor delivers messages."

@@ -46,7 +46,6 @@ from leveret.task_protocol.histories.records import is_history_queue
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report, ResultReader
 from leveret.task_protocol.states import READY_STATES
-from leveret.transport import Format, NodeId
 
 from .steps import (
     STARTED_TEXT,
@@ -357,8 +356,6 @@ async def _read_results(
 ) -> None:
     """Pass the tasks' stored results to `take`, each with its virtual host and offset."""
     model = scope.context.catalog.model
-    if not scope.context.services.supports_format(Format.STREAM_KEYS):
-        return
     # A channel needs a user. The node's owner may act as any of them.
     users: list[Subject] = (
         [one.name for one in model.users()] if scope.user is None else [scope.user]
@@ -393,26 +390,15 @@ def _id_variants(value: str) -> list[str]:
 async def _search_all_nodes(
     scope: _SearchScope, values: list[str], since_ms: int, *, include_children: bool
 ) -> tuple[list[Timeline], list[str]]:
-    arguments = {
-        "values": values,
-        "vhost": scope.vhost,
-        "since_ms": since_ms,
-        "finds_children": include_children,
-    }
-
-    async def without_user(node: NodeId) -> Timeline:  # older versions return all steps
-        return await scope.context.rpc.call(
-            node, trace_local_events, timeout_s=SCAN_TIMEOUT_S + 1, **arguments
-        )
-
     found, silent = await call_all_nodes(
         scope.context,
         trace_local_events,
         timeout_s=SCAN_TIMEOUT_S + 1,
-        fallback=without_user,
         user=scope.user_for_peers,
-        needs_all=False,
-        **arguments,
+        values=values,
+        vhost=scope.vhost,
+        since_ms=since_ms,
+        finds_children=include_children,
     )
     return list(found.values()), silent
 
@@ -436,17 +422,15 @@ async def trace_local_events(
     steps: list[TimelineStep] = []
     began_s = trio.current_time()
     visible = set(filter(scope.can_see_vhost, set(archive.vhost_by_page.values())))
-    # Search the pages of other virtual hosts last. They can contain a match only if an older
-    # version of Leveret wrote them.
     pages = [
-        (archive.vhost_by_page[key] in visible, page.last_ms, key, page)
+        (page.last_ms, key, page)
         for key, page in archive.pages.items()
-        if page.last_ms >= since_ms
+        if page.last_ms >= since_ms and archive.vhost_by_page[key] in visible
     ]
     is_cut = False
-    async for is_visible, _, key, page in paced(sorted(pages, reverse=True)):
+    async for _, key, page in paced(sorted(pages, reverse=True)):
         if len(steps) > TIMELINE_STEPS_MAX or trio.current_time() > began_s + SCAN_TIMEOUT_S:
-            is_cut = is_visible
+            is_cut = True
             break
         try:
             data = bytes(page.decompressed())

@@ -245,7 +245,7 @@ async def _retry(
 
 
 def _select(target: CommandTarget, **filters: object) -> Selection:
-    given = {name: value for name, value in filters.items() if value}  # older nodes know fewer
+    given = {name: value for name, value in filters.items() if value}
     return Selection([batch_request(target, run_batch, **given)])
 
 

@@ -30,26 +30,18 @@ async def find_waits(context: NodeContext, uids: list[int]) -> dict[int, list[Wa
     """Return what runs wait for. An empty list means that a run only works."""
     if not uids:
         return {}
-
-    async def read_own_replicas(node: int) -> dict[int, list[Wait]]:
-        return await local_run_waits(context, uids, leader=node)
-
-    replies, _ = await call_all_nodes(
-        context, local_run_waits, timeout_s=RPC_TIMEOUT_S, fallback=read_own_replicas, uids=uids
-    )
+    replies, _ = await call_all_nodes(context, local_run_waits, timeout_s=RPC_TIMEOUT_S, uids=uids)
     return {uid: waits for reply in replies.values() for uid, waits in reply.items()}
 
 
 @operation(name="node run_waits")
-async def local_run_waits(
-    context: NodeContext, uids: list[int], leader: int | None = None
-) -> dict[int, list[Wait]]:
-    """Return what those runs wait for whose histories this node leads, or else `leader`."""
+async def local_run_waits(context: NodeContext, uids: list[int]) -> dict[int, list[Wait]]:
+    """Return what those runs wait for whose histories this node leads."""
     services = context.services
     runs = [
         (queue, state)
         for queue in filter(None, map(context.catalog.model.queue_by_uid, uids))
-        if context.replicas.groups[queue.shard].leader == (leader or context.identity.node)
+        if context.replicas.groups[queue.shard].leader == context.identity.node
         and (state := services.logs.state(queue)) is not None
     ]
     found = {}
@@ -60,9 +52,7 @@ async def local_run_waits(
             if room < 0 or (run := await _catch_up(context, queue, state)) is None:
                 continue
             owner = state.owners.of_queue if state.owners else None
-            is_in_worker = services.directory.unacked_count(queue.uid) or (
-                leader and owner and owner.name
-            )
+            is_in_worker = services.directory.unacked_count(queue.uid)
             # A worker that has seen an input has claimed the run, or has used a sequence number.
             seen_before = max(owner.claimed_sequence if owner else 0, state.next_sequence - 1)
             waits = open_waits(run.history, services.now_ms())

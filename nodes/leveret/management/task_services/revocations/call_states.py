@@ -12,9 +12,8 @@ from leveret.management.operations.operation import operation
 from leveret.management.operations.queues.leaders import call_queue_leader, run_as_leader
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report, ResultReader
-from leveret.transport import Format
 
-from .store import NewestHeaders, pass_barrier, read_newest
+from .store import NewestHeaders, pass_barrier
 
 
 @operation(name="node read_call_states")
@@ -43,8 +42,6 @@ async def read_deciding(
 
     The catalog must be up to date.
     """
-    if not context.services.supports_format(Format.CALL_STATES):  # The leader may be older.
-        return await read_newest(context, vhost, RESULT_STREAM, ids)
     queue = context.catalog.model.queue(vhost, RESULT_STREAM)
     if queue is None or not ids:
         return {}

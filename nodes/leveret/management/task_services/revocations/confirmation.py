@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from contextlib import suppress
 from itertools import islice
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import trio
 
@@ -25,7 +25,6 @@ from leveret.management.operations.table import OperationError
 from leveret.task_protocol import states
 from leveret.task_protocol.names import REVOCATION_STREAM
 from leveret.task_protocol.results import STATE_HEADER, TASK_NAME_HEADER
-from leveret.transport import Format
 
 from .call_states import read_deciding
 from .store import RevocationStore
@@ -54,8 +53,6 @@ async def find_unconfirmed(
     queues = {id_: found.queues.get(id_, [ANY_QUEUE]) for id_ in ids}
     # A worker that is stopping holds calls of queues that it no longer consumes.
     queues |= {id_: [ANY_QUEUE] for id_, _ in found.holders if id_ in queues}
-    can_skip = context.services.supports_format(Format.SINGLE_ANNOUNCEMENTS)
-    arguments: dict[str, Any] = {"start": start} if can_skip else {}
     replies, _ = await call_all_nodes(
         context,
         find_uninformed_queues,
@@ -63,7 +60,7 @@ async def find_unconfirmed(
         vhost=vhost,
         end=await RevocationStore(context, vhost).end_of_announcements(),
         uids=list(set().union(*queues.values())),
-        **arguments,
+        start=start,
     )
     if {context.rpc.node, *context.rpc.connected_peers} - replies.keys():
         return list(ids)

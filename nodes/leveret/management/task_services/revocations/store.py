@@ -69,7 +69,7 @@ async def list_local_hashes(context: NodeContext, uid: int, cursor: int, count: 
 
 @operation(name="node start_filter_index")
 async def read_local_end(context: NodeContext, uid: int) -> int:
-    """Return where a stream ends that this node leads. A node of 1.3.0 also starts its index."""
+    """Return where a stream ends that this node leads."""
     await pass_barrier(context, uid)
     return await run_as_leader(context, uid, ReadNextSequence())
 
@@ -152,7 +152,7 @@ class RevocationStore:
     async def announce(
         self, ids: Collection[str], stamps: Mapping[str, object], signal: str
     ) -> None:
-        """Tell the running workers of stored revocations, in the form that all releases read."""
+        """Tell the running workers of stored revocations."""
         mark: dict[str, Any] = {FILTER_VALUE_HEADER: STORED}
         if signal:
             mark[SIGNAL_HEADER] = signal

@@ -1,7 +1,7 @@
-"""Keeps each retained message in a *topic queue* of length one, before format 8.
+"""Reads the retained messages that formats before 8 stored in *topic queues* of length one.
 
-Once the cluster has that format, the stream's leader moves these messages to the stream. A topic's
-next message waits until its queue is deleted, so that the old message can't replace it.
+The stream's leader moves these messages to the stream. A topic's next message waits until its queue
+is deleted, so that the old message can't replace it.
 """
 
 from __future__ import annotations
@@ -21,45 +21,30 @@ from leveret.broker.channels.in_process import InProcessChannel, run_channel
 from leveret.broker.channels.operations.requests import REQUEST_TIMEOUT_S
 from leveret.broker.publishing.publisher_sequence import PublisherSequence
 from leveret.catalog.catalog import ChangeRefused
-from leveret.catalog.commands import Created, DeclareQueue, Deleted, DeleteQueue
+from leveret.catalog.commands import Created, Deleted, DeleteQueue
 from leveret.catalog.model import RETAINED_STREAM, CatalogModel, Queue
 from leveret.protocols.mqtt.key_index import KeyIndex
 from leveret.protocols.mqtt.messages import parse_content_header
-from leveret.protocols.mqtt.queue_names import NAME_BYTES_MAX
-from leveret.protocols.mqtt.reasons import MqttError, ReasonCode
 from leveret.protocols.mqtt.retained import MAINTENANCE_INTERVAL_S, POLL_INTERVAL_S, RetainedStore
 from leveret.protocols.mqtt.retained_index import encode_stream_record
 from leveret.storage import DamagedEntry
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Mapping
+    from collections.abc import Callable
 
-    from leveret.amqp.fields import Value
     from leveret.broker.clients.services import BrokerServices
     from leveret.catalog.commands import Event
     from leveret.transport import Peers
 
 MIGRATION_BATCH_MAX: Final = 100
 QUEUE_PREFIX: Final = "mqtt-retained-"
-TOPIC_BYTES_MAX: Final = NAME_BYTES_MAX - len(QUEUE_PREFIX)
-
-_TOPIC_QUEUE_ARGUMENTS: Final[Mapping[str, Value]] = {"x-max-length": 1, "x-overflow": "drop-head"}
 
 
 class MigratingRetainedStore(RetainedStore):
-    """Handles the topics that have or need a topic queue, and passes the others on."""
+    """Handles the topics that have a topic queue, and passes the others on."""
 
-    def __init__(
-        self,
-        services: BrokerServices,
-        links: Peers,
-        nursery: trio.Nursery,
-        *,
-        is_upgraded: Callable[[], bool],
-    ) -> None:
-        """is_upgraded: whether the cluster can have the stream now."""
+    def __init__(self, services: BrokerServices, links: Peers, nursery: trio.Nursery) -> None:
         super().__init__(services, links, nursery)
-        self._is_upgraded = is_upgraded
         self._queue_keys: defaultdict[str, KeyIndex] = defaultdict(KeyIndex)
         """The keys that have a topic queue, by virtual host."""
         self._migrating_vhosts: set[str] = set()
@@ -71,29 +56,11 @@ class MigratingRetainedStore(RetainedStore):
 
     def is_ready(self, vhost: str, key: str) -> bool:
         """Return False while the topic has a topic queue."""
-        if key in self._queue_keys[vhost] and self._topic_queue(vhost, key):
-            return False
-        return super().is_ready(vhost, key)
-
-    async def ensure_stream(self, vhost: str) -> None:
-        """Do nothing until the upgrade."""
-        if self._is_upgraded():
-            await super().ensure_stream(vhost)
+        return self._topic_queue(vhost, key) is None and super().is_ready(vhost, key)
 
     async def _write(
         self, channel: InProcessChannel, vhost: str, key: str, record: bytes, deadline_ms: int
     ) -> bool:
-        if not self._is_upgraded():
-            is_stored = True
-            if Record(record).body_size:
-                await self._declare(DeclareQueue, vhost, _queue_name(key), _TOPIC_QUEUE_ARGUMENTS)
-                is_stored = await channel.store_as_node(_queue_name(key), [record])
-            elif queue := self._topic_queue(vhost, key):
-                await self._delete(queue)
-            # If the migration has begun meanwhile, it may have missed this message.
-            await self._catalog.barrier(math.inf)
-            if not self._is_upgraded():
-                return is_stored
         await self.ensure_stream(vhost)  # If that is refused, the wait would never end.
         while self._topic_queue(vhost, key):  # noqa: ASYNC110 - only during the migration
             await trio.sleep(POLL_INTERVAL_S)
@@ -115,7 +82,7 @@ class MigratingRetainedStore(RetainedStore):
         found |= await super()._find_by_key(vhost, key_pattern)
         return found
 
-    # The upgrade
+    # The migration
 
     def _start_migration(self, vhost: str) -> None:
         if vhost not in self._migrating_vhosts:
@@ -125,7 +92,7 @@ class MigratingRetainedStore(RetainedStore):
     async def _migrate_when_leading(self, vhost: str) -> None:
         while self._queue_keys[vhost]:
             await trio.sleep(MAINTENANCE_INTERVAL_S)
-            if self._queue_keys[vhost] and self._is_upgraded():
+            if self._queue_keys[vhost]:
                 with suppress(ChangeRefused, DamagedEntry):
                     await self.ensure_stream(vhost)
                     if self._index(vhost):
@@ -170,7 +137,7 @@ class MigratingRetainedStore(RetainedStore):
     def _topic_queue(self, vhost: str, key: str) -> Queue | None:
         if key not in self._queue_keys[vhost]:
             return None
-        return self._catalog.model.queue(vhost, _queue_name(key))
+        return self._catalog.model.queue(vhost, QUEUE_PREFIX + key)
 
     def _prepare_queue_keys(self, model: CatalogModel) -> Steps[Callable[[], None]]:
         queue_keys: defaultdict[str, KeyIndex] = defaultdict(KeyIndex)
@@ -194,15 +161,6 @@ class MigratingRetainedStore(RetainedStore):
                 self._start_migration(queue.vhost)
             case Deleted(Queue() as queue) if key := _topic_key(queue):
                 self._queue_keys[queue.vhost].discard(key)
-
-
-def _queue_name(key: str) -> str:
-    if len(key.encode()) > TOPIC_BYTES_MAX:
-        raise MqttError(
-            ReasonCode.TOPIC_NAME_INVALID,
-            f"the topic of a retained message may have at most {TOPIC_BYTES_MAX} bytes",
-        )
-    return QUEUE_PREFIX + key
 
 
 def _topic_key(queue: Queue) -> str:

@@ -1,1 +1,0 @@
-"""How routes work while the cluster has an older format."""

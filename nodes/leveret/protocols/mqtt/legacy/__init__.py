@@ -1,1 +1,0 @@
-"""Wills and retained messages in older formats. Only `stores.py` imports this package."""

@@ -1,0 +1,1 @@
+"""Readers of what older formats stored."""
