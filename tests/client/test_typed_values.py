@@ -137,7 +137,7 @@ def test_a_value_survives_both_formats_and_a_second_conversion(annotation, value
         (Order, {"id": "x"}, "id", "Invalid UUID"),
         (Order, {"id": UUID(int=1).hex, "items": [{"price": []}]}, "items[0].price", "Decimal"),
         (Order, {}, "", "missing required field `id`"),
-        (Colour, "blue", "", "'blue'"),
+        (Colour, "blue", "", "Invalid enum value"),
         (Home, {"pets": [{"name": 1}]}, "pets[0]", "Cat (name: Expected `str`, got `int`)"),
         (Home, {}, "", "pets"),
         (Home, 7, "", "Expected `object`"),

@@ -34,6 +34,7 @@ from leveret.tasks import App, chain, chord
 from leveret.tasks.exceptions import ChordError
 from leveret.tasks.worker import Worker
 from leveret.testing import cluster
+from tests.support.tasks.ids import counted_bytes
 from tests.tasks import shapes
 from tests.tasks.workflows.lives import ABSENCE_MAX_S, ABSENCES, OVERLAP_S, Life, current_life
 
@@ -364,7 +365,7 @@ def run_absence(seed: int) -> Absence:
     with (
         patch("leveret.task_protocol.clock.now", now),
         patch("leveret.task_protocol.ids._counter", count()),
-        patch("leveret.task_protocol.ids._shuffle", lambda number, _: number),
+        patch("leveret.task_protocol.ids._unpredictable_bytes", counted_bytes),
     ):
         trio.run(absence.play, clock=passes)
     return absence

@@ -99,14 +99,14 @@ async def test_a_handler_changes_a_message_before_it_is_sent(app, leveret_worker
     signals.before_task_publish.connect(change)
     try:
         async with leveret_worker(app):
-            assert [{"is_own": True}, 3] == await (await show.send())
+            assert ({"is_own": True}, 3) == await (await show.send())
     finally:
         signals.before_task_publish.disconnect(change)
 
 
 async def test_a_project_changes_the_log_lines(app, add, leveret_worker, caplog, monkeypatch):
     monkeypatch.setattr(trace, "LOG_SUCCESS", "%(name)s%(args)s is done")
-    caplog.set_level(logging.INFO, "celery.app.trace")
+    caplog.set_level(logging.DEBUG, "celery.app.trace")
     async with leveret_worker(app):
         result = await add.send(1, 2)
         await result
@@ -295,7 +295,7 @@ def test_calling_a_group_takes_options_and_calling_a_map_runs_it(app, add):
 
     app.conf.task_always_eager = True
     assert [2, 3] == group(add.s(1), add.s(2))(1, countdown=0).get()
-    assert [2, 4] == double.map([1, 2])() == double.map([1, 2])().get(timeout=1)
+    assert [2, 4] == double.map([1, 2])()
 
 
 def test_a_registered_subclass_of_signature_survives_serialization():

@@ -98,15 +98,25 @@ class Payment(pydantic.BaseModel):
     cents: int
 
 
-@pytest.mark.parametrize("is_hidden", [True, False])
-async def test_no_log_line_shows_an_argument(leveret_broker, autojump_clock, caplog, is_hidden):
-    caplog.set_level(logging.INFO, "celery")
+@pytest.mark.parametrize(
+    ("level", "is_hidden", "line_count"),
+    [(logging.DEBUG, True, 0), (logging.DEBUG, False, 5), (logging.INFO, False, 0)],
+)
+async def test_no_log_line_shows_an_argument(
+    leveret_broker, autojump_clock, caplog, level, is_hidden, line_count
+):
+    caplog.set_level(level, "celery")
     app = App("shop", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
     app.conf.task_hide_arguments = is_hidden
 
     @app.task(name="show", shared=False, bind=True)
     async def show(self, card):
-        logging.getLogger("celery.task").info("show %r", self.request)
+        logging.getLogger("celery.task").debug("show %r", self.request)
+        return None if is_hidden else card
+
+    @app.task(name="give_up", shared=False, bind=True, max_retries=0)
+    async def give_up(self, card):
+        raise self.retry()
 
     @app.task(name="replace", shared=False, bind=True)
     async def replace(self, card):
@@ -122,13 +132,13 @@ async def test_no_log_line_shows_an_argument(leveret_broker, autojump_clock, cap
 
     async with worker(app, leveret_broker.url), app.open():
         await (await replace.send(CARD))
-        for task in convert, validate:
-            with pytest.raises(ValueError, match=CARD):
+        for task in convert, validate, give_up:
+            with pytest.raises((ValueError, MaxRetriesExceededError)):
                 await (await task.send(CARD))
 
     lines = [caplog.handler.format(record) for record in caplog.records]
-    assert (0 if is_hidden else 5) == sum(CARD in line for line in lines)
-    assert is_hidden != (CARD in repr([vars(record) for record in caplog.records]))
+    assert line_count == sum(CARD in line for line in lines)
+    assert bool(line_count) == (CARD in repr([vars(record) for record in caplog.records]))
 
 
 def test_a_periodic_task_is_renamed_when_the_settings_are_loaded():

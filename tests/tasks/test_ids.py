@@ -1,27 +1,36 @@
 """One ID doesn't give away the next, and a `UUID` means its text."""
 
-from datetime import UTC, datetime
-from itertools import pairwise
-from statistics import mean
+from datetime import UTC, datetime, timedelta
 from uuid import UUID, uuid4
 
 import pytest
 
-from leveret.task_protocol.ids import id_upper_bound, new_id, new_untagged_id
+from leveret.task_protocol.ids import apparent_age_s, is_own_id, new_id
 from leveret.tasks import App, group
 from leveret.tasks.exceptions import TaskRevokedError
 
+NOW = datetime(2030, 1, 1, tzinfo=UTC)
 
-@pytest.mark.parametrize(("make", "tag_count"), [(new_id, 128), (new_untagged_id, 29_999)])
-def test_the_ids_of_one_millisecond_are_distinct_and_unrelated(make, tag_count, monkeypatch):
-    monkeypatch.setattr("leveret.task_protocol.clock.now", lambda: datetime(2030, 1, 1, tzinfo=UTC))
-    ids = [make() for _ in range(30_000)]
-    changed = mean((UUID(a).int ^ UUID(b).int).bit_count() for a, b in pairwise(ids[:2000]))
 
-    assert len({id_[:-12] for id_ in ids}) == len(ids)
-    assert changed == pytest.approx(74 / 2, abs=2)
-    assert len({id_[-12:] for id_ in ids}) >= tag_count
-    assert max(ids) < id_upper_bound()
+def test_the_ids_of_one_moment_differ_in_65_bits(monkeypatch):
+    monkeypatch.setattr("leveret.task_protocol.clock.now", lambda: NOW)
+    ids = [new_id() for _ in range(4000)]
+    heads = [UUID(id_).int >> 48 for id_ in ids]
+    ones = [sum(head >> bit & 1 for head in heads) for bit in range(80)]
+
+    assert 58 == sum(1700 < count < 2300 for count in ones)
+    assert 2**7 == len({id_[-12:] for id_ in ids})
+    assert {(4, True)} == {(UUID(id_).version, is_own_id(id_)) for id_ in ids}
+
+
+@pytest.mark.parametrize("age_s", [-3, 0, 0.5, 900])
+def test_an_id_tells_a_short_age_even_if_its_clock_wraps_around(monkeypatch, age_s):
+    for start_s in range(0, 1024, 64):
+        made_at = NOW + timedelta(seconds=start_s)
+        times = iter([made_at, made_at + timedelta(seconds=age_s)])
+        monkeypatch.setattr("leveret.task_protocol.clock.now", times.__next__)
+
+        assert age_s == apparent_age_s(new_id())
 
 
 @pytest.fixture

@@ -186,9 +186,10 @@ async def test_a_state_that_a_task_sets_is_stored_although_it_ignores_its_result
 def test_apply_passes_the_arguments_themselves(app):
     app.conf.task_always_eager = True
     kind = app.task(name="kind")(lambda value: type(value).__name__)
+    data = bytearray(b"hay")
 
-    assert ("tuple", "list") == (kind.apply([(1,)]).get(), kind.delay((1,)).get())
-    assert ["list"] == group(kind.s((1,)))().get()
+    assert ("bytearray", "bytes") == (kind.apply([data]).get(), kind.delay(data).get())
+    assert ["bytes"] == group(kind.s(data))().get()
 
 
 def test_an_eager_result_is_always_ready(app):

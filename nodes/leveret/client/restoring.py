@@ -179,7 +179,7 @@ class Restorer:
         kind, member = found
         try:
             if issubclass(kind, Enum):
-                return _convert_enum(data, kind)
+                return convert_enum(data, kind)
             return self._restore_instance(data, tag, kind, member)
         except ValidationError as error:
             error.is_outdated = True
@@ -296,7 +296,8 @@ def _convert_key(data: object, kind: type) -> object:
         return data
 
 
-def _convert_enum(data: object, kind: type[Enum]) -> object:
+def convert_enum(data: object, kind: type[Enum]) -> Enum:
+    """Return the member with this value, or raise ValidationError."""
     if isinstance(data, str):  # JSON's keys are strings
         for member in kind:
             if member.value == data:

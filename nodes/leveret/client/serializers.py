@@ -7,7 +7,7 @@ from typing import Final, Protocol
 
 import msgpack
 
-from .typed_values import is_typed_class, to_plain
+from .typed_values import is_lazy_text, is_typed_class, to_plain
 
 
 class Serializer(Protocol):
@@ -35,7 +35,7 @@ class Serializer(Protocol):
 
 
 def _typed_to_plain(value: object) -> object:
-    if not is_typed_class(type(value)):
+    if not (is_typed_class(type(value)) or is_lazy_text(value)):
         raise TypeError(
             f"this {type(value).__name__} cannot be serialized. Use plain data, a dataclass, a "
             "pydantic model or a msgspec struct"

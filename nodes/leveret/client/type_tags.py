@@ -60,7 +60,8 @@ class Tag(NamedTuple):
     order: for each item, its index in `parts`. It is empty if `parts` simply repeat.
     fields: the names of the fields that `parts` describe. An excluded field is always among them,
         because the data doesn't show whether it was set.
-    bases: the typed base classes, for a receiver that doesn't have the class itself.
+    bases: the typed base classes, for a receiver that doesn't have the class itself. An enum has
+        none. If it is defined inside a class, this has its module and its dotted name instead.
     change: why the value doesn't survive, if it converts to something else.
     is_invalid: the value doesn't even fit the annotations of its own class.
     """
@@ -97,8 +98,11 @@ def is_builtin(value: Any) -> bool:
     return True
 
 
-def container_tag(value: Any, describe_item: Describe) -> Tag | None:
+def container_tag(
+    value: Any, describe_item: Describe, describe_key: Describe | None = None
+) -> Tag | None:
     """Return the tag of a container whose items `describe_item` tags, or None for anything else."""
+    describe_key = describe_key or describe_item
     tags: list[Tag | None] = []
     if isinstance(value, dict):
         kind = "dict"
@@ -106,7 +110,7 @@ def container_tag(value: Any, describe_item: Describe) -> Tag | None:
             for key, item in value.items():
                 is_number = type(key) in NUMBER_KEYS.values()
                 tags += (
-                    Tag(type(key).__name__) if is_number else describe_item(key),
+                    Tag(type(key).__name__) if is_number else describe_key(key),
                     describe_item(item),
                 )
     elif isinstance(value, list | tuple | set | frozenset):
@@ -135,7 +139,9 @@ def describe(value: Any) -> Tag | None:
     if kind in PLAIN_TYPES:
         return None
     if isinstance(value, Enum):
-        return Tag(class_name(kind))
+        is_nested = "." in kind.__qualname__.rpartition("<locals>.")[2]
+        path = (f"{kind.__module__}:{kind.__qualname__}",) if is_nested else ()
+        return Tag(class_name(kind), bases=path)
     if (fields := fields_of(kind)) is None:
         scalar = next((name for name, one in _SCALARS.items() if isinstance(value, one)), None)
         return container_tag(value, describe) if scalar is None else Tag(scalar)

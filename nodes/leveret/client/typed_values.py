@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import json
+import re
 import sys
 import typing
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -36,7 +37,7 @@ class ValidationError(ValueError):
     """A value doesn't fit its annotation.
 
     `field` is the path to the wrong part, such as `items[0].price`. It is empty if the whole value
-    is wrong.
+    is wrong. The reason doesn't quote the value, because errors are logged.
     """
 
     is_outdated = False
@@ -116,6 +117,11 @@ def is_typed_class(kind: type) -> bool:
         or hasattr(kind, "__struct_fields__")
         or is_pydantic_class(kind)
     )
+
+
+def is_lazy_text(value: object) -> bool:
+    """Return whether a value is a lazy text of Django's, such as a translation or a URL."""
+    return isinstance(value, getattr(sys.modules.get("django.utils.functional"), "Promise", ()))
 
 
 def _is_bare_base(kind: object) -> bool:
@@ -237,6 +243,8 @@ def _pydantic_adapter(annotation: object) -> Any:  # noqa: ANN401
 
 def _dump_model(value: object) -> object:
     kind: type = type(value)
+    if is_lazy_text(value):
+        return str.__str__(str(value))  # msgspec refuses a subclass, such as `SafeString`
     if not is_pydantic_class(kind):
         raise TypeError(
             f"{kind.__name__} cannot be serialized. Use plain data, a dataclass, a pydantic model "
@@ -283,6 +291,7 @@ def _convert_with_msgspec(annotation: object, data: object) -> object:
         return msgspec.convert(data, annotation, str_keys=True, dec_hook=_convert_other_class)
     except msgspec.ValidationError as error:
         reason, _, path = str(error).partition(" - at ")
+        reason = re.sub(r"^(Invalid (?:enum )?value) .*", r"\1", reason, flags=re.DOTALL)
         field = path.rpartition("`$")[2].strip("`.")
         cause = error.__cause__
         if isinstance(cause, ValidationError):
@@ -313,13 +322,13 @@ def _convert_parts(annotation: object, data: object) -> object:
         for choice in parts:
             if data in (choice, to_plain(choice)):
                 return choice
-        raise ValidationError(f"Invalid value {data!r}")
+        raise ValidationError("Invalid value")
     if not isinstance(origin, type):
         return data
     if issubclass(origin, Enum):  # its values aren't only strings, or only integers
         found = (one for one in origin if one is data or as_json(one) == as_json(data))
         if (member := next(found, None)) is None:
-            raise ValidationError(f"Invalid enum value {data!r}")
+            raise ValidationError("Invalid enum value")
         return member
     if dataclasses.is_dataclass(origin) or hasattr(origin, "__struct_fields__"):
         return data if isinstance(data, origin) else _convert_fields(origin, data)

@@ -13,6 +13,7 @@ from leveret.amqp import Properties
 
 REPR_LENGTH_MAX: Final = 1024
 """The maximum length of the `argsrepr` and `kwargsrepr` headers, used by logs and monitors."""
+_GIVEN_TEXT_LENGTH_MAX: Final = 8 * REPR_LENGTH_MAX
 _SCALAR_TYPES: Final = frozenset({int, float, bool, type(None)})
 _SHORT_STRING_MAX: Final = 200
 _SMALL_INT_BITS_MAX: Final = 128
@@ -63,7 +64,19 @@ def truncated_repr(value: object, max_length: int = REPR_LENGTH_MAX) -> str:
 
     This avoids building the full `repr`, because an argument may be megabytes long.
     """
-    text = repr(value) if _is_cheap_to_repr(value) else _bounded_repr.repr(value)
+    if _is_cheap_to_repr(value):
+        text = repr(value)
+    else:
+        try:
+            text = printable_text(_bounded_repr.repr(value), max_length)
+        except Exception:  # noqa: BLE001 - a text for display must never fail a call
+            text = f"<{type(value).__name__}>"
+    return text if len(text) <= max_length else text[: max_length - 3] + "..."
+
+
+def printable_text(text: str, max_length: int = _GIVEN_TEXT_LENGTH_MAX) -> str:
+    """Return a text for display in a form that a header can hold."""
+    text = text.encode(errors="backslashreplace").decode()
     return text if len(text) <= max_length else text[: max_length - 3] + "..."
 
 

@@ -1,8 +1,8 @@
-"""Task IDs, which encode when and by which process a task was called.
+"""Task IDs, which show by which process a task was called, and whether that was recently.
 
-An ID is a version 7 UUID: milliseconds since 1970, 26 unpredictable bits, and one of the process's
-tags. The time shows where to start searching for a result, and the tags let a process fetch all its
-own results at once. Released workers take the last 48 bits for the tag, so no more bits are free.
+An ID has the form of a version 4 UUID: 16 bits of a clock that wraps around, 58 unpredictable bits,
+and one of the process's 128 tags. Workers copy the tag to each result, so a process can fetch all
+its own results with one filter. Whoever has seen all tags must still guess 65 bits.
 """
 
 from __future__ import annotations
@@ -11,28 +11,32 @@ import itertools
 import os
 import re
 import secrets
-from array import array
+from collections import OrderedDict
 from hashlib import blake2b
 from typing import Final, TypeVar
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from leveret.task_protocol import clock
 
 T = TypeVar("T")
 UUID_PATTERN: Final = re.compile("[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_HALF_BITS: Final = 13
-_HALF_MASK: Final = (1 << _HALF_BITS) - 1
-_ROUNDS: Final = 8
-_UUID7_PATTERN: Final = re.compile(
-    "([0-9a-f]{8})-?([0-9a-f]{4})-?7[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}", re.IGNORECASE
+_GENERATED_PATTERN: Final = re.compile(
+    "([0-9a-f]{8})-?([0-9a-f]{4})-?([47])[0-9a-f]{3}-?[89ab][0-9a-f]{3}-?[0-9a-f]{12}",
+    re.IGNORECASE,
 )
+_TICKS_PER_S: Final = 64
+_TICK_COUNT: Final = 1 << 16
+_CLOCK_PERIOD_S: Final = _TICK_COUNT // _TICKS_PER_S
+_CLOCK_SKEW_MAX_S: Final = 8
+_NUMBERED_IDS_MAX: Final = 2048
 _TAG_BYTES: Final = 6
 TAG_LENGTH: Final = 2 * _TAG_BYTES
 """The number of hexadecimal digits at the end of an ID that are its tag."""
 
 TAG_COUNT: Final = 128
 """The choice of a tag adds 7 unpredictable bits. A filter with all tags fits the smallest frame."""
-_counter = itertools.count()
+_counter = itertools.count(1)
+_numbers: Final[OrderedDict[str, int]] = OrderedDict()
 
 
 class _Secrets:
@@ -43,9 +47,6 @@ class _Secrets:
         self.tags = tuple(tag_bytes.hex(" ", bytes_per_sep=_TAG_BYTES).split())
         self.tag_set = frozenset(self.tags)
         self.key = secrets.token_bytes(16)
-        self.round_tables = [
-            array("H", secrets.token_bytes(2 << _HALF_BITS)) for _ in range(_ROUNDS)
-        ]
 
 
 _secrets_by_pid: dict[int, _Secrets] = {}
@@ -95,40 +96,46 @@ def new_id() -> str:
         True
     """
     own = _own_secrets()
-    count = next(_counter)
-    digest = blake2b(b"%b%d" % (own.key, count)).digest()
-    tag = own.tags[digest[0] % TAG_COUNT]
-    bits = _shuffle(count, own.round_tables)
-    # 12 bits follow the UUID's version, 7, and 14 bits follow its variant, 0b10.
-    high = bits >> 14
-    low = bits & 0x3FFF
-    now_ms = int(clock.now().timestamp() * 1000)
-    return f"{now_ms >> 16:08x}-{now_ms & 0xFFFF:04x}-7{high:03x}-{0x8000 | low:04x}-{tag}"
+    number = next(_counter)
+    digest = _unpredictable_bytes(own.key, number)
+    tick = int(clock.now().timestamp() * _TICKS_PER_S) % _TICK_COUNT
+    digits = digest.hex()
+    variant = "89ab"[digest[7] % 4]
+    tag = own.tags[digest[8] % TAG_COUNT]
+    id_ = f"{tick:04x}{digits[:4]}-{digits[4:8]}-4{digits[8:11]}-{variant}{digits[11:14]}-{tag}"
+    _numbers[id_] = number
+    if len(_numbers) > _NUMBERED_IDS_MAX:
+        _numbers.popitem(last=False)
+    return id_
 
 
-def _shuffle(count: int, round_tables: list[array[int]]) -> int:
-    """Permute a counter with a secret Feistel network. Random values this short would collide."""
-    left = (count >> _HALF_BITS) & _HALF_MASK
-    right = count & _HALF_MASK
-    for table in round_tables:
-        left, right = right, left ^ (table[right] & _HALF_MASK)
-    return (left << _HALF_BITS) | right
+def _unpredictable_bytes(key: bytes, number: int) -> bytes:
+    return blake2b(b"%b%d" % (key, number), digest_size=9).digest()
 
 
 def new_untagged_id() -> str:
-    """Return an ID with 74 unpredictable bits, for work whose results nobody fetches by tag."""
-    return new_id()[:-TAG_LENGTH] + secrets.token_hex(_TAG_BYTES)
+    """Return an ID with 122 unpredictable bits, for work whose results nobody fetches by tag."""
+    return str(uuid4())
 
 
-def id_upper_bound() -> str:
-    """Return a string that sorts after all IDs so far. Those of one millisecond have no order."""
-    time_part = new_id()[:14]
-    return time_part + "8"  # every ID has its version, 7, at this position
+def number_of(task_id: str) -> int:
+    """Return a number that grows with each ID of this process. It is 0 for all but recent IDs.
+
+    Examples:
+        >>> number_of("order-7") < number_of(new_id()) < next_number()
+        True
+    """
+    return _numbers.get(task_id, 0)
+
+
+def next_number() -> int:
+    """Return a number above those of all IDs so far, and below those of all later ones."""
+    return next(_counter)
 
 
 def is_generated_id(id_: str) -> bool:
     """Return whether an ID is a random or time-based UUID, which no other call can have."""
-    if _UUID7_PATTERN.fullmatch(id_):  # much faster, and nearly every call has such an ID
+    if _GENERATED_PATTERN.fullmatch(id_):  # much faster, and nearly every call has such an ID
         return True
     try:
         return UUID(id_).version in {4, 7}
@@ -142,13 +149,30 @@ def is_celery_address(reply_to: str) -> bool:
 
 
 def timestamp_of(task_id: str) -> float | None:
-    """Return when a task was called, in seconds since 1970; None if its ID isn't a UUIDv7.
+    """Return the time in a version 7 UUID, in seconds since 1970; None for any other ID.
 
     Examples:
-        >>> abs(timestamp_of(new_id()) - time.time()) < 60
-        True
-        >>> timestamp_of("order-7") is None
+        >>> timestamp_of("00000000-07d0-7000-8000-000000000000"), timestamp_of("order-7")
+        (2.0, None)
+    """
+    match = _GENERATED_PATTERN.fullmatch(task_id)
+    return int(match[1] + match[2], 16) / 1000 if match and match[3] == "7" else None
+
+
+def apparent_age_s(task_id: str) -> float:
+    """Return how long ago an ID seems to have been made, or infinity if it isn't a generated one.
+
+    Use it only as a hint. The clock in an ID wraps around after 17 minutes, and Celery's IDs have
+    random bits in its place. All readers of an ID get the same answer, though.
+
+    Examples:
+        >>> 0 <= apparent_age_s(new_id()) < 60
         True
     """
-    match = _UUID7_PATTERN.fullmatch(task_id)
-    return None if match is None else int(match[1] + match[2], 16) / 1000
+    if (match := _GENERATED_PATTERN.fullmatch(task_id)) is None:
+        return float("inf")
+    now_s = clock.now().timestamp()
+    if match[3] == "7":
+        return now_s - int(match[1] + match[2], 16) / 1000
+    age_s = (int(now_s * _TICKS_PER_S) - int(task_id[:4], 16)) / _TICKS_PER_S
+    return (age_s + _CLOCK_SKEW_MAX_S) % _CLOCK_PERIOD_S - _CLOCK_SKEW_MAX_S

@@ -166,6 +166,7 @@ def register_auth_serializer(
             signing.encode,
             signing.decode,
             needs_tags=serialization.get_serializer(serializer).needs_tags,
+            keeps_order=serialization.get_serializer(serializer).keeps_order,
         )
     )
     if not conf.is_set("result_serializer"):

@@ -25,6 +25,7 @@ from typing import (
 
 from leveret.task_protocol.ids import id_text
 
+from .calls.checks import check_call
 from .calls.destinations import current_destination
 from .calls.message_groups import check_task_limits
 from .calls.options import check_time_limits
@@ -425,6 +426,7 @@ class Task(RunnableTask[P, R, T]):
             raise ImproperlyConfigured("Cannot replace with an empty chain")
         if ends_in_group(sig):
             sig = sig | Signature("celery.accumulate", (), {"index": 0}, app=self._app)
+        check_call(self.app, sig)
         self.on_replace(sig)
 
     def on_replace(self, sig: Signature) -> None:

@@ -30,6 +30,7 @@ from leveret.task_protocol.results import STATE_HEADER, WORKER_HEADER
 from leveret.tasks import App, chord
 from leveret.tasks.exceptions import OperationalError
 from tests.support.http_api import managed
+from tests.support.tasks.ids import counted_bytes
 from tests.tasks.kills import EPOCH, repeatable
 from tests.tasks.workflows.lives import Life, current_life
 
@@ -501,7 +502,7 @@ def play(seed, plans=None):
         patch.multiple(logging.getLogger("leveret"), handlers=[scenario.bugs], propagate=False),
         patch("leveret.task_protocol.clock.now", now),
         patch("leveret.task_protocol.ids._counter", count()),
-        patch("leveret.task_protocol.ids._shuffle", lambda number, _: number),
+        patch("leveret.task_protocol.ids._unpredictable_bytes", counted_bytes),
     ):
         trio.run(scenario.play, clock=clock)
     return scenario

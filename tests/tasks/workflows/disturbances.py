@@ -27,6 +27,7 @@ from trio.testing import MockClock
 from leveret.management.task_services.workflows.watchdog import RunWatchdog
 from leveret.task_protocol import clock
 from tests.support.http_api import managed
+from tests.support.tasks.ids import counted_bytes
 from tests.tasks.kills import EPOCH, repeatable
 from tests.tasks.workflows import programs
 from tests.tasks.workflows.lives import ABSENCES, Life, at_each_write, current_life
@@ -293,7 +294,7 @@ def play(case: Case) -> Scenario:
     with ExitStack() as stack:
         stack.enter_context(patch("leveret.task_protocol.clock.now", now))
         stack.enter_context(patch("leveret.task_protocol.ids._counter", count()))
-        stack.enter_context(patch("leveret.task_protocol.ids._shuffle", lambda number, _: number))
+        stack.enter_context(patch("leveret.task_protocol.ids._unpredictable_bytes", counted_bytes))
         # The node would replace lost wake-ups, and so hide the workers' mistakes.
         if not case.has("lose tasks"):
             stack.enter_context(patch.object(RunWatchdog, "run", AsyncMock()))

@@ -25,6 +25,7 @@ from trio.testing import MockClock
 from chaos.simulation.mutations import SourceEdit, source_edits_applied
 from leveret.management.task_services.workflows.watchdog import RunWatchdog
 from leveret.testing import cluster
+from tests.support.tasks.ids import counted_bytes
 from tests.tasks.kills import EPOCH, kill_nodes
 from tests.tasks.workflows.lives import Life, at_each_write
 from tests.tasks.workflows.orders import Payments, customer, items_of, shop
@@ -208,7 +209,7 @@ def run(seed: int, fault: str, node_count: int = 3) -> Scenario:
         scenario = Scenario(seed, fault, stack.enter_context(closing(Payments())), node_count)
         stack.enter_context(patch("leveret.task_protocol.clock.now", now))
         stack.enter_context(patch("leveret.task_protocol.ids._counter", count()))
-        stack.enter_context(patch("leveret.task_protocol.ids._shuffle", lambda number, _: number))
+        stack.enter_context(patch("leveret.task_protocol.ids._unpredictable_bytes", counted_bytes))
         # The nodes would replace lost wake-ups, and so hide the workers' mistakes.
         stack.enter_context(patch.object(RunWatchdog, "run", AsyncMock()))
         if fault == "points":

@@ -81,7 +81,7 @@ async def test_first_does_not_wait_for_a_function(app, leveret_worker, autojump_
         return await flow.first(flow.call(trio.sleep_forever), flow.call(echo, "quick"))
 
     async with leveret_worker(app):
-        assert [1, "quick"] == await (await main.send())
+        assert (1, "quick") == await (await main.send())
 
 
 @KILLS

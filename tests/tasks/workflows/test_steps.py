@@ -386,7 +386,7 @@ async def test_a_signature_is_sent_with_its_options(app, leveret_broker, autojum
         return await flow.call(render.s(2).set(queue="gpu"), 1)
 
     async with worker(app, leveret_broker.url, queues=["gpu"]):
-        assert [[1, 2], "gpu"] == await (await main.send())
+        assert ((1, 2), "gpu") == await (await main.send())
 
 
 async def test_a_function_gets_the_signals_and_the_log_context_of_a_task(

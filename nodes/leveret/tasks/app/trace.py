@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 from leveret.client.typed_values import ValidationError
 from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks import states
+from leveret.tasks.config.dialects import may_log_values
 from leveret.tasks.exceptions import Retry
 from leveret.tasks.execution.runner import (
     BlockingTask,
@@ -54,12 +55,13 @@ def _log_task_event(
     As in Celery, log handlers find its values in `record.data`.
     """
     if target.isEnabledFor(level):
+        shows_values = may_log_values(target)
         data = {
             "id": request.id,
             "name": request.shadow or request.task,
             "hostname": request.hostname,
-            "args": request.argsrepr,
-            "kwargs": request.kwargsrepr,
+            "args": request.argsrepr if shows_values else "(...)",
+            "kwargs": request.kwargsrepr if shows_values else "{...}",
             **extra_data,
         }
         target.log(level, template, data, exc_info=error, extra={"data": data})
@@ -76,10 +78,7 @@ def log_result(request: Request, task: Any, result: TaskResult) -> None:
     value = result.value
     if result.state == states.SUCCESS:
         if logger.isEnabledFor(logging.INFO):
-            value_repr = truncated_repr(value, task.resultrepr_maxsize)
-            _log_task_event(
-                logger, LOG_SUCCESS, request, runtime=result.runtime_s, return_value=value_repr
-            )
+            _log_success(request, task, result)
     elif result.is_snooze:
         _log_task_event(logger, LOG_SNOOZE, request, when=value.humanize())
     elif result.state == states.RETRY:
@@ -91,7 +90,7 @@ def log_result(request: Request, task: Any, result: TaskResult) -> None:
             value.add_note(result.traceback)  # it was raised in another process
         log_failure(request, "raised unexpected", value, result.traceback)
     else:
-        if isinstance(value, Replaced) and request._hides_arguments:
+        if isinstance(value, Replaced) and _hides_values(request):
             value.hide_arguments()  # one from a child process is a new object
         _log_task_event(
             logger,
@@ -100,6 +99,20 @@ def log_result(request: Request, task: Any, result: TaskResult) -> None:
             description=f"ended in the state {result.state}",
             exc=_without_input(request, value) or value,
         )
+
+
+def _log_success(request: Request, task: Any, result: TaskResult) -> None:
+    if may_log_values(logger):
+        template = LOG_SUCCESS
+        shown = truncated_repr(result.value, task.resultrepr_maxsize)
+    else:
+        template = LOG_SUCCESS.removesuffix(": %(return_value)s")
+        shown = "..."
+    _log_task_event(logger, template, request, runtime=result.runtime_s, return_value=shown)
+
+
+def _hides_values(request: Request) -> bool:
+    return request._hides_arguments or not may_log_values(logger)
 
 
 def log_failure(
@@ -116,19 +129,22 @@ def log_failure(
 
 
 def _without_input(request: Request, error: Any) -> Exception | None:
-    """Return what to log instead of a validation error, if its text may quote a hidden argument."""
-    if not request._hides_arguments:
-        return None
-    if isinstance(error, ValidationError):
-        paths = [error.field]
-    elif hasattr(type(error), "from_exception_data"):  # pydantic's
-        paths = [str(line["loc"][0]) for line in error.errors() if line["loc"]]
+    """Return what to log instead of a validation error, if its text may quote a hidden value."""
+    is_pydantic_error = hasattr(type(error), "from_exception_data")
+    if is_pydantic_error and _hides_values(request):
+        lines = error.errors()
+        problems = [(".".join(map(str, line["loc"])), line["msg"]) for line in lines]
+    elif isinstance(error, ValidationError) and request._hides_arguments:
+        problems = [(error.field, error.reason)]
     else:
         return None
-    # The rest of a path may be a key of a dictionary.
-    first_parts = dict.fromkeys(re.split(r"[.\[]", path)[0] for path in paths)
-    names = ", ".join(first_parts) or "a value"
-    text = f"{names} is invalid. The reason may quote an argument, so read it in the result"
+    if request._hides_arguments:
+        # The rest of a path may be a key of a dictionary, and a validator may quote its input.
+        first_parts = dict.fromkeys(re.split(r"[.\[]", path)[0] for path, _ in problems if path)
+        names = ", ".join(first_parts) or "a value"
+        text = f"{names} is invalid. The reason may quote an argument, so read it in the result"
+    else:
+        text = "; ".join(f"{path}: {reason}".removeprefix(": ") for path, reason in problems)
     same_named_class = type(type(error).__name__, (Exception,), {})
     stand_in: Exception = same_named_class(text)
     return stand_in.with_traceback(error.__traceback__)

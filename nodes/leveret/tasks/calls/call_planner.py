@@ -11,6 +11,7 @@ from leveret.tasks.endpoint.given_connections import CONNECTION_OPTIONS, require
 from leveret.tasks.result import GroupResult
 from leveret.tasks.runtime.current import current_call
 
+from .checks import check_call
 from .options import TASK_ATTRIBUTE_OPTIONS, reject_misspelled, validate_options
 from .plan import Plan
 from .planner import (
@@ -58,11 +59,13 @@ def plan_call(
         result = freeze_single_task(call, app, reply_to)
         if args or kwargs:
             call.take(args, kwargs)
+        check_call(app, call)
         if parent is not None:
             add_options(call, inherited_options(app, parent, call.options))
             record_child(result, options)
         add_message(batch, call, app, ())
     elif (result := (yield from freeze_incrementally(call, app, reply_to))) is not None:
+        check_call(app, call)
         inherited = {} if parent is None else inherited_options(app, parent, call.options)
         if parent is not None:
             record_child(result, options)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from leveret.amqp.system_queues import system_mark
 from leveret.client import Message, Properties
+from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol import clock
 from leveret.task_protocol.ids import new_id
 from leveret.task_protocol.names import SCHEDULE_QUEUE_PREFIX
@@ -20,12 +21,13 @@ from leveret.tasks.config.timezones import app_timezone
 from leveret.tasks.control import accepted
 from leveret.tasks.endpoint.batch import OutgoingBatch, OutgoingMessage
 from leveret.tasks.exceptions import ImproperlyConfigured
-from leveret.tasks.protocol.serialization import decode, encode
+from leveret.tasks.protocol.serialization import decode, encode, type_headers
 from leveret.tasks.result import AsyncResult
 from leveret.tasks.routing import Queue
 from leveret.tasks.schedules import as_schedule, to_wire
 from leveret.tasks.signature import Signature
 
+from .checks import check_call
 from .message_builder import build_message
 
 if TYPE_CHECKING:
@@ -49,9 +51,14 @@ def schedule_batch(
 ) -> OutgoingBatch:
     """Return a message for the schedulers, as JSON, and signed if the app signs its tasks."""
     serializer = "auth" if app.conf.task_serializer == "auth" else "json"
-    content_type, encoding, body = encode(payload, serializer)
+    encoded = encode(payload, serializer)
+    content_type, encoding, body = encoded
     properties = Properties(
-        content_type=content_type, content_encoding=encoding, delivery_mode=2, expiration=expiration
+        content_type=content_type,
+        content_encoding=encoding,
+        headers={**type_headers(payload, encoded)} or None,
+        delivery_mode=2,
+        expiration=expiration,
     )
     queue = schedule_queue(app)
     return OutgoingBatch([OutgoingMessage("", queue.name, properties, body, queue)])
@@ -63,7 +70,8 @@ def decode_schedule_message(app: App, message: Message) -> Any:
     Raises:
         ContentDisallowed, InvalidTaskError: the message isn't allowed, or is malformed.
     """
-    return decode(message.properties.content_type, message.body, accepted(app.conf))
+    types = message.headers.get(TYPES_HEADER)
+    return decode(message.properties.content_type, message.body, accepted(app.conf), types)
 
 
 class _SchedulerAnswer(AsyncResult[list[dict[str, Any]]]):
@@ -103,15 +111,22 @@ class DynamicSchedule:
             OperationalError: the broker didn't confirm the change.
         """
         parsed_schedule = as_schedule(schedule, app_timezone(self._app.conf))
-        # These two calls only check the schedule and the signature.
+        # These calls only check the schedule and the signature.
         parsed_schedule.next_after(clock.now())
         build_message(self._app, sig.clone(task_id=new_id()), ())
+        check_call(self._app, sig)
+        try:
+            options = json.loads(json.dumps(sig.options))
+        except TypeError as error:
+            raise ImproperlyConfigured(
+                f"the schedule entry cannot be written as JSON: {error}"
+            ) from None
         entry = {
             "task": sig.task,
             "schedule": to_wire(parsed_schedule),
-            "args": sig.args,
+            "args": list(sig.args),
             "kwargs": sig.kwargs,
-            "options": sig.options,
+            "options": options,
         }
         self._publish({"name": name, "entry": entry, "at": clock.now().timestamp()})
 
@@ -129,10 +144,4 @@ class DynamicSchedule:
         return _SchedulerAnswer(id_, app=self._app)
 
     def _publish(self, payload: Mapping[str, Any], *, expiration: str | None = None) -> None:
-        try:
-            plain = json.loads(json.dumps(payload))
-        except TypeError as error:
-            raise ImproperlyConfigured(
-                f"the schedule entry cannot be written as JSON: {error}"
-            ) from None
-        self._app._sender.send(schedule_batch(self._app, plain, expiration=expiration))
+        self._app._sender.send(schedule_batch(self._app, payload, expiration=expiration))

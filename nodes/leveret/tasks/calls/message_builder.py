@@ -118,7 +118,8 @@ def build_message(
         now=now,
         extra_properties=extra_properties,
     )
-    if registered_task is not None and TYPES_HEADER in (properties.headers or ()):
+    has_tags = TYPES_HEADER in (properties.headers or ())
+    if has_tags and registered_task is not None and registered_task._converts_arguments:
         arrived = message.decode(properties, body, frozenset({properties.content_type or ""}))
         registered_task._check_arrival((args, kwargs), (arrived.args, arrived.kwargs))
     return request, OutgoingMessage(
@@ -176,6 +177,8 @@ def _apply_uncommon_options(request: Request, options: Mapping[str, Any], now: d
     request.errbacks = as_list(options.get("link_error")) or None
     request.headers = dict(options.get("headers") or {})
     request.stamps = {name: options.get(name) for name in options.get("stamped_headers") or ()}
+    if request.stamps:  # a revoked stamp is free again for much later calls
+        request.headers[message.CALLED_AT_HEADER] = int(now.timestamp())
     for name in _UNSUPPORTED_OPTIONS.intersection(options):
         if options[name]:
             warn_once("apply_async", name)
@@ -231,7 +234,7 @@ def apply_before_publish(request: Request, outgoing: OutgoingMessage) -> Outgoin
         if name in _EDITABLE_PROPERTIES:
             setattr(message_properties, name, value)
     serialized = serialization.encode(body, message_properties.content_type or "json")
-    headers.update(serialization.type_headers(body, serialized))
+    headers.update(message.type_headers(body, serialized))
     encoded = serialized.body
     if "compression" in headers:
         encoded = serialization.compress(encoded, str(headers["compression"]))[1]

@@ -5,6 +5,7 @@ Read `dialects.current` when you need a rule, because `install_as_celery()` repl
 
 from __future__ import annotations
 
+import logging
 from dataclasses import dataclass, fields
 from typing import Final
 
@@ -31,6 +32,8 @@ class Dialect:
 
     # Tasks and retries
     keeps_plain_data: bool
+    sends_json_types: bool
+    reads_naive_times_as_utc: bool
     takes_first_annotation: bool
     applies_function_options: bool
     binds_wrapped_function: bool
@@ -49,6 +52,7 @@ class Dialect:
 
     # Workers and commands
     uses_celery_pools: bool
+    logs_values: bool
     refuses_other_backends: bool
     imports_before_logging: bool
     sends_worker_init_early: bool
@@ -66,3 +70,8 @@ CELERY: Final = Dialect(**{field.name: True for field in fields(Dialect)})
 
 current = LEVERET
 """The dialect of every app in this process."""
+
+
+def may_log_values(logger: logging.Logger) -> bool:
+    """Return whether the lines of a logger may show arguments and results."""
+    return current.logs_values or logger.isEnabledFor(logging.DEBUG)

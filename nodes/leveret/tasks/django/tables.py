@@ -15,11 +15,12 @@ from django.apps import apps
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DatabaseError
 
-from leveret.client.type_tags import TYPES_HEADER, is_builtin
+from leveret.client.type_tags import TYPES_HEADER
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.endpoint.result_cache import SAVED
 from leveret.tasks.protocol import serialization
+from leveret.tasks.protocol.tagging import needs_no_tags
 
 if TYPE_CHECKING:
     from leveret.tasks.config.configuration import Configuration
@@ -61,7 +62,7 @@ def result_columns(meta: TaskMeta, serializer: str, **details: object) -> dict[s
     """Return the `TaskResult` column values that store a task's state."""
     content_type, encoding, result = encode_column(meta.result, serializer)
     types = {}
-    if not is_builtin(meta.result):
+    if not needs_no_tags(meta.result, is_exact=True):
         types = serialization.type_headers(
             meta.result, serialization.encode(meta.result, serializer)
         )

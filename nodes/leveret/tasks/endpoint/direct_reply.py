@@ -15,8 +15,7 @@ from contextlib import suppress
 from typing import Final
 
 from leveret.client.core.message import BaseMessage
-from leveret.task_protocol import clock
-from leveret.task_protocol.ids import timestamp_of
+from leveret.task_protocol.ids import apparent_age_s
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.tasks.protocol.message import DIRECT_REPLY_HEADER
 
@@ -34,9 +33,8 @@ saved is insignificant."""
 
 
 def was_called_recently(task_id: str, within_s: float = DIRECT_REPLY_WINDOW_S) -> bool:
-    """Return whether a task was called recently. That is false if its ID has no timestamp."""
-    called_at = timestamp_of(task_id)
-    return called_at is not None and clock.now().timestamp() - called_at < within_s
+    """Return whether a task seems to have been called recently, by a clock that may be ahead."""
+    return abs(apparent_age_s(task_id)) < within_s
 
 
 def result_store_wait_s(task_id: str) -> float:

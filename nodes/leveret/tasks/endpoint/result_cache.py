@@ -17,7 +17,8 @@ from weakref import WeakValueDictionary, finalize
 
 from leveret.client.blocking.interruptible import InterruptibleFuture, interruptible_lock
 from leveret.task_protocol import clock
-from leveret.task_protocol.ids import id_upper_bound, is_own_id
+from leveret.task_protocol.calls import truncated_repr
+from leveret.task_protocol.ids import is_own_id, next_number, number_of
 from leveret.task_protocol.names import RESULT_STREAM
 from leveret.task_protocol.result_reader import Report
 from leveret.task_protocol.results import (
@@ -96,15 +97,34 @@ def state_message(
         TypeError, ValueError: the value can't be serialized.
     """
     content = meta.to_wire()
-    encoded = serialization.encode(content, serializer)
-    content_type, encoding, body = encoded
-    headers = {**(run_headers or {}), **serialization.type_headers(content, encoded)}
+    try:
+        (content_type, encoding, body), types = _encode_state(content, serializer)
+    except Exception:  # a serializer may raise anything
+        if not (content.get("args") or content.get("kwargs")):
+            raise
+        # The copy of the arguments is only for display, so it must not fail the task.
+        content["args"] = list(map(truncated_repr, content.get("args") or ()))
+        kwargs = content.get("kwargs") or {}
+        content["kwargs"] = {name: truncated_repr(value) for name, value in kwargs.items()}
+        (content_type, encoding, body), types = _encode_state(content, serializer)
+    headers = {**(run_headers or {}), **types}
     properties = state_properties(
         meta.task_id, meta.status, content_type, encoding, headers, finished_attempt
     )
     if reply_to != RESULT_STREAM:  # there it is the key, which must be the task's ID
         properties.correlation_id = correlation_id
     return OutgoingMessage("", reply_to, properties, body)
+
+
+def _encode_state(
+    content: dict[str, Any], serializer: str
+) -> tuple[serialization.EncodedBody, dict[str, str]]:
+    """Return the body of a state's message, and the header with its type tags."""
+    encoded = serialization.encode(content, serializer)
+    typed = {**content, "children": None}  # their tuples mean nothing
+    if content.get("args") is not None:
+        typed["args"] = list(content["args"])
+    return encoded, serialization.type_headers(typed, encoded)
 
 
 def describe_run(task: str | None, worker: str | None, runtime_s: float | None) -> dict[str, Any]:
@@ -131,9 +151,9 @@ class ResultCache:
         self._pins: WeakValueDictionary[str, ResultPin] = WeakValueDictionary()
         self._evicted_ids: OrderedDict[str, None] = OrderedDict()
         """The IDs of finished tasks whose results were evicted."""
-        self._newest_evicted_id = ""
-        """The highest evicted ID among this process's tasks. The results of tasks with this or a
-        lower ID may be missing from the cache, unless they have been pinned all along."""
+        self._newest_evicted = -1
+        """The highest `number_of` an evicted ID of this process. The results of tasks with this or
+        a lower number may be missing from the cache, unless they have been pinned all along."""
         self._unpinned: list[str] = []
         """The large results that are still to be dropped."""
         self._last_gap = object()
@@ -144,7 +164,8 @@ class ResultCache:
         token = self._pins.get(task_id)
         if token is None:
             self._pins[task_id] = token = ResultPin()
-            token.complete_since = self._last_gap if task_id > self._newest_evicted_id else None
+            is_newer = number_of(task_id) > self._newest_evicted
+            token.complete_since = self._last_gap if is_newer else None
             token.has_large_result = False
         return token
 
@@ -155,7 +176,7 @@ class ResultCache:
         """
         with self._lock:
             if is_own_id(task_id):
-                self._newest_evicted_id = max(self._newest_evicted_id, task_id)
+                self._newest_evicted = max(self._newest_evicted, number_of(task_id))
             token = self._pins.get(task_id)
             if token is None:
                 self._metas.pop(task_id, None)  # an earlier state is out of date
@@ -185,7 +206,7 @@ class ResultCache:
 
         Such a result must be read from the broker.
         """
-        if task_id > self._newest_evicted_id:  # IDs begin with their time
+        if number_of(task_id) > self._newest_evicted:
             return False
         token = self._pins.get(task_id)
         return token is None or token.complete_since is not self._last_gap
@@ -193,7 +214,7 @@ class ResultCache:
     def mark_gap(self) -> None:
         """Note that the results of all earlier calls may never arrive by themselves."""
         with self._lock:
-            self._newest_evicted_id = id_upper_bound()
+            self._newest_evicted = next_number()
             self._last_gap = object()
 
     def record(self, meta: TaskMeta, timestamp: object = None) -> None:
@@ -252,7 +273,7 @@ class ResultCache:
         meta = self._metas.pop(task_id)
         if not is_own_id(task_id):
             return
-        self._newest_evicted_id = max(self._newest_evicted_id, task_id)
+        self._newest_evicted = max(self._newest_evicted, number_of(task_id))
         if meta.is_ready:
             self._evicted_ids[task_id] = None
             if len(self._evicted_ids) > CACHED_RESULTS_MAX:

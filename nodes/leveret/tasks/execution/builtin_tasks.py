@@ -36,7 +36,7 @@ def _starmap(self: Any, task: Any, it: Iterable[Sequence[Any]]) -> list[Any]:
 
 
 def _accumulate(_self: Any, *args: Any, index: int | None = None) -> Any:
-    return args if index is None else args[index]
+    return list(args) if index is None else args[index]
 
 
 def _backend_cleanup(self: Any) -> None:

@@ -41,6 +41,7 @@ from leveret.tasks.endpoint.urls import DJANGO_DB, external_backend
 from leveret.tasks.exceptions import ChordError
 from leveret.tasks.protocol import serialization
 from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.times import check_time_options
 from leveret.tasks.result import AnyResult, EagerResult, GroupResult
 from leveret.tasks.results.base import root_result
 from leveret.tasks.runtime.lifespan_thread import is_in_startup_hook
@@ -243,8 +244,9 @@ def round_trip_arguments(
     """Serialize and deserialize a call's arguments, so that they look as they would in a worker.
 
     Raises:
-        TypeError, ValueError: they cannot be serialized.
+        TypeError, ValueError: they cannot be serialized, or a time has no zone.
     """
+    check_time_options(options)
     serializer = options.get("serializer") or resolve_option(task, "serializer", app.conf)
     sent = [list(args), dict(kwargs)]
     encoded = serialization.encode(sent, serializer, is_call=True)

@@ -17,7 +17,7 @@ from typing import Any, ClassVar, Final, Self, TypeVar, cast
 
 from leveret.client import Properties
 from leveret.client.type_tags import TYPES_HEADER
-from leveret.task_protocol.calls import truncated_repr
+from leveret.task_protocol.calls import printable_text, truncated_repr
 from leveret.task_protocol.failures import FAILURE_HEADER
 from leveret.task_protocol.outcomes import SNOOZES_HEADER, retry_count
 from leveret.tasks.exceptions import InvalidTaskError, Retry
@@ -99,7 +99,7 @@ _ATTRIBUTE_ALIASES: Final = {
     "taskset": "group",
     "reply_id": "correlation_id",
 }
-"""Other names of request attributes, used by Celery's signals, old versions and libraries."""
+"""Other names of request attributes, used by Celery's signals and libraries."""
 
 
 class DatetimeString(str):
@@ -407,9 +407,9 @@ _PORTABLE_NAMES: Final = tuple(
 _portable_values: Final = attrgetter(*_PORTABLE_NAMES)
 
 
-def shown_arguments(text: str | None, arguments: object) -> str:
+def shown_arguments(text: object, arguments: object) -> str:
     """Return what logs and monitors show. The caller's text hides the arguments, even if empty."""
-    return truncated_repr(arguments) if text is None else text
+    return truncated_repr(arguments) if text is None else printable_text(str(text))
 
 
 def encode(
@@ -435,7 +435,7 @@ def encode(
     content_type, encoding, body = encoded
     headers: dict[str, Any] = {
         **request.headers,
-        **serialization.type_headers(content, encoded),
+        **type_headers(content, encoded),
         "lang": "py",
         "task": request.task,
         "id": request.id,
@@ -487,6 +487,12 @@ def body_of(request: Request) -> list[Any]:
         "chord": request.chord,
     }
     return [request.args, request.kwargs, embed]
+
+
+def type_headers(body: Sequence[Any], encoded: serialization.EncodedBody) -> dict[str, str]:
+    """Return the header with the type tags of a task's body, unless it needs none."""
+    args, kwargs, embed = body
+    return serialization.type_headers([list(args), kwargs, embed], encoded)
 
 
 def omitted_header_defaults() -> dict[str, Any]:

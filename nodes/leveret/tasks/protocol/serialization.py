@@ -18,7 +18,6 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from datetime import date, datetime, time
 from decimal import Decimal
-from functools import cache
 from importlib import import_module
 from io import BytesIO
 from typing import Any, Final, NamedTuple
@@ -27,11 +26,16 @@ from uuid import UUID
 import msgpack
 
 from leveret.client import Properties
-from leveret.client.type_tags import TYPES_HEADER, is_builtin, read_header, write_header
-from leveret.client.typed_values import is_typed_class, to_plain
+from leveret.client.type_tags import TYPES_HEADER, read_header, write_header
+from leveret.client.typed_values import is_lazy_text, is_typed_class, to_plain
+from leveret.tasks.config import dialects
 from leveret.tasks.exceptions import ContentDisallowed, ImproperlyConfigured, InvalidTaskError
 
 from . import tagged
+from .tagging import Tagger, needs_no_tags
+
+_EXACT_MARK: Final = " "
+"""Ends a header whose tags are exact. A reader that doesn't know this mark skips it."""
 
 
 class EncodedBody(NamedTuple):
@@ -61,6 +65,8 @@ class Serializer:
     decode: Callable[[bytes], Any]
     needs_tags: bool = False
     """Whether it writes typed values as plain data, so that their types travel in a header."""
+    keeps_order: bool = False
+    """Whether it never sorts keys. Exact tags need that, because they go by position."""
 
 
 _CUSTOM_ENCODERS: Final[dict[type, tuple[str | None, Callable[[Any], object]]]] = {}
@@ -86,12 +92,21 @@ def json_default(value: object) -> object:
     """Return the JSON representation of a value that JSON doesn't support natively."""
     type_name: str
     encoded: object
-    if isinstance(value, datetime | date | time):
-        type_name = type(value).__name__ if type(value) in {datetime, date, time} else "datetime"
-        encoded = value.isoformat()
+    if hasattr(value, "__json__"):
+        return value.__json__()
+    if (custom_type := _find_custom_type(value)) is not None:
+        marker, encoder = _CUSTOM_ENCODERS[custom_type]
+        if marker is None:
+            return encoder(value)
+        type_name = marker
+        encoded = encoder(value)
+    elif isinstance(value, date | time):
+        base: Any = next(one for one in (datetime, date, time) if isinstance(value, one))
+        type_name = base.__name__
+        encoded = base.isoformat(value)  # a subclass may write another format
     elif isinstance(value, Decimal):
         type_name = "decimal"
-        encoded = str(value)
+        encoded = Decimal.__str__(value)
     elif isinstance(value, UUID):
         type_name = "uuid"
         encoded = {"hex": value.hex}
@@ -105,14 +120,8 @@ def json_default(value: object) -> object:
             encoded = base64.b64encode(data).decode()
     elif isinstance(value, set | frozenset | range):
         return list(value)
-    elif hasattr(value, "__json__"):
-        return value.__json__()
-    elif (custom_type := _find_custom_type(value)) is not None:
-        marker, encoder = _CUSTOM_ENCODERS[custom_type]
-        if marker is None:
-            return encoder(value)
-        type_name = marker
-        encoded = encoder(value)
+    elif is_lazy_text(value):
+        return str(value)
     elif is_typed_class(type(value)):
         return to_plain(value)
     else:
@@ -124,8 +133,10 @@ def json_default(value: object) -> object:
 
 
 def _find_custom_type(value: object) -> type | None:
+    has_format = isinstance(value, tagged.SERIALIZED_WITH_TYPE)
     for custom_type in _CUSTOM_ENCODERS:
-        if isinstance(value, custom_type):
+        is_too_general = has_format and not issubclass(custom_type, tagged.SERIALIZED_WITH_TYPE)
+        if isinstance(value, custom_type) and not is_too_general:
             return custom_type
     return None
 
@@ -143,7 +154,7 @@ _TYPE_DECODERS: Final[dict[str, Callable[[Any], object]]] = {
 
 def _json_object_hook(json_object: dict[str, Any]) -> object:
     """Decode a `__type__` object. Return other JSON objects unchanged."""
-    if "__type__" in json_object and "__value__" in json_object:
+    if len(json_object) == 2 and "__type__" in json_object and "__value__" in json_object:
         decoder = _TYPE_DECODERS.get(json_object["__type__"])
         if decoder is not None:
             return decoder(json_object["__value__"])
@@ -153,7 +164,6 @@ def _json_object_hook(json_object: dict[str, Any]) -> object:
 _to_json: Final = json.JSONEncoder(
     default=json_default, separators=(",", ":"), ensure_ascii=False
 ).encode
-_from_json: Final = json.JSONDecoder().raw_decode
 
 
 def _json_encode(value: object) -> bytes:
@@ -177,16 +187,7 @@ def _with_plain_keys(value: object) -> object:
 
 def from_json(body: bytes) -> object:
     """Decode a JSON body."""
-    if b'"__type__"' in body:
-        return json.loads(body, object_hook=_json_object_hook)
-    try:
-        text = body.decode()
-        value, end = _from_json(text)
-        if end == len(text):
-            return value
-    except ValueError:
-        pass  # `loads` also reads other encodings and outer spaces, and explains errors
-    return json.loads(body)
+    return json.loads(body, object_hook=_json_object_hook if b'"__type__"' in body else None)
 
 
 def _msgpack_encode(value: object) -> bytes:
@@ -214,26 +215,10 @@ def _import_pickle() -> Any:
     return pickle
 
 
-_MOVED_MODULES: Final = {
-    "leveret.client.handling": "leveret.client.base_consumer",
-    "leveret.client.outgoing": "leveret.client.base_publisher",
-    "leveret.tasks.crontabs": "leveret.tasks.config.crontab_fields",
-    "leveret.tasks.message": "leveret.tasks.protocol.message",
-}
-"""Pickles from earlier releases name public classes by the modules that defined them then."""
-
-
-@cache
-def _unpickler_class() -> Any:
-    class Unpickler(_import_pickle().Unpickler):  # type: ignore[misc]
-        def find_class(self, module: str, name: str) -> object:
-            return super().find_class(_MOVED_MODULES.get(module, module), name)
-
-    return Unpickler
-
-
 def _pickle_decode(body: bytes) -> object:
-    return _unpickler_class()(BytesIO(body)).load()
+    from .stored import Unpickler  # noqa: PLC0415 - import pickle only if used
+
+    return Unpickler(BytesIO(body)).load()
 
 
 def _text_encode(value: object) -> bytes:
@@ -275,7 +260,15 @@ def register(serializer: Serializer) -> None:
 
 
 for _known in (
-    Serializer("json", "application/json", "utf-8", _json_encode, from_json, needs_tags=True),
+    Serializer(
+        "json",
+        "application/json",
+        "utf-8",
+        _json_encode,
+        from_json,
+        needs_tags=True,
+        keeps_order=True,
+    ),
     Serializer(
         "msgpack",
         "application/x-msgpack",
@@ -283,13 +276,16 @@ for _known in (
         _msgpack_encode,
         _msgpack_decode,
         needs_tags=True,
+        keeps_order=True,
     ),
     Serializer(
         "yaml",
         "application/x-yaml",
         "utf-8",
-        lambda value: _import_yaml().safe_dump(value, allow_unicode=True).encode(),
+        lambda value: _import_yaml().safe_dump(value, allow_unicode=True, sort_keys=False).encode(),
         lambda body: _import_yaml().safe_load(body),
+        needs_tags=True,
+        keeps_order=True,
     ),
     Serializer(
         "pickle",
@@ -348,10 +344,19 @@ def type_headers(value: object, encoded: EncodedBody) -> dict[str, str]:
         TypeError, ValueError: the tags can't be written.
     """
     serializer = _SERIALIZERS_BY_CONTENT_TYPE.get(encoded.content_type)
-    if serializer is None or not serializer.needs_tags or is_builtin(value):
+    if serializer is None or not serializer.needs_tags:
         return {}
-    tag = tagged.tag_to_send(value, tuple(_CUSTOM_ENCODERS))
-    return {} if tag is None else {TYPES_HEADER: write_header(tag, encoded.body)}
+    is_exact = serializer.keeps_order and not dialects.current.sends_json_types
+    if needs_no_tags(value, is_exact=is_exact):
+        return {}
+    tagger = Tagger(tuple(_CUSTOM_ENCODERS), is_exact=is_exact)
+    tag = tagger.describe(value)
+    if tagger.has_seen_set and serializer.keeps_order and not is_exact:  # Celery has no rule for it
+        is_exact = True
+        tag = Tagger(tuple(_CUSTOM_ENCODERS), is_exact=True).describe(value)
+    if tag is None:
+        return {}
+    return {TYPES_HEADER: write_header(tag, encoded.body) + (_EXACT_MARK if is_exact else "")}
 
 
 def content_types(names: Iterable[str]) -> frozenset[str]:
@@ -387,7 +392,10 @@ def decode(
         )
     try:
         data = serializer.decode(body)
-        return tagged.attach(data, read_header(types, body)) if types else data
+        if not (types and isinstance(types, str)):
+            return data
+        apply_tag = tagged.rebuild if types.endswith(_EXACT_MARK) else tagged.attach
+        return apply_tag(data, read_header(types, body))
     except ImproperlyConfigured:
         raise
     except Exception as error:  # a serializer may raise anything on malformed input

@@ -2,71 +2,66 @@
 
 A worker often passes a value on without knowing its class: in a retry, to the next task of a chain,
 or to a chord's body. So decoded data keeps its tags until `untag` gives it to the user's code.
+What needs no annotation, such as a tuple or a set, is rebuilt at once if the tags are exact.
 """
 
 from __future__ import annotations
 
+import json
+import sys
+from contextlib import suppress
 from datetime import date, time
 from decimal import Decimal
+from enum import Enum, EnumType
 from typing import Any, Final
 from uuid import UUID
 
-from leveret.client.round_trips import tag_of
-from leveret.client.type_tags import PLAIN_TYPES, Tag, container_tag, is_builtin
-from leveret.client.typed_values import is_typed_class
+from leveret.client.restoring import convert_enum
+from leveret.client.type_tags import (
+    LEAVES,
+    NUMBER_KEYS,
+    SEQUENCES,
+    Tag,
+    container_tag,
+    is_builtin,
+    short_name,
+)
+from leveret.client.typed_values import convert
 
 SERIALIZED_WITH_TYPE: Final = (date, time, UUID, Decimal)
 """The classes that the serializers restore without an annotation, except in dictionary keys."""
 
 
-class _Tagged:
+class Tagged:
+    """Decoded data that stands for a typed value."""
+
     tag: Tag
 
 
-class _Dict(_Tagged, dict[Any, Any]): ...
+class _Dict(Tagged, dict[Any, Any]): ...
 
 
-class _List(_Tagged, list[Any]): ...
+class _List(Tagged, list[Any]): ...
 
 
-class _Str(_Tagged, str): ...  # noqa: SLOT000 - it needs the attribute
+class _Str(Tagged, str): ...  # noqa: SLOT000 - it needs the attribute
 
 
-class _Int(_Tagged, int): ...
+class _Int(Tagged, int): ...
 
 
-class _Float(_Tagged, float): ...
+class _Float(Tagged, float): ...
 
 
 _TAGGED_CLASSES: Final = {dict: _Dict, list: _List, str: _Str, int: _Int, float: _Float}
-_SIGNATURE_KEYS: Final = {"task", "args", "kwargs", "options"}
+_CONTAINERS: Final = {dict, *SEQUENCES.values()}
+SIGNATURE_KEYS: Final = {"task", "args", "kwargs", "options"}
 _PLAIN_CLASSES: Final = {tagged: plain for plain, tagged in _TAGGED_CLASSES.items()}
 
 
-def tag_to_send(value: object, own_formats: tuple[type, ...] = ()) -> Tag | None:
-    """Return the tag of the typed values and the tagged data in `value`, or None if it has none.
-
-    own_formats: the classes that aren't serialized as typed values.
-    """
-
-    def describe(one: Any) -> Tag | None:
-        if type(one) in PLAIN_TYPES or isinstance(one, (*SERIALIZED_WITH_TYPE, *own_formats)):
-            return None
-        if isinstance(one, _Tagged):
-            return one.tag
-        if is_typed_class(type(one)):
-            return None if hasattr(one, "__json__") else tag_of(one)
-        tag = container_tag(one, describe)
-        if isinstance(one, dict) and any(isinstance(key, SERIALIZED_WITH_TYPE) for key in one):
-            keys = {id(key) for key in one}
-            return container_tag(one, lambda it: tag_of(it) if id(it) in keys else describe(it))
-        return tag if tag is not None and any(map(_is_typed, tag.parts)) else None
-
-    return describe(value)
-
-
-def _is_typed(tag: Tag | None) -> bool:
-    return tag is not None and tag.kind not in {"int", "float"}
+def has_typed_parts(tag: Tag | None) -> bool:
+    """Return whether a container's tag says more than that some keys are numbers."""
+    return tag is not None and any(part and part.kind not in NUMBER_KEYS for part in tag.parts)
 
 
 def attach(data: Any, tag: Tag | None) -> Any:
@@ -89,6 +84,55 @@ def attach(data: Any, tag: Tag | None) -> Any:
     return data
 
 
+def rebuild(data: Any, tag: Tag | None) -> Any:
+    """Like `attach`, for exact tags: only models, structs and dataclasses stay plain data."""
+    if tag is None:
+        return data
+    if type(data) is list and tag.kind in SEQUENCES:
+        items = list(map(rebuild, data, tag.items(len(data)))) if tag.parts else data
+        with suppress(TypeError):  # the items of a set are still dictionaries
+            if len(sequence := SEQUENCES[tag.kind](items)) == len(items):
+                return sequence
+    elif type(data) is dict and tag.kind == "dict":
+        tags = iter(tag.items(2 * len(data)))
+        return {
+            _rebuild_key(key, next(tags)): rebuild(item, next(tags)) for key, item in data.items()
+        }
+    elif type(data) is list and tag.kind == "range":
+        step = data[1] - data[0] if len(data) > 1 else 1
+        return range(data[0], data[-1] + step, step) if data else range(0)
+    elif tag.kind in LEAVES:
+        return convert(data, LEAVES[tag.kind])
+    elif (member := _find_member(data, tag)) is not None and member != data:
+        return member
+    return attach(data, tag)
+
+
+def _rebuild_key(key: Any, tag: Tag | None) -> Any:
+    """Rebuild a key, which JSON has turned into text."""
+    if tag is None or (type(key) is not str and tag.kind in {"constant", *NUMBER_KEYS}):
+        return key
+    if tag.kind in NUMBER_KEYS:
+        return NUMBER_KEYS[tag.kind](key)
+    return json.loads(key) if tag.kind == "constant" else rebuild(key, tag)
+
+
+def _find_member(data: object, tag: Tag) -> Enum | None:
+    """Return the member of an enum that this process has imported. It imports nothing itself."""
+    module, _, path = (tag.bases[0] if _is_nested(tag) else tag.kind).partition(":")
+    found: Any = sys.modules.get(module)
+    for name in path.split("."):
+        found = getattr(found, "__dict__", {}).get(name)
+    if isinstance(found, EnumType):
+        with suppress(ValueError):  # the member is gone, which an annotation will report
+            return convert_enum(data, found)
+    return None
+
+
+def _is_nested(tag: Tag) -> bool:
+    return len(tag.bases) == 1 and tag.bases[0].endswith(f".{short_name(tag.kind)}")
+
+
 def untag(value: Any) -> tuple[Any, Tag | None]:
     """Return a value without the tags that it has arrived with, and their combined tag."""
     if is_builtin(value) or (tag := _received_tag(value)) is None:
@@ -97,18 +141,18 @@ def untag(value: Any) -> tuple[Any, Tag | None]:
 
 
 def _received_tag(value: object) -> Tag | None:
-    if isinstance(value, _Tagged):
+    if isinstance(value, Tagged):
         return value.tag
-    tag = container_tag(value, _received_tag) if type(value) in {dict, list, tuple} else None
-    return tag if tag is not None and any(map(_is_typed, tag.parts)) else None
+    tag = container_tag(value, _received_tag) if type(value) in _CONTAINERS else None
+    return tag if has_typed_parts(tag) else None
 
 
 def _without_tags(value: Any) -> Any:
     kind = _PLAIN_CLASSES.get(type(value), type(value))
     if kind is dict:
-        if value.keys() >= _SIGNATURE_KEYS:  # its arguments are for another task
+        if value.keys() >= SIGNATURE_KEYS:  # its arguments are for another task
             return dict(value)
-        return {key: _without_tags(item) for key, item in value.items()}
-    if kind is list or kind is tuple:
+        return {_without_tags(key): _without_tags(item) for key, item in value.items()}
+    if kind in _CONTAINERS:
         return kind(map(_without_tags, value))
-    return kind(value) if isinstance(value, _Tagged) else value
+    return kind(value) if isinstance(value, Tagged) else value

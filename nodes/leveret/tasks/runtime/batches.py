@@ -18,7 +18,6 @@ from functools import wraps
 from typing import Any, Final, NamedTuple, get_origin
 
 from leveret.client import typed_values
-from leveret.task_protocol.calls import truncated_repr
 from leveret.tasks.exceptions import ImproperlyConfigured
 from leveret.tasks.protocol.message import Request
 from leveret.tasks.support import hooks
@@ -150,13 +149,19 @@ def _taking_one_item(
     return wrapper
 
 
+def _kind_of(returned: object) -> str:
+    """Describe what a batch has returned without its values, because errors are logged."""
+    length = f" of {len(returned)}" if isinstance(returned, list | tuple) else ""
+    return f"this {type(returned).__name__}{length}"
+
+
 def _distribute(request: Request, items: Mapping[int, Any], returned: object) -> Any:
     """Record a batch's outcomes in its request, or else return or raise the call's own outcome."""
     values = [None] * len(items) if returned is None else returned
     if not isinstance(values, list | tuple) or len(values) != len(items):
         raise TypeError(
             f"the task {request.task} has a batch_size, so it must return None, or a list with one "
-            f"value or exception for each of its {len(items)} items, not {truncated_repr(returned)}"
+            f"value or exception for each of its {len(items)} items, not {_kind_of(returned)}"
         )
     if request._batch_calls and not request.called_directly:
         request._batch_outcome = dict(zip(items, map(ItemOutcome, values), strict=True))

@@ -36,8 +36,9 @@ from leveret.tasks.exceptions import (
     WorkerLostError,
 )
 from leveret.tasks.protocol import message
-from leveret.tasks.protocol.message import CustomEvent, parse_time_option
+from leveret.tasks.protocol.message import CustomEvent, parse_time_option, shown_arguments
 from leveret.tasks.protocol.tagged import untag
+from leveret.tasks.protocol.times import check_time, check_time_options
 from leveret.tasks.support.introspection import signature_of
 from leveret.tasks.support.unused_keywords import warn_of_unknown
 
@@ -266,6 +267,10 @@ class RunnableTask(Generic[P, R, T]):
         values, keywords = self._convert_arguments(args, kwargs)
         return partial(self, *values, **keywords)
 
+    @property
+    def _converts_arguments(self) -> bool:
+        return self._type_converter is not None and self._type_converter.converts_arguments
+
     def _check_arrival(self, sent: Sequence[Any], arrived: Sequence[Any]) -> None:
         """Raise ValueChanged if the task wouldn't get the typed values in the arguments `sent`."""
         if self._type_converter is not None:
@@ -459,10 +464,8 @@ class RunnableTask(Generic[P, R, T]):
                     "task_kwargs": request.kwargs if kwargs is None else kwargs,
                 }
                 exc = self.MaxRetriesExceededError(
-                    f"Can't retry {self.name}[{request.id}] "
-                    f"args:{request.args if request.argsrepr is None else request.argsrepr} "
-                    f"kwargs:{request.kwargs if request.kwargsrepr is None else request.kwargsrepr}"
-                    f": the limit of {limit} retries is reached",
+                    f"Can't retry {self.name}[{request.id}]{_arguments_for_error(request)}: "
+                    f"the limit of {limit} retries is reached",
                     **({} if request._hides_arguments else attributes),
                 )
             if (
@@ -472,6 +475,7 @@ class RunnableTask(Generic[P, R, T]):
             ):
                 request.final_error = exc
             raise exc
+        check_time_options({**options, "eta": eta, "countdown": countdown})
         now = clock.now()
         if not eta and countdown is None:
             countdown = self.default_retry_delay
@@ -533,6 +537,7 @@ class RunnableTask(Generic[P, R, T]):
         """
         request = self.request
         now = clock.now()
+        check_time("the end of a snooze", delay)
         if (due := parse_time_option("the delay of a snooze", delay, now)) is None:
             raise ValueError("the delay of a snooze must be a number of seconds, not None")
         if request.is_eager and request._snoozes >= _EAGER_SNOOZES_MAX:
@@ -686,6 +691,13 @@ def _replace_arguments(
     if args is None:
         values = [repeated.get(index, value) for index, value in enumerate(values)]
     return values, keywords
+
+
+def _arguments_for_error(request: message.Request) -> str:
+    if not dialects.current.logs_values:  # the error's text gets logged
+        return ""
+    args = shown_arguments(request.argsrepr, request.args)
+    return f" args:{args} kwargs:{shown_arguments(request.kwargsrepr, request.kwargs)}"
 
 
 def _repr_for_retry(given: str | None, shown: str | None, old: object, new: object) -> str | None:

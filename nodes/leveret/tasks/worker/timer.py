@@ -20,6 +20,7 @@ import trio
 
 from leveret.task_protocol import clock
 from leveret.tasks.protocol.message import to_utc
+from leveret.tasks.protocol.times import check_time
 
 log = logging.getLogger("leveret.tasks.worker")
 
@@ -79,6 +80,7 @@ class Timer:
     def call_at(self, eta: datetime | float, *call: Any, **options: Any) -> TimerEntry:
         """Like `call_after`, but at a datetime or at a value of `time.monotonic()`."""
         if isinstance(eta, datetime):
+            check_time("eta", eta)
             return self.call_after((to_utc(eta) - clock.now()).total_seconds(), *call, **options)
         return self.call_after(eta - time.monotonic(), *call, **options)
 

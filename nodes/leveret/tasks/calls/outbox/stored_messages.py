@@ -105,9 +105,11 @@ def with_reply_to(outgoing: OutgoingMessage, reply_to: str) -> OutgoingMessage:
     request = decode_request(outgoing)
     if not request.has_follow_ups:
         return outgoing
-    args, kwargs, follow_ups = message.body_of(request)
-    _replace_reply_to(follow_ups, reply_to)
-    body = serialization.encode([args, kwargs, follow_ups], properties.content_type or "").body
+    content = message.body_of(request)
+    _replace_reply_to(content[-1], reply_to)
+    encoded = serialization.encode(content, properties.content_type or "")
+    headers.update(message.type_headers(content, encoded))  # the tags are tied to the body
+    body = encoded.body
     if "compression" in headers:
         body = serialization.compress(body, str(headers["compression"]))[1]
     return outgoing._replace(body=body)

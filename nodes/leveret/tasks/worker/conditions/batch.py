@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from leveret.client import ClientError
 from leveret.task_protocol import clock
-from leveret.task_protocol.ids import new_id, timestamp_of
+from leveret.task_protocol.ids import apparent_age_s, new_id
 from leveret.tasks import states
 from leveret.tasks.endpoint.async_transport import AsyncTransport
 from leveret.tasks.execution.runner import TaskKilled, TaskResult
@@ -299,8 +299,9 @@ def _queued_s(request: Request) -> float:
     Those that were sent soon after it need about as long to get through the queue as it did.
     So a call that arrives at once starts on time.
     """
-    queued_at = request.eta.timestamp() if request.eta else timestamp_of(request.id)
-    return float("inf") if queued_at is None else clock.now().timestamp() - queued_at
+    if request.eta:
+        return clock.now().timestamp() - request.eta.timestamp()
+    return apparent_age_s(request.id)
 
 
 def _spare_s(request: Request) -> float:

@@ -1,0 +1,54 @@
+"""Checks a whole canvas when it is sent, also the calls whose messages a worker will build."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any, Final
+
+from leveret.client.type_tags import is_builtin
+from leveret.tasks.canvas import chain, chord, group
+from leveret.tasks.execution.eager import round_trip_arguments
+from leveret.tasks.protocol.times import TIME_OPTIONS, check_time_options
+from leveret.tasks.signature import Signature, as_list
+
+if TYPE_CHECKING:
+    from leveret.tasks import App
+
+_CHECKED_OPTIONS: Final = frozenset({*TIME_OPTIONS, "link", "link_error"})
+
+
+def check_call(app: App, call: Signature) -> None:
+    """Raise now what a later call would fail with.
+
+    Raises:
+        ValueError: a time has no zone, or a typed value wouldn't arrive as it is.
+    """
+    if call.subtask_type is None and _CHECKED_OPTIONS.isdisjoint(call.options):
+        return
+    for one, gets_result in _calls_in(call, gets_result=False):
+        check_time_options(one["options"])
+        if gets_result and not is_builtin([one["args"], one["kwargs"]]):
+            _check_arguments(app, one)
+
+
+def _calls_in(call: Any, *, gets_result: bool) -> Iterator[tuple[Mapping[str, Any], bool]]:
+    """Yield each signature, and whether it runs after another task, with that task's result."""
+    if not isinstance(call, Mapping) or not call.keys() >= {"task", "args", "kwargs", "options"}:
+        return
+    yield call, gets_result and not call.get("subtask_type")
+    if isinstance(call, chain | chord | group):
+        for index, member in enumerate(call.tasks):
+            is_later_step = index > 0 and isinstance(call, chain)
+            yield from _calls_in(member, gets_result=gets_result or is_later_step)
+    if isinstance(call, chord):
+        yield from _calls_in(call.body, gets_result=True)
+    for name in call["options"].keys() & {"link", "link_error"}:
+        for callback in as_list(call["options"][name]):
+            yield from _calls_in(callback, gets_result=name == "link")
+
+
+def _check_arguments(app: App, call: Mapping[str, Any]) -> None:
+    task = app.tasks.find(call["task"])
+    if task is not None and task._converts_arguments:
+        args = call["args"] if call.get("immutable") else (None, *call["args"])
+        round_trip_arguments(app, task, args, call["kwargs"], call["options"])

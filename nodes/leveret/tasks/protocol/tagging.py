@@ -1,0 +1,138 @@
+"""Writes the type tags of a value that is sent to a task, or that a task returns.
+
+`tagged.py` reads them. *Exact* tags name everything that JSON would change, such as a tuple or a
+number that is a key. Other tags name only typed values, and the containers around them.
+"""
+
+from __future__ import annotations
+
+import json
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from enum import Enum
+from typing import Any, Final
+from uuid import UUID
+
+from leveret.client.round_trips import tag_of
+from leveret.client.type_tags import PLAIN_TYPES, Tag, ValueChanged, container_tag
+from leveret.client.typed_values import is_typed_class, to_plain
+
+from .tagged import SERIALIZED_WITH_TYPE, SIGNATURE_KEYS, Tagged, has_typed_parts
+
+_KEPT_TYPES: Final = PLAIN_TYPES | {bytes, datetime, date, time, UUID, Decimal}
+"""The serializers restore these by themselves, except as keys."""
+_TEXT: Final = frozenset({str})
+_PLAIN_TUPLE: Final = Tag("tuple")
+
+
+def needs_no_tags(value: object, *, is_exact: bool) -> bool:
+    """Return whether a value is plain data. This is much faster than to look for its tags."""
+    key_types = _TEXT if is_exact else PLAIN_TYPES
+    pending: list[Any] = [value]
+    for one in pending:
+        kind = type(one)
+        if kind in _KEPT_TYPES:
+            continue
+        if kind is dict and key_types.issuperset(map(type, one)):
+            pending += (_with_listed_args(one) if "task" in one else one).values()
+        elif kind is list or (kind is tuple and not is_exact):
+            pending += one
+        else:
+            return False
+    return True
+
+
+def _with_listed_args(mapping: dict[Any, Any]) -> dict[Any, Any]:
+    """Return a signature with a list for its `args`, whose type means nothing."""
+    if type(mapping.get("args")) is tuple and mapping.keys() >= SIGNATURE_KEYS:
+        return {**mapping, "args": list(mapping["args"])}
+    return mapping
+
+
+class Tagger:
+    """Finds the tags of one value.
+
+    own_formats: the classes that the program has registered with the serializer.
+    """
+
+    def __init__(self, own_formats: tuple[type, ...], *, is_exact: bool) -> None:
+        self._own_formats = own_formats
+        self._is_exact = is_exact
+        self.has_seen_set = False
+        """Whether the value has a set or a range, which Celery can't send."""
+
+    def describe(self, value: Any) -> Tag | None:
+        """Return a value's tag, or None if it needs none.
+
+        Raises:
+            ValueChanged: exact tags can't restore the value.
+        """
+        kind: type = type(value)
+        if kind in _KEPT_TYPES:
+            return None
+        if kind is tuple and _KEPT_TYPES.issuperset(map(type, value)):
+            return _PLAIN_TUPLE if self._is_exact else None
+        if kind is dict or kind is list or kind is tuple:
+            return self._describe_container(value)
+        if isinstance(value, Tagged):
+            return value.tag
+        if isinstance(value, self._own_formats):
+            return None
+        if is_typed_class(kind) and not isinstance(value, SERIALIZED_WITH_TYPE):
+            return None if hasattr(value, "__json__") else tag_of(value)
+        if isinstance(value, set | frozenset | range):
+            self.has_seen_set = True
+            return Tag("range") if kind is range else self._describe_container(value)
+        if self._is_exact and not _equals_its_base(value):
+            raise ValueChanged(
+                f"this {kind.__name__} would arrive as a built-in value that doesn't equal it. "
+                "Convert it to plain data yourself"
+            )
+        return self._describe_container(value)
+
+    def _describe_container(self, value: Any) -> Tag | None:
+        if isinstance(value, dict):
+            if self._is_exact and not _TEXT.issuperset(map(type, value)):
+                _check_keys(value)
+            value = _with_listed_args(value)
+        tag = container_tag(value, self.describe, self._describe_key)
+        return tag if self._is_exact or has_typed_parts(tag) else None
+
+    def _describe_key(self, key: object) -> Tag | None:
+        if isinstance(key, Tagged):
+            return key.tag
+        if is_typed_class(type(key)):
+            return tag_of(key)
+        if isinstance(key, bool | None):
+            return Tag("constant") if self._is_exact else None
+        return next((Tag(one.__name__) for one in (int, float) if isinstance(key, one)), None)
+
+
+def _equals_its_base(value: Any) -> bool:
+    """Return whether an instance of a subclass equals the built-in value that gets serialized."""
+    if isinstance(value, datetime) and not hasattr(value, "__json__"):
+        # Times in two zones are never equal around a change of clocks, but their difference is 0.
+        return value - datetime.fromisoformat(datetime.isoformat(value)) == timedelta(0)
+    if isinstance(value, dict):
+        return value.keys() >= SIGNATURE_KEYS or bool(value == dict(value.items()))
+    if isinstance(value, str):
+        return bool(value == str.__str__(value))
+    for base in list, tuple, int, float:
+        if isinstance(value, base):
+            return bool(value == base(value) or value != value)  # noqa: PLR0124 - NaN
+    return True
+
+
+def _check_keys(mapping: dict[Any, Any]) -> None:
+    kinds = set(map(type, mapping))
+    if any(issubclass(kind, tuple | frozenset) for kind in kinds if not issubclass(kind, Enum)):
+        raise ValueChanged("a tuple or a set can't be sent as a key. Send a list of pairs instead")
+    if len(kinds) > 1:
+        plain = (to_plain(key) if is_typed_class(type(key)) else key for key in mapping)
+        keys = dict.fromkeys(key for key in plain if not isinstance(key, bytes))
+        byte_key_count = sum(isinstance(key, bytes) for key in mapping)
+        if len(json.loads(json.dumps(keys))) + byte_key_count < len(mapping):
+            raise ValueChanged(
+                'two keys of a dictionary would become the same text, as 1 and "1" do. Use keys '
+                "of one type"
+            )

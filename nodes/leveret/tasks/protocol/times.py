@@ -1,0 +1,30 @@
+"""Checks the times that a program passes. On the wire, a time without a zone is UTC."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import datetime
+from typing import Any, Final
+
+from leveret.client.time_zones import check_zone
+from leveret.tasks.config import dialects
+
+TIME_OPTIONS: Final = ("eta", "expires", "countdown")
+
+
+def check_time(name: str, value: object) -> None:
+    """Raise ValueError for a time, or the text of one, that needs a zone and has none."""
+    if dialects.current.reads_naive_times_as_utc:
+        return
+    if isinstance(value, str) and not value.strip().isdigit():
+        with suppress(ValueError):  # it may be a delay
+            value = datetime.fromisoformat(value.strip())
+    check_zone(name, value)
+
+
+def check_time_options(options: Mapping[str, Any]) -> None:
+    """Apply `check_time` to the options of a call."""
+    for name in TIME_OPTIONS:
+        if name in options:
+            check_time(name, options[name])

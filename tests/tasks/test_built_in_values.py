@@ -1,0 +1,265 @@
+"""Without any annotation, a value arrives equal to what was sent, or sending raises."""
+
+import json
+import math
+import time
+from collections import Counter, OrderedDict, namedtuple
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from enum import Enum, Flag, IntEnum, StrEnum
+from uuid import UUID
+
+import pydantic
+import pytest
+from django.utils.datastructures import MultiValueDict
+from django.utils.functional import lazy
+
+from leveret.client import Retry
+from leveret.client.type_tags import TYPES_HEADER, ValueChanged, read_header
+from leveret.task_protocol.results import TaskMeta
+from leveret.tasks import App, chord, group
+from leveret.tasks.calls.outbox.rows import serialize_call
+from leveret.tasks.calls.outbox.stored_messages import with_reply_to
+from leveret.tasks.config import dialects
+from leveret.tasks.endpoint.result_cache import state_message
+from leveret.tasks.protocol import message, serialization
+from leveret.tasks.protocol.message import Request
+from leveret.tasks.protocol.tagged import untag
+from leveret.testing.tasks import worker
+
+ACCEPT = serialization.content_types(["json", "msgpack", "yaml", "pickle"])
+Point = namedtuple("Point", "x y")  # noqa: PYI024
+Size = IntEnum("Size", "SMALL LARGE")
+Coat = StrEnum("Coat", "BROWN WHITE")
+Access = Flag("Access", "READ WRITE")
+
+
+class Status(Enum):
+    OPEN = "open"
+    PAID = 2
+    VOID = None
+
+
+@dataclass(frozen=True)
+class Hare:
+    name: str
+
+    class Status(Enum):
+        OPEN = "open"
+
+
+class Day(date): ...
+
+
+class Price(Decimal):
+    def __str__(self):
+        return "$"
+
+
+class Text(str): ...  # noqa: SLOT000
+
+
+class Login(pydantic.BaseModel):
+    password: pydantic.SecretStr
+
+
+VALUES = [
+    *({7: 3, -8: {1.5: (1, [2, ()])}}, {True: 1, None: 2, "a": 3}, {UUID(int=1): {date.max: 1}}),
+    *({8}, frozenset({(1, 2), (3,)}), set(), [{"a": {1}}, {"a": [1]}, {"a": (1,)}]),
+    *(range(2, 9, 3), range(0), timedelta(days=-1, microseconds=5), (b"\xff", Decimal("1.5"))),
+    *(*Status, Hare.Status.OPEN, Access.READ | Access.WRITE, {Status.OPEN, Status.PAID}),
+    *({Size.LARGE: Coat.WHITE, Coat.BROWN: Size.SMALL, Status.OPEN: 1}, {Coat.BROWN}),
+    *(Counter([1, 1]), OrderedDict(b=(1,), a=[2]), Point(1, 2), Text("hare"), Day(2030, 1, 2)),
+    *(Price("1.5"), lazy(lambda: "Welcome", str)(), {"__type__": "date", "__value__": 1, "a": 2}),
+]
+
+
+def echo(value):
+    return value
+
+
+def sent_call(app, *args, **options):
+    call = app.signature("echo", args, task_id="1", **options)
+    return app._sender.message_for(call, ())
+
+
+def arrived(app, value, **options):
+    sent = sent_call(app, value, **options)
+    return untag(message.decode(sent.properties, sent.body, ACCEPT).args)[0][0]
+
+
+@pytest.mark.parametrize("serializer", ["json", "msgpack"])
+def test_a_value_arrives_equal(app, serializer):
+    assert VALUES == [arrived(app, value, serializer=serializer) for value in VALUES]
+    assert math.isnan(arrived(app, (math.nan,), serializer=serializer)[0])
+
+
+def test_yaml_keeps_tuples(app):
+    value = {"b": (1,), "a": [2], 3: {4}}
+
+    assert value == arrived(app, value, serializer="yaml")
+
+
+async def test_every_way_of_sending_keeps_the_values(leveret_broker, autojump_clock):
+    app = App("farm", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
+    app.conf.result_extended = True
+    task = app.task(name="echo", shared=False)(echo)
+
+    @app.task(name="again", shared=False, bind=True)
+    async def again(self, value):
+        if not self.request.retries:
+            raise self.retry([value], countdown=1)
+        self.replace(task.s(value))
+
+    @app.workflow(name="relay")
+    async def relay(flow, value):
+        return [value, await flow.call(task, value), await flow.call(echo, value)]
+
+    async with worker(app, leveret_broker.url), app.open():
+        for call, expected in (
+            (task.s(VALUES) | task.s(), VALUES),
+            (task.s(1) | task.si(value=VALUES), VALUES),
+            (again.s(VALUES), VALUES),
+            (group(task.s(VALUES), task.s(())), [VALUES, ()]),
+            (chord([task.s(VALUES), task.s(())], task.s()), [VALUES, ()]),
+            (task.map(VALUES), VALUES),
+        ):
+            assert expected == await (await call.send())
+        assert [VALUES] * 3 == await (await relay.send(VALUES))
+
+
+def test_an_eager_call_gets_equal_values(app):
+    app.conf.task_always_eager = True
+
+    assert VALUES == app.task(echo).delay(VALUES).get()
+
+
+def test_an_outbox_row_keeps_its_tags_if_its_reply_address_changes(app):
+    sent = with_reply_to(sent_call(app, {1: 2}, link=app.signature("echo")), "replies")
+
+    assert [{1: 2}] == message.decode(sent.properties, sent.body, ACCEPT).args
+
+
+def test_annotations_apply_beside_tuples_and_numbers(app):
+    @app.task(shared=False)
+    def feed(hares: dict[int, tuple[Hare, Status]], twins: frozenset[Hare], others): ...
+
+    args = {1: (Hare("hazel"), Status.PAID)}, frozenset({Hare("fiver")}), {2: (Status.OPEN,)}
+    sent = sent_call(app, *args)
+    request = message.decode(sent.properties, sent.body, ACCEPT)
+
+    assert args == feed._convert_arguments(request.args, {})[0]
+
+
+@pytest.mark.parametrize(
+    "value", [{1: "a", "1": "b"}, MultiValueDict({"a": [1, 2]}), [{(1, 2): 3}]], ids=repr
+)
+def test_a_value_that_would_change_is_refused(app, value):
+    for serializer in "json", "msgpack":
+        with pytest.raises((ValueChanged, TypeError)):
+            sent_call(app, value, serializer=serializer)
+
+
+def test_the_later_calls_of_a_canvas_are_checked_when_it_is_sent(app):
+    @app.task(shared=False)
+    def log_in(previous, login: Login): ...
+
+    first = app.signature("echo")
+    later = log_in.s(Login(password="hay"))
+
+    for call in first | later, chord([first], later), first.clone().set(link=later):
+        with pytest.raises(ValueChanged, match="secret"):
+            serialize_call(app, call)
+
+
+def test_plain_data_has_no_tags_and_the_body_stays_plain(app):
+    plain = sent_call(app, [{"at": datetime.now(UTC)}], link=app.signature("echo", (1,)))
+    result = state_message(TaskMeta("1", children=[(("2", None), None)]), "results", "1", "json")
+
+    assert TYPES_HEADER not in {**plain.properties.headers, **result.properties.headers}
+    assert [{"1": [2]}] == json.loads(sent_call(app, {1: (2,)}).body)[0]
+
+
+def test_tags_that_are_not_exact_leave_plain_data_as_it_is(app):
+    """Stored histories have such tags, and must replay with the values that they had."""
+    sent = sent_call(app, {1: (Status.PAID, Hare("hazel"))})
+    header = sent.properties.headers[TYPES_HEADER]
+    args, *_ = serialization.decode(None, sent.body, ACCEPT, header.rstrip())
+
+    assert [{"1": [2, {"name": "hazel"}]}] == untag(args)[0]
+    assert read_header(header, sent.body) == read_header(header.rstrip(), sent.body)
+
+
+def test_celery_mode_sends_what_celery_sends(app, monkeypatch):
+    monkeypatch.setattr(dialects, "current", dialects.CELERY)
+
+    assert {"1": [2], "a": 4} == arrived(app, {1: (2,), "a": 4})
+    assert {"a": 2} == arrived(app, MultiValueDict({"a": [1, 2]}))
+    assert "Welcome" == arrived(app, lazy(lambda: "Welcome", str)())
+    assert {8} == arrived(app, {8})
+
+
+def test_a_stored_pickle_finds_classes_that_have_moved():
+    body = b"(cleveret.tasks.message\nRequest\ncleveret.client.handling\nRetry\nt."
+
+    assert (Request, Retry) == serialization.decode("application/x-python-serialize", body, ACCEPT)
+
+
+class Upload:
+    def __repr__(self):
+        return "\udc80"
+
+
+class list:  # noqa: A001, N801 - `reprlib` goes by the name of a class
+    pass
+
+
+@pytest.mark.parametrize("value", [Upload(), list(), 10**5000], ids=["surrogate", "name", "long"])
+async def test_a_copy_for_display_never_fails_a_call(leveret_broker, autojump_clock, value):
+    app = App("farm", broker=leveret_broker.url, backend="rpc://", set_as_current=False)
+    app.conf.update(task_serializer="pickle", accept_content=["json", "pickle"])
+    app.conf.update(result_extended=True, worker_send_task_events=True)
+    load = app.task(name="load", shared=False)(lambda *_, **__: 3)
+
+    async with worker(app, leveret_broker.url), app.open():
+        call = load.s(value, upload=value).set(track_called=True, kwargsrepr="x" * 200_000)
+        result = await call.send()
+
+        assert 3 == await result
+        assert [str] == [type(one) for one in result.args]
+
+
+@pytest.fixture(params=["America/New_York", "UTC"])
+def is_utc(request, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", request.param)
+        time.tzset()
+        yield request.param == "UTC"
+    time.tzset()
+
+
+@pytest.mark.parametrize("option", ["eta", "expires"])
+def test_a_time_without_a_zone_is_refused_unless_local_time_is_utc(app, is_utc, option):
+    task = app.task(name="echo", shared=False)(echo)
+    naive = datetime(2030, 1, 1)  # noqa: DTZ001
+    timed = task.s().set(**{option: naive})
+    calls = [timed, task.s().set(**{option: "2030-01-01T12:00"}), task.s(1) | timed]
+    calls += [chord([task.s(1)], timed), group(task.s(1), task.s(1).on_error(timed))]
+
+    serialize_call(app, task.s(1).set(**{option: naive.astimezone()}))
+    for call in calls:
+        if is_utc:
+            serialize_call(app, call)
+        else:
+            with pytest.raises(ValueError, match=f"{option} has no time zone"):
+                serialize_call(app, call)
+
+
+def test_a_retry_needs_a_zone_too(app, is_utc):
+    @app.task(bind=True, shared=False)
+    def again(self):
+        if not self.request.retries:
+            raise self.retry(eta=datetime(2030, 1, 1))  # noqa: DTZ001
+
+    assert is_utc != ("has no time zone" in str(again.apply().result))
