@@ -1038,16 +1038,6 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         kinds=("kill",),
         needs="release_installs",
     ),
-    "command-before-its-format": Mutation(
-        "a new command is used before all members know it",
-        SourceEdit(
-            "leveret.node.members.placement:ReplicaPlacer._register_location",
-            "model.format >= Format.PLACEMENT",
-            "True",
-        ),
-        kinds=("kill",),
-        needs="has_release_without_placement",
-    ),
     "rests-on-a-silent-node": Mutation(
         "groups rest although the node that beats for their leaders has fallen silent",
         SourceEdit(

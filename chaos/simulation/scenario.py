@@ -50,7 +50,7 @@ from chaos.simulation.upgrades import (
 from chaos.simulation.workload import QUEUES, SINGLE_CONSUMER_QUEUES, STREAM, SimulatedClients
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.consensus import NEWEST_FORMAT
-from leveret.transport import Format, NodeId
+from leveret.transport import NodeId
 from leveret.transport.timing import LEASE_S
 
 RECOVERY_TIMEOUT_S: Final = 10.0
@@ -78,7 +78,7 @@ class SimulationPlan:
 
     faults: sorted by their start time, which is relative to the start of the clients.
     stream: the stream's clients, or None for no stream.
-    release_installs: which nodes run an older release, and when they are upgraded.
+    release_installs: which nodes run the previous release, and when they are upgraded.
     placement: a scenario in which replicas move, or None.
     has_written_queue: whether `WRITTEN_QUEUE` confirms without waiting for a sync. That queue
         shares its log with a fully durable queue.
@@ -145,11 +145,6 @@ class SimulationPlan:
     def has_outcomes(self) -> bool:
         """Whether a consumer that uses every outcome takes part."""
         return self._allows_extensions and self.seed % 4 == 2
-
-    @property
-    def has_release_without_placement(self) -> bool:
-        """Whether a node runs a release that doesn't know the placement of replicas."""
-        return any(step.newest_format < Format.PLACEMENT for step in self.release_installs)
 
     @property
     def _allows_extensions(self) -> bool:

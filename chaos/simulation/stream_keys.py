@@ -67,7 +67,7 @@ class KeyedStream:
         return numbers[-1:] if self.is_compacted else numbers
 
     def tombstone_counts(self, write_count: int) -> range:
-        """Return how many tombstones the stream may have. An older release removes them at once."""
+        """Return how many tombstones the stream may have."""
         writes = self.writes[:write_count]
         relevant = {w.key: w for w in writes if self.is_compacted or w.is_delete}.values()
         return range(sum(write.is_delete for write in relevant) + 1)

@@ -1,4 +1,4 @@
-"""Simulates a rolling upgrade from an older release while the clients work."""
+"""Simulates a rolling upgrade from the previous release while the clients work."""
 
 from __future__ import annotations
 
@@ -11,16 +11,13 @@ import trio
 from leveret.catalog import CatalogMachine
 from leveret.consensus import NEWEST_FORMAT
 from leveret.transport import NodeId
+from leveret.transport.formats import OLDEST_FORMAT
 
 if TYPE_CHECKING:
     from collections.abc import Iterable
 
     from chaos.simulation.world import SimulatedCluster
 
-OLD_FORMATS: Final = range(2, NEWEST_FORMAT)
-"""For each older release, the newest data format version that it supports.
-
-Format 1 isn't simulated."""
 POLL_INTERVAL_S: Final = 0.05
 
 
@@ -42,23 +39,22 @@ def generate_release_installs(
 ) -> tuple[ReleaseInstall, ...]:
     """Return a seed's schedule of upgrades and downgrades. Three in four seeds have none.
 
-    Some nodes start on an old release, and all end on the new one. The first upgraded node may be
-    downgraded once, while another node is still old. The last one may restart before its upgrade,
-    so that for a moment only upgraded nodes are online.
+    Some nodes start on the previous release, and all end on the new one. The first upgraded node
+    may be downgraded once, while another node is still old. The last one may restart before its
+    upgrade, so that for a moment only upgraded nodes are online.
     """
     rng = Random(f"upgrade/{seed}")
     if rng.random() >= 1 / 4:
         return ()
-    old_format = OLD_FORMATS[seed % len(OLD_FORMATS)]
     old = rng.sample(range(1, nodes + 1), rng.randint(1, nodes))
     times = sorted(round(rng.uniform(0.2, fault_window_s), 3) for _ in range(len(old) + 3))
     steps = [(node, NEWEST_FORMAT) for node in old]
     if rng.random() < 2 / 3:
-        steps.insert(-1, (old[-1], old_format))
+        steps.insert(-1, (old[-1], OLDEST_FORMAT))
     if len(old) > 1 and rng.random() < 1 / 2:
-        steps[1:1] = [(old[0], old_format), (old[0], NEWEST_FORMAT)]
+        steps[1:1] = [(old[0], OLDEST_FORMAT), (old[0], NEWEST_FORMAT)]
     return (
-        *(ReleaseInstall(0.0, node, old_format) for node in old),
+        *(ReleaseInstall(0.0, node, OLDEST_FORMAT) for node in old),
         *(
             ReleaseInstall(at_s, node, known)
             for at_s, (node, known) in zip(times, steps, strict=False)

@@ -32,7 +32,6 @@ from chaos.history import (
 from chaos.simulation.client import ChannelClosed, ConfirmTracker, ConnectionLost, SimulationClient
 from chaos.simulation.network import CLIENT_ADDRESS_PREFIX
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess
-from chaos.simulation.upgrades import agreed_formats
 from chaos.simulation.world import AMQP_PORT, SimulatedCluster
 from chaos.workloads.balances import fetch_balances
 from leveret.amqp import ContentReceived, MethodReceived, Properties, spec
@@ -40,7 +39,7 @@ from leveret.amqp.fields import Value
 from leveret.management.operations.queues import listing
 from leveret.management.operations.table import OperationError
 from leveret.task_protocol.outcomes import OUTCOME_QUEUE, OutcomeRequest
-from leveret.transport import Format, NodeId
+from leveret.transport import NodeId
 
 T = TypeVar("T")
 
@@ -482,9 +481,6 @@ class Consumer:
             )
         )
 
-    def _may_retry(self) -> bool:
-        return min(agreed_formats(self._clients.world).values(), default=0) >= Format.OUTCOMES
-
     async def _settle_deliveries(self, client: SimulationClient) -> None:
         is_requeue = not self._clients.is_draining and self._rng.random() < 0.03
         tags = self._unacked
@@ -505,7 +501,7 @@ class Consumer:
                 )
             )
         is_multiple = len(tags) > 1
-        if is_requeue and tags[-1] % 2 and self._may_retry():
+        if is_requeue and tags[-1] % 2:
             for tag in tags:
                 table = OutcomeRequest(tag, "retry", attempts=1, delay=50).to_arguments()
                 await client.send(

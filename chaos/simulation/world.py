@@ -61,7 +61,7 @@ from leveret.node.repair.folder import DataLost
 from leveret.server import boot
 from leveret.server.environment import Environment, ManagementServer
 from leveret.storage import CorruptJournal, CorruptSnapshot, SyncFailed
-from leveret.transport import Address, Format, NodeId, TransportConfig
+from leveret.transport import Address, NodeId, TransportConfig
 
 T = TypeVar("T")
 
@@ -190,7 +190,6 @@ class SimulatedCluster:
         self.apply_recorder = ApplyRecorder()
         self.apply_recorder.true_time_ms = self._true_time_ms
         self._wrong_clocks: set[NodeId] = set()
-        self._has_run_old_release = False
         self.fault_waiters = trio.lowlevel.ParkingLot()
         """The clients that want to act when the next fault begins."""
         self.failures: list[str] = []
@@ -252,7 +251,6 @@ class SimulatedCluster:
     async def run_node(self, host: SimulatedHost) -> None:
         """Run a host's node once, until it exits or is killed."""
         host.start_count += 1
-        self._has_run_old_release |= host.newest_format < Format.CLUSTER_CLOCK
         recorder = host.foreign_recorder or self.apply_recorder
         process = host.process = SimulatedNodeProcess(host.name, host.address, recorder)
         self.trace(f"{host.name} starts, life {host.start_count}")
@@ -474,7 +472,7 @@ class SimulatedCluster:
         return max(leaders)[1] if leaders else None
 
     def _true_time_ms(self) -> int | None:
-        if self._has_run_old_release or 2 * len(self._wrong_clocks) >= len(self.nodes):
+        if 2 * len(self._wrong_clocks) >= len(self.nodes):
             return None
         return START_TIME_MS + int(trio.current_time() * 1000)
 

@@ -22,6 +22,7 @@ from leveret.catalog.model import (
     VirtualHost,
 )
 from leveret.storage import NewerFormat
+from leveret.transport.formats import OLDEST_FORMAT
 
 E = TypeVar("E", bound=Entity)
 NO_ARGUMENTS = b"\0\0\0\0"
@@ -566,7 +567,6 @@ def test_a_format_is_agreed_on_once_and_what_each_member_runs_is_kept(
     do(machine, c.RegisterNode(2, "n2", (), 1))
     before = machine.snapshot()
     programs = tuple(NodeVersion(node, "leveret 2", 2) for node in (1, 2, 3))
-    assert 3 == before[0], "the version that the first release reads"
 
     assert "changed" == outcome(machine, c.UpgradeFormat(2, programs))
     assert "exists" == outcome(machine, c.UpgradeFormat(2, ()))
@@ -576,12 +576,12 @@ def test_a_format_is_agreed_on_once_and_what_each_member_runs_is_kept(
     again = CatalogMachine()
     again.restore(machine.snapshot())
     assert again.snapshot() == machine.snapshot()
-    assert 2 == again.model.format
+    assert (2, OLDEST_FORMAT) == (again.model.stored_format, again.model.format)
     assert [programs[0], NodeVersion(2, "leveret 3", 3), None] == [
         again.model.node_version(node) for node in (1, 2, 3)
     ]
     again.restore(before)
-    assert (1, None) == (again.model.format, again.model.node_version(1))
+    assert (1, None) == (again.model.stored_format, again.model.node_version(1))
     outcome(machine, c.RemoveNode(2))
     assert machine.model.node_version(2) is None
 

@@ -183,9 +183,7 @@ async def start(world: SimulatedCluster, *nodes: NodeId) -> None:
     await trio.sleep(1)
 
 
-async def found(world: SimulatedCluster, newest_format: int = 9) -> None:
-    for host in world.hosts.values():
-        host.newest_format = newest_format
+async def found(world: SimulatedCluster) -> None:
     world.start()
     assert await serving(world)
     await trio.sleep(1)
@@ -203,15 +201,14 @@ async def assert_shut_out(world: SimulatedCluster, odd: NodeId, disk: SimulatedD
         await declare(world, node, 3)
 
 
-@pytest.mark.parametrize(("odd", "ours", "theirs"), [(ONE, 9, 9), (TWO, 8, 8), (THREE, 9, 8)])
-def test_a_folder_of_another_cluster_is_refused(odd: NodeId, ours: int, theirs: int) -> None:
+@pytest.mark.parametrize("odd", [ONE, THREE])
+def test_a_folder_of_another_cluster_is_refused(odd: NodeId) -> None:
     async def main(world: SimulatedCluster) -> None:
-        await found(world, theirs)
+        await found(world)
         stop(world, *world.nodes)
         foreign = world.hosts[odd].disk
-        for node, host in world.hosts.items():
+        for node in world.hosts:
             world.replace_disk(node)
-            host.newest_format = ours
         await start(world, *world.nodes)
 
         await assert_shut_out(world, odd, foreign)
@@ -221,7 +218,7 @@ def test_a_folder_of_another_cluster_is_refused(odd: NodeId, ours: int, theirs: 
 
         ids = {read_cluster_id(host.disk) for host in world.hosts.values()} - {0}
         told = next(one for one in lines if f"n{odd} WARN" in one and "different clusters" in one)
-        assert [ours, theirs].count(9) == sum(f"{one:014x}" in told for one in ids)
+        assert 2 == sum(f"{one:014x}" in told for one in ids)
         assert world.failures == []
 
     lines: list[str] = []

@@ -11,7 +11,6 @@ import trio
 
 from chaos.simulation.disk import SimulatedDisk, StaleDiskError
 from leveret.consensus import (
-    NEWEST_FORMAT,
     FormatVersions,
     Group,
     PoisonCommand,
@@ -103,7 +102,7 @@ class Node:
                 rng=random.Random(int(self.node)),
                 config=self.world.config,
                 quarantine=self.put_aside.append,
-                formats=FormatVersions(agreed=lambda: self.world.format),
+                formats=FormatVersions(),
             )
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(journal.run)
@@ -156,11 +155,6 @@ class World:
 
     def incarnation(self, node: NodeId) -> int:
         return self.net.incarnations.get(node, 0)
-
-    @property
-    def format(self) -> int:
-        """What is agreed on; the first format knows no nodes without a copy."""
-        return 1 if self.is_founded else NEWEST_FORMAT
 
     async def boot(self, node: NodeId) -> None:
         old = self.nodes.get(node)

@@ -104,7 +104,7 @@ async def test_a_barrier_costs_a_round_of_messages_and_no_entry(
             follower.group.barrier(lambda: passed.append(None))
         await until(lambda: len(passed) == 10)
 
-        # To the leader and back; before format 7, also from it to both followers and back.
+        # To the leader and back.
         assert counts["raft"] == messages
         assert entries == leader.group.status().last_index
 

@@ -36,8 +36,8 @@ def test_an_entry_says_the_newest_format_that_one_of_its_batches_takes() -> None
         decode_entry(b"\x05" + entry[1:], newest_format=3)
 
 
-def test_a_submission_has_its_old_form_until_it_takes_a_later_format() -> None:
-    assert (4, 9, 1, 2, 3, b"x") == to_wire(4, SubmitBatch(1, 2, 3, b"x"))
+def test_a_submission_is_read_with_and_without_its_format() -> None:
+    assert (4, SubmitBatch(1, 2, 3, b"x")) == parse((4, 9, 1, 2, 3, b"x"))
     for needs in (1, 2):
         message = SubmitBatch(1, 2, 3, b"x", needs)
         assert (4, message) == parse(to_wire(4, message))

@@ -6,7 +6,7 @@ import pytest
 import trio
 import trio.testing
 
-from leveret.consensus import FormatVersions, UnknownReply
+from leveret.consensus import UnknownReply
 from leveret.transport import NodeId
 from tests.consensus.replicas_world import Node, World, until, world
 
@@ -68,8 +68,8 @@ async def test_leader_with_a_stale_catalog_is_announced_later(
         replicas = it[new].replicas
         group = replicas.groups[1]
         submissions = group.member.submissions
-        formats = submissions._formats
-        submissions._formats = FormatVersions(agreed=lambda: 1)
+        announce = submissions.non_members.announce_leader
+        submissions.non_members.announce_leader = lambda *_: None
         desired = replicas._cluster_members
         replicas._cluster_members = dict
         for node in FEW:
@@ -77,7 +77,7 @@ async def test_leader_with_a_stale_catalog_is_announced_later(
         await until(lambda: group.is_leader)
         await trio.sleep(1)
 
-        submissions._formats = formats
+        submissions.non_members.announce_leader = announce
         replicas._cluster_members = desired
         await trio.sleep(1)
 

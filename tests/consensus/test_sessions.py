@@ -210,16 +210,13 @@ def test_a_leader_proposes_larger_batches_while_entries_are_in_flight() -> None:
 
 
 @pytest.mark.parametrize("durability", Durability)
-@pytest.mark.parametrize("agreed_format", [3, 4])
-def test_only_written_commands_are_applied_before_their_commit(
-    durability: Durability, agreed_format: int
-) -> None:
+def test_only_written_commands_are_applied_before_their_commit(durability: Durability) -> None:
     outbox = CommandOutbox(NodeId(1), 1)
     for variant in (durability, durability.immediate, durability.deferred):
-        outbox.add(b"command", lambda _: None, variant, agreed_format)
+        outbox.add(b"command", lambda _: None, variant)
         outbox.batch_all(0.0)
 
-    is_early = durability.name.startswith("WRITTEN") and agreed_format == 4
+    is_early = durability.name.startswith("WRITTEN")
     assert [is_early] * 3 == [batch.apply_before_commit for batch in outbox.take_batches_to_send(0)]
 
 

@@ -19,7 +19,6 @@ from leveret.protocols.stream.frames import OffsetSpec, OffsetType
 from leveret.server.environment import Environment
 from leveret.testing import broker, cluster
 from leveret.testing import node as node_under_test
-from leveret.transport import Peers
 from tests.protocols.stream import talk
 from tests.support.http_api import Managed, managed
 from tests.support.stream_client import Delivered
@@ -307,19 +306,6 @@ async def test_a_single_node_follows_its_corrected_clock_and_keeps_its_messages(
         await here.cluster.restart(1)
 
         assert [b"lives"] * len(QUEUES) == await take_all(here.cluster.url)
-
-
-@pytest.mark.parametrize("error_ms", [DAY_MS, -DAY_MS])
-async def test_the_first_upgraded_node_follows_its_corrected_clock(
-    error_ms, machines, autojump_clock, monkeypatch
-) -> None:
-    monkeypatch.setattr(Peers, "newest_format", lambda _, node: 8 if node == 1 else 7)
-    machines.ahead_ms[1] = error_ms
-    async with managed(3) as here:
-        machines.ahead_ms[1] = 0
-        await trio.sleep(6)
-
-        assert 0 == round((here.parts[1].clock.now_ms() - here.parts[2].clock.now_ms()) / 1000)
 
 
 async def test_a_small_clock_correction_is_applied_gradually(machines, autojump_clock) -> None:

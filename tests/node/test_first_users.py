@@ -107,7 +107,6 @@ async def test_a_login_removes_the_quick_digest(tags, setting, is_rehashed):
         record = (await log_in(here, "ada")).password
 
     assert is_rehashed == (record != QUICK)
-    # The first release knows this form.
     assert is_rehashed == (export_password_hash(record)[0] == "leveret_password_hashing_scrypt")
 
 

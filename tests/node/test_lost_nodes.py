@@ -30,7 +30,7 @@ class Links:
     async def run(self) -> None:
         while True:
             for node in self.up_nodes:
-                self.verdicts.on_link_up(node, boot=1, can_resume=True)
+                self.verdicts.on_link_up(node, boot=1)
             contacts = dict.fromkeys(self.known_nodes, Contact.NONE)
             contacts |= dict.fromkeys(self.up_nodes, Contact.FLOWING)
             self.verdicts.tick(contacts, next_in_s=TICK_S)

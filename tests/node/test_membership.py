@@ -44,6 +44,7 @@ from leveret.transport import (
     NodeId,
     Peers,
 )
+from leveret.transport.formats import NEWEST_FORMAT
 from tests.transport.virtual import Net
 
 ONE = NodeId(1)
@@ -86,7 +87,7 @@ async def start(config: NodeConfig, disk: Disk, *, seed: int = 2) -> Membership:
         config,
         disk,
         software="leveret test",
-        newest_format=2,
+        newest_format=NEWEST_FORMAT,
         random_bytes=rng.randbytes,
     )
 

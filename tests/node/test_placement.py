@@ -13,7 +13,7 @@ from leveret.catalog.commands import PlaceGroup
 from leveret.catalog.model import NodeLocation
 from leveret.consensus import Replicas
 from leveret.node.members.placement import ReplicaPlacer
-from leveret.transport import Format, NodeId
+from leveret.transport import NodeId
 
 
 async def test_groups_whose_members_were_all_removed_get_copies_again() -> None:
@@ -21,7 +21,6 @@ async def test_groups_whose_members_were_all_removed_get_copies_again() -> None:
     placements = {0: (1,), 1: (1,), 2: (2, 3, 4), 3: (2, 3, 4)}
     model = SimpleNamespace(
         cluster=SimpleNamespace(shards=3),
-        format=Format.PLACEMENT,
         is_placement_paused=False,
         replica_nodes=lambda group: placements.get(group, ()),
         nodes=lambda: [SimpleNamespace(id=node) for node in (1, 5, 6)],
@@ -57,7 +56,6 @@ async def test_the_first_node_awaits_copies_on_nodes_that_were_admitted_a_moment
     nodes = [SimpleNamespace(id=1)]
     model = SimpleNamespace(
         cluster=SimpleNamespace(shards=1),
-        format=Format.PLACEMENT,
         is_placement_paused=False,
         replica_nodes=lambda _: (),
         nodes=lambda: nodes,
@@ -89,7 +87,6 @@ async def test_a_new_cluster_places_nothing_until_its_first_node_has_registered(
     submitted = []
     model = SimpleNamespace(
         cluster=SimpleNamespace(shards=0),
-        format=Format.PLACEMENT,
         is_placement_paused=False,
         replica_nodes=lambda _: (),
         nodes=lambda: nodes,

@@ -163,7 +163,7 @@ async def test_an_auto_delete_queue_of_an_older_format_stays_transient(autojump_
     async with broker() as node:
         async with channel_at(node.url) as channel:
             with monkeypatch.context() as patch:
-                patch.setattr(catalog, "adapt_to_format", lambda command, _: command)
+                patch.setattr(catalog, "newest_variant", lambda command: command)
                 await channel.declare_queue("old", durable=True, auto_delete=True)
             for name in ("old", "new"):
                 await channel.declare_queue(name, durable=True, auto_delete=True)

@@ -20,9 +20,9 @@ from chaos.simulation.world import AMQP_PORT, SimulatedCluster
 from leveret.amqp import Properties, spec
 from leveret.broker.queues.protocol import RecoveryReported
 from leveret.broker.queues.recovery import LeaderRecovery
-from leveret.consensus import NEWEST_FORMAT
 from leveret.management.operations.problems.listing import list_problems
 from leveret.transport import NodeId
+from leveret.transport.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from tests.support.node.freezing import client_of, freeze
 from tests.support.node.gray_failures import QUEUE
 from tests.support.node.replication import (
@@ -124,14 +124,13 @@ def test_confirms_resume_within_three_seconds(fault: str, gap_max_s: float) -> N
     play_with_defaults(main)
 
 
-@pytest.mark.parametrize("old_format", [1, NEWEST_FORMAT - 1])
-def test_a_rolling_upgrade_hardly_delays_confirms(old_format: int) -> None:
+def test_a_rolling_upgrade_hardly_delays_confirms() -> None:
     async def main(world: SimulatedCluster) -> None:
         for host in world.hosts.values():
-            host.newest_format = old_format
+            host.newest_format = OLDEST_FORMAT
         nodes = await start(world)
         upgrades = [(place, NEWEST_FORMAT) for place in range(3)]
-        for place, new_format in upgrades[0], (0, old_format), *upgrades:
+        for place, new_format in upgrades[0], (0, OLDEST_FORMAT), *upgrades:
             client = await connected(world, nodes[place - 1])
             world.install_release(nodes[place], new_format)
             await keep_publishing(client, gap_max_s=0.5)

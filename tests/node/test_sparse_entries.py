@@ -13,7 +13,6 @@ from leveret.amqp.delivery import Record
 from leveret.broker.queues.replicated import commands, machine
 from leveret.broker.queues.replicated.live_parts import rescue_parts
 from leveret.broker.queues.replicated.message_attributes import MessageAttributes
-from leveret.consensus import NEWEST_FORMAT
 from leveret.consensus.errors import StateChanged
 from leveret.consensus.group.member import RaftMember
 from leveret.consensus.messages import FetchEntries
@@ -28,12 +27,11 @@ from leveret.transport import TransportConfig
 from tests.support.node.restarts import A, B, C, forget_caches, give_up, start, stop
 
 
-def play(main, *, nodes=3, newest_format=NEWEST_FORMAT) -> None:
+def play(main, *, nodes=3) -> None:
     """Run `main` after some bursts. Afterwards, all replicas must be complete and small."""
 
     async def checked(world) -> None:
         clients = SurvivorClients(world)
-        world.hosts[A].newest_format = newest_format
         await clients.start_cluster()
         await clients.publish(A, 40)
         assert 40 == len(clients.confirmed)
@@ -91,15 +89,6 @@ def test_an_entry_in_the_log_is_repaired_although_the_others_have_only_sparse_co
         assert index < log_of(world, B).first_index
 
     play(main)
-
-
-def test_no_entry_becomes_sparse_until_all_nodes_are_upgraded() -> None:
-    async def main(world, _) -> None:
-        await trio.sleep(25)
-        assert not any(sparse_indexes(log_of(world, node)) for node in world.nodes)
-        world.install_release(A, NEWEST_FORMAT)
-
-    play(main, newest_format=6)
 
 
 def test_a_backup_takes_sparse_entries_but_never_into_its_log() -> None:

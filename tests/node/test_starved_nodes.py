@@ -73,15 +73,3 @@ def test_a_group_that_keeps_any_leader_busy_is_not_passed_round(share: float, mo
         assert CHECK_PASSED == await check_service(None, reply)
 
     play(main)
-
-
-def test_a_starved_node_keeps_its_leaders_beside_releases_that_report_no_limits() -> None:
-    async def main(world: SimulatedCluster) -> None:
-        for host in world.hosts.values():
-            host.newest_format = 9
-        starved, *_ = await start(world)
-        limit_while_leading(world, starved, 0.05)
-
-        assert not await wait_until(lambda: world.leader(SHARD) != starved, within_s=12)
-
-    play(main)

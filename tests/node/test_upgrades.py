@@ -9,12 +9,12 @@ from leveret.broker.global_parameters import HOLD_FORMAT, make_set_parameter_com
 from leveret.catalog import Catalog, CatalogMachine
 from leveret.catalog import commands as c
 from leveret.catalog.model import NodeVersion, PasswordHash
-from leveret.consensus import NEWEST_FORMAT
 from leveret.management.operations.table import SUPERUSER, OperationError, Principal
 from leveret.node.members import upgrades
-from leveret.node.members.upgrades import POLL_INTERVAL_S, FormatUpgrader
+from leveret.node.members.upgrades import POLL_INTERVAL_S, FormatUpgrader, raise_stored_format
 from leveret.server.listeners import ClientListeners
 from leveret.transport import Identity, NodeId
+from leveret.transport.formats import NEWEST_FORMAT, OLDEST_FORMAT
 from tests.support.catalog_groups import Group
 from tests.support.http_api import managed
 from tests.support.links import Links as CatalogLinks
@@ -27,7 +27,7 @@ class Lab:
     def __init__(self) -> None:
         machine = CatalogMachine()
         self.catalog = Catalog(Group(machine), machine, CatalogLinks())
-        self.known = {1: 2, 2: 2, 3: 2}
+        self.known = dict.fromkeys((1, 2, 3), NEWEST_FORMAT)
         self.is_leader = False
         self.members = [NodeId(node) for node in self.known]
         self.do(c.Bootstrap("lab", 1, "guest", PasswordHash("sha256", b"s", b"h")))
@@ -51,7 +51,7 @@ class Lab:
 def lab(nursery: trio.Nursery) -> Lab:
     made = Lab()
     upgrader = FormatUpgrader(
-        identity(1, newest_format=2),
+        identity(1),
         links=made,
         catalog=made.catalog,
         is_leader=lambda: made.is_leader,
@@ -62,31 +62,31 @@ def lab(nursery: trio.Nursery) -> Lab:
 
 
 async def test_all_know_it(lab: Lab, autojump_clock: trio.testing.MockClock) -> None:
-    lab.known[3] = 5
+    lab.known[3] = 99
     lab.is_leader = True
 
-    assert 2 == await lab.format()
-    assert NodeVersion(3, "leveret test", 5) == lab.catalog.model.node_version(3)
+    assert NEWEST_FORMAT == await lab.format()
+    assert NodeVersion(3, "leveret test", 99) == lab.catalog.model.node_version(3)
 
 
 async def test_a_member_that_knows_less_or_is_down_is_waited_for(
     lab: Lab, autojump_clock: trio.testing.MockClock
 ) -> None:
-    lab.known[3] = 1
+    lab.known[3] = OLDEST_FORMAT
     lab.is_leader = True
-    assert 1 == await lab.format()
+    assert OLDEST_FORMAT == await lab.format()
     del lab.known[3]
-    assert 1 == await lab.format()
+    assert OLDEST_FORMAT == await lab.format()
 
     lab.members.remove(NodeId(3))
 
-    assert 2 == await lab.format()
+    assert NEWEST_FORMAT == await lab.format()
 
 
 async def test_follower_proposes_no_upgrade(
     lab: Lab, autojump_clock: trio.testing.MockClock
 ) -> None:
-    assert 1 == await lab.format()
+    assert OLDEST_FORMAT == await lab.format()
 
 
 async def test_a_hold_that_the_leader_has_not_applied_yet_counts(lab: Lab, autojump_clock) -> None:
@@ -96,7 +96,22 @@ async def test_a_hold_that_the_leader_has_not_applied_yet_counts(lab: Lab, autoj
     lab.catalog.barrier = catch_up
     lab.is_leader = True
 
-    assert 1 == await lab.format()
+    assert OLDEST_FORMAT == await lab.format()
+
+
+@pytest.mark.parametrize("is_held", [False, True])
+async def test_an_old_catalog_is_raised_without_all_members_and_despite_a_hold(
+    lab: Lab, is_held: bool, caplog
+) -> None:
+    lab.do(c.UpgradeFormat(4, ()))
+    if is_held:
+        lab.do(make_set_parameter_command(lab.catalog.model, HOLD_FORMAT, value=True))
+    del lab.known[3]
+
+    await raise_stored_format(lab.catalog)
+
+    assert OLDEST_FORMAT == lab.catalog.model.stored_format
+    assert is_held == ("restore a back-up" in caplog.text)
 
 
 @pytest.mark.parametrize("nodes", [1, 3, 5])

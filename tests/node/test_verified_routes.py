@@ -17,11 +17,9 @@ from leveret.amqp import Ack, ContentReceived, Properties, spec
 from leveret.broker import catalog_guard
 from leveret.broker.clients.services import BrokerServices
 from leveret.catalog.commands import Bind, ClearPolicy, DeclareExchange, SetPolicy
-from leveret.catalog.model import EMPTY_TABLE, NodeVersion
+from leveret.catalog.model import EMPTY_TABLE
 from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX
-from leveret.node.members import upgrades
 from leveret.transport import LapseCounter
-from leveret.transport.formats import NEWEST_FORMAT
 from tests.support.node.freezing import client_of, play
 from tests.support.node.replication import connected, is_confirmed, messages, set_syncs, start
 
@@ -228,16 +226,10 @@ def test_a_planted_mistake_is_found(catalogs, change) -> None:
         assert CHANGES[change][2] != run(catalogs, change)
 
 
-@pytest.mark.parametrize("held_format", [7, 8, NEWEST_FORMAT])
-def test_only_an_affected_route_waits_for_the_catalog(catalogs, monkeypatch, held_format) -> None:
-    monkeypatch.setattr(
-        upgrades, "node_version_of", lambda one: NodeVersion(one.node, one.software, held_format)
-    )
-
+def test_only_an_affected_route_waits_for_the_catalog(catalogs) -> None:
     async def main(world) -> None:
-        node = next(one for one in await start(world, held_format) if one != world.leader(0))
+        node = next(one for one in await start(world) if one != world.leader(0))
         catalog = catalogs[world.leader(0)]
-        assert held_format == catalog.model.format
         affected = await connected(world, node)
         other = await connected(world, node)
         expiring = queue("expiring", message_ttl=0, dead_letter_exchange="dead")

@@ -8,9 +8,7 @@ import trio
 from chaos.simulation.mutations import mutated
 from chaos.simulation.world import SimulatedCluster, run_simulated_cluster, wait_until
 from leveret.amqp import Ack, ContentReceived, spec
-from leveret.consensus import NEWEST_FORMAT
 from leveret.consensus.replicas.replicas import LOG_CHANNEL_PREFIX
-from leveret.transport import Format, NodeId
 from tests.support.node.replication import (
     SHARD,
     connected,
@@ -27,9 +25,8 @@ QUICK_S = 0.1
 """Enough for everything but a sync."""
 
 
-def what_comes_before_the_disk(queue: str, place: int, newest: int = NEWEST_FORMAT) -> list[str]:
+def what_comes_before_the_disk(queue: str, place: int) -> list[str]:
     async def main(world: SimulatedCluster) -> list[str]:
-        world.hosts[NodeId(3)].newest_format = newest
         nodes = await start(world)
         publisher = await connected(world, nodes[place])
         reader = await connected(world, nodes[2])
@@ -59,10 +56,6 @@ def test_only_written_messages_are_confirmed_and_delivered_before_the_disk(place
 def test_a_synced_message_that_is_treated_like_its_neighbour_is_noticed() -> None:
     with mutated("early-with-its-neighbour"):
         assert [] != what_comes_before_the_disk("synced", 0)
-
-
-def test_messages_wait_for_the_disk_until_all_nodes_are_upgraded() -> None:
-    assert [] == what_comes_before_the_disk("written", 1, Format.SPECULATIVE_APPLY - 1)
 
 
 def is_confirmed_by_the_leader_alone() -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from leveret.transport import NodeId, framing
+from leveret.transport.formats import NEWEST_FORMAT
 from tests.support.leases import LinksWithLeases
 
 _ENCODER = framing.FrameEncoder(frame_max_bytes=1 << 27)
@@ -12,8 +13,11 @@ _ENCODER = framing.FrameEncoder(frame_max_bytes=1 << 27)
 
 def carried(payload: object) -> object:
     """Return what the other node gets of `payload`: plain values, and bytes of their own."""
-    (body,), _ = _ENCODER.encode("queue", payload)
-    return framing.decode_body(body)[1]
+    parts, size = _ENCODER.encode("queue", payload)
+    frame = b"".join((framing.LENGTH_PREFIX.pack(size), *parts))
+    decoder = framing.FrameDecoder(frame_max_bytes=size, unfinished_max_bytes=size)
+    ((_, received),) = decoder.feed(frame)
+    return received
 
 
 class Links(LinksWithLeases):
@@ -39,7 +43,7 @@ class Links(LinksWithLeases):
         return node in self.up_nodes
 
     def newest_format(self, node: NodeId) -> int:
-        return 1
+        return NEWEST_FORMAT
 
     def is_congested(self, node: NodeId) -> bool:
         return node in self.full

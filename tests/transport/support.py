@@ -20,6 +20,7 @@ from leveret.transport import (
     TlsFiles,
     TransportConfig,
 )
+from leveret.transport.formats import NEWEST_FORMAT
 
 TOKEN = b"a token of the tests, 32 bytes.."
 ANYWHERE = Address("127.0.0.1", 0)
@@ -37,7 +38,7 @@ def identity(
     incarnation: int = 1,
     boot: int = 1,
     instance: bytes = b"i",
-    newest_format: int = 1,
+    newest_format: int = NEWEST_FORMAT,
 ) -> Identity:
     return Identity(
         cluster=cluster,

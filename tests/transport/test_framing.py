@@ -77,8 +77,8 @@ def with_attachments(value: object) -> object:
     return value
 
 
-def encode(*sent: tuple[str, object], can_attach: bool = True) -> bytes:
-    encoder = FrameEncoder(frame_max_bytes=1 << 20, can_attach=can_attach)
+def encode(*sent: tuple[str, object]) -> bytes:
+    encoder = FrameEncoder(frame_max_bytes=1 << 20)
     out = []
     for channel, payload in sent:
         parts, size = encoder.encode(channel, with_attachments(payload))
@@ -248,18 +248,13 @@ def test_an_announced_length_takes_no_memory_before_its_bytes_come() -> None:
 
 @pytest.mark.parametrize("payload", [object(), 2**64, "\ud800", bytes(LIMIT)])
 def test_a_payload_that_cannot_be_sent_leaves_the_encoder_as_it_was(payload: object) -> None:
-    encoder = FrameEncoder(frame_max_bytes=LIMIT, can_attach=True)
+    encoder = FrameEncoder(frame_max_bytes=LIMIT)
     before = encoder.encode("a", 1)
 
     with pytest.raises(FrameError, match="'b'"):
         encoder.encode("b", (with_attachments(b"xy"), payload))
 
     assert before == encoder.encode("a", 1)
-
-
-@given(payloads)
-def test_an_older_node_gets_attachments_as_plain_messagepack(payload: object) -> None:
-    assert msgpack.packb(["a", payload]) == encode(("a", payload), can_attach=False)[4:]
 
 
 def sections(*parts: bytes) -> bytes:
@@ -318,7 +313,7 @@ def test_an_attachment_is_copied_only_once(part_bytes: int) -> None:
     body = random.Random(1).randbytes(1_000_000)
     data = b"".join(in_parts(1, ("a", body), part_bytes))
     chunks = [data[start : start + 70_000] for start in range(0, len(data), 70_000)]
-    encoder = FrameEncoder(frame_max_bytes=1 << 20, can_attach=True)
+    encoder = FrameEncoder(frame_max_bytes=1 << 20)
     cutter = decoder(1 << 20)
     tracemalloc.start()
     try:

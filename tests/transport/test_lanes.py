@@ -6,7 +6,6 @@ import dataclasses
 import random
 import tracemalloc
 
-import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
@@ -152,10 +151,14 @@ async def test_a_link_that_breaks_within_a_large_message_loses_it_whole(
             sent.append(data)
             if len(sent) == 100:
                 net.cut()
+                net.vanishing.update(port for _, port in net.listeners)
 
         dialler.outgoing.put = cut_after_some  # type: ignore[method-assign]
         second.peers.send(ONE, "large", bytes(1_000_000))
         second.peers.send(ONE, "large", "behind")
+        await first.heard("down", TWO)
+        await second.heard("down", ONE)
+        net.vanishing.clear()
         await second.heard("up", ONE, times=2)
 
         assert second.peers.send(ONE, "large", bytes(10_000))
@@ -211,16 +214,13 @@ async def test_messages_queued_after_a_large_one_hold_no_extra_memory(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize(("sender_format", "receiver_format"), [(7, 7), (7, 6), (7, 1), (6, 7)])
-async def test_large_bodies_cross_real_sockets_and_are_attached_only_if_both_nodes_can(
-    sender_format: int, receiver_format: int
-) -> None:
+async def test_large_bodies_cross_real_sockets_as_attachments() -> None:
     rng = random.Random(1)
     bodies = [rng.randbytes(size) for size in (70_000, 5, 900_000, 5_000_000, 0, 70_001)]
-    first = Node(identity(1, newest_format=receiver_format))
+    first = Node(identity(1))
     async with trio.open_nursery() as nursery:
         members = MEMBERS | {ONE: await start(nursery, first)}
-        second = Node(identity(2, newest_format=sender_format), members=members)
+        second = Node(identity(2), members=members)
         await start(nursery, second)
         await second.heard("up", ONE)
 
@@ -232,4 +232,4 @@ async def test_large_bodies_cross_real_sockets_and_are_attached_only_if_both_nod
         nursery.cancel_scope.cancel()
 
     assert [(TWO, body) for body in bodies] == first.events[1 : 1 + len(bodies)]
-    assert is_attached == (sender_format == receiver_format)
+    assert is_attached

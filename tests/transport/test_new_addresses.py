@@ -20,7 +20,7 @@ def at(port: int) -> Address:
 def node_at(number: int, port: int, *, size: int = 3, instance: bytes = b"i", **options) -> Node:
     """Return a node which believes that each other node's port is its number."""
     members = {n: at(n) for n in range(1, size + 1)} | {number: at(port)}
-    me = identity(number, newest_format=8, instance=instance)
+    me = identity(number, instance=instance)
     return Node(me, members=members, listen=at(port), **options)
 
 

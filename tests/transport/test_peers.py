@@ -517,32 +517,32 @@ async def test_a_program_that_is_too_old_is_refused_in_words_on_both_sides(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     caplog.set_level(logging.WARNING)
-    agreed = 1
+    agreed = 11
     async with trio.open_nursery() as nursery:
-        first = Node(identity(1, newest_format=2))
+        first = Node(identity(1, newest_format=12))
         first.peers.require_format(lambda: agreed)
         address = await start(nursery, first)
-        second = Node(identity(2), members=MEMBERS | {ONE: address})
+        second = Node(identity(2, newest_format=11), members=MEMBERS | {ONE: address})
         await start(nursery, second)
         await first.heard("up", TWO)
         known = first.peers.identity(TWO)
         assert known is not None
-        assert 1 == known.newest_format
-        agreed = 2
+        assert 11 == known.newest_format
+        agreed = 12
         second.scope.cancel()
         await first.heard("down", TWO)
 
-        again = Node(identity(2, boot=2), members=MEMBERS | {ONE: address})
+        again = Node(identity(2, boot=2, newest_format=11), members=MEMBERS | {ONE: address})
         await start(nursery, again)
         with trio.fail_after(20):
-            while len([r for r in caplog.records if "format 2" in reason(r)]) < 2:  # noqa: ASYNC110
+            while len([r for r in caplog.records if "format 12" in reason(r)]) < 2:  # noqa: ASYNC110
                 await trio.sleep(0.01)
         nursery.cancel_scope.cancel()
 
-    told = {reason(record) for record in caplog.records if "format 2" in reason(record)}
+    told = {reason(record) for record in caplog.records if "format 12" in reason(record)}
     text = (
-        "leveret test is too old for this cluster: it supports only data format 1, but the "
-        "cluster uses format 2. Upgrade the outdated node"
+        "leveret test is too old for this cluster: it supports only data format 11, but the "
+        "cluster uses format 12. Upgrade the outdated node"
     )
     assert {
         f"this node refused the connection: {text}",

@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from leveret.transport import Address, Format, TransportConfig
+from leveret.transport import Address, TransportConfig
 from leveret.transport.log_filter import REMEMBERED_MESSAGES_MAX, RepeatedLogFilter
 
 from .support import ANYWHERE, MEMBERS, ONE, TWO, Node, certificates, identity, pair, reason, start
@@ -57,8 +57,10 @@ async def test_an_unplugged_peer_is_down_after_the_silence_timeout(
         await trio.sleep(100)
         since = trio.current_time()
         net.cut()
+        net.vanishing.update(port for _, port in net.listeners)
         await first.heard("down", TWO)
         await second.heard("down", ONE)
+        net.vanishing.clear()
 
         # The last sign of life was up to a second ago, and is looked at twice a second.
         assert 2.0 <= trio.current_time() - since <= 3.5
@@ -81,6 +83,7 @@ async def test_a_stopped_peer_is_noticed_even_while_one_sends_to_it(
         dialler, acceptor = net.connections[-1]
         acceptor.outgoing.is_stuck = True  # node 1 is stopped: it neither sends ...
         dialler.outgoing.is_stuck = True  # ... nor reads
+        net.vanishing.update(port for _, port in net.listeners)  # ... nor accepts
         since = trio.current_time()
         while "down" not in [event[0] for event in second.events]:
             second.peers.send(ONE, "test", bytes(1000))
@@ -488,9 +491,9 @@ async def test_resuming_a_link_with_tls_takes_few_reads(
     one, two = certificates(tmp_path, 1, 2)
     body = bytes(100_000)
     async with trio.open_nursery() as nursery:
-        first = Node(identity(1, newest_format=Format.LINK_RESUME), tls=one)
+        first = Node(identity(1), tls=one)
         members = {ONE: await start(nursery, first)}
-        second = Node(identity(2, newest_format=Format.LINK_RESUME), members=members, tls=two)
+        second = Node(identity(2), members=members, tls=two)
         await start(nursery, second)
         await second.heard("up", ONE)
         net.cut()
@@ -509,9 +512,9 @@ async def test_an_acknowledgement_of_unsent_data_breaks_the_link(
     offset, autojump_clock: MockClock, net: Net, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with trio.open_nursery() as nursery:
-        first = Node(identity(1, newest_format=Format.LINK_RESUME))
+        first = Node(identity(1))
         members = {ONE: await start(nursery, first)}
-        second = Node(identity(2, newest_format=Format.LINK_RESUME), members=members)
+        second = Node(identity(2), members=members)
         await start(nursery, second)
         await second.heard("up", ONE)
 

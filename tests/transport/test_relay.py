@@ -13,7 +13,7 @@ from trio.testing import MockClock
 
 from chaos.simulation.network import SimulatedNetwork
 from chaos.simulation.process import CURRENT_PROCESS, SimulatedProcess
-from leveret.transport import Address, Format, NodeId
+from leveret.transport import Address, NodeId
 from leveret.transport.relay import TUNNEL_WINDOW_BYTES
 
 from .support import ONE, THREE, TWO, Node, identity, reason
@@ -33,10 +33,8 @@ class Mesh:
         self.nodes: dict[int, Node] = {}
         self._processes: dict[int, SimulatedProcess] = {}
 
-    async def start(
-        self, node: int, *, boot: int = 1, newest_format: int = Format.LINK_RESUME
-    ) -> None:
-        me = identity(node, boot=boot, newest_format=newest_format)
+    async def start(self, node: int, *, boot: int = 1) -> None:
+        me = identity(node, boot=boot)
         self.nodes[node] = Node(me, members=self.members, listen=self.members[me.node])
         self._processes[node] = SimulatedProcess(me.name, host(node))
         token = CURRENT_PROCESS.set(self._processes[node])
@@ -71,13 +69,13 @@ class Mesh:
 
 
 @asynccontextmanager
-async def mesh(size: int = 3, *, seed: int = 0, old: int = 0) -> AsyncIterator[Mesh]:
+async def mesh(size: int = 3, *, seed: int = 0) -> AsyncIterator[Mesh]:
     async with trio.open_nursery() as nursery:
         CURRENT_PROCESS.set(SimulatedProcess("test", host(9)))
         made = Mesh(nursery, size, seed)
         nursery.start_soon(made.network.run)
         for node in made.members:
-            await made.start(node, newest_format=Format.LINK_RESUME - (node == old))
+            await made.start(node)
             await trio.sleep(made.network.rng.random())
         await trio.sleep(1)
         yield made
@@ -155,9 +153,6 @@ async def test_a_majority_gives_up_first_unless_the_silence_is_announced(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture, is_announced: bool, silent_s: float
 ) -> None:
     async with mesh() as m:
-        for node in m.members:
-            m.kill(node)
-            await m.start(node, boot=2, newest_format=Format.ANNOUNCED_PAUSES)
         await trio.sleep(2)
         caplog.clear()
         async with m.nodes[1].peers.announced_pause() if is_announced else nullcontext():
@@ -225,19 +220,6 @@ async def test_a_node_that_others_reach_has_not_ended_although_its_port_refuses(
         m.kill(1)
         await trio.sleep(0.1)
         assert await m.nodes[2].peers.is_process_down(ONE)
-
-
-@pytest.mark.parametrize("old", [1, 2, 3])
-async def test_an_older_program_neither_relays_nor_is_relayed(
-    autojump_clock: MockClock, old: int, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with mesh(old=old) as m:
-        m.cut(*BOTH_WAYS)
-        await trio.sleep(10)
-
-        assert [(1, TWO), (2, ONE)] == m.downs()
-        assert {THREE} == m.nodes[1].peers.up_nodes
-    assert not any("unknown type" in line for line in caplog.messages)
 
 
 async def test_a_path_that_keeps_failing_is_tried_less_and_less(

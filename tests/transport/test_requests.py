@@ -8,7 +8,7 @@ from typing import NamedTuple
 import pytest
 import trio
 
-from leveret.transport import Format, Requests, RequestType, Unreachable
+from leveret.transport import Requests, RequestType, Unreachable
 from tests.support.links import Links
 
 pytestmark = pytest.mark.usefixtures("autojump_clock")
@@ -21,9 +21,8 @@ class Echo(NamedTuple):
 class Node(Links):
     """Node 1, and its view of a group that node 2 leads."""
 
-    def __init__(self, peer_format: int = Format.ANSWERED_REQUESTS) -> None:
+    def __init__(self) -> None:
         super().__init__()
-        self.newest_format = lambda _: peer_format
         self.leader = 2
         self.up_nodes = frozenset({2, 3})
         self.watchers = []
@@ -77,17 +76,6 @@ async def test_a_request_is_repeated_only_for_a_new_leader_or_link(nursery) -> N
     assert [] == await node.asked_within()
     assert ["local"] == node.results
     assert not node.requests._pending
-
-
-async def test_an_older_release_is_asked_again_and_its_late_reply_counts(nursery) -> None:
-    node = Node(peer_format=8)
-    nursery.start_soon(node.ask_leader)
-    assert [2, 2, 2] == await node.asked_within(2)
-
-    node.hears(2, ("answer", 1, "late"))
-
-    assert [] == await node.asked_within()
-    assert ["late"] == node.results
 
 
 async def test_only_the_first_valid_reply_of_the_asked_node_counts() -> None:

@@ -16,7 +16,7 @@ class Observer:
         self.overdue = []
         self.verdicts = Verdicts(lambda: self.now_s, bool)
         for node in 2, 3:
-            self.verdicts.on_link_up(node, boot=1, can_resume=True)
+            self.verdicts.on_link_up(node, boot=1)
         self.watch(1)
 
     def watch(self, seconds: float, two=Contact.FLOWING, three=Contact.FLOWING) -> Verdicts:
@@ -70,7 +70,7 @@ def test_an_earlier_start_is_lost_in_time_although_its_node_keeps_restarting() -
     node = Observer()
     for boot in range(2, 7):
         assert not node.verdicts.is_lost(2, boot=1, after_s=5)
-        node.watch(1, Contact.NONE).on_link_up(2, boot=boot, can_resume=True)
+        node.watch(1, Contact.NONE).on_link_up(2, boot=boot)
 
     assert [1] == [boot for boot in range(1, 7) if node.verdicts.is_lost(2, boot=boot, after_s=5)]
     assert not node.verdicts.is_lost(2, after_s=5)

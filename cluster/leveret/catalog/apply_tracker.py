@@ -14,7 +14,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from leveret.actors import Latch
-from leveret.transport import Format, NodeId, PeerMessage, Peers, typed_handler
+from leveret.transport import NodeId, PeerMessage, Peers, typed_handler
 from leveret.transport.timing import APPLY_TIMEOUT_S
 
 CHANNEL: Final = "catalog-reached"
@@ -159,12 +159,8 @@ class ApplyTracker:
             del self._indexes_awaited_by_peer[node]
 
     def _on_link_up(self, node: NodeId) -> None:
-        if node not in self._returning_nodes:
-            return
-        if self._links.newest_format(node) >= Format.LEASES:
+        if node in self._returning_nodes:
             self._links.send(node, CHANNEL, AwaitApplied(self._group.applied_index))
-        else:  # It has no lease to revoke.
-            self._returning_nodes.remove(node)
 
     def _on_link_down(self, node: NodeId) -> None:
         """Forget a node's progress, because it may have to replay its log after a restart."""

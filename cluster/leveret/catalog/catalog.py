@@ -15,15 +15,15 @@ from leveret.catalog.commands import (
     Event,
     Refusal,
     Restored,
-    adapt_to_format,
     encode,
+    newest_variant,
 )
 from leveret.catalog.machine import CatalogMachine
 from leveret.catalog.model import Binding, CatalogModel, Entity
 from leveret.catalog.quorum_reads import QuorumReads
 from leveret.catalog.wills import StoredWill
 from leveret.consensus import UnknownReply
-from leveret.transport import Format, Peers
+from leveret.transport import Peers
 
 E = TypeVar("E", bound=Entity)
 
@@ -131,9 +131,9 @@ class Catalog:
 
         user: who has asked for the change.
         """
-        command = adapt_to_format(command, self.model.format)
+        command = newest_variant(command)
         try:
-            if user and self.model.format >= Format.AUDIT and self.needs_users():
+            if user and self.needs_users():
                 command = cast("Command[E]", AsUser(user, encode(command)))
             encoded = encode(command)
         except UnicodeEncodeError:

@@ -616,19 +616,15 @@ def stored_policy(command: Command[Policy]) -> Policy:
     return kinds[type(command)](*msgspec.structs.astuple(command))
 
 
-def adapt_to_format(command: Command[E], agreed_format: int) -> Command[E]:
-    """Return the best variant of `command` that the cluster's format version supports."""
-    if (
-        isinstance(command, DeclareQueue)
-        and (command.durable and command.auto_delete and not command.exclusive)
-        and agreed_format >= _REQUIRED_FORMATS[DeclareAutoDeleteQueue]
+def newest_variant(command: Command[E]) -> Command[E]:
+    """Return the command to submit for `command`, whose own meaning is fixed by stored logs."""
+    if isinstance(command, DeclareQueue) and (
+        command.durable and command.auto_delete and not command.exclusive
     ):
         fields: dict[str, Any] = {"shards": (), **msgspec.structs.asdict(command)}
         return cast("Command[E]", DeclareAutoDeleteQueue(**fields))
     if isinstance(command, SetPolicy):
-        for variant in SetPolicyV3, SetPolicyV2:
-            if agreed_format >= _REQUIRED_FORMATS[variant]:
-                return cast("Command[E]", variant(*msgspec.structs.astuple(command)))
+        return cast("Command[E]", SetPolicyV3(*msgspec.structs.astuple(command)))
     return command
 
 

@@ -40,10 +40,6 @@ from leveret.catalog.model import (
     Placement,
     Policy,
     Queue,
-    SnapshotV2,
-    SnapshotV3,
-    SnapshotV4,
-    SnapshotV5,
     User,
     VirtualHost,
 )
@@ -54,15 +50,7 @@ from leveret.storage import NewerFormat
 from leveret.transport import Format
 
 SNAPSHOT_VERSION: Final = 8
-"""The version of the catalog's snapshot encoding.
-
-Version 2 added incarnations and removed nodes, version 3 policies, version 4 format versions,
-version 5 parameters and placements, version 6 the audit trail, version 7 the cluster's ID,
-wills and `PolicyV2`, and version 8 `PolicyV3`. Fields that an older snapshot lacks get their
-defaults."""
-FIRST_RELEASE_SNAPSHOT_VERSION: Final = 3
-"""The snapshot version that is written while the cluster uses format 1, so that the first release
-can read it."""
+"""The version of the catalog's snapshot encoding. It rises with each new field."""
 
 IndexBuilder = Callable[[CatalogModel], "Steps[Callable[[], None]]"]
 """Derives data from a snapshot's model, and returns the function that puts this data to use."""
@@ -155,14 +143,7 @@ class CatalogMachine:
         return events
 
     def snapshot(self) -> bytes:
-        state = self.model.dump()
-        # Each later encoding is a subclass of the one before it, and adds one to the version.
-        later = (SnapshotV2, SnapshotV3, SnapshotV4, SnapshotV5, CatalogSnapshot)
-        version = FIRST_RELEASE_SNAPSHOT_VERSION
-        for encoding in later:
-            if isinstance(state, encoding):
-                version += 1
-        return bytes((version,)) + msgspec.msgpack.encode(state)
+        return bytes((SNAPSHOT_VERSION,)) + msgspec.msgpack.encode(self.model.dump())
 
     def restore(self, state: bytes) -> None:
         """Replace the model with the snapshot `state`."""
@@ -318,9 +299,9 @@ class CatalogMachine:
         return c.CommandResult("changed" if had_queues else "exists", node)
 
     def _upgrade_format(self, command: c.UpgradeFormat) -> c.Reply:
-        if command.format <= self.model.format:
+        if command.format <= self.model.stored_format:
             return c.CommandResult("exists", None)
-        self.model.format = command.format
+        self.model.set_stored_format(command.format)
         for vhost in sorted(one.name for one in self.model.vhosts()):
             delayed = (one for one in self.model.exchanges(vhost) if one.type == DELAYED_MESSAGE)
             for name in sorted(one.name for one in delayed):
@@ -561,7 +542,8 @@ class CatalogMachine:
         name = DELAY_QUEUE_PREFIX + exchange
         if (
             model.cluster is not None
-            and model.format >= Format.DELAY_QUEUES
+            # A log that is replayed must give the queues the same numbers.
+            and model.stored_format >= Format.DELAY_QUEUES
             and len(name.encode()) <= 255
             and model.queue(vhost, name) is None
         ):
@@ -679,8 +661,7 @@ class CatalogMachine:
         if self.model.is_at_queue_limit(vhost) and not isinstance(command, c.DeclareBuiltInQueue):
             return c.Refusal("limit", "queue", command.name, command.vhost, vhost.queues_max)
         shard = 0
-        # Before format 5, auto-delete queues were transient. The older commands keep that
-        # behaviour.
+        # Stored logs declare transient auto-delete queues with the other commands.
         is_transient = command.auto_delete and not isinstance(command, c.DeclareAutoDeleteQueue)
         if command.durable and not command.exclusive and not is_transient:
             preferred_shards = (

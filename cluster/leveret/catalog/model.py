@@ -16,7 +16,7 @@ import msgspec
 from msgspec.structs import force_setattr
 
 from leveret.actors.pacing import Steps, run_at_once
-from leveret.transport import Format
+from leveret.transport.formats import OLDEST_FORMAT, Format
 
 from .interning import interned
 from .sorted_entities import WHOLE_CLUSTER, SortedEntities
@@ -233,11 +233,11 @@ class Policy(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class PolicyV2(Policy, frozen=True, gc=False):
-    """A policy that was saved in format 9 or later. Some of its keys apply to other queue types."""
+    """A stored policy, some of whose keys apply to more queue types than those of a `Policy`."""
 
 
 class PolicyV3(PolicyV2, frozen=True, gc=False):
-    """A policy that was saved in format 10 or later. Some of its keys override arguments."""
+    """A policy as it is saved today. Some of its keys override arguments."""
 
 
 class Parameter(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -271,8 +271,11 @@ Entity = (
 )
 
 
-class SnapshotV1(msgspec.Struct, frozen=True, array_like=True):
-    """The contents of a snapshot in format 1. Each tuple is in the model's iteration order."""
+class CatalogSnapshot(msgspec.Struct, frozen=True, array_like=True):
+    """The contents of a snapshot. Each tuple is in the model's iteration order.
+
+    Add fields only at the end, and with a default, so that all stored snapshots decode.
+    """
 
     cluster: Cluster | None
     next_queue_uid: int
@@ -287,46 +290,18 @@ class SnapshotV1(msgspec.Struct, frozen=True, array_like=True):
     removed_nodes: tuple[int, ...] = ()
     topic_permissions: tuple[TopicPermission, ...] = ()
     policies: tuple[Policy, ...] = ()
-
-
-class SnapshotV2(SnapshotV1, frozen=True, array_like=True):
-    """The contents of a snapshot in format 2.
-
-    Later formats use this layout too, as long as their additional fields are empty.
-    """
-
     format: int = 1
     node_versions: tuple[NodeVersion, ...] = ()
-
-
-class SnapshotV3(SnapshotV2, frozen=True, array_like=True):
-    """A snapshot without an audit trail."""
-
     parameters: tuple[Parameter, ...] = ()
     placements: tuple[Placement, ...] = ()
     locations: tuple[NodeLocation, ...] = ()
     is_placement_paused: bool = False
-
-
-class SnapshotV4(SnapshotV3, frozen=True, array_like=True):
-    """A snapshot of a cluster without a random ID or wills."""
-
     audit_trail: tuple[tuple[str, tuple[bytes, ...]], ...] = ()
-
-
-class SnapshotV5(SnapshotV4, frozen=True, array_like=True):
-    """A snapshot without a `PolicyV3`."""
-
     unique_id: int = 0
     v2_policies: tuple[int, ...] = ()
     """The positions in `policies` of those that are a `PolicyV2`."""
     wills: tuple[StoredWill, ...] = ()
     last_will_numbers: tuple[tuple[int, int], ...] = ()
-
-
-class CatalogSnapshot(SnapshotV5, frozen=True, array_like=True):
-    """A snapshot in the current format. Older snapshots decode into this type too."""
-
     v3_policies: tuple[int, ...] = ()
     """Those of `v2_policies` that are also a `PolicyV3`."""
 
@@ -385,9 +360,7 @@ class CatalogModel:
         """The ID for the next new node. It is greater than every ID used so far."""
         self.removed_nodes = state.removed_nodes
         """The IDs of removed nodes, which can never rejoin."""
-        self.format = state.format
-        """The format version that the cluster has agreed on. It determines which commands and
-        messages the nodes may use."""
+        self.set_stored_format(state.format)
         self._node_versions = {version.node: version for version in state.node_versions}
         self._placements = {placement.group: placement.nodes for placement in state.placements}
         self._locations = {location.node: location for location in state.locations}
@@ -442,52 +415,42 @@ class CatalogModel:
         for add, entities in tables:
             yield from map(add, entities)
 
-    def dump(self) -> SnapshotV1:
-        """Return a snapshot from which `load` restores an equal model, in the same order.
+    def set_stored_format(self, version: int) -> None:
+        self.stored_format = version
+        """The format that the log has reached. Only the state machine may depend on it."""
+        self.format = max(version, OLDEST_FORMAT)
+        """The format that determines which commands and messages the nodes may use."""
 
-        Under format 1, the snapshot is compatible with the first release.
-        """
+    def dump(self) -> CatalogSnapshot:
+        """Return a snapshot from which `load` restores an equal model, in the same order."""
         policies = tuple(p for in_vhost in self._policies.values() for p in in_vhost.values())
-        v2_policies = tuple(i for i, one in enumerate(policies) if isinstance(one, PolicyV2))
-        wills = tuple(self.wills.by_client.values()), tuple(self.wills.last_numbers.items())
-        needs_v5_fields = self.unique_id or v2_policies or any(wills)
-        v1_fields = (
-            self.cluster,
-            self.next_queue_uid,
-            tuple(self._nodes.values()),
-            tuple(self._vhosts.values()),
-            tuple(self._users.values()),
-            tuple(self._permissions.values()),
-            tuple(x for in_vhost in self._exchanges.values() for x in in_vhost.values()),
-            tuple(self._queues_by_uid.values()),
-            tuple(self._bindings),
-            self.next_node_id,
-            self.removed_nodes,
-            tuple(self._topic_permissions.values()),
-            policies,
+        return CatalogSnapshot(
+            cluster=self.cluster,
+            next_queue_uid=self.next_queue_uid,
+            nodes=tuple(self._nodes.values()),
+            vhosts=tuple(self._vhosts.values()),
+            users=tuple(self._users.values()),
+            permissions=tuple(self._permissions.values()),
+            exchanges=tuple(x for in_vhost in self._exchanges.values() for x in in_vhost.values()),
+            queues=tuple(self._queues_by_uid.values()),
+            bindings=tuple(self._bindings),
+            next_node_id=self.next_node_id,
+            removed_nodes=self.removed_nodes,
+            topic_permissions=tuple(self._topic_permissions.values()),
+            policies=policies,
+            format=self.stored_format,
+            node_versions=tuple(self._node_versions.values()),
+            parameters=tuple(self._parameters.values()),
+            placements=tuple(Placement(*placed) for placed in self._placements.items()),
+            locations=tuple(self._locations.values()),
+            is_placement_paused=self.is_placement_paused,
+            audit_trail=tuple((name, tuple(entries)) for name, entries in self.audit_trail.items()),
+            unique_id=self.unique_id,
+            v2_policies=tuple(i for i, one in enumerate(policies) if isinstance(one, PolicyV2)),
+            wills=tuple(self.wills.by_client.values()),
+            last_will_numbers=tuple(self.wills.last_numbers.items()),
+            v3_policies=tuple(i for i, one in enumerate(policies) if isinstance(one, PolicyV3)),
         )
-        if self.format == 1:
-            return SnapshotV1(*v1_fields)
-        v2_fields = *v1_fields, self.format, tuple(self._node_versions.values())
-        needs_v3_fields = (
-            self._parameters or self._placements or self._locations or self.is_placement_paused
-        )
-        if not (needs_v3_fields or self.audit_trail or needs_v5_fields):
-            return SnapshotV2(*v2_fields)
-        placements = tuple(Placement(*placed) for placed in self._placements.items())
-        parameters = self._parameters.values()
-        locations = self._locations.values()
-        v3_fields = tuple(parameters), placements, tuple(locations), self.is_placement_paused
-        if not (self.audit_trail or needs_v5_fields):
-            return SnapshotV3(*v2_fields, *v3_fields)
-        trail = tuple((name, tuple(entries)) for name, entries in self.audit_trail.items())
-        if not needs_v5_fields:
-            return SnapshotV4(*v2_fields, *v3_fields, trail)
-        v5_fields = *v2_fields, *v3_fields, trail, self.unique_id, v2_policies, *wills
-        v3_policies = tuple(i for i in v2_policies if isinstance(policies[i], PolicyV3))
-        if not v3_policies:
-            return SnapshotV5(*v5_fields)
-        return CatalogSnapshot(*v5_fields, v3_policies)
 
     # Reading.
 
@@ -506,10 +469,7 @@ class CatalogModel:
         return next((node for node in self._nodes.values() if node.name == name), None)
 
     def node_version(self, node: int) -> NodeVersion | None:
-        """Return the node's software version, or None if the node hasn't reported it.
-
-        Nodes don't report their version while the cluster uses format 1.
-        """
+        """Return the node's software version, or None if the node hasn't reported it."""
         return self._node_versions.get(node)
 
     def replica_nodes(self, group: int) -> tuple[int, ...]:
@@ -570,7 +530,9 @@ class CatalogModel:
 
     def is_at_queue_limit(self, vhost: VirtualHost) -> bool:
         """Return whether `max-queues` is reached. The broker's own queues don't count."""
-        built_in = self._built_in_counts[vhost.name] if self.format >= Format.SYSTEM_QUEUES else 0
+        # A log that is replayed must refuse the same declarations as when it was written.
+        are_exempt = self.stored_format >= Format.SYSTEM_QUEUES
+        built_in = self._built_in_counts[vhost.name] if are_exempt else 0
         if vhost.queues_max == NO_LIMIT:
             return False
         return len(self.queues(vhost.name)) - built_in >= vhost.queues_max

@@ -19,7 +19,6 @@ import msgspec
 
 from leveret.actors import current_turn
 from leveret.catalog.log_tail import Change, read_changes
-from leveret.transport import Format
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -47,9 +46,6 @@ class QuorumReads:
         """The nodes and leaders that this turn of the actors has covered, and whether urgently."""
         self._answered_rounds: dict[NodeId, int] = {}
         self._named_changes: dict[NodeId, list[Change]] = {}
-        self._formats: dict[NodeId, int] = {}
-        """The newest format that both ends know, for each link that carries quorum reads. Nothing
-        is stored, so the cluster's format doesn't matter."""
         self._is_barrier_in_flight = False
 
     def watch(self, group: Group, links: Peers) -> None:
@@ -60,9 +56,6 @@ class QuorumReads:
         self._read_membership()
         group.on_applied(self._read_membership)
         links.on_message(CHANNEL, self._on_message)
-        for node in links.up_nodes:
-            self._on_link_up(node)
-        links.on_up(self._on_link_up)
         links.on_down(self._on_link_down)
         links.on_tick(self._on_tick)
 
@@ -94,19 +87,14 @@ class QuorumReads:
             return self._round
         nodes = self._links.up_nodes
         needs_all = is_urgent or leader not in nodes
-        meets_older_release = False
         for node in nodes:
             is_wanted = node == leader or (needs_all and node in self._voters)
-            if is_wanted and node not in self._formats:
-                meets_older_release = True
-            elif is_wanted and (node not in asked or (is_urgent and not asked[node])):
+            if is_wanted and (node not in asked or (is_urgent and not asked[node])):
                 # A node is asked again only if the question has become urgent.
                 asked[node] = is_urgent
                 question = self._round, engine.applied_index, is_urgent
                 self._links.send(node, CHANNEL, question, is_urgent=is_urgent)
         asked[leader] = is_urgent
-        if meets_older_release:
-            self.use_read_index(self._round)
         # The links write at the end of the turn, so until then the questions serve later callers.
         if not self._turn.call_at_end(asked.clear):
             asked.clear()
@@ -124,7 +112,7 @@ class QuorumReads:
                 # True stands for no changes, and False for unknown ones.
                 answer: bool | list[Change] = engine.is_voter
                 if answer and engine.last_index > applied_index:
-                    answer = self._name_changes(node, applied_index)
+                    answer = self._name_changes(applied_index)
                 self._links.send(node, CHANNEL, (number, answer), is_urgent=is_urgent)
             case (int(number), named) if self.confirmed_round < number <= self._round:
                 voters = engine.configuration.voters
@@ -142,9 +130,7 @@ class QuorumReads:
                     if 0 < needed <= len(rounds):
                         self._on_majority(rounds[-needed])
 
-    def _name_changes(self, node: NodeId, after_index: int) -> bool | list[Change]:
-        if self._formats.get(node, 0) < Format.PENDING_CHANGES:
-            return False
+    def _name_changes(self, after_index: int) -> bool | list[Change]:
         changes = read_changes(self._group.member.log, after_index)
         return False if changes is None else changes
 
@@ -182,14 +168,8 @@ class QuorumReads:
             self.on_confirmed()
         self.use_read_index(self._doubted_round)
 
-    def _on_link_up(self, node: NodeId) -> None:
-        shared = min(self._links.newest_format(node), self._group.member.formats.newest)
-        if shared >= Format.QUORUM_READS:
-            self._formats[node] = shared
-
     def _on_link_down(self, node: NodeId) -> None:
         self._answered_rounds.pop(node, None)
-        self._formats.pop(node, None)
 
     def _on_tick(self) -> None:
         """Leave an old round to the read index, which survives lost messages."""

@@ -1,7 +1,7 @@
 """The binary format of Raft log entries: a fixed frame around a payload.
 
 The frame is a pickled PySyncObj call with one bytes argument: a constant header, a length and a
-constant footer. Nothing unpickles it any more, but existing logs and older nodes use it.
+constant footer. Nothing unpickles it any more, but stored logs contain it.
 
 The payload starts with `<BQH` (version, timestamp in ms, batch count). Each batch starts with
 `<HQQII` (node, boot, sequence, command count, size). Each command is a `<I` length and its bytes.

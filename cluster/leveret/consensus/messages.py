@@ -193,7 +193,7 @@ class ReadIndexRequest(NamedTuple):
 
 
 class VoterReadIndexRequest(NamedTuple):
-    """A `ReadIndexRequest` that also confirms that its sender is still in `term`. Format 7."""
+    """A `ReadIndexRequest` that also confirms that its sender is still in `term`."""
 
     request_id: NonNegativeInt
     term: NonNegativeInt
@@ -209,8 +209,8 @@ class ReadIndexResponse(NamedTuple):
 class SubmitBatch(NamedTuple):
     """Forwards a batch of commands to the leader.
 
-    It has three type numbers on the wire, because `required_format` was added in format 2 and
-    `apply_before_commit` in format 4. On the sender's side, a large `body` is a `BufferList`.
+    Two of its three type numbers on the wire leave out the last fields.
+    On the sender's side, a large `body` is a `BufferList`.
     """
 
     boot: NonNegativeInt
@@ -374,10 +374,9 @@ TERM_POSITIONS = {kind: _term_positions(kind._fields) for kind in _TYPE_NUMBERS}
 """The fields of each message that hold a term."""
 
 _SUBMIT_WITH_FORMAT = 22
-"""The wire type number of a `SubmitBatch` that needs a format later than 1."""
 _SUBMIT_SPECULATIVE = 26
 _SUBMIT_DEFAULTS = {_TYPE_NUMBERS[SubmitBatch]: (1, False), _SUBMIT_WITH_FORMAT: (False,)}
-"""Default values for the fields that the older wire encodings of `SubmitBatch` lack."""
+"""Default values for the fields that the shorter wire encodings of `SubmitBatch` lack."""
 
 
 def to_wire(group: int, message: Message) -> tuple[object, ...]:
@@ -390,9 +389,7 @@ def to_wire(group: int, message: Message) -> tuple[object, ...]:
     if isinstance(message, SubmitBatch):
         if message.apply_before_commit:
             return (group, _SUBMIT_SPECULATIVE, *message)
-        if message.required_format > 1:
-            return (group, _SUBMIT_WITH_FORMAT, *message[:-1])
-        return (group, _TYPE_NUMBERS[SubmitBatch], *message[:-2])
+        return (group, _SUBMIT_WITH_FORMAT, *message[:-1])
     return (group, _TYPE_NUMBERS[type(message)], *message)
 
 

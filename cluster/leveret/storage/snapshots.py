@@ -4,7 +4,7 @@ For example, `snapshots/003-00000000000000004711.state` is group 3 after entry 4
 written atomically and have a checksum. Always save a snapshot before trimming or resetting the log.
 
 A large snapshot also has a `.checksums` file, which locates flipped bits (see `bitflips`). Only a
-repair needs this file, so it may be missing, and older versions ignore it.
+repair needs this file, so it may be missing.
 
 On a full disk, a reserve file is released to make room. Without a snapshot, the log could never be
 trimmed.

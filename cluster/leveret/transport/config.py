@@ -67,7 +67,7 @@ class TransportConfig:
     """Above this many unsent bytes, `Peers.is_congested` tells producers to wait."""
 
     ping_idle_s: float = 2 * TICK_S
-    """A link sends an empty keepalive frame after it has sent nothing for this long."""
+    """An idle link sends at least one keepalive in this time."""
 
     silence_timeout_s: float = 3.0
     """A link is down if it receives nothing for this long.

@@ -16,10 +16,10 @@ from .config import TransportConfig
 from .dialler import Dialler
 from .disputes import Disputes
 from .errors import HandshakeRefused, RefusalCode, TransportError
+from .formats import OLDEST_FORMAT
 from .handshake import HELLO_CHANNEL, WELCOME_CHANNEL, Handshaker, Hello
 from .handshake_frames import (
     REFUSED_CHANNEL,
-    check_format_supported,
     encode_frame,
     read_frame,
     send_last_frame,
@@ -30,7 +30,7 @@ from .leases import Leases
 from .link import Link
 from .listener import accept_forever, is_loopback
 from .log_filter import RepeatedLogFilter
-from .refusals import CodedRefusal, encode_refusal, probe_ended
+from .refusals import encode_refusal, probe_ended
 from .relay import Tunnel, TunnelManager
 from .security import certified_in_trial
 from .wire import WIRE_ERRORS, describe_error, plain_wire, tls_wire
@@ -90,7 +90,7 @@ class Connector:
         sockets: SocketFactory,
     ) -> None:
         self.accepts_unknown: Callable[[], bool] = lambda: False
-        self.agreed_format: Callable[[], int] = lambda: 1
+        self.agreed_format: Callable[[], int] = lambda: OLDEST_FORMAT
         self.before_link_hook: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
         self.removed_nodes: set[NodeId] = set()
         self.log_filter = RepeatedLogFilter()
@@ -120,6 +120,7 @@ class Connector:
             lambda: peers.cluster_id,
             incarnations.get,
             lambda: peers.voters() == {identity.node: identity.incarnation},
+            lambda: self.agreed_format(),  # noqa: PLW0108 - the node replaces it later
         )
         self.join_server = JoinServer(
             self._handshaker,
@@ -248,7 +249,7 @@ class Connector:
                 if node not in self._links:
                     self.dialler.add_hint(node, address)
                 if not is_witness:
-                    raise probe_ended(peer_hello.identity)
+                    raise probe_ended()
 
         async def exchange_frames(wire: Wire) -> bool:
             peer_hello = await self._handshaker.dial(
@@ -371,7 +372,7 @@ class Connector:
             if (
                 link
                 and link.peer_hello.identity == peer_hello.identity
-                and 0 < link.session_id == peer_hello.resume_session
+                and link.session_id == peer_hello.resume_session
             ):
                 resumed = link
             return resumed is not None
@@ -395,7 +396,7 @@ class Connector:
         self._disputes.check_testimony_is_current(peer, testimony)
         if peer_hello.identity.node < self._identity.node:
             self.dialler.add_hint(peer_hello.identity.node, peer_hello.address)
-            raise probe_ended(peer_hello.identity)
+            raise probe_ended()
         old = self._links.get(peer.node)
         if old and old.failure_reason is None and peer_hello.dial_number <= old.dial_number:
             raise HandshakeRefused("dropped a duplicate connection between two nodes")
@@ -445,7 +446,7 @@ class Connector:
                         self._disputes.on_refused(refused)
                     else:
                         assert wire is not None
-                        payload = encode_refusal(refused, self._identity)
+                        payload = encode_refusal(refused, self._identity.node)
                         await send_last_frame(wire, REFUSED_CHANNEL, payload)
             if deadline_scope.cancelled_caught and trio.current_time() >= deadline_scope.deadline:
                 failure = "the other side did not identify itself in time"
@@ -519,15 +520,12 @@ class Connector:
             if self._witness and peer_hello.testimony and self._nursery:
                 self._nursery.start_soon(self.dialler.probe_all, [peer.node])  # to tell it
                 raise HandshakeRefused(f"node {peer.node} must first register its new data folder")
-            raise CodedRefusal(
-                RefusalCode.OUTDATED,
-                peer,
+            raise HandshakeRefused(
                 f"the data folder of node {peer.node} is out of date; perhaps it was copied from a "
-                "back-up. Replace it with that node's latest data folder, or with an empty one",
+                "back-up. Replace it with that node's latest data folder, or with an empty one"
             )
         if self._disputes.rival_link(peer) is not None:
             raise HandshakeRefused(_clone_reason(peer.node))
-        check_format_supported(peer.software, peer.newest_format, self.agreed_format())
         for node, link in self._links.items():
             if node != peer.node and link.peer_hello.identity.name == peer.name:
                 raise HandshakeRefused(
@@ -550,5 +548,6 @@ def _clone_reason(node: NodeId) -> str:
     )
 
 
-def _removed(peer: Identity) -> CodedRefusal:
-    return CodedRefusal(RefusalCode.REMOVED, peer, f"node {peer.node} was removed from the cluster")
+def _removed(peer: Identity) -> HandshakeRefused:
+    reason = f"node {peer.node} was removed from the cluster"
+    return HandshakeRefused(reason, code=RefusalCode.REMOVED)

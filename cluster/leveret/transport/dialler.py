@@ -199,7 +199,7 @@ class Dialler:
             return True
         if link.is_stalled:
             # Prefer a relay, because a path that passes the handshake may still drop large packets.
-            return link.session_id > 0 and not self._relays.relays_to(node)
+            return not self._relays.relays_to(node)
         if link.via is None:
             return False
         since_s, duration_s = self._relay_hold_periods[node]

@@ -9,10 +9,9 @@ from typing import TYPE_CHECKING, Protocol
 
 import trio
 
-from .errors import HandshakeRefused, OutdatedFolder, RefusalCode
+from .errors import HandshakeRefused, RefusalCode
 from .handshake_frames import are_integers
-from .refusals import CodedRefusal
-from .witness import CLOCK_NUMBER_MIN, Sighting, Testimony, Witness
+from .witness import Sighting, Testimony, Witness
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Collection, Mapping
@@ -110,12 +109,11 @@ class Disputes:
         is_alone = peer.is_recovering or not self._relays.relays_to(peer.node)
         contradicts = (accuses and is_alone) or self._overruled_peers.get(peer.node) == peer
         if contradicts and self._serves_without(peer.node):
-            raise CodedRefusal(
-                RefusalCode.OVERRULED,
-                peer,
+            raise HandshakeRefused(
                 f"node {peer.node} has a different history than node {me}, which serves in a "
                 f"majority. Keep the data folder of node {peer.node}, because it may have messages "
                 "that the others lack",
+                code=RefusalCode.OVERRULED,
             )
 
     def check_has_not_left(self, peer_hello: Hello) -> None:
@@ -140,18 +138,10 @@ class Disputes:
 
     def on_refused(self, refusal: HandshakeRefused) -> None:
         """Act on a peer's refusal, if it means that this node can't go on."""
-        me = self._identity
         if self._serves_without(None):
             return
         if refusal.code is RefusalCode.REMOVED:
             self.removed_handler()
-        is_new_folder = self._witness and not (self._incarnations or me.is_recovering)
-        if (
-            is_new_folder
-            and me.incarnation < CLOCK_NUMBER_MIN
-            and refusal.code is RefusalCode.OUTDATED
-        ):
-            raise OutdatedFolder from None
         if refusal.code is RefusalCode.OVERRULED and refusal.sender in self._members:
             self._overruled_by.add(refusal.sender)
         if self.is_majority(self._overruled_by):

@@ -20,7 +20,6 @@ class RefusalCode(Enum):
 
     PROBE_ENDED = "probe-ended"
     REMOVED = "removed"
-    OUTDATED = "outdated"
     OVERRULED = "overruled"
 
 
@@ -48,7 +47,7 @@ class HandshakeRefused(TransportError):
 class OutdatedFolder(Exception):
     """The cluster knows a later state of this node than its data folder has.
 
-    boot, incarnation: the numbers to exceed. Both are 0 if an older release didn't name them.
+    boot, incarnation: the numbers to exceed.
     is_taken: another process is running as this node.
     """
 

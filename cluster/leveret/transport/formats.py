@@ -14,8 +14,10 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-NEWEST_FORMAT: Final = 11
+NEWEST_FORMAT: Final = 12
 """The newest format version that this release supports."""
+OLDEST_FORMAT: Final = 11
+"""The oldest format version that running nodes use. Data of older ones is only read."""
 
 
 class Format:
@@ -116,4 +118,4 @@ class FormatVersions:
     """
 
     newest: int = NEWEST_FORMAT
-    agreed: Callable[[], int] = lambda: 1
+    agreed: Callable[[], int] = lambda: OLDEST_FORMAT

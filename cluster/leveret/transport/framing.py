@@ -58,14 +58,10 @@ _PLACEHOLDER = msgspec.msgpack.Ext(0, b"")
 
 
 class FrameEncoder:
-    """Encodes the bodies of frames.
+    """Encodes the bodies of frames."""
 
-    can_attach: whether the receiver knows attachments. If not, they are copied into the payload.
-    """
-
-    def __init__(self, *, frame_max_bytes: int, can_attach: bool = False) -> None:
+    def __init__(self, *, frame_max_bytes: int) -> None:
         self._frame_max_bytes = frame_max_bytes
-        self._can_attach = can_attach
         self._attachments: list[Buffer] = []
         self._encode = msgspec.msgpack.Encoder(enc_hook=self._attach).encode
 
@@ -99,8 +95,6 @@ class FrameEncoder:
     def _attach(self, value: object) -> object:
         if not isinstance(value, BufferList):
             raise TypeError(f"the type {type(value).__name__} is not supported")
-        if not self._can_attach:
-            return bytes(value)
         size = len(value)
         parts = value.parts
         self._attachments.append(LENGTH_PREFIX.pack(size))

@@ -21,6 +21,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from .errors import HandshakeRefused
+from .formats import OLDEST_FORMAT
 from .handshake_frames import (
     NONCE_BYTES,
     OLDEST_PROTOCOL_VERSION,
@@ -28,6 +29,7 @@ from .handshake_frames import (
     PROTOCOL_VERSION,
     FieldReader,
     HandshakeFrame,
+    check_format_supported,
     read_frame,
     send_frame,
 )
@@ -62,11 +64,11 @@ class Hello:
     """The session ID of an existing link that should continue on this connection, or 0. The
     acceptor echoes the ID if it has that link; otherwise a new link starts."""
     address: Address | None = None
-    """Where the sender can be dialled. Releases before format 8 neither send nor read it."""
+    """Where the sender can be dialled."""
     testimony: Testimony | None = None
-    """The sender's knowledge of the receiver. Releases before format 8 ignore it."""
+    """The sender's knowledge of the receiver."""
     cluster_id: int = 0
-    """The random ID of the sender's cluster. It is 0 in a new folder, and before format 9."""
+    """The random ID of the sender's cluster. It is 0 until the folder has stored it."""
     is_only_voter: bool = False
     """Whether the sender forms a majority by itself, for example after `cluster survive`."""
 
@@ -159,6 +161,7 @@ class Handshaker:
     cluster_id: Callable[[], int] = lambda: 0
     admitted_incarnation: Callable[[NodeId], int | None] = lambda _: None
     is_only_voter: Callable[[], bool] = lambda: False
+    agreed_format: Callable[[], int] = lambda: OLDEST_FORMAT
 
     def is_foreign(self, hello: Hello) -> bool:
         """Return whether the sender's folder belongs to another cluster with the same name.
@@ -263,6 +266,7 @@ class Handshaker:
             raise HandshakeRefused(
                 f"node {peer.node} belongs to the cluster {peer.cluster!r}, not to {me.cluster!r}"
             )
+        check_format_supported(peer.software, peer.newest_format, self.agreed_format())
         if peer.restore_id != me.restore_id:
             raise HandshakeRefused(
                 f"nodes {peer.node} and {me.node} are no longer in the same cluster, because one "
@@ -289,7 +293,7 @@ class Handshaker:
             )
         if peer == me:
             if not hello.dial_number:  # `join` may name this node itself
-                raise probe_ended(peer)
+                raise probe_ended()
             raise HandshakeRefused("this node now has the last known address of another member")
         if peer.node == me.node:
             raise HandshakeRefused(

@@ -207,18 +207,15 @@ class FieldReader:
         return value
 
     def format_version(self) -> int:
-        """Return the newest data format that the peer supports.
-
-        Leveret's first release doesn't send this field, and supports only format 1.
-        """
+        """Return the newest data format that the peer supports. A missing field means 1."""
         return self.integer("format", low=1) if "format" in self._payload else 1
 
     def optional_integer(self, key: str) -> int:
-        """Return an integer field that older releases don't send, or 0 if it is missing."""
+        """Return an integer field, or 0 if it is missing."""
         return self.integer(key) if key in self._payload else 0
 
     def optional_integers(self, key: str, *, count: int) -> tuple[int, ...]:
-        """Return a list of `count` integers that older releases don't send, or () if missing."""
+        """Return a list of `count` integers, or () if the field is missing."""
         if key not in self._payload:
             return ()
         if not are_integers(value := self._payload[key], count):

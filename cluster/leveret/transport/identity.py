@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple, NewType
 
+from .formats import NEWEST_FORMAT
+
 __all__ = ["Address", "Identity", "NodeId"]
 
 NodeId = NewType("NodeId", int)
@@ -37,7 +39,7 @@ class Identity:
     """The node's boot number, which increases with each start."""
     software: str
     """The software's name and version, for the peer's log."""
-    newest_format: int = 1
+    newest_format: int = NEWEST_FORMAT
     """The newest version of the cluster's data and message format that the node supports."""
     restore_id: int = 0
     """A random number if the cluster was restored from a backup, or 0. This distinguishes

@@ -17,6 +17,7 @@ import trio
 
 from .config import TransportConfig
 from .errors import HandshakeRefused, TransportError
+from .formats import NEWEST_FORMAT
 from .handshake_frames import (
     HANDSHAKE_FRAME_MAX_BYTES,
     NONCE_BYTES,
@@ -95,7 +96,7 @@ async def join_cluster(
     folder: Path,
     name: str = "",
     cluster: str = "",
-    newest_format: int = 1,
+    newest_format: int = NEWEST_FORMAT,
     config: TransportConfig | None = None,
     make_nonce: Callable[[int], bytes] = secrets.token_bytes,
 ) -> JoinResult:

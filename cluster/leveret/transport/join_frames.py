@@ -20,6 +20,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from .errors import HandshakeRefused
+from .formats import NEWEST_FORMAT
 from .handshake_frames import OLDEST_PROTOCOL_VERSION, PROTOCOL_MAGIC, PROTOCOL_VERSION, FieldReader
 from .identity import Address, Identity, NodeId
 
@@ -63,7 +64,7 @@ class JoinRequest:
     """The expected cluster's name. If it is empty, any cluster with the token will do."""
     public_key: bytes
     """The public key to certify, as DER; empty without TLS."""
-    newest_format: int = 1
+    newest_format: int = NEWEST_FORMAT
     """The newest format version that the node supports."""
 
     def payload(self, nonce: bytes) -> dict[str, object]:

@@ -7,8 +7,6 @@ To go on without a node, another one *revokes* the lease. That is done when the 
 when the grants of a majority have run out. These voters grant no more until the holder has heard of
 the revocation. Either way, the holder counts a *lapse*, and must catch up before it acts again.
 A closed link proves nothing, because the holder may not have seen it close.
-
-Nodes of older releases take no part. They count as granting while their links work.
 """
 
 from __future__ import annotations
@@ -22,7 +20,6 @@ import trio
 
 from leveret.actors import paced
 
-from .formats import Format
 from .identity import NodeId
 from .messages import PeerMessage, typed_handler
 from .timing import LEASE_S, TICK_S, lease_wait_s
@@ -81,8 +78,6 @@ class Links(Protocol):
     @property
     def known_nodes(self) -> frozenset[int]: ...
     def send(self, node: NodeId, channel: str, payload: object) -> bool: ...
-    def newest_format(self, node: NodeId) -> int: ...
-    def is_responsive(self, node: NodeId) -> bool: ...
     def on_message(self, channel: str, handler: Callable[[NodeId, object], None]) -> None: ...
     def on_tick(self, handler: Callable[[], None]) -> None: ...
     def on_up(self, handler: Callable[[NodeId], None]) -> None: ...
@@ -225,7 +220,7 @@ class Leases:
     def _on_link_up(self, node: NodeId) -> None:
         self._renew()
         for holder, revocation in self._revocations.items():
-            self._send_revocation(node, holder, revocation)
+            self._links.send(node, self._channel, Revoke(holder, revocation.number))
 
     def _on_link_down(self, node: NodeId) -> None:
         """Rely on nothing that the node has said, because it may restart and forget it."""
@@ -245,8 +240,7 @@ class Leases:
             grant.ends_s = grant.duration_s = -math.inf  # An answer on its way grants nothing.
         self._update_deadline()
         for node in self._links.up_nodes:
-            if self._links.newest_format(node) >= Format.LEASES:
-                self._links.send(node, self._channel, Release())
+            self._links.send(node, self._channel, Release())
 
     def round_trip_s(self, node: NodeId) -> float:
         """Return how long a peer took for its last answer, or has taken for the next one so far."""
@@ -285,9 +279,7 @@ class Leases:
         duration_s = self._duration_s()
         for node in links.up_nodes:
             grant = self._grants.setdefault(node, _Grant())
-            if links.newest_format(node) < Format.LEASES:
-                grant.ends_s = now_s + LEASE_S if links.is_responsive(node) else -math.inf
-            elif grant.asked_s is None and self.is_wanted():
+            if grant.asked_s is None and self.is_wanted():
                 grant.asked_s = now_s
                 grant.duration_s = duration_s
                 # The peer keeps only the last request, which may be for a shorter lease.
@@ -352,7 +344,7 @@ class Leases:
             revocation = self._revocations[holder] = _Revocation(next(self._numbers))
             revocation.ends_s[self._node] = trio.current_time() + self._stop_granting(holder)
             for node in self._links.up_nodes:
-                self._send_revocation(node, holder, revocation)
+                self._links.send(node, self._channel, Revoke(holder, revocation.number))
             while (remaining_s := self._end_s(holder, revocation) - trio.current_time()) > 0:
                 with trio.CancelScope() as revocation.sleep:
                     await trio.sleep(min(remaining_s, TICK_S))  # The voters may change.
@@ -360,13 +352,6 @@ class Leases:
             async for waiter in paced(waiters):
                 waiter()
         del self._waiters[holder]
-
-    def _send_revocation(self, node: NodeId, holder: int, revocation: _Revocation) -> None:
-        if self._links.newest_format(node) >= Format.LEASES:
-            self._links.send(node, self._channel, Revoke(holder, revocation.number))
-        else:
-            revocation.ends_s[node] = -math.inf
-            revocation.sleep.cancel()
 
     def _stop_granting(self, holder: int) -> float:
         """Return for how many more seconds the holder may rely on this node."""

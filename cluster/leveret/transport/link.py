@@ -7,8 +7,7 @@ channels, and votes in particular. Messages within a channel stay in order.
 An idle side sends keepalives, and a side that receives nothing for too long fails the link. Any
 received byte counts, so a slow, large payload doesn't cause a timeout.
 
-If both nodes support `Format.LINK_RESUME`, a link can move to another connection without
-losing a byte.
+A link can move to another connection without losing a byte.
 Each side keeps what it has sent until the peer acknowledges it, and starts a new connection with
 the offset from which it resends.
 """
@@ -30,7 +29,6 @@ from leveret.actors.poller import NODE_POLLER
 from . import framing
 from .buffers import PART_BYTES_MIN, Buffer, BufferQueue
 from .errors import FrameError
-from .formats import Format
 from .handshake_frames import REFUSED_CHANNEL, read_exactly, send_refusal
 from .refusals import parse_refusal
 from .timing import ANNOUNCED_PAUSE_MAX_S, TICKS_UNTIL_SILENT, TICKS_UNTIL_STALLED
@@ -93,9 +91,8 @@ def tick_interval_s(config: TransportConfig) -> float:
 class Link:
     """An authenticated connection to a peer. Once it has failed, it stays failed.
 
-    session_id: the dial number of the link's first connection; 0 if the link can't be resumed.
+    session_id: the dial number of the link's first connection.
     dial_number: the dialler's sequence number for the current connection.
-    shared_format: the newest format version that both nodes support.
     welcome_frame: the handshake's last frame, which is sent before any message.
     via: the node that relays the link, or None if it is direct.
     """
@@ -114,7 +111,6 @@ class Link:
         "_fragment_queues",
         "_handlers",
         "_has_new_activity",
-        "_has_queued_since_tick",
         "_has_received_since_tick",
         "_has_stale_ack",
         "_has_warned_of_unknown_channel",
@@ -154,12 +150,10 @@ class Link:
         config: TransportConfig,
         *,
         dial_number: int,
-        shared_format: int,
         welcome_frame: bytes,
     ) -> None:
-        can_resume = shared_format >= Format.LINK_RESUME
         self.dial_number = dial_number
-        self.session_id = dial_number if can_resume else 0
+        self.session_id = dial_number
         self.via: NodeId | None = wire.via
         self.peer_hello = hello
         self.node: NodeId = hello.identity.node
@@ -173,10 +167,7 @@ class Link:
         self._config = config
         self._scope = trio.CancelScope()
 
-        self._encoder = framing.FrameEncoder(
-            frame_max_bytes=config.frame_max_bytes,
-            can_attach=shared_format >= Format.ATTACHMENTS,
-        )
+        self._encoder = framing.FrameEncoder(frame_max_bytes=config.frame_max_bytes)
         self._batch: list[Buffer] = []
         """The buffers for the next write."""
         self._batch_bytes = 0
@@ -200,7 +191,6 @@ class Link:
         self._peer_paused_until_s = -math.inf
         self._silent_ticks = 0
         self._silent_ticks_max = math.ceil(config.silence_timeout_s / tick_interval_s(config))
-        self._has_queued_since_tick = True
         self._protocol_error: str | None = None
         self._has_warned_of_unknown_channel = False
         self._decoder = framing.FrameDecoder(
@@ -211,7 +201,7 @@ class Link:
         """The sent bytes that the peer has not acknowledged. They start at `_acked_bytes`."""
         self._acked_bytes = 0
         self._received_bytes = 0
-        self._ack_at_bytes = _ACK_INTERVAL_BYTES if can_resume else math.inf
+        self._ack_at_bytes = _ACK_INTERVAL_BYTES
         self._has_stale_ack = False
         self._ticks_without_new_ack = 0
         """The number of ticks in which the peer acknowledged no new bytes."""
@@ -246,14 +236,9 @@ class Link:
     async def answers(self) -> bool:
         """Return True once the peer acknowledges a new frame, or False once the link fails."""
         sent_bytes = self._acked_bytes + self._resend_buffer.size
-        received_bytes = self._received_bytes
-        if self.session_id:
-            self._send_ack()
+        self._send_ack()
         while self.failure_reason is None:
-            # The oldest releases send only keepalives.
-            if self._acked_bytes > sent_bytes or (
-                not self.session_id and self._received_bytes > received_bytes
-            ):
+            if self._acked_bytes > sent_bytes:
                 return True
             await trio.sleep(self._config.retry_min_s)
         return False
@@ -308,10 +293,8 @@ class Link:
         else:
             self._batch += (framing.LENGTH_PREFIX.pack(size), *parts)
             self._batch_bytes = batch_bytes
-        if is_urgent:
-            self._has_queued_since_tick = True
-            if not self._turn.call_at_end(self._write_now):
-                self._idle_writer.unpark()
+        if is_urgent and not self._turn.call_at_end(self._write_now):
+            self._idle_writer.unpark()
         queued_bytes = self._batch_bytes + self._fragment_bytes + self._sending_bytes
         if queued_bytes > config.queue_limit_bytes:
             self.fail(
@@ -340,7 +323,7 @@ class Link:
             self._scope.cancel()
 
     def tick(self, *, has_majority: bool) -> None:
-        """Check for silence, and send a keepalive or acknowledgement. Call this periodically.
+        """Check for silence, and send an acknowledgement as a keepalive. Call this periodically.
 
         Silence is counted in ticks instead of seconds, so a pause of this process doesn't fail the
         link.
@@ -356,20 +339,10 @@ class Link:
             silent_s = self._silent_ticks * tick_interval_s(self._config)
             self.fail(f"the other node sent nothing for {silent_s:g} s")
             return
-        if self.session_id:
-            if self._has_stale_ack:
-                self._ticks_without_new_ack += 1
-            self._has_stale_ack = False
-            self._send_ack()
-        elif (
-            not self._has_queued_since_tick
-            and not self._sending_bytes
-            and self.failure_reason is None
-        ):
-            self._batch.append(framing.KEEPALIVE_FRAME)
-            self._batch_bytes += len(framing.KEEPALIVE_FRAME)
-            self._idle_writer.unpark()
-        self._has_queued_since_tick = False
+        if self._has_stale_ack:
+            self._ticks_without_new_ack += 1
+        self._has_stale_ack = False
+        self._send_ack()
 
     async def run(self) -> None:
         """Send and receive until the link fails. `failure_reason` then says why."""
@@ -476,8 +449,7 @@ class Link:
         self._batch_bytes = 0
         if size < PART_BYTES_MIN * len(batch):
             batch = [b"".join(batch)]
-        if self.session_id:
-            self._resend_buffer.add(batch, size)
+        self._resend_buffer.add(batch, size)
         return batch, size
 
     def _append_round(self) -> None:

@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import trio
 
-from .formats import Format
 from .identity import NodeId
 from .leases import Leases, Links
 from .link import Link, tick_interval_s
@@ -62,6 +61,8 @@ def slow_limit_s(usual_s: float) -> float:
 class _Peers(Links, Protocol):
     delivery_leases: Leases
     verdicts: Verdicts
+
+    def is_responsive(self, node: NodeId) -> bool: ...
 
 
 class _Traffic:
@@ -285,8 +286,7 @@ class LinkHealth:
             log.warning("the other nodes no longer report the network of this node as slow")
 
     def _send_report(self, node: NodeId) -> None:
-        if self._peers.newest_format(node) >= Format.LINK_HEALTH:
-            self._peers.send(node, CHANNEL, tuple(self._reports[self._node]))
+        self._peers.send(node, CHANNEL, tuple(self._reports[self._node]))
 
     def _on_link_up(self, node: NodeId) -> None:
         self._reports[node] = _Report()

@@ -24,7 +24,6 @@ from .config import TransportConfig
 from .connector import Connector
 from .disputes import STATE_CHANNEL, Disputes
 from .errors import TransportError
-from .formats import Format
 from .handshake import Hello
 from .identity import NodeId
 from .leases import Leases
@@ -257,11 +256,7 @@ class Peers:
     @asynccontextmanager
     async def announced_pause(self) -> AsyncIterator[None]:
         """Let the block hold up the whole process, without the peers electing new leaders."""
-        links = [
-            link
-            for node, link in self._links.items()
-            if self.newest_format(node) >= Format.ANNOUNCED_PAUSES
-        ]
+        links = list(self._links.values())
         try:
             for link in links:
                 link.enqueue(PAUSE_CHANNEL, payload=True)
@@ -429,14 +424,12 @@ class Peers:
         assert self._nursery is not None, "`run` must be running"
         node = peer_hello.identity.node
         peer = peer_hello.identity
-        shared_format = min(peer.newest_format, self._identity.newest_format)
         link = Link(
             wire,
             peer_hello,
             self._handlers,
             self.config,
             dial_number=dial_number,
-            shared_format=shared_format,
             welcome_frame=welcome_frame,
         )
         link.on_stall_eased = self._observe_links
@@ -450,9 +443,7 @@ class Peers:
         if peer.is_recovering:
             return
         self.up_nodes |= {node}
-        self.verdicts.on_link_up(
-            node, boot=peer.boot, can_resume=shared_format >= Format.LINK_RESUME
-        )
+        self.verdicts.on_link_up(node, boot=peer.boot)
         self._connector.log_filter.reset(f"dial {node}")
         self._connector.log_filter.reset(f"accept {link.remote_address.host}")
         log.info(

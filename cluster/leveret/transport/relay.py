@@ -165,7 +165,7 @@ class TunnelManager:
 
     def announce_links(self) -> None:
         """Tell the peers about this node's links, if these have changed."""
-        links = {node: link.can_relay for node, link in self._links.items() if link.session_id}
+        links = {node: link.can_relay for node, link in self._links.items()}
         if links != self._announced_links:
             self._announced_links = links
             for node in links:

@@ -8,7 +8,6 @@ A request travels as `(tag, ID, *fields)`, and its reply as `(tag, ID, value)`.
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
@@ -19,9 +18,7 @@ from typing import TYPE_CHECKING, Generic, Protocol, TypeVar
 import trio
 from msgspec import ValidationError
 
-from .formats import Format
 from .identity import NodeId
-from .legacy.repeats import repeat_delays_s
 from .messages import decode, warn_malformed
 
 if TYPE_CHECKING:
@@ -129,13 +126,12 @@ class Requests(Generic[Q, R]):
         """
         changed = trio.lowlevel.ParkingLot()
         replies: list[R] = []
-        repeat_at_s: dict[NodeId, float] = {}  # for each node that owes a reply
-        delays_s = repeat_delays_s()
+        asked: set[NodeId] = set()  # the nodes that owe a reply
 
         def on_result(node: NodeId, result: R | Unreachable) -> None:
             # A former leader's refusal must not end the wait for the new one.
             if isinstance(result, Unreachable) or group.leader not in {node, None}:
-                repeat_at_s.pop(node, None)
+                asked.discard(node)
             else:
                 replies.append(result)
                 changed.unpark_all()
@@ -145,16 +141,12 @@ class Requests(Generic[Q, R]):
             stack.enter_context(self._watch_links(changed.unpark_all))
             while not replies:
                 leader = NodeId(group.leader or 0)
-                now_s = trio.current_time()
-                is_up = leader in self._peers.up_nodes
-                if (is_up or leader == self._node) and repeat_at_s.get(leader, now_s) <= now_s:
-                    repeat_at_s[leader] = math.inf
-                    if is_up and self._peers.newest_format(leader) < Format.ANSWERED_REQUESTS:
-                        repeat_at_s[leader] = now_s + next(delays_s)
+                is_reachable = leader == self._node or leader in self._peers.up_nodes
+                if is_reachable and leader not in asked:
+                    asked.add(leader)
                     stack.callback(self.send(leader, request, partial(on_result, leader)))
                 if not replies:
-                    with trio.move_on_at(repeat_at_s.get(leader, math.inf) if is_up else math.inf):
-                        await changed.park()
+                    await changed.park()
         return replies[0]
 
     @contextmanager

@@ -48,9 +48,6 @@ assert lease_wait_s(LEASE_S) + TICK_S < APPLY_TIMEOUT_S <= TICKS_UNTIL_SILENT * 
     "a silent node's lease must have ended when the others give up, or a failover would wait twice"
 )
 assert SILENT_REPORT_TIMEOUT_S < LEASE_S, "a failed leader must cost no more than its lease"
-assert (TICKS_UNTIL_STALLED + 1) * TICK_S < APPLY_TIMEOUT_S, (
-    "an older release has no lease, and must notice a stalled link before it is skipped"
-)
 assert (TICKS_UNTIL_SILENT + 1) * TICK_S + 2 <= FAILOVER_MAX_S, (
     "a worker may hold a redelivered task for 1 s, both before and after a link is closed"
 )

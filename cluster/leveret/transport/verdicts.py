@@ -64,7 +64,6 @@ class _Peer:
     state: PeerState = PeerState.DOWN
     contact: Contact = Contact.NONE
     missed_ticks: int = 0
-    can_be_overdue: bool = False
     boot: int | None = None
     ended_boots: dict[int, float] = field(default_factory=dict)
 
@@ -138,15 +137,14 @@ class Verdicts:
 
     # Events
 
-    def on_link_up(self, node: int, *, boot: int, can_resume: bool) -> None:
-        """Record a new link. One that can't be resumed or relayed is never overdue."""
+    def on_link_up(self, node: int, *, boot: int) -> None:
+        """Record a new link."""
         peer = self._peers.setdefault(node, _Peer(math.inf))
         if peer.boot is not None and peer.boot != boot:
             peer.ended_boots[peer.boot] = peer.missing_since_s
             if len(peer.ended_boots) > ENDED_BOOTS_MAX:
                 del peer.ended_boots[next(iter(peer.ended_boots))]
         peer.boot = boot
-        peer.can_be_overdue = can_resume
         peer.missing_since_s = math.inf
         self._overdue_nodes.discard(node)
         peer.contact = Contact.FLOWING
@@ -205,6 +203,6 @@ class Verdicts:
             return PeerState.SLOW if is_slow else PeerState.HEALTHY
         # Clients don't wait for a slow node, so it is overdue as soon as it stalls.
         is_late = is_slow or peer.missed_ticks >= TICKS_UNTIL_OVERDUE
-        if is_late and peer.can_be_overdue and self.has_majority:
+        if is_late and peer.boot is not None and self.has_majority:
             return PeerState.OVERDUE
         return _STATE_BY_CONTACT[peer.contact]

@@ -16,9 +16,6 @@ import trio
 
 from .errors import OutdatedFolder
 
-CLOCK_NUMBER_MIN = 1 << 40
-"""Releases before format 8 number folders and boots by the clock, so with at least this."""
-
 
 class Start(NamedTuple):
     """One start of a data folder.

@@ -91,7 +91,7 @@ from leveret.node.members.placement import ReplicaPlacer
 from leveret.node.members.quorum import QuorumMonitor
 from leveret.node.members.roster import Roster
 from leveret.node.members.sightings import forget_sightings, open_witness, store_sightings
-from leveret.node.members.upgrades import FormatUpgrader
+from leveret.node.members.upgrades import FormatUpgrader, raise_stored_format
 from leveret.node.repair.catalog_copy import snapshot_catalog_after_changes
 from leveret.node.repair.folder import (
     DamagedFolder,
@@ -112,7 +112,6 @@ from leveret.protocols.stream.messages import to_stored_record
 from leveret.storage import CorruptJournal, Disk, Journal, JournalConfig, Scrubber
 from leveret.storage.recovery import mark_incomplete
 from leveret.transport import Address, OutdatedFolder, Peers
-from leveret.transport.witness import CLOCK_NUMBER_MIN
 
 from .consensus_stack import SOFTWARE, ConsensusStack, build_consensus_stack, build_transport
 from .environment import SYSTEM_ENVIRONMENT, Environment
@@ -120,11 +119,9 @@ from .listeners import ClientListeners, with_bound_ports
 from .startup import (
     GUEST,
     hold_what_reaches_outside,
-    import_when_supported,
     register_node,
     remove_other_nodes,
     run_unless_stopped,
-    wait_until_imported,
     wait_until_voters,
 )
 from .stop_schedule import StopSchedule, StopStep
@@ -235,11 +232,7 @@ async def _supersede(
             "this one. One of the two is probably a clone. To add a node, start it "
             "with an empty data folder and --join. To move the node, stop the other process first"
         )
-    boot = outdated.boot
     incarnation = outdated.incarnation
-    if not (boot or incarnation):
-        # A release before format 8 doesn't say which numbers it expects, but they are times.
-        boot = incarnation = max(environment.wall_clock_ms(), CLOCK_NUMBER_MIN)
     has_peers = len(member.members) > 1
     if (was_empty and has_peers) or incarnation > member.incarnation:
         log.info("this data folder replaces another one, so the node first fetches the data")
@@ -250,7 +243,7 @@ async def _supersede(
             "The node won't vote or serve clients until it has caught up with the other nodes"
         )
         await mark_incomplete(disk)
-    await allocate_boot(disk, random_bytes, above=boot)
+    await allocate_boot(disk, random_bytes, above=outdated.boot)
     return member
 
 
@@ -371,9 +364,9 @@ async def _recover_damaged_folder(
         async with _recovering(config, membership, disk, environment) as (folder, peers):
             if is_alone:
                 await recover_standalone(folder)
-                return membership
-            if await recover_in_cluster(folder, disk, peers):
-                return membership
+            else:
+                await recover_in_cluster(folder, disk, peers)
+            return membership
     except CorruptJournal:
         if is_alone:
             raise
@@ -560,7 +553,8 @@ async def _join_cluster(
         knows_time=stack.clock.is_set,
     )
     await stack.clock.is_set.wait()
-    later = await register_node(
+    await raise_stored_format(catalog)
+    await register_node(
         context.config,
         membership,
         catalog,
@@ -569,8 +563,7 @@ async def _join_cluster(
         upgrader.upgrade_if_supported,
     )
     stack.peers.disputes.is_serving = True
-    await nursery.start(stack.cluster_id.run)
-    nursery.start_soon(import_when_supported, catalog, later)
+    await stack.cluster_id.fetch_if_missing()
     stack.desired_members.is_known = True
     # Wait until the nodes are voters, so that messages are confirmed by a majority of the intended
     # cluster. A node that didn't found the cluster waits for itself, because it may have joined
@@ -578,7 +571,6 @@ async def _join_cluster(
     await wait_until_voters(replicas, membership.members if is_founder else [stack.node])
     if is_founder:
         await context.placer.wait_until_placed()
-    await wait_until_imported(later, lambda: map(stack.peers.newest_format, stack.all_members()))
     if membership.listen is not None:
         await nursery.start(replicas.catch_up.run)
     return True

@@ -94,7 +94,7 @@ class ConsensusStack:
     def abandoned_incarnation(self) -> int | None:
         """Return the incarnation that this folder has given up, although it has all its data.
 
-        Release 1.1.0 did that when it met a node of another cluster.
+        A stored folder can be in this state if it has met a node of another cluster.
         """
         admitted = self.catalog.model.node(self.node)
         current = self.membership.incarnation

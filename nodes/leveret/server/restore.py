@@ -109,7 +109,7 @@ async def _verify_copy(disk: Disk, backup_folder: Path) -> RestoreResult:
     finally:
         snapshots.close()
         journal.close()
-    # Releases before format 8 store the time of a back-up as its incarnation.
+    # A stored back-up without `restored` has its time as its incarnation.
     made_ms = member.restored or member.incarnation
     return RestoreResult(member.cluster, member.name, made_ms, size_bytes=0)
 

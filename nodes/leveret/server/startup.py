@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -45,7 +45,6 @@ from leveret.node.configuration.sections import (
 from leveret.node.definitions.files import read_definitions
 from leveret.node.definitions.merge import (
     already_exists,
-    is_supported_by_all,
     submit_all,
     without_replaced_policies,
 )
@@ -105,10 +104,8 @@ async def register_node(
     identity: Identity,
     environment: Environment,
     upgrade_format: Callable[[], Awaitable[None]],
-) -> deque[PendingDefinition]:
+) -> None:
     """Register this boot in the catalog, and initialize the catalog if it is new.
-
-    Return the definitions that some member doesn't support yet, for `import_when_supported`.
 
     Raises:
         MembershipError: the cluster has more shards than this node is configured for.
@@ -118,7 +115,7 @@ async def register_node(
     import_context = ImportContext(identity.node, identity.boot, environment.hash_password)
     pending = await environment.in_thread(partial(_commands_for, definitions, import_context))
     is_guest_replaced = _replaces_guest(pending) and not environment.keeps_guest
-    deferred: deque[PendingDefinition] | None = None
+    is_import_planned = False
     while True:
         try:
             await catalog.barrier(WAIT_LOG_INTERVAL_S)
@@ -148,10 +145,11 @@ async def register_node(
             )
             await upgrade_format()  # before a new cluster gets its first queue
             program = node_version_of(identity)
-            if catalog.model.format > 1 and catalog.model.node_version(identity.node) != program:
+            if catalog.model.node_version(identity.node) != program:
                 await catalog.change(ReportNodeVersion(program), WAIT_LOG_INTERVAL_S)
-            if deferred is None:
-                pending, deferred = _plan_import(config.node, catalog, pending, digest.hexdigest())
+            if not is_import_planned:
+                pending = _plan_import(config.node, catalog, pending, digest.hexdigest())
+                is_import_planned = True
             await _import_definitions(catalog, pending)
         except CatalogTimeout:
             log.warning("this node is waiting for a majority of the cluster's nodes")
@@ -165,29 +163,22 @@ async def register_node(
             # cancelled.
             await trio.sleep_forever()
         else:
-            return deferred
+            return
 
 
 def _plan_import(
     node: NodeSection, catalog: Catalog, pending: Collection[PendingDefinition], digest: str
-) -> tuple[deque[PendingDefinition], deque[PendingDefinition]]:
-    """Return what to import now, and what to import when all members support it."""
-    model = catalog.model
-    now: deque[PendingDefinition] = deque()
-    later: deque[PendingDefinition] = deque()
-    for title, command in pending:
-        stage = now if is_supported_by_all(model, command) else later
-        stage.append((title, command))
-    if pending and node.skip_unchanged_definitions:
-        mark = make_set_parameter_command(model, DEFINITIONS_HASH, digest)
-        known = model.parameter(mark.vhost, mark.component, mark.name)
-        if known is not None and known.value == mark.value:
-            log.info("the definitions are unchanged, so this node doesn't import them again")
-            return deque(), deque()
-        # The hash comes last, so that an interrupted import is repeated.
-        last = later if later or not is_supported_by_all(model, mark) else now
-        last.append(("the hash of the definitions", mark))
-    return now, later
+) -> deque[PendingDefinition]:
+    """Return the definitions to import."""
+    if not (pending and node.skip_unchanged_definitions):
+        return deque(pending)
+    mark = make_set_parameter_command(catalog.model, DEFINITIONS_HASH, digest)
+    known = catalog.model.parameter(mark.vhost, mark.component, mark.name)
+    if known is not None and known.value == mark.value:
+        log.info("the definitions are unchanged, so this node doesn't import them again")
+        return deque()
+    # The hash comes last, so that an interrupted import is repeated.
+    return deque([*pending, ("the hash of the definitions", mark)])
 
 
 async def _hash_default_password(node: NodeSection, environment: Environment) -> PasswordHash:
@@ -262,39 +253,6 @@ async def hold_what_reaches_outside(catalog: Catalog) -> None:
             "services wait. To start them, run `leveret ctl start_held`",
             extra={"count": len(held)},
         )
-
-
-async def import_when_supported(catalog: Catalog, pending: deque[PendingDefinition]) -> None:
-    """Import the remaining definitions as soon as all members support them."""
-    upgraded = trio.lowlevel.ParkingLot()
-    catalog.on_upgrade(upgraded.unpark_all)
-    while pending:
-        if all(is_supported_by_all(catalog.model, command) for _, command in pending):
-            with suppress(CatalogTimeout):
-                await _import_definitions(catalog, pending)
-        else:
-            await upgraded.park()
-
-
-async def wait_until_imported(
-    pending: Collection[PendingDefinition], member_formats: Callable[[], Iterable[int]]
-) -> None:
-    """Wait for `import_when_supported`, unless a member is known to be too old.
-
-    The cluster keeps its format while a member is down, and the definitions may restrict access.
-
-    member_formats: returns the newest format of each member, or 0 if it isn't connected.
-    """
-    next_log_s = trio.current_time() + WAIT_LOG_INTERVAL_S
-    needed = max((command.required_format for _, command in pending), default=0)
-    while pending and not any(0 < newest < needed for newest in member_formats()):
-        if trio.current_time() >= next_log_s:
-            next_log_s += WAIT_LOG_INTERVAL_S
-            log.warning(
-                "this node serves no clients until its definitions are imported, which needs all "
-                "members; start the missing ones, or remove them"
-            )
-        await trio.sleep(POLL_INTERVAL_S)
 
 
 def client_urls(amqp: AmqpSection, peer_address: Address) -> tuple[str, ...]:

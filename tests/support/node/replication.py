@@ -43,9 +43,9 @@ def set_syncs(world: SimulatedCluster, seconds: float) -> None:
         host.disk.faults.sync_duration_range_s = (seconds, seconds)
 
 
-def _has_settled(world: SimulatedCluster, held_format: int | None) -> bool:
+def _has_settled(world: SimulatedCluster) -> bool:
     """Return whether the nodes have agreed on a format, and leaders stay where they are."""
-    newest = held_format or min(host.newest_format for host in world.hosts.values())
+    newest = min(host.newest_format for host in world.hosts.values())
     return all(
         replicas._formats.agreed() == newest
         and group.leader is not None
@@ -55,7 +55,7 @@ def _has_settled(world: SimulatedCluster, held_format: int | None) -> bool:
     )
 
 
-async def start(world: SimulatedCluster, held_format: int | None = None) -> list[NodeId]:
+async def start(world: SimulatedCluster) -> list[NodeId]:
     """Start a cluster with the queues `written` and `synced` in one log; its leader comes first."""
     world.use_single_shard()
     world.start()
@@ -65,7 +65,7 @@ async def start(world: SimulatedCluster, held_format: int | None = None) -> list
         declare = spec.QueueDeclare(queue=queue, durable=True, arguments=arguments)
         await client.call(declare, spec.QueueDeclareOk)
     client.drop()
-    assert await wait_until(lambda: _has_settled(world, held_format), within_s=30)
+    assert await wait_until(lambda: _has_settled(world), within_s=30)
     await trio.sleep(2)  # A node that starts assumes that it has granted leases.
     return sorted(world.nodes, key=lambda node: node != world.leader(SHARD))
 

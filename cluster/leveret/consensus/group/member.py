@@ -226,11 +226,10 @@ class RaftMember:
             is_congested=is_congested,
             now_s=now_s,
             config=self.config,
-            formats=self.formats,
         )
         self.outbox = submissions.outbox
         self.non_members = submissions.non_members
-        self.reads = ReadIndexTracker(node, boot, send_to_member, self.formats)
+        self.reads = ReadIndexTracker(node, boot, send_to_member)
         self.commit_waiters: list[tuple[int, Callable[[], None]]] = []
         """Callbacks, each with the speculatively applied entry whose commit it waits for."""
         self.retention = LogRetention(self.config)

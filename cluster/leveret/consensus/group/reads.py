@@ -26,8 +26,7 @@ from leveret.consensus.messages import (
     VoterReadIndexRequest,
 )
 from leveret.consensus.raft.engine import RaftEngine
-from leveret.transport import Format, NodeId
-from leveret.transport.formats import FormatVersions
+from leveret.transport import NodeId
 
 ReadCallback = Callable[[], None]
 
@@ -45,9 +44,7 @@ class ReadIndexTracker:
         node: NodeId,
         boot: int,
         send: Callable[[NodeId, Message], object],
-        formats: FormatVersions,
     ) -> None:
-        self._formats = formats
         self._node = node
         self._send = send
         self._readers = PendingReads(boot)
@@ -131,7 +128,7 @@ class ReadIndexTracker:
         if request_id is not None and leader is not None:
             if leader == self._node:
                 self._unconfirmed_requests.append((leader, request_id))
-            elif engine.is_voter and self._formats.agreed() >= Format.VOTER_READS:
+            elif engine.is_voter:
                 self._send(leader, VoterReadIndexRequest(request_id, engine.term))
             else:
                 self._send(leader, ReadIndexRequest(request_id))

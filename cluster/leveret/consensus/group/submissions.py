@@ -24,8 +24,7 @@ from leveret.consensus.state.sessions import (
     ProposalQueue,
     UnknownReply,
 )
-from leveret.transport import Format, NodeId
-from leveret.transport.formats import FormatVersions
+from leveret.transport import NodeId
 
 log = logging.getLogger(__name__)
 
@@ -53,7 +52,6 @@ class SubmissionPipeline:
         is_congested: Callable[[NodeId], bool],
         now_s: Callable[[], float],
         config: GroupConfig,
-        formats: FormatVersions,
     ) -> None:
         self._group = group
         self._node = node
@@ -63,7 +61,6 @@ class SubmissionPipeline:
         self._is_congested = is_congested
         self._now_s = now_s
         self._config = config
-        self._formats = formats
         self.outbox = CommandOutbox(node, boot)
         self.proposals = ProposalQueue()
         self.entries_in_flight = 0
@@ -90,11 +87,11 @@ class SubmissionPipeline:
         The announcement waits until the membership is committed. The catalog's group is skipped,
         because all nodes of the cluster are its members.
         """
-        if not self._group or self._formats.agreed() < Format.PLACEMENT:
+        if not self._group:
             self.non_members.needs_announcement = False
         elif not engine.is_ready:
             self.non_members.needs_announcement = False
-            if engine.leader is None and self._formats.agreed() >= Format.RESIGNATIONS:
+            if engine.leader is None:
                 self.non_members.announce_resignation()
             if engine.configuration.incarnation(self._node) is None:
                 for node in connected_nodes:

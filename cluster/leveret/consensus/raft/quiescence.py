@@ -8,8 +8,7 @@ other node is silent for too long or the link breaks.
 Busy groups make claims too, and any byte from a node counts as its heartbeat. So a group keeps its
 leader while its own heartbeats wait behind data.
 
-This module does no I/O, and assumes that links deliver in order. An older node doesn't respond, so
-it gets a heartbeat for each group.
+This module does no I/O, and assumes that links deliver in order.
 
 An idle member whose peers have all made their claims is *quiesced*: it gets no ticks. Its timers
 catch up when they are next read.

@@ -15,7 +15,6 @@ from leveret.consensus.errors import SafetyViolation
 from leveret.consensus.repair.protocol import RepairResponse
 from leveret.storage import DamagedEntry, GroupLog
 from leveret.transport import NodeId, Peers, typed_handler
-from leveret.transport.formats import Format
 
 CHANNEL: Final = "forks"
 SEARCHED_ENTRIES_MAX: Final = 16
@@ -76,8 +75,6 @@ def watch_for_forks(peers: Peers, logs: Sequence[GroupLog]) -> None:
     """
 
     def send_marks(node: NodeId) -> None:
-        if peers.newest_format(node) < Format.FORK_CHECKS:
-            return
         for log in logs:
             if mark := last_mark(log):
                 peers.send(node, CHANNEL, CommittedEntry(log.group_id, *mark))
@@ -99,7 +96,7 @@ def watch_for_forks(peers: Peers, logs: Sequence[GroupLog]) -> None:
             return
         elif own_stamp_ms:
             raise SafetyViolation(reason)
-        elif peers.newest_format(node) >= Format.FORK_TERMS:
+        else:
             peers.send(node, CHANNEL, CommittedEntry(group, *own))  # That node may have a majority.
 
     peers.on_up(send_marks)

@@ -27,7 +27,7 @@ from leveret.consensus.messages import (
 from leveret.consensus.snapshots.transfer import CHUNK_BYTES_MAX
 from leveret.storage import DamagedEntry, GroupLog
 from leveret.storage.sparse import is_sparse
-from leveret.transport import Format, NodeId, Peers, Requests, RequestType, Unreachable
+from leveret.transport import NodeId, Peers, Requests, RequestType, Unreachable
 from leveret.transport.messages import warn_malformed
 
 CHANNEL: Final = "repair"
@@ -171,13 +171,6 @@ class RepairRpc:
         if peers is not None:
             self._requests = Requests(peers, REPAIR, partial(self._serve, peers))
 
-    @property
-    def unsupported_nodes(self) -> list[NodeId]:
-        """The connected nodes that are too old to answer repair requests."""
-        peers = self._peers
-        identities = () if peers is None else peers.identities.values()
-        return sorted(peer.node for peer in identities if peer.newest_format < Format.REPAIR)
-
     async def query(
         self,
         request: RepairRequest,
@@ -194,9 +187,7 @@ class RepairRpc:
         responses: dict[NodeId, RepairResponse] = {}
         if peers is None:
             return responses
-        awaited_nodes = set(peers.identities if nodes is None else nodes).difference(
-            self.unsupported_nodes
-        )
+        awaited_nodes = set(peers.identities if nodes is None else nodes)
         sender, results = trio.open_memory_channel[tuple[NodeId, object]](len(awaited_nodes))
 
         def on_result(node: NodeId, result: RepairResponse | Unreachable | None) -> None:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from leveret.transport import Format, NodeId, PeerMessage, Peers, typed_handler
+from leveret.transport import NodeId, PeerMessage, Peers, typed_handler
 
 log = logging.getLogger(__name__)
 
@@ -85,9 +85,9 @@ class CpuHealth:
         return peer_limit < min(STARVED_SHARE, self.limit / FASTER_FACTOR)
 
     def is_faster_on(self, node: NodeId) -> bool:
-        """Return whether another node can get far more CPU time. An older release can't tell."""
+        """Return whether another node can get far more CPU time."""
         return (
-            self._peers.newest_format(node) >= Format.CPU_HEALTH
+            node in self._peers.up_nodes
             and self._peer_limits.get(node, math.inf) > FASTER_FACTOR * self.limit
         )
 
@@ -155,8 +155,7 @@ class CpuHealth:
                 self._send_report(node)
 
     def _send_report(self, node: NodeId) -> None:
-        if self._peers.newest_format(node) >= Format.CPU_HEALTH:
-            self._peers.send(node, CHANNEL, CpuReport(self.limit))
+        self._peers.send(node, CHANNEL, CpuReport(self.limit))
 
     def _on_link_up(self, node: NodeId) -> None:
         self._peer_limits.pop(node, None)

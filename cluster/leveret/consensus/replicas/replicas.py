@@ -56,7 +56,7 @@ from leveret.consensus.replicas.sparse_planner import HasLiveParts, SparsePlanne
 from leveret.consensus.replicas.throttle import NewReplicaThrottle
 from leveret.consensus.state.applier import PoisonCommand, StateMachine
 from leveret.storage import Journal, SnapshotFiles
-from leveret.transport import Format, NodeId, Peers
+from leveret.transport import NodeId, Peers
 from leveret.transport.formats import FormatVersions
 
 log = logging.getLogger(__name__)
@@ -278,8 +278,6 @@ class Replicas:
         """Return whether every group can store messages without the nodes that are low on disk."""
         low_nodes = self.disk_space.low_nodes
         reachable = {self._node, *self._peers.up_nodes}
-        if self._formats.agreed() < Format.PAUSED_REPLICAS:
-            return not low_nodes
         return all(
             low_nodes.isdisjoint(group.configuration.voters)
             or self.disk_space.has_majority_with_room(group.configuration, reachable)

@@ -17,7 +17,6 @@ from leveret.actors.pacing import Steps, run_paced
 from leveret.consensus.entries import ENTRY_HEAD_BYTES, PAYLOAD_SLICE
 from leveret.consensus.errors import StateChanged
 from leveret.storage.sparse import PART_OVERHEAD_BYTES, SparseLayout
-from leveret.transport import Format
 
 if TYPE_CHECKING:
     from leveret.consensus.group.member import RaftMember
@@ -69,8 +68,6 @@ class SparsePlanner:
         """
         member = self._member
         log = self._member.log
-        if member.formats.agreed() < Format.SPARSE_ENTRIES:
-            return False
         live_bytes = await run_paced(self._machine.live_bytes())
         waste = log.live_entry_bytes - log.live_entry_count * ENTRY_OVERHEAD_BYTES - live_bytes
         self._tolerated_bytes = max(min(self._tolerated_bytes, waste), 0)

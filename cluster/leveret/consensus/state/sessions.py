@@ -29,7 +29,7 @@ from leveret.consensus.entries import (
     split_commands,
 )
 from leveret.consensus.errors import BadSnapshot
-from leveret.transport import Format, NodeId
+from leveret.transport import NodeId
 
 BATCH_BYTES_MAX = 1024 * 1024
 """The maximum size of a batch. A single larger command gets a batch of its own."""
@@ -288,9 +288,7 @@ class CommandOutbox:
             self._required_format = required_format
         self._has_urgent_command |= not durability.waits_for_batch
         self.waits_for_idle_disk &= durability.waits_for_idle_disk
-        apply_before_commit = (
-            not durability.waits_for_sync and required_format >= Format.SPECULATIVE_APPLY
-        )
+        apply_before_commit = not durability.waits_for_sync
         size = len(command) + COMMAND_HEADER_SIZE
         if (  # as in `next_batch`
             not self._unbatched_commands

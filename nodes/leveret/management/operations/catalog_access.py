@@ -11,7 +11,7 @@ from leveret.catalog import CatalogTimeout
 from leveret.catalog.catalog import ChangeRefused
 from leveret.catalog.commands import Command, CommandResult, Refusal
 from leveret.catalog.model import CatalogModel, Entity
-from leveret.node.definitions.merge import UNSUPPORTED_COMMAND, submit_all
+from leveret.node.definitions.merge import submit_all
 from leveret.node.plurals import Count
 
 from .context import NodeContext
@@ -48,8 +48,6 @@ async def change_catalog(context: NodeContext, command: Command[E]) -> CommandRe
     Raises:
         OperationError: the command was refused, or wasn't committed in time.
     """
-    if command.required_format > context.catalog.model.format:
-        raise refusal_to_error(UNSUPPORTED_COMMAND)
     try:
         done = await context.catalog.change(command, CHANGE_TIMEOUT_S, _current_user())
         await context.catalog.wait_applied_on_all(CHANGE_TIMEOUT_S)

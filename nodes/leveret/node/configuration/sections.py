@@ -359,7 +359,7 @@ class AmqpSection:
     negate_delay: bool = BOOLEAN(
         True,
         "Consumers get the header `x-delay` negated, so that a message isn't delayed again if they"
-        " pass it on. If this setting is false, they get it as it was sent, as in version 1.0.0."
+        " pass it on. If this setting is false, they get it as it was sent."
         " Use the same value on all nodes.",
     )
     max_message_size_bytes: int = SIZE(

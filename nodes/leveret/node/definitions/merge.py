@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import trio
 from msgspec.structs import astuple
@@ -32,45 +32,28 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-UNSUPPORTED_COMMAND: Final = Refusal("version", "command", "")
-"""The reply to a command that at least one cluster member is too old to support."""
-
-
-def is_supported_by_all(model: CatalogModel, command: Command[Entity]) -> bool:
-    """Return whether all cluster members support a command."""
-    return command.required_format <= model.format
-
 
 async def submit_all(
     catalog: Catalog, commands: Sequence[Command[Entity]], timeout_s: float, user: str = ""
 ) -> list[CommandResult[Entity] | Refusal]:
     """Submit commands in order, and return the reply to each.
 
-    A command that some member doesn't support is refused here, because that member would stop when
-    it tried to apply the command.
-
     Raises:
         CatalogTimeout: not all commands were committed in time.
     """
     replies: list[CommandResult[Entity] | Refusal] = []
     all_replied = trio.Event()
-    unsupported_indexes = [
-        index for index, one in enumerate(commands) if not is_supported_by_all(catalog.model, one)
-    ]
-    supported = [one for index, one in enumerate(commands) if index not in unsupported_indexes]
 
     def on_reply(reply: CommandResult[Entity] | Refusal) -> None:
         replies.append(reply)
-        if len(replies) == len(supported):
+        if len(replies) == len(commands):
             all_replied.set()
 
-    for command in supported:
+    for command in commands:
         catalog.submit(command, on_reply, user)
-    if supported:
+    if commands:
         with trio.move_on_after(timeout_s):
             await all_replied.wait()
-    for index in unsupported_indexes:
-        replies.insert(index, UNSUPPORTED_COMMAND)
     if len(replies) < len(commands):
         raise CatalogTimeout(f"the cluster did not answer within {timeout_s} s")
     return replies

@@ -434,7 +434,7 @@ class Definitions(msgspec.Struct, omit_defaults=True):
         return [definition_to_command(definition, context) for definition in self]
 
     def without_system_queues(self) -> Definitions:
-        """Remove the system queues, which exports of earlier versions contain.
+        """Remove the system queues, which stored exports may contain.
 
         Without their messages, they would be runs that never start and locks that nobody holds.
         """

@@ -13,11 +13,9 @@ from leveret.storage import Disk, SyncFailed, write_using_reserve
 from leveret.transport.witness import Start
 
 _BOOT_STEP_MAX: Final = 1024
-"""Steps are random, so that copies of a folder differ. They are small, because releases before
-format 8 take the time in milliseconds for a new folder, and that must still be higher."""
+"""Steps are random, so that copies of a folder differ."""
 _BOOT_NUMBER_BYTES: Final = 20
-"""The width of the boot number in the file. Older versions read only this many bytes, and write no
-checksum."""
+"""The width of the boot number in the file. A stored file may lack the checksum after it."""
 
 
 def read_last_boot_number(disk: Disk) -> int:

@@ -38,7 +38,7 @@ def has_held_data(disk: Disk) -> bool:
     try:
         disk.open_for_read(HAS_HELD_DATA_FILE).close()
     except FileNotFoundError:
-        # In older versions, the folder `damaged` is the only sign of earlier data.
+        # A stored folder may lack the file, but what a repair has set aside proves earlier data.
         return bool(disk.list("damaged"))
     return True
 

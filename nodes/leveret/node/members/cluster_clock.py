@@ -19,7 +19,7 @@ import trio
 
 from leveret.actors import current_turn
 from leveret.consensus import CLOCK_TOLERANCE_MS, SLEW_RATE, ClockCorrections
-from leveret.transport import Format, Identity, NodeId, Peers
+from leveret.transport import Identity, NodeId, Peers
 
 log = logging.getLogger(__name__)
 
@@ -32,7 +32,7 @@ STEP_MIN_MS: Final = 100
 """A disputed time steps by any amount. Smaller steps are noise, and aren't recorded."""
 
 _Corrections = tuple[bool, int, Collection[tuple[int, int]]]
-"""The end of an answer from format 9 on: whether the time is disputed, its margin and its steps."""
+"""The end of an answer: whether the time is disputed, its margin and its steps."""
 
 
 class Interval(NamedTuple):
@@ -130,10 +130,7 @@ class ClusterClock:
         self._own_offset = own
         self._samples[self._me.node] = Interval(own, own)
         for node in sorted({self._me.node, *self._peers.up_nodes}):
-            if self._peers.newest_format(node) < Format.CLUSTER_CLOCK:
-                self._set(Interval(own, own))  # an older release would never answer
-            else:
-                self._peers.send(node, CHANNEL, (now_s,))
+            self._peers.send(node, CHANNEL, (now_s,))
         self._update(peer_time=None)
 
     def _receive(self, node: NodeId, message: object) -> None:
@@ -142,9 +139,7 @@ class ClusterClock:
             case (float(asked_s),):
                 answer = asked_s, self._wall_clock_ms(), now_ms, self._is_agreed()
                 more = self.is_disputed, self.corrections.margin_ms, list(self.corrections.steps)
-                self._peers.send(
-                    node, CHANNEL, answer + more if self._knows_steps(node) else answer
-                )
+                self._peers.send(node, CHANNEL, answer + more)
             case ("stepped", int(time_ms)):
                 # The peer's next commands have a smaller margin, so this can't wait for a poll.
                 if (step_ms := min(time_ms - now_ms, self.corrections.margin_ms)) > 0:
@@ -153,16 +148,13 @@ class ClusterClock:
             case (float(asked_s), int(wall_ms), int(time_ms), is_agreed, *rest):
                 if asked_s >= self._round_started_s:
                     self._samples[node] = _measure(wall_ms, asked_s)
-                    is_disputed, margin_ms, steps = cast("_Corrections", rest or (False, 0, ()))
+                    is_disputed, margin_ms, steps = cast("_Corrections", rest)
                     time = _measure(time_ms, asked_s) if is_agreed or is_disputed else None
                     if time and not self.is_set.is_set():
                         self.corrections.margin_ms = margin_ms
                         self.corrections.steps.extend(steps)
                         self._set(time, is_disputed=is_disputed)
                     self._update(time)
-
-    def _knows_steps(self, node: NodeId) -> bool:
-        return min(self._me.newest_format, self._peers.newest_format(node)) >= Format.CLOCK_STEPS
 
     def _update(self, peer_time: Interval | None) -> None:
         """Act on the samples. `peer_time` is the cluster's time according to a running node."""
@@ -171,10 +163,6 @@ class ClusterClock:
             if not self._is_agreed():
                 return
         members = self._members()
-        formats = map(self._peers.newest_format, members)
-        older_count = sum(0 < one < Format.CLUSTER_CLOCK for one in formats)
-        if older_count and 2 * older_count >= len(members):
-            members = [self._me.node]  # No majority can answer, so an error would stay.
         samples = self._samples_of(members)
         quorum = len(members) // 2 + 1
         if len(samples) < quorum:
@@ -239,7 +227,7 @@ class ClusterClock:
             self._announce_step()
 
     def _announce_step(self) -> None:
-        for node in filter(self._knows_steps, sorted(self._peers.up_nodes)):
+        for node in sorted(self._peers.up_nodes):
             self._peers.send(node, CHANNEL, ("stepped", self.now_ms()))
         for listener in self.corrections.listeners:
             listener()

@@ -10,12 +10,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-import trio
-
 from leveret.catalog import Catalog, CatalogTimeout
 from leveret.catalog.commands import SetClusterId
 from leveret.storage import Disk
-from leveret.transport import Format, Peers
+from leveret.transport import Peers
 
 from .sightings import encode_rows, read_rows
 
@@ -56,18 +54,11 @@ class ClusterIdAgreement:
             await self._agree()
             self._proposal = SetClusterId(self._proposal.id, replaces=False)
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Get an ID if the folder has none: at once, or else when the format allows it."""
-        upgraded = trio.lowlevel.ParkingLot()
-        self._catalog.on_upgrade(upgraded.unpark_all)
-        while self._catalog.model.format < Format.CLUSTER_ID:
-            task_status.started()
-            task_status = trio.TASK_STATUS_IGNORED
-            await upgraded.park()
+    async def fetch_if_missing(self) -> None:
+        """Get an ID if the folder has none."""
         if not self._peers.cluster_id:
             with suppress(OSError):  # If the disk is full, the next start stores the ID.
                 await self._agree()
-        task_status.started()
 
     async def _agree(self) -> None:
         model = self._catalog.model
@@ -75,8 +66,6 @@ class ClusterIdAgreement:
         while True:
             with suppress(CatalogTimeout):
                 await self._catalog.barrier(TIMEOUT_S)
-                if model.format < Format.CLUSTER_ID:
-                    return
                 if model.unique_id == proposal.id or (model.unique_id and not proposal.replaces):
                     break
                 await self._catalog.change(proposal, TIMEOUT_S)

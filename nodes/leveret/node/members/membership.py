@@ -96,7 +96,7 @@ class _MemberFile(msgspec.Struct, frozen=True, forbid_unknown_fields=False):
     """The on-disk form of a membership. During a join, `node` is 0 and `members` is empty.
 
     is_copy: whether this is a back-up that no node has started from yet.
-    checksum: computed with this field empty; older versions don't write it.
+    checksum: computed with this field empty; a stored file may lack it.
     """
 
     cluster: str

@@ -20,7 +20,7 @@ from leveret.catalog.commands import GrowShards, PlaceGroup, Refusal, ReportLoca
 from leveret.catalog.model import NodeLocation
 from leveret.catalog.placement import ReplicaPlacement, place_replicas, target_replica_count
 from leveret.consensus import Replicas
-from leveret.transport import Format, NodeId
+from leveret.transport import NodeId
 
 log = logging.getLogger(__name__)
 
@@ -97,11 +97,7 @@ class ReplicaPlacer:
         model = self._catalog.model
         own_location = self._location
         known = model.location(self._node)
-        if (
-            model.format >= Format.PLACEMENT
-            and model.node(self._node) is not None
-            and known != own_location
-        ):
+        if model.node(self._node) is not None and known != own_location:
             self._catalog.submit(
                 ReportLocation(*msgspec.structs.astuple(own_location)), lambda _: None
             )
@@ -122,7 +118,7 @@ class ReplicaPlacer:
         replicas, so that losing one disk loses no data.
         """
         model = self._catalog.model
-        if model.cluster is None or model.format < Format.PLACEMENT or model.is_placement_paused:
+        if model.cluster is None or model.is_placement_paused:
             return
         locations = [model.location(int(node)) for node in self._last_seen_s]
         new_group = model.cluster.shards + 1
@@ -155,7 +151,7 @@ class ReplicaPlacer:
     def plan_placement(self) -> ReplicaPlacement:
         """Compute the desired placement, and return the groups for which the catalog differs."""
         model = self._catalog.model
-        if model.cluster is None or model.format < Format.PLACEMENT or model.is_placement_paused:
+        if model.cluster is None or model.is_placement_paused:
             return {}
         current = {
             group: self._current_placement(group) for group in range(model.cluster.shards + 1)
@@ -206,7 +202,7 @@ class ReplicaPlacer:
     def _is_placement_complete(self) -> bool:
         model = self._catalog.model
         # Count the catalog's nodes, because a newly admitted node hasn't been polled yet.
-        if model.format < Format.PLACEMENT or len(model.nodes()) <= self._replica_count:
+        if len(model.nodes()) <= self._replica_count:
             return True
         return (
             all(model.replica_nodes(g.group_id) for g in self._replicas.groups)
@@ -227,7 +223,7 @@ class ReplicaPlacer:
     def blocked_by_full_disks(self) -> ReplicaPlacement:
         """Return the groups that lack a replica because all candidate nodes are low on disk."""
         model = self._catalog.model
-        if model.cluster is None or model.format < Format.PLACEMENT or model.is_placement_paused:
+        if model.cluster is None or model.is_placement_paused:
             return {}
         eligible = set(self._eligible_nodes())
         low = set(self._low_disk_nodes())
@@ -246,7 +242,7 @@ class ReplicaPlacer:
         """
         model = self._catalog.model
         online = self._online_nodes()
-        if model.cluster is None or model.format < Format.PLACEMENT or model.is_placement_paused:
+        if model.cluster is None or model.is_placement_paused:
             return {}
         now_s = trio.current_time()
         down_nodes = set(self._eligible_nodes()) - online

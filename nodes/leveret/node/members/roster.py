@@ -27,7 +27,7 @@ from leveret.catalog.commands import (
 from leveret.catalog.model import Node
 from leveret.node.configuration.units import StaticMember
 from leveret.storage import Disk
-from leveret.transport import Address, Format, NodeId, Peers
+from leveret.transport import Address, NodeId, Peers
 
 from .admission import member_addresses, sync_links_with_catalog
 from .membership import Membership, save_members
@@ -185,7 +185,7 @@ class DesiredMembers:
         An empty result means all nodes, and None means that the membership should stay as it is.
         """
         model = self._catalog.model
-        is_small = model.format < Format.PLACEMENT or len(model.nodes()) <= self._replica_count
+        is_small = len(model.nodes()) <= self._replica_count
         if placed := model.replica_nodes(group):
             return placed
         return () if is_small and model.is_group_in_use(group) else None

@@ -4,8 +4,8 @@ Nodes announce their newest format when they connect. The catalog's leader and e
 check all current and expected members. A node that is down could return with any version, so the
 upgrade waits until that node is back or has been removed.
 
-An operator holds the format with a global parameter. Unlike a setting, earlier releases can store
-it before the upgrade, and ignore it after a downgrade.
+An operator holds the format with a global parameter. Unlike a setting, the previous release can
+store it before the upgrade, and ignores it after a downgrade.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from leveret.catalog.catalog import CatalogTimeout
 from leveret.catalog.commands import UpgradeFormat
 from leveret.catalog.model import NodeVersion
 from leveret.transport import Identity, NodeId, Peers
+from leveret.transport.formats import OLDEST_FORMAT
 
 log = logging.getLogger(__name__)
 
@@ -87,6 +88,34 @@ class FormatUpgrader:
         if newest <= model.format or model.cluster is None or is_format_held(model):
             return None
         return UpgradeFormat(newest, tuple(versions))
+
+
+async def raise_stored_format(catalog: Catalog) -> None:
+    """Bring a new or old catalog to the oldest format in which a node can serve.
+
+    A majority is enough, because links refuse the programs that lack this format. A hold can't
+    stop it, or a back-up that contains the hold could never be restored.
+    """
+    model = catalog.model
+    while model.stored_format < OLDEST_FORMAT:
+        try:
+            await catalog.barrier(TIMEOUT_S)
+            previous = model.stored_format
+            if previous >= OLDEST_FORMAT:
+                return
+            await catalog.change(UpgradeFormat(OLDEST_FORMAT, ()), TIMEOUT_S)
+        except CatalogTimeout:
+            log.warning("this node is waiting for a majority of the cluster's nodes")
+            continue
+        formats = {"previous": previous, "format": OLDEST_FORMAT}
+        if is_format_held(model):
+            log.warning(
+                "the data format was raised although it is held, because this version can't serve "
+                "in an older one. To go back, restore a back-up from before the upgrade",
+                extra=formats,
+            )
+        elif model.cluster is not None:
+            log.info("the cluster now uses a newer data format", extra=formats)
 
 
 def node_version_of(node: Identity) -> NodeVersion:

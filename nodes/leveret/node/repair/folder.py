@@ -105,28 +105,22 @@ async def recover_standalone(folder: RecoveryFolder) -> None:
         await folder.salvage.commit()
 
 
-async def recover_in_cluster(folder: RecoveryFolder, disk: Disk, peers: Peers) -> bool:
-    """Recover the data folder from the other nodes, however long that takes.
-
-    Return False if their version is too old to help.
-    """
+async def recover_in_cluster(folder: RecoveryFolder, disk: Disk, peers: Peers) -> None:
+    """Recover the data folder from the other nodes, however long that takes."""
     rpc = RepairRpc(peers, {group.log.group_id: group for group in folder.groups})
     unrecovered = [one for one in folder.groups if one.needs_catch_up or not one.is_consistent]
     if unrecovered:
         log.warning("the data folder is damaged or outdated; repairing it from the other nodes")
         async with trio.open_nursery() as nursery:
             await nursery.start(peers.run)
-            nursery.start_soon(_report_blockers, unrecovered, disk, rpc, nursery.cancel_scope)
+            nursery.start_soon(_report_blockers, unrecovered, disk)
             async with trio.open_nursery() as recovering:
                 for group in unrecovered:
                     recovering.start_soon(group.run, rpc)
             await folder.journal.mark_complete()
             nursery.cancel_scope.cancel()
-    if any(one.needs_catch_up or not one.is_consistent for one in unrecovered):
-        return False
     with suppress(FileNotFoundError):
         disk.remove(RECOVERY_BLOCKED_FILE)
-    return True
 
 
 async def mark_forked(disk: Disk) -> None:
@@ -150,15 +144,11 @@ async def answer_repairs(folder: RecoveryFolder, peers: Peers) -> None:
         await peers.run()
 
 
-async def _report_blockers(
-    groups: Sequence[GroupRecovery], disk: Disk, rpc: RepairRpc, cancel_scope: trio.CancelScope
-) -> None:
+async def _report_blockers(groups: Sequence[GroupRecovery], disk: Disk) -> None:
     while True:
         await trio.sleep(REPORT_INTERVAL_S)
-        if rpc.unsupported_nodes:
-            cancel_scope.cancel()
         blocker = next((group.blocker for group in groups if group.blocker), None)
-        if blocker is not None and not rpc.unsupported_nodes:
+        if blocker is not None:
             with suppress(OSError):
                 await disk.write_atomically(RECOVERY_BLOCKED_FILE, [b"\n"])
             log.error(

@@ -17,7 +17,7 @@ from leveret.broker.policies.validation import (
     encode_definition,
     parse_definition,
 )
-from leveret.catalog.commands import ClearPolicy, SetPolicy, adapt_to_format, stored_policy
+from leveret.catalog.commands import ClearPolicy, SetPolicy, newest_variant, stored_policy
 from leveret.catalog.model import ApplyTo, CatalogModel, Exchange, Policy, Queue
 from leveret.management.operations.access_rules import VHOST_CONTENTS_ACCESS, PolicyAccess
 from leveret.management.operations.catalog_access import (
@@ -151,7 +151,7 @@ async def preview_policy(
         vhost, name, pattern, definition, apply_to, priority, is_operator=is_operator
     )
     wanted = await _validate_policy(context, given)
-    policy = stored_policy(adapt_to_format(wanted, model.format))
+    policy = stored_policy(newest_variant(wanted))
     effective_policy = context.services.policies.preview_policy(policy)
 
     def name_and_policy(entity: Queue | Exchange) -> tuple[str, Policy | None]:

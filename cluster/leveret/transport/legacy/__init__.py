@@ -1,1 +1,0 @@
-"""How a node talks to peers of older releases."""
