@@ -110,13 +110,8 @@ class ElectionTimer:
         if is_newer_term:
             self.is_leadership_transfer = False
         # While a transfer is under way the old leader's heartbeats must not postpone it.
-        if self.is_leadership_transfer:
-            return
-        if now_s < self._series_end_s:
+        if not self.is_leadership_transfer:
             self.reset(now_s)
-        else:  # `reset`, inlined because this runs for each append
-            low, high = self._timeout_s
-            self._deadline_s = now_s + low + (high - low) * self._rng.random()
 
     def apply_coalesced_heartbeats(self) -> None:
         """Count the latest coalesced heartbeat as contact with the leader."""

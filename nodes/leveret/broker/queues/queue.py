@@ -643,13 +643,7 @@ class QueueActor(Actor[QueueMessage]):
         The log may know of a leader change before this actor is notified. A deposed leader must
         stop at once, or it could deliver the same messages as its successor.
         """
-        # This is `is_current`, inlined because it runs three times per message.
-        queue_leader = self._leader
-        return (
-            queue_leader
-            if queue_leader is not None and queue_leader.leader_epoch == self._log.leader_epoch
-            else None
-        )
+        return self._leader if self._leader is not None and self._leader.is_current else None
 
     def _update_role(self) -> None:
         if self._leader is not None and self._leader.is_current:

@@ -110,10 +110,7 @@ class TrioLoop:
                 on_cancel()
             return trio.lowlevel.Abort.SUCCEEDED
 
-        if future.notify is None:  # saves a call for each message
-            future.notify = wake
-        else:
-            future.add_callback(wake)
+        future.add_callback(wake)
         await trio.lowlevel.wait_task_rescheduled(abort)
         return future.result()
 
