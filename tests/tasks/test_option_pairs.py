@@ -111,7 +111,7 @@ batch_size             d d + d d + + + d d + + d + + + + + + d + d
 
 + works.
 d is refused when the task is defined.
-c is refused when the task is called, because released programs may define such a task.
+c is refused when the task is called.
 """
 ROWS = {name: marks for name, *marks in map(str.split, TABLE.strip().splitlines())}
 ITEMS = ["a1", "b1", "a2", "b2", "a3", "b3"]

@@ -243,10 +243,6 @@ def test_a_transaction_that_has_read_can_write_while_and_after_calls_are_sent(ru
                 send_all()
                 assert [1, 2] == app.sent
                 send_all(namesake := new_app("shop", "first"))  # as in another process
-                if mode:  # the sender of 1.3.0 must wait, or it would send both again
-                    old_lock = sqlite3.connect(LOGINS[0]["NAME"] + "-outbox", timeout=0)
-                    with suppress(sqlite3.OperationalError):
-                        assert not old_lock.execute("BEGIN EXCLUSIVE")
                 sql("UPDATE stock SET pieces = 1")
                 call(3)
             send_all()
@@ -717,7 +713,7 @@ def test_starting_sends_the_rows_left_behind_a_creator(app, shop, poolclass, has
 
 
 @on_sqlite
-@pytest.mark.parametrize("suffix", ["-outbox", "-outbox-gate", "-outbox-changes"])
+@pytest.mark.parametrize("suffix", ["-outbox-gate", "-outbox-changes"])
 def test_a_warning_names_a_side_file_that_cannot_be_used(shop, caplog, monkeypatch, suffix):
     path = shop.north.url.database + suffix
     connect = sqlite3.connect
@@ -730,8 +726,6 @@ def test_a_warning_names_a_side_file_that_cannot_be_used(shop, caplog, monkeypat
     shop.outbox._relay.wake = lambda: None
     shop.commit_one_of_two(Session(shop.north))
     assert shop.outbox.send_one()
-    if suffix == "-outbox":  # reading it is enough
-        Path(path).write_text("no database" * 100)
     monkeypatch.setattr(sqlite3, "connect", connect_read_only)
     shop.outbox._relay.send_all()
     assert f"cannot use {path}: " in caplog.text

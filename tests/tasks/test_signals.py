@@ -99,7 +99,7 @@ async def test_an_exceeded_time_limit_triggers_on_failure_and_task_failure(
 ):
     hooked = []
 
-    @app.task(time_limit=5, on_failure=lambda error, *_: hooked.append(type(error)))
+    @app.task(time_limit=5, on_failure=lambda _, error, *__: hooked.append(type(error)))
     async def forever():
         await trio.sleep_forever()
 

@@ -23,7 +23,6 @@ from .signature import (
     subtask,
     to_signatures,
 )
-from .support.keyword_aliases import keyword_aliases
 
 if TYPE_CHECKING:
     from leveret.tasks import App, Task
@@ -251,20 +250,18 @@ class group(_CompositeSignature):  # noqa: N801 - Celery's name
             raise TypeError("Cannot add link to group: do that on individual tasks")
         return super().apply_async(args, kwargs, route_name, **options)
 
-    @keyword_aliases(sig="callback")
-    def link(self, callback: Signature) -> Signature:
+    def link(self, sig: Signature) -> Signature:
         """Add a callback that runs once, when the group's first member succeeds.
 
         The callback doesn't receive the member's return value.
         """
         if not self.tasks:  # it runs after the task that follows the group
-            return super().link(callback)
-        return self.tasks[0].link(callback.clone().set(immutable=True))
+            return super().link(sig)
+        return self.tasks[0].link(sig.clone().set(immutable=True))
 
-    @keyword_aliases(sig="errback")
-    def link_error(self, errback: Signature) -> tuple[Signature, ...]:
+    def link_error(self, sig: Signature) -> tuple[Signature, ...]:
         """Add a task that is called for each member that fails."""
-        return tuple(task.link_error(maybe_signature(errback, clone=True)) for task in self.tasks)
+        return tuple(task.link_error(maybe_signature(sig, clone=True)) for task in self.tasks)
 
     def set_immutable(self, immutable: bool) -> None:  # noqa: FBT001 - as in Celery
         """Set whether the members ignore further arguments."""
@@ -443,7 +440,7 @@ class _LazyChord(chord):
         if app.conf.task_always_eager:
             return self._materialize().apply_async(args, kwargs, route_name, **options)
         own_options: Any = super(chord, self).__getitem__("options")
-        return app.call_coming(
+        return app._sender.call_lazy_chord(
             self._lazy_header, task_kwargs["body"], args, kwargs, {**own_options, **options}
         )
 

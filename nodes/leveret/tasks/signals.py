@@ -22,7 +22,6 @@ from functools import partial
 from types import CoroutineType
 from typing import Any, Final, NamedTuple, TypeVar, overload
 
-from leveret.tasks.support.keyword_aliases import keyword_aliases
 from leveret.tasks.support.unused_keywords import warn_of_unknown
 
 from .support import hooks
@@ -134,10 +133,9 @@ class Signal:
             self.receivers = tuple(alive)
         return handler
 
-    @keyword_aliases(receiver="handler")
     def disconnect(
         self,
-        handler: Handler | None = None,
+        receiver: Handler | None = None,
         sender: object = None,
         *,
         dispatch_uid: Hashable = None,
@@ -145,7 +143,7 @@ class Signal:
     ) -> bool:
         """Disconnect a handler, and return whether it was connected."""
         warn_of_unknown("Signal.disconnect", unused, "weak")
-        uid = _identity_key(handler) if dispatch_uid is None else dispatch_uid
+        uid = _identity_key(receiver) if dispatch_uid is None else dispatch_uid
         wanted = (uid, None if sender is None else _identity_key(sender))
         with self._lock:
             before = self.receivers

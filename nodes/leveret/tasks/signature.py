@@ -15,7 +15,6 @@ from leveret.task_protocol.ids import id_text
 
 from .exceptions import ImproperlyConfigured
 from .runtime.current import current_app
-from .support.keyword_aliases import keyword_aliases
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -316,7 +315,7 @@ class Signature(dict[str, Any]):
         self.options.update({name: value for name, value in options.items() if value is not None})
         if _id is not None:
             self.options.setdefault("task_id", _id)
-        return self.app.frozen(self)
+        return self.app._sender.freeze(self)
 
     # Calling
 
@@ -426,7 +425,6 @@ _stampers: Final[list[Stamper]] = []
 """The registered stamping functions. `Signature.stamp` calls the last one."""
 
 
-@keyword_aliases(task="varies")
 def signature(varies: Any, *args: Any, app: App | None = None, **options: Any) -> Signature:
     """Create a signature from a task, a task name or a dictionary, or copy a signature.
 

@@ -44,8 +44,6 @@ from .runtime.runnable import RunnableTask
 from .runtime.validation import with_pydantic_validation
 from .signature import Signature, with_text_ids
 from .support.bound_function import BoundFunction
-from .support.introspection import signature_of
-from .support.keyword_aliases import keyword_aliases
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -194,14 +192,8 @@ class Task(RunnableTask[P, R, T]):
             if not callable(value):
                 vars(self).pop(name, None)
                 return
-        method = getattr(Task, name, None)
-        if inspect.isfunction(value) and inspect.isfunction(method):
-            parameters = list(signature_of(value).parameters)
-            method_parameters = signature_of(method).parameters
-            # Earlier Leveret versions didn't pass `self`, so bind the function only if it expects
-            # `self`.
-            if parameters[:1] in (["self"], ["task"]) or len(parameters) >= len(method_parameters):
-                value = MethodType(value, self)
+        if inspect.isfunction(value) and inspect.isfunction(getattr(Task, name, None)):
+            value = MethodType(value, self)
         setattr(self, name, value)
 
     @classmethod
@@ -348,20 +340,17 @@ class Task(RunnableTask[P, R, T]):
         """Return an immutable signature, which ignores further arguments."""
         return self.signature(args, kwargs, immutable=True)
 
-    @keyword_aliases(it="values")
-    def map(self, values: Iterable[Any]) -> xmap:
+    def map(self, it: Iterable[Any]) -> xmap:
         """Return a signature that calls the task for each value, all in one message."""
-        return xmap(self.s(), values)
+        return xmap(self.s(), it)
 
-    @keyword_aliases(it="values")
-    def starmap(self, values: Iterable[Sequence[Any]]) -> xstarmap:
+    def starmap(self, it: Iterable[Sequence[Any]]) -> xstarmap:
         """Return a signature that calls the task for each argument tuple, in one message."""
-        return xstarmap(self.s(), values)
+        return xstarmap(self.s(), it)
 
-    @keyword_aliases(it="values")
-    def chunks(self, values: Iterable[Sequence[Any]], n: int) -> chunks:
+    def chunks(self, it: Iterable[Sequence[Any]], n: int) -> chunks:
         """Return a signature that calls the task for each argument tuple, `n` per message."""
-        return chunks(self.s(), values, n)
+        return chunks(self.s(), it, n)
 
     # Methods for use inside a running task
 

@@ -128,7 +128,7 @@ def add_state(error: BaseException, state: str) -> None:
 def _stored_forms(value: object, budget: _Budget) -> Iterator[object]:
     yield _pack(value, DEPTH_MAX, budget)
     if not public_data.is_public(value):
-        yield repr(value)  # as 1.3.0 stored it
+        yield repr(value)  # a stored state may have this form, too
 
 
 def _comparable(packed: object) -> str:

@@ -30,7 +30,7 @@ from .error_state import (
 from .library_errors import httplib2_headers
 
 TASK_STATE_KEY: Final = "exc_task_state"
-"""Like `STATE_KEY`, for a task. Celery and callers before 1.3.0 ignore it."""
+"""Like `STATE_KEY`, for a task. Celery ignores it."""
 TASK_STATE_SIZE: Final = 64 * 1024
 BRIEF_STATE_SIZE: Final = 1024
 BRIEF_ARGS_MAX: Final = 8

@@ -1,9 +1,9 @@
 """Turns a call into the text of an outbox's row, without contacting the broker.
 
-The text is a signature in JSON, which is all that 1.1.0 reads and writes, with more keys. If a task
-overrides `apply_async`, its messages are only a *draft*, because that method may have an effect
-that a rollback wouldn't undo. After the commit, they are built again through the method, and get
-the draft's custom headers, which carry the caller's tenant and trace.
+The text is a signature in JSON, with more keys. If a task overrides `apply_async`, its messages are
+only a *draft*, because that method may have an effect that a rollback wouldn't undo. After the
+commit, they are built again through the method, and get the draft's custom headers, which carry the
+caller's tenant and trace.
 """
 
 from __future__ import annotations
@@ -48,6 +48,7 @@ from leveret.tasks.signals import Handler, after_task_publish
 from leveret.tasks.signature import Signature, signature
 
 from .caller import CallerContext
+from .stored import add_time_zones
 from .stored_messages import decode_batch, decode_request, encode_batch
 
 if TYPE_CHECKING:
@@ -59,8 +60,7 @@ APP_KEY: Final = "leveret_app"
 CALL_ID_KEY: Final = "leveret_call_id"
 """The task ID of a row that has no readable copy of its call, so a search finds it."""
 ID_KEY: Final = "leveret_id"
-"""Starts with a digest of the broker's address, since 1.4.0. A row without this key is from 1.2.0,
-which has sent `after_task_publish` for it already."""
+"""Starts with a digest of the broker's address."""
 RESERVED_KEY: Final = "leveret_reserved"
 """Names the process that will finish the draft itself, in the context of the call."""
 STARTS_KEY: Final = "leveret_starts"
@@ -104,19 +104,19 @@ def own_rows(
 
     apps: the apps of this process.
     has: returns the ORM's condition for the rows that contain a text.
-    any_name: include the finished rows of all apps that have this app's broker. Rows from before
-        1.4.0 name no broker, so they count unless one of `apps` has their name and another broker.
+    any_name: include the finished rows of all apps that have this app's broker. Rows that name no
+        broker count unless one of `apps` has their name and another broker.
     """
     used = {_broker_of(app), *_used_brokers.get(app, ())}
     is_own = has(f'"{APP_KEY}": {json.dumps(app.main)}') | ~has(f'"{APP_KEY}": ')
     if any_name and app.conf.broker_url:
         is_own |= has(f'"{ID_KEY}": "{_broker_of(app).address}:') & has(f'"{MESSAGES_KEY}": ')
     if any_name:
-        is_old = ~has(f'"{VHOST_KEY}": ')
+        names_no_broker = ~has(f'"{VHOST_KEY}": ')
         for other in apps:
             if _broker_of(other) not in used:
-                is_old &= ~has(f'"{APP_KEY}": {json.dumps(other.main)}')
-        is_own |= is_old
+                names_no_broker &= ~has(f'"{APP_KEY}": {json.dumps(other.main)}')
+        is_own |= names_no_broker
     name = str(app.main).lower()  # LIKE may ignore the case
     same_named_brokers = {_broker_of(other) for other in apps if str(other.main).lower() == name}
     for broker in same_named_brokers - used:
@@ -206,7 +206,7 @@ def serialize_call(
 def _build(
     app: App, call: Signature, row: OutboxRow, **options: object
 ) -> tuple[OutgoingBatch, UniqueKey | None]:
-    batch, key = app.build_unsent(call, row, **options)
+    batch, key = app._sender.build_row(call, row, options)
     if key is None:  # a dropped copy would never free the key that it has taken
         count = len(batch.messages)
         if app.conf.task_send_sent_event:
@@ -286,6 +286,7 @@ def deserialize_call(text: str, app: App) -> Signature:
         call.pop(key, None)
     if types := call.pop(TYPES_HEADER, None):
         call = serialization.decode(None, serialization.encode(call, "json").body, accept, types)
+    add_time_zones(call)
     return signature(call, app=app)
 
 

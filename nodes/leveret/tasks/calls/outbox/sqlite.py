@@ -8,8 +8,6 @@ beside the database:
   lock exclusively.
 - `-outbox-changes`: its lock admits one sender at a time. It stores the changes that wait for the
   gate.
-- `-outbox`: the lock of senders before 1.4.0. They would send a row again while its deletion waits,
-  so newer senders share this lock until then.
 """
 
 from __future__ import annotations
@@ -95,8 +93,6 @@ class DeferredChanges:
 
     def __init__(self) -> None:
         self._last_skipped: Row | None = None
-        self._old_senders_lock = ExitStack()
-        self._has_unwritten = False
 
     @contextmanager
     def oldest(self, table: OutboxTable, after: int | None = None) -> Generator[Row | None]:
@@ -105,30 +101,18 @@ class DeferredChanges:
         after: yield the next row after this ID instead, or None if that has a deferred change.
         """
         file = str(table.sqlite_file)
-        try:
-            if not self._has_unwritten:
-                self._old_senders_lock.enter_context(
-                    _lock(file, "-outbox", _SHARE, check_same_thread=False)
-                )
-            with _lock(file, "-outbox-changes", _OPEN_STORE, isolation_level=None) as store:
-                self._store = store
-                row = self._find(table, store, after)
-                yield row
-                self._has_unwritten = bool(
-                    store.execute("SELECT 1 FROM changes LIMIT 1").fetchall()
-                )
-                if self._has_unwritten:
-                    try:
-                        self._write(table, store, 0 if row else GATE_WAIT_S)
-                        self._has_unwritten = False
-                    except sqlite3.OperationalError as error:
-                        if "is locked" not in str(error):
-                            _warn_once("could not delete sent calls from %s: %s", file, str(error))
-                    finally:
-                        store.commit()
-        finally:
-            if not self._has_unwritten:
-                self._old_senders_lock.close()
+        with _lock(file, "-outbox-changes", _OPEN_STORE, isolation_level=None) as store:
+            self._store = store
+            row = self._find(table, store, after)
+            yield row
+            if store.execute("SELECT 1 FROM changes LIMIT 1").fetchall():
+                try:
+                    self._write(table, store, 0 if row else GATE_WAIT_S)
+                except sqlite3.OperationalError as error:
+                    if "is locked" not in str(error):
+                        _warn_once("could not delete sent calls from %s: %s", file, str(error))
+                finally:
+                    store.commit()
 
     def replace(self, row: Row, change: Callable[[], Columns | None]) -> None:
         """Like `OutboxTable.replace`, for the row that `oldest` has yielded."""

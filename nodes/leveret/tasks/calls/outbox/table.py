@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple, Protocol, TypeAlias
 
 Columns: TypeAlias = dict[str, str]
 ALWAYS_FITS_BYTES: Final = 65535
-"""The size of MySQL's TEXT, which tables from before 1.4.0 may have."""
+"""The size of MySQL's TEXT, which the column of an existing table may have."""
 STATEMENT_BYTES: Final = 1024
 _COLUMN_BYTES: Final = {"text": 2**16, "mediumtext": 2**24}
 _LONGTEXT_BYTES: Final = 2**32
