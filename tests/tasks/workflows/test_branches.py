@@ -34,7 +34,7 @@ async def test_gather_keeps_the_order_and_the_limit(app, leveret_worker, autojum
         return await flow.gather(*map(work, range(7)), limit=3), max(running), await flow.gather()
 
     async with leveret_worker(app, kill=kill):
-        assert [list(range(7)), 3, []] == await (await main.send())
+        assert (list(range(7)), 3, []) == await (await main.send())
 
 
 async def test_gather_raises_the_first_error_or_returns_it(app, leveret_worker, autojump_clock):

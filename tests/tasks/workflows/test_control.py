@@ -411,7 +411,7 @@ async def test_a_run_starts_when_the_transaction_commits(app, leveret_worker, mo
         with pytest.raises(UnknownRun):
             await run.status_async()
         await trio.to_thread.run_sync(on_commit["south"])
-        assert ["order-7", 7] == await run
+        assert ("order-7", 7) == await run
 
 
 @KILLS
