@@ -16,11 +16,14 @@ from django.db import connections, transaction
 from django.test import override_settings
 from django.utils import timezone
 
+from leveret import client
 from leveret.client.blocking import connect
+from leveret.task_protocol.failures import failed_queue_name
 from leveret.task_protocol.ids import new_id
 from leveret.tasks.calls.outbox.starts import search_providers
 from leveret.tasks.django import outbox
 from leveret.tasks.django.outbox import find_pending_call
+from leveret.tasks.exceptions import Reject
 from leveret.tasks.runtime import hook_thread
 from tests.support.waiting import WITHIN_S
 
@@ -57,6 +60,19 @@ def add(left, right):
 @task(priority=50, queue_name="mails", takes_context=True)
 def mail(context, to):
     return [to, context.attempt]
+
+
+contexts = []
+
+
+@task(takes_context=True)
+def stumble(context):
+    result = context.task_result
+    contexts.append((context.attempt, result.status, len(result.errors), result))
+    if len(contexts) == 1:
+        raise Reject(requeue=True)  # the same message returns, as after a crash
+    if len(contexts) == 2:
+        raise LookupError("no hare")
 
 
 @task
@@ -122,6 +138,36 @@ async def test_functions_with_djangos_decorator_run_in_our_workers(leveret_worke
         assert failed.enqueued_at <= failed.started_at <= failed.finished_at
         with pytest.raises(TaskResultDoesNotExist):
             await in_thread(add.get_result, new_id())
+
+
+async def test_a_tasks_context_describes_its_call(leveret_worker, database):
+    soon = timezone.now() + timedelta(seconds=0.1)
+    chosen = stumble.using(priority=-7, queue_name="mails", run_after=soon)
+    contexts.clear()
+    async with (
+        leveret_worker(task_backends["default"].app, hostname="one@shop") as running,
+        client.connect(running.app.conf.broker_url) as connection,
+        connection.channel() as channel,
+    ):
+        result = await in_thread(chosen.enqueue)
+        enqueued_at = result.enqueued_at
+        assert "FAILED" == (await finished(result)).status
+        running.hostname = "two@shop"
+        kept = await channel.get(failed_queue_name("mails"))
+        await channel.publish(kept.body, "mails", properties=kept.properties)
+        await kept.ack()
+        with trio.fail_after(WITHIN_S):
+            while result.status != "SUCCESSFUL":
+                await in_thread(result.refresh)
+
+    assert [(1, "RUNNING", 0), (2, "RUNNING", 0), (3, "RUNNING", 1)] == [
+        seen[:3] for seen in contexts
+    ]
+    for *_, told in contexts:
+        assert (chosen, enqueued_at) == (told.task, told.enqueued_at)
+    assert ["one@shop", "one@shop", "two@shop"] == told.worker_ids == result.worker_ids
+    assert told.started_at == result.started_at < told.last_attempted_at
+    assert [LookupError] == [error.exception_class for error in result.errors]
 
 
 async def test_task_finished_has_the_value_or_the_error(leveret_worker, database):

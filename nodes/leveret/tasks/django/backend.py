@@ -9,22 +9,30 @@ from __future__ import annotations
 import logging
 import math
 import traceback
+from contextlib import suppress
+from copy import copy
+from dataclasses import replace
 from datetime import datetime
 from functools import cache
 from typing import Any, Final
 from uuid import UUID
 
+from django.conf import settings
 from django.db import connection, transaction
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from leveret.amqp.subpriorities import SUBPRIORITIES_ARGUMENT, SUBPRIORITY_HEADER
+from leveret.client import ClientError
 from leveret.client.blocking.interruptible import interruptible_lock
 from leveret.task_protocol.ids import id_text, new_id
+from leveret.task_protocol.result_reader import Report, ResultReader
 from leveret.task_protocol.results import TaskMeta
 from leveret.tasks import states
 from leveret.tasks.app import App, shared_task
 from leveret.tasks.app.loader import find_app
+from leveret.tasks.exceptions import OperationalError
+from leveret.tasks.protocol.message import Request
 from leveret.tasks.routing import Queue
 
 from . import outbox
@@ -59,6 +67,8 @@ PRIORITY_RANGE: Final = 200
 """Django's priorities go from -100 to 100."""
 QUEUE_PRIORITY_MAX: Final = 10
 """Every release must declare the same maximum, so subpriorities provide the other levels."""
+ENQUEUED_HEADER: Final = "x-django-enqueued"
+"""When a task was enqueued, and with which options of `using`."""
 _STATUS_BY_STATE: Final = {
     states.PENDING: TaskResultStatus.READY,
     states.RETRY: TaskResultStatus.READY,
@@ -107,13 +117,13 @@ class LeveretBackend(BaseTaskBackend):
         names = sorted(self.queues) or ["default"]
         levels = int(options.get("task_queue_max_priority") or QUEUE_PRIORITY_MAX)
         arguments = {SUBPRIORITIES_ARGUMENT: math.ceil(PRIORITY_RANGE / levels)}
-        settings = {
+        defaults = {
             "backend": "rpc://",
             "task_default_queue": names[0],
             "task_queues": [Queue(name, queue_arguments=arguments) for name in names],
             "task_queue_max_priority": QUEUE_PRIORITY_MAX,
         }
-        return App("django", set_as_current=False, **{**settings, **options})
+        return App("django", set_as_current=False, **{**defaults, **options})
 
     def _priority_options(self, task: Any) -> dict[str, Any]:
         """Map Django's priority to the levels of the task's queue."""
@@ -149,11 +159,21 @@ class LeveretBackend(BaseTaskBackend):
         call = self.app.signature(
             run_django_task.name, (task.module_path, result.args, result.kwargs)
         )
+        enqueued_at = _now()
+        enqueued = {
+            "at": enqueued_at.isoformat(),
+            "backend": self.alias,
+            "queue_name": task.queue_name,
+            "priority": task.priority,
+            "run_after": task.run_after and task.run_after.isoformat(),
+        }
+        priority = self._priority_options(task)
         options = {
             "task_id": id_,
             "queue": self._queue_of(task),
             "eta": when,
-            **self._priority_options(task),
+            **priority,
+            "headers": {**priority.get("headers", {}), ENQUEUED_HEADER: enqueued},
             "shadow": task.module_path,
             "track_called": True,
         }
@@ -165,7 +185,7 @@ class LeveretBackend(BaseTaskBackend):
         else:
             self.app._results.cache.record(pending)
             self.app.call(call, **options)
-        object.__setattr__(result, "enqueued_at", _now())
+        object.__setattr__(result, "enqueued_at", enqueued_at)
         task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -185,7 +205,35 @@ class LeveretBackend(BaseTaskBackend):
             raise TaskResultDoesNotExist(result_id)
         path, *arguments = meta.extended["args"]
         args, kwargs = arguments or ((), {})  # `task_hide_arguments` leaves only the path
-        return self._to_task_result(import_string(path), result_id, args, kwargs, meta=meta)
+        # A task's state leaves out the ends that later runs have replaced, and their workers.
+        start_count = sum(state == states.STARTED for state, _ in meta.history)
+        was_repeated = meta.attempt > 0 or start_count > 1
+        reports = self.app._results.read_reports(result_id) if was_repeated else []
+        task = import_string(path)
+        return self._to_task_result(task, result_id, args, kwargs, reports=reports or [meta])
+
+    def _running_result(
+        self, task: Any, request: Request, args: Sequence[Any], kwargs: Mapping[str, Any]
+    ) -> Any:
+        """Return what a task is told about its call. Only a repeated call asks the broker."""
+        repeats = request.retries + request._snoozes + request.replaced_task_nesting
+        reports = []
+        if repeats or request.delivery_info.get("redelivered") or "x-death" in request.headers:
+            with suppress(
+                ClientError, OperationalError
+            ):  # then only the message's counts are known
+                reports = self.app._results.read_reports(request.id)
+        # Normally the worker has stored each start, including this one.
+        stored_count = sum(report.status == states.STARTED for report in reports)
+        start = TaskMeta(request.id, states.STARTED, history=[(states.STARTED, _now())])
+        start.extended = {"worker": request.hostname}
+        reports += [start] * (repeats + 1 - stored_count)
+        result = self._to_task_result(task, request.id, args, kwargs, reports=reports)
+        enqueued = request.headers.get(ENQUEUED_HEADER)
+        enqueued_at = datetime.fromisoformat(enqueued["at"]) if enqueued else None
+        return replace(
+            result, status=TaskResultStatus.RUNNING, enqueued_at=enqueued_at, finished_at=None
+        )
 
     def _to_task_result(
         self,
@@ -194,29 +242,34 @@ class LeveretBackend(BaseTaskBackend):
         args: Sequence[Any],
         kwargs: Mapping[str, Any],
         *,
-        meta: TaskMeta | None = None,
+        reports: Sequence[TaskMeta] = (),
     ) -> Any:
-        meta = meta or TaskMeta(id_)
-        started = [at for state, at in meta.history if state == states.STARTED]
-        errors = []
-        if meta.status in states.EXCEPTION_STATES and isinstance(meta.result, dict):
-            exception_path = f"{meta.result.get('exc_module')}.{meta.result['exc_type']}"
-            errors = [
-                TaskError(exception_class_path=exception_path, traceback=meta.traceback or "")
-            ]
+        """Return Django's view of a task's `reports`, which are in their stored order."""
+        meta = _current(reports) or TaskMeta(id_)
+        history = [(*entry, report) for report in reports for entry in report.history]
+        called = [_local(at) for state, at, _ in history if state == states.PENDING]
+        starts = [(_local(at), report) for state, at, report in history if state == states.STARTED]
+        errors = [
+            TaskError(
+                exception_class_path=f"{one.result.get('exc_module')}.{one.result['exc_type']}",
+                traceback=one.traceback or "",
+            )
+            for one in reports
+            if one.status in states.EXCEPTION_STATES and isinstance(one.result, dict)
+        ]
         result = TaskResult(
             task=task,
             id=id_,
             status=_STATUS_BY_STATE.get(meta.status, TaskResultStatus.RUNNING),
-            enqueued_at=meta.history[0][1] if meta.history else None,
-            started_at=started[0] if started else None,
-            finished_at=meta.date_done,
-            last_attempted_at=started[-1] if started else None,
+            enqueued_at=called[0] if called else None,
+            started_at=starts[0][0] if starts else None,
+            finished_at=meta.date_done and _local(meta.date_done),
+            last_attempted_at=starts[-1][0] if starts else None,
             args=list(args),
             kwargs=dict(kwargs),
             backend=self.alias,
             errors=errors,
-            worker_ids=[meta.extended.get("worker") or "worker"] * len(started),
+            worker_ids=[report.extended.get("worker") or "worker" for _, report in starts],
         )
         if meta.status == states.SUCCESS:
             object.__setattr__(result, "_return_value", meta.result)
@@ -226,12 +279,9 @@ class LeveretBackend(BaseTaskBackend):
 @shared_task(name="leveret.tasks.django.run", bind=True, track_started=True, typing=False)
 def run_django_task(self: Any, path: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
     """Run a function that is decorated with Django's `@task`. Workers call this task."""
-    task = import_string(path)
+    task = _as_enqueued(import_string(path), self.request)
     backend = task.get_backend()
-    request = self.request
-    meta = TaskMeta(request.id, states.STARTED, history=[(states.STARTED, _now())])
-    meta.extended = {"worker": request.hostname}
-    result = backend._to_task_result(task, request.id, args, kwargs, meta=meta)
+    result = backend._running_result(task, self.request, args, kwargs)
     task_started.send(type(backend), task_result=result)
 
     def finish(status: object) -> None:
@@ -251,6 +301,36 @@ def run_django_task(self: Any, path: str, args: Sequence[Any], kwargs: Mapping[s
     object.__setattr__(result, "_return_value", value)
     finish(TaskResultStatus.SUCCESSFUL)
     return value
+
+
+def _as_enqueued(task: Any, request: Request) -> Any:
+    """Return a task with the options that its caller has given to `using`."""
+    enqueued = request.headers.get(ENQUEUED_HEADER)
+    if not enqueued:
+        return task
+    task = copy(task)  # `using` would refuse what only the caller's settings allow
+    run_after = enqueued["run_after"]
+    object.__setattr__(task, "run_after", run_after and datetime.fromisoformat(run_after))
+    object.__setattr__(task, "queue_name", enqueued["queue_name"])
+    object.__setattr__(task, "priority", int(enqueued["priority"]))
+    if enqueued["backend"] in settings.TASKS:
+        object.__setattr__(task, "backend", enqueued["backend"])
+    return task
+
+
+def _current(reports: Sequence[TaskMeta]) -> TaskMeta | None:
+    reader = ResultReader[TaskMeta]()
+    for report in reports:
+        reader.add(report, Report.from_meta(report))
+    return reader.records[-1] if reader.records else None
+
+
+def _local(at: datetime) -> datetime:
+    """Return a time as the project has its own: without a zone, unless it sets `USE_TZ`."""
+    if settings.USE_TZ or timezone.is_naive(at):
+        return at
+    naive: datetime = timezone.make_naive(at, timezone.get_default_timezone())
+    return naive
 
 
 @cache

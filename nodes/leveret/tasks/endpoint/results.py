@@ -267,6 +267,21 @@ class Results:
             if reply.offset not in offsets:
                 self._app.take_reply(reply)
 
+    def read_reports(self, task_id: str) -> list[TaskMeta]:
+        """Read all that was reported of a task, also what a later run has replaced.
+
+        Each `history` has only its own state and time.
+        """
+        if not self.are_enabled or self._app.reply_to() != RESULT_STREAM:
+            return []
+        stored = self._transports.for_thread().run_operation(partial(read_stored, keys=[task_id]))
+        reports = []
+        for reply in stored.by_key.get(task_id, ()):
+            cache = ResultCache()
+            self._app.take_reply(reply, cache)
+            reports.append(cache.meta(task_id))
+        return [report for report in reports if report.history]
+
     def _decode_states(self, task_id: str, stored: StoredMessages) -> TaskMeta:
         cache = ResultCache()
         for reply in stored.states_of(task_id):
