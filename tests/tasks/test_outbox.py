@@ -267,28 +267,33 @@ def test_a_queue_stores_a_late_row_however_many_have_passed_it():
     assert len(table) <= 4
 
 
-def test_a_database_that_was_never_used_cannot_fail_or_hold_up_a_search(app, monkeypatch):
+@pytest.mark.parametrize("is_used", [False, True])
+@pytest.mark.parametrize("name", ["silent", "broken"])
+def test_a_run_is_not_unknown_while_a_database_cannot_be_searched(app, monkeypatch, name, is_used):
     monkeypatch.setattr(starts, "UNUSED_WAIT_S", 0.01)
-    # Or a deadline could pass before its search has begun.
-    monkeypatch.setattr(deadlines, "time", Mock(monotonic=lambda: 0))
+    app.conf.task_publish_timeout = 0.01
     is_over = threading.Event()
-    finds = {
-        "silent": lambda _: is_over.wait(),
-        "broken": Mock(side_effect=OSError("refused")),
-    }
-    senders = {name: sender.OutboxSender(app, name) for name in finds}
+    find = {"silent": lambda _: is_over.wait(), "broken": Mock(side_effect=OSError("refused"))}
+    database = sender.OutboxSender(app, name)
+    database.is_used = is_used
     start = starts.PendingStart(app, "run")
-    start._searches = lambda: [(senders[name], find) for name, find in finds.items()]
+    start._searches = lambda: [(database, find[name])]
     app.link.run_operation = lambda _: False
     try:
-        start.wait()
-        for name in "broken", "silent":
-            app.conf.task_publish_timeout = 0.01
-            senders[name].is_used = True
-            with pytest.raises(OperationalError, match=f"Database: {name}"):
-                start.wait()
+        with pytest.raises(OperationalError, match=f"Database: {name}"):
+            start.wait()
     finally:
         is_over.set()
+
+
+def test_a_run_is_not_unknown_to_an_outbox_without_an_engine(app, monkeypatch):
+    monkeypatch.setattr(starts, "UNUSED_WAIT_S", 0.01)
+    outbox = Outbox(app, MetaData())
+    start = starts.PendingStart(app, "run")
+    start._searches = lambda: outbox._searches(app)
+    app.link.run_operation = lambda _: False
+    with pytest.raises(OperationalError, match="give the Outbox an engine"):
+        start.wait()
 
 
 def test_a_start_that_a_search_has_found_outlasts_the_limits_of_searches(app, monkeypatch):

@@ -365,7 +365,7 @@ class Outbox:
             return []
         if self.engine is None:
             # It may have the row. A new sender is unused, so that the wait stays short.
-            return [(OutboxSender(app, "unknown"), lambda _: True)]
+            return [(OutboxSender(app, "unknown, so give the Outbox an engine"), lambda _: True)]
         own = self._database(self.engine, self.engine.get_execution_options())
         with self._lock:
             databases = dict.fromkeys([own, *self._databases.values()])

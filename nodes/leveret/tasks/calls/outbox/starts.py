@@ -74,8 +74,8 @@ def _in_thread(function: Callable[[], T]) -> Future[Outcome[T]]:
 class PendingStart:
     """The start of the run whose history is the queue `run`.
 
-    Its waits raise `OperationalError` if the start stays in an outbox, or a database that this
-    process has used for calls fails.
+    Its waits raise `OperationalError` if the start stays in an outbox, or if a database that may
+    have it can't be searched.
     """
 
     def __init__(self, app: App, run: str) -> None:
@@ -139,24 +139,31 @@ class PendingStart:
     def _is_pending(self, for_unused: Deadline) -> bool:
         """Search each database in a new thread, whose connection sees just what has committed."""
         for_used = Deadline(self._app.conf.task_publish_timeout)
-        answers: dict[Future[Outcome[bool]], OutboxSender] = {}
+        answers: dict[Future[Outcome[bool]], tuple[OutboxSender, Deadline]] = {}
+        problems: list[tuple[OutboxSender, Exception]] = []
         for sender, find in self._searches():
             deadline = for_used if sender.is_used else for_unused
             if deadline.wait_s:
                 answer = _in_thread(partial(_find, sender, find, self._run, deadline))
-                answers[answer] = sender
+                answers[answer] = sender, deadline
+            else:
+                problems.append((sender, TimeoutError()))
         with suppress(TimeoutError):
             for answer in as_completed(answers, for_unused.wait_s):
                 found = answer.result()
                 if isinstance(found, Value) and found.value:
                     return True
-        for answer, sender in answers.items():
+        for answer, (sender, deadline) in answers.items():
             try:
-                if sender.is_used and answer.result(for_used.remaining_s).unwrap():
+                if answer.result(deadline.remaining_s).unwrap():
                     return True
-            except Exception as error:
-                raise OperationalError(
-                    "the broker doesn't know this run, and the outbox can't be searched for it: "
-                    f"{str(error) or 'no answer in time'}. Database: {sender.database}"
-                ) from error
+            except Exception as error:  # noqa: BLE001 - another database may have the start
+                problems.append((sender, error))
+        if problems:
+            sender, problem = problems[0]
+            raise OperationalError(
+                "the broker doesn't know this run, but it may still start, because the outbox "
+                f"can't be searched: {str(problem) or 'no answer in time'}. Try again later. "
+                f"Database: {sender.database}"
+            ) from problem
         return False
