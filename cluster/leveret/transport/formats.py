@@ -108,6 +108,8 @@ class Format:
     CALL_STATES: Final = 11
     PURGE_MARKS: Final = 11
 
+    KEPT_STEP_KEYS: Final = 12  # when an operator retries a workflow run
+
 
 @dataclass(frozen=True, slots=True)
 class FormatVersions:
