@@ -28,7 +28,6 @@ MODULES = [
     "leveret.tasks.control",
 ]
 """The packages of docs/reference/versions.md, and the modules that the guides use."""
-PREVIOUS_RELEASE = "3334eb6f4"
 MANUAL = [
     *("README.md", "docs/tutorial", "docs/guides", "docs/reference", "docs/explanation"),
     "docs/examples",
@@ -55,7 +54,7 @@ def find(name):
 
 def code_of_the_manual():
     """Return the examples of the previous release, and all that its pages set as code."""
-    command = ["git", "archive", PREVIOUS_RELEASE, *MANUAL]
+    command = ["git", "archive", released.PREVIOUS, *MANUAL]
     archive = subprocess.check_output(command, cwd=released.ROOT)
     code = []
     with tarfile.open(fileobj=BytesIO(archive)) as files:
@@ -108,7 +107,7 @@ def problems(before, now, keywords):
 
 @pytest.mark.slow
 def test_the_names_and_signatures_of_a_release_still_work(tmp_path):
-    environment = released.environment(tmp_path, PREVIOUS_RELEASE)
+    environment = released.environment(tmp_path)
     command = [sys.executable, "-P", public_api.__file__, *MODULES]
     api = json.loads(subprocess.check_output(command, env=environment, cwd=tmp_path))
     code = code_of_the_manual()

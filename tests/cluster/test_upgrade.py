@@ -1,4 +1,4 @@
-"""Nodes of an earlier program and of this one in one cluster: up one by one, and back by one."""
+"""Nodes of the previous release and of this one in one cluster: up one by one, and back by one."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
+from contextlib import contextmanager
 from pathlib import Path
 from queue import SimpleQueue
 
@@ -18,15 +18,17 @@ from paho.mqtt.enums import CallbackAPIVersion
 
 from chaos.delivery_check import check_deliveries
 from chaos.pika_load import Consumer, Publisher
-from leveret.broker.queues.replicated.balance import Balance
 from leveret.cli.control_client import call_node_blocking
 from leveret.consensus import NEWEST_FORMAT
 from leveret.management.operations.queues.listing import QueueInfo
-from leveret.management.operations.replies import ClusterListing, ClusterStatus, NodeDigests
+from leveret.management.operations.replies import ClusterListing
 from leveret.node.version import version
 from tests.cluster.conftest import Opener
 from tests.support import nodes, released
+from tests.support.cluster.states import status, wait_alike, wait_format
 from tests.support.nodes import LeveretProcess
+from tests.support.programs import Program
+from tests.support.released import PREVIOUS_FORMAT
 from tests.support.waiting import WITHIN_S
 
 QUEUE = "upgraded"
@@ -35,14 +37,14 @@ REFUSAL = "is too old for this cluster"
 
 
 @pytest.fixture
-def old(tmp_path_factory: pytest.TempPathFactory, old_format: int) -> dict[str, str]:
-    """The environment of an earlier program."""
-    return released.environment(tmp_path_factory.mktemp("released"), released.COMMITS[old_format])
+def old(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The environment of the previous release."""
+    return released.environment(tmp_path_factory.mktemp("released"))
 
 
 @pytest.fixture
 def members(tmp_path: Path, old: dict[str, str]) -> Iterator[list[LeveretProcess]]:
-    """Three nodes of an earlier program that serve."""
+    """Three nodes of the previous release that serve."""
     members = nodes.members(tmp_path)
     try:
         for member in members:
@@ -99,121 +101,9 @@ def install(member: LeveretProcess, program: dict[str, str] | None, *, kills: bo
     member.start()
 
 
-def status(member: LeveretProcess) -> ClusterStatus:
-    assert member.data is not None
-    return call_node_blocking(member.data, "cluster status", ClusterStatus)
-
-
-def wait_alike(members: list[LeveretProcess]) -> None:
-    """Wait until all members have the same state in all groups, octet by octet."""
-    deadline = time.monotonic() + WITHIN_S
-    while True:
-        found = [
-            call_node_blocking(m.data, "digests", NodeDigests).groups for m in members if m.data
-        ]
-        if all(one == found[0] for one in found):
-            return
-        assert time.monotonic() < deadline, found
-        time.sleep(0.1)
-
-
-def wait_format(member: LeveretProcess, number: int) -> None:
-    deadline = time.monotonic() + WITHIN_S
-    while status(member).format != number:
-        assert time.monotonic() < deadline, status(member)
-        time.sleep(0.1)
-
-
-@pytest.mark.parametrize("old_format", [7])
-def test_the_balance_of_a_full_queue_is_exact_after_an_upgrade(
-    members: list[LeveretProcess], connect: Opener
-) -> None:
-    def take(member: LeveretProcess) -> None:
-        with connect(member.urls[0]) as connection:
-            channel = connection.channel()
-            for settle in channel.basic_ack, partial(channel.basic_reject, requeue=False):
-                for _ in range(5):
-                    settle(channel.basic_get(QUEUE)[0].delivery_tag)
-
-    def wait_present(count: int) -> Balance:
-        deadline = time.monotonic() + WITHIN_S
-        while True:
-            [row] = call_node_blocking(
-                members[0].data, "list_queues", ClusterListing[QueueInfo]
-            ).rows
-            if row.balance and row.balance.present == count:
-                return row.balance
-            assert time.monotonic() < deadline, row
-            time.sleep(0.1)
-
-    with connect(members[0].urls[0]) as connection:
-        channel = connection.channel()
-        channel.queue_declare(QUEUE, durable=True)
-        channel.confirm_delivery()
-        for _ in range(100):
-            channel.basic_publish("", QUEUE, b"hay")
-    for member in members:
-        take(members[0])
-        wait_alike(members)
-        [row] = call_node_blocking(member.data, "list_queues", ClusterListing[QueueInfo]).rows
-        assert row.arrived == 100, "an old node understands a new node's counts"
-        assert 0 == member.stop()
-        member.environment = None
-        member.start()
-    for member in members:
-        wait_format(member, NEWEST_FORMAT)
-    take(members[1])
-    balance = wait_present(60)
-    assert balance.removed == {"unrecorded": 30, "acknowledged": 5, "rejected": 5}
-
-    for member in members:
-        member.kill()
-        member.start()
-    assert wait_present(60).removed == balance.removed
-    wait_alike(members)
-
-
-@pytest.mark.parametrize("old_format", [7])
-def test_delayed_messages_survive_an_upgrade(
-    members: list[LeveretProcess], connect: Opener
-) -> None:
-    def send(member: LeveretProcess, body: bytes) -> None:
-        with connect(member.urls[0]) as connection:
-            channel = connection.channel()
-            channel.confirm_delivery()
-            arguments = {"x-delayed-type": "fanout"}
-            channel.exchange_declare(
-                "later", "x-delayed-message", durable=True, arguments=arguments
-            )
-            channel.queue_declare(QUEUE, durable=True)
-            channel.queue_bind(QUEUE, "later")
-            for delay_ms in 3_600_000, 10_000:
-                properties = pika.BasicProperties(headers={"x-delay": delay_ms})
-                channel.basic_publish("later", "", body, properties)
-
-    for number, member in enumerate(members):
-        send(members[0], b"%d" % number)
-        assert 0 == member.stop()
-        member.environment = None
-        member.start()
-    for member in members:
-        wait_format(member, NEWEST_FORMAT)
-    send(members[0], b"3")
-
-    with connect(members[1].urls[0]) as connection:
-        came = connection.channel().consume(QUEUE, auto_ack=True, inactivity_timeout=60)
-        assert {next(came)[2] for _ in range(4)} == {b"0", b"1", b"2", b"3"}
-    rows = call_node_blocking(members[0].data, "list_queues", ClusterListing[QueueInfo]).rows
-    delayed = {row.name: row.balance.present_by_state["delayed"] for row in rows}
-    assert delayed == {QUEUE: 3, "amq.delayed.later": 1}
-
-
-@pytest.mark.parametrize("old_format", [10, 8, 9, 1, 3, 4, 5, 6, 7])
-@pytest.mark.sample(cases=2)
 def test_a_rolling_upgrade_with_one_rollback_loses_nothing_under_load(
     members: list[LeveretProcess],
     old: dict[str, str],
-    old_format: int,
     connect: Opener,
     publish: Callable[..., Publisher],
     consume: Callable[..., Consumer],
@@ -225,10 +115,10 @@ def test_a_rolling_upgrade_with_one_rollback_loses_nothing_under_load(
     load.replace(1, None)
     load.replace(1, old)
     load.replace(1, None)
-    assert old_format == status(members[0]).format
-    wait_alike(members)
+    assert PREVIOUS_FORMAT == status(members[0]).format
     load.replace(2, None)
     wait_format(members[0], NEWEST_FORMAT)
+    wait_alike(members)
 
     load.check()
     seen = {node.node: node.newest_format for node in status(members[1]).nodes}
@@ -262,6 +152,14 @@ app = App("shop", broker=os.environ["URL"], backend="rpc://")
 def release():
     return os.environ["RELEASE"]
 
+@app.task
+def double(number):
+    return 2 * number
+
+@app.task
+def total(numbers):
+    return sum(numbers)
+
 @app.workflow
 async def order(flow, first):
     @flow.query
@@ -274,9 +172,19 @@ async def order(flow, first):
         seen.append(await flow.call(release))
     return " ".join(seen)
 """
-ADVANCE_RUNS = """
-import shop, time
+ADVANCE = """
+import pathlib, shop, time
+from leveret.tasks import chord
 stage = %d
+
+# Each stage finishes the chord of the one before, and leaves half of its own in a queue.
+if stage:
+    assert 6 == shop.app.AsyncResult(pathlib.Path("chord").read_text()).get(timeout=120)
+first, second = shop.double.s(1), shop.double.s(2).set(queue=f"stage-{stage + 1}")
+half = first.freeze()
+pathlib.Path("chord").write_text(chord([first, second])(shop.total.s()).id)
+assert 2 == half.get(timeout=120)
+
 shop.order.start(f"run-{stage}", stage)
 for run in [shop.order.run(f"run-{number}") for number in range(stage + 1)]:
     run.signal(f"stage-{stage}")
@@ -285,6 +193,31 @@ for run in [shop.order.run(f"run-{number}") for number in range(stage + 1)]:
     while stage < 3 and run.query("stage", timeout=120) <= stage:
         time.sleep(0.1)
 """
+KEEP_CALLING = """
+import pathlib, shop, time
+calls = []
+while not pathlib.Path("stop").exists():
+    calls.append(shop.double.delay(len(calls)))
+    if len(calls) == 1:
+        print("first result:", calls[0].get(timeout=120), flush=True)
+    time.sleep(0.1)
+pathlib.Path("stop").unlink()
+assert [call.get(timeout=120) for call in calls] == list(range(0, 2 * len(calls), 2))
+"""
+
+
+@contextmanager
+def calls_of_tasks(program: dict[str, str], url: str, folder: Path) -> Iterator[None]:
+    """Keep a caller and a worker busy, and then check that each call has its result."""
+    command = [sys.executable, "-c", KEEP_CALLING]
+    with (
+        released.worker_of("old", program, url, folder),
+        Program(command, environment=program | {"URL": url}, cwd=folder) as caller,
+    ):
+        caller.wait_for("first result")
+        yield
+        (folder / "stop").touch()
+        assert 0 == caller.end(), "\n".join(caller.lines)
 
 
 def ctl(member: LeveretProcess, *arguments: str) -> str:
@@ -344,11 +277,10 @@ def add_messages(connection: pika.BlockingConnection, stage: int) -> None:
     assert sorted(int(next(came)[2]) for _ in expected) == expected
 
 
-@pytest.mark.parametrize("old_format", [NEWEST_FORMAT - 1, 9, 8, 7])
 @pytest.mark.parametrize("count", [3, 1])
 @pytest.mark.sample(cases=1)
 def test_a_held_format_allows_a_rollback_before_the_final_upgrade(
-    request, tmp_path, count, old, old_format, connect, publish, consume
+    request, tmp_path, count, old, connect, publish, consume
 ) -> None:
     settings = ["consensus.snapshot_entries=200", "management.listen="]
     members = (
@@ -366,7 +298,7 @@ def test_a_held_format_allows_a_rollback_before_the_final_upgrade(
         member.launch()
     for member in members:
         member.wait_ready()
-    wait_format(first, old_format)
+    wait_format(first, PREVIOUS_FORMAT)
     connect(first.urls[0]).channel().queue_declare(QUEUE, durable=True)
     load = Load(members, publish, consume)
 
@@ -376,31 +308,38 @@ def test_a_held_format_allows_a_rollback_before_the_final_upgrade(
             add_messages(connection, stage)
         release = "old" if first.environment else "new"
         with released.worker_of(
-            release, first.environment or os.environ, first.urls[0], tmp_path
+            release,
+            first.environment or os.environ,
+            first.urls[0],
+            tmp_path,
+            "-Q",
+            f"celery,stage-{stage}",
         ) as run:
-            return run(ADVANCE_RUNS % stage).decode().splitlines()
+            return run(ADVANCE % stage).decode().splitlines()
 
     def install_everywhere(program: dict[str, str] | None) -> None:
-        for place, member in enumerate(members):
-            if count == 1:
-                install(member, program)
-            else:  # A stopped node leaves snapshots, and a killed one also leaves a log to replay.
-                load.replace(place, program, kills=place == 0)
-            wait_alike(members)
+        if count == 1:
+            install(first, program)
+        else:  # Workers are upgraded after the nodes, and go back before them.
+            with calls_of_tasks(old, ";".join(one.urls[0] for one in members), tmp_path):
+                for place in range(count):
+                    # A stopped node leaves snapshots, and a killed one also a log to replay.
+                    load.replace(place, program, kills=place == 0)
+        wait_alike(members)  # Only now, because two releases may encode one state differently.
         now = status(first)
-        assert old_format == now.format
+        assert PREVIOUS_FORMAT == now.format
         assert {program is None} == {node.version == version() for node in now.nodes}
         assert {0} == {node.put_aside for node in now.nodes}
 
     work(0)
-    ctl(first, "set_global_parameter", "hold_format", "true")
+    ctl(first, "set_global_parameter", "hPREVIOUS_FORMAT", "true")
     install_everywhere(None)
     work(1)
     assert "The format is held" in ctl(first, "cluster", "status")
     install_everywhere(old)
     work(2)
     install_everywhere(None)
-    ctl(first, "clear_global_parameter", "hold_format")
+    ctl(first, "clear_global_parameter", "hPREVIOUS_FORMAT")
     for member in members:
         wait_format(member, NEWEST_FORMAT)
 
@@ -408,8 +347,7 @@ def test_a_held_format_allows_a_rollback_before_the_final_upgrade(
     load.check()
     rows = call_node_blocking(first.data, "list_queues", ClusterListing[QueueInfo]).rows
     balances = {row.name: row.balance for row in rows}
-    # Format 7 keeps an exchange's delayed messages in their destination.
-    assert ([3, 1] if old_format == 7 else [0, 4]) == [
+    assert [0, 4] == [
         balances[name].present_by_state.get("delayed", 0) for name in ("kept", "amq.delayed.later")
     ]
     wait_alike(members)

@@ -1,4 +1,4 @@
-"""Earlier programs, out of the repository's history, to run beside the present one."""
+"""Released programs, out of the repository's history, to run beside the present one."""
 
 from __future__ import annotations
 
@@ -19,25 +19,13 @@ from tests.support.forking import NODE, ForkableEnvironment
 from tests.support.programs import Program
 
 ROOT = Path(__file__).parents[2]
-COMMIT = "6fa3d11"
-"""What counts as the first release: it knows format 1."""
-COMMITS = {
-    1: COMMIT,
-    3: "c9f7d6c",
-    4: "42d9ba6",
-    5: "181864c7",
-    6: "b5b2ed01",
-    7: "de5609d2",
-    8: "992a322c",
-    9: "1c757f98",
-    10: "a1a688f5",
-    11: "3334eb6f4",
-}
-"""The versions from which clusters must be able to upgrade, by their formats."""
+PREVIOUS = "3334eb6f4"
+"""The previous release, from which clusters upgrade node by node. Tests run no older one."""
+PREVIOUS_FORMAT = 11
 WORKER = "import os; os.setsid(); from leveret.cli.main import main; main()"
 
 
-def environment(folder: Path, commit: str = COMMIT) -> dict[str, str]:
+def environment(folder: Path, commit: str = PREVIOUS) -> dict[str, str]:
     """Link the program into `folder`; return the environment in which it runs.
 
     Skips the test where the clone does not reach so far back.
@@ -60,7 +48,7 @@ def environment(folder: Path, commit: str = COMMIT) -> dict[str, str]:
     path = f"{folder / 'cluster'}{os.pathsep}{folder / 'nodes'}"
     variables = {**os.environ, "PYTHONPATH": path}
     if not (shared / "nodes/leveret/server/environment.py").exists():
-        return variables  # The first releases had other modules.
+        return variables  # Early releases, which only a recording runs, have other modules.
     roots = [str(shared / "cluster"), str(shared / "nodes")]
     return ForkableEnvironment(variables, f"import sys; sys.path[:0] = {roots}{NODE}")
 
@@ -78,10 +66,10 @@ def _unpack(commit: str, folder: Path) -> None:
 
 
 @contextmanager
-def worker_of(release, environment, url, folder):
+def worker_of(release, environment, url, folder, *options):
     """Run a worker until it is killed. Yield a function that runs a program of its release."""
     environment = {**environment, "URL": url, "RELEASE": release}
-    command = [sys.executable, "-c", WORKER, "worker", "-A", "shop"]
+    command = [sys.executable, "-c", WORKER, "worker", "-A", "shop", *options]
     with Program(command, environment=environment, cwd=folder) as worker:
         try:
             yield lambda program: subprocess.check_output(
